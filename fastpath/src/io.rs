@@ -67,7 +67,7 @@ use kernel::Kernel;
 
 pub use addresses::{AddressChange, AddressMonitor};
 pub use direct::DirectPath;
-pub use firewall::{DropCounts, Firewall, PolicyReport};
+pub use firewall::{DropCounts, Firewall, ForwardChains, ForwardReport, check_bridge_netfilter};
 pub use monitor::Monitor;
 pub use probe::{ProbeEvent, ProbeSocket};
 pub use routes::HostRoute;
@@ -377,23 +377,6 @@ impl Fastpath {
         // Last, because as long as there is a VXLAN device it needs the filter.
         self.firewall.teardown(&mut done).await;
         done
-    }
-
-    /// Has the bridge pass packets between containers to the host's firewall, or not. [`Desired::netfilter`] must say the same, or
-    /// the next convergence changes it back.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
-    pub async fn set_netfilter(&self, on: bool) -> Result<(), Error> {
-        let (bridge, flag) = (self.bridge.to_string(), Flag::Netfilter);
-        let observed = observe::pair(&self.kernel, &self.bridge, &bridge).await?;
-        // If there is no bridge yet, the next convergence makes one with this setting.
-        let is = observed.actual.links.get(&bridge).map(|link| link.flags.get(&flag) == Some(&on));
-        if is.unwrap_or(true) {
-            Ok(())
-        } else {
-            apply::apply(&self.kernel, &Change::Set { link: bridge, flag, on }).await
-        }
     }
 
     /// The wanted container links that do not exist. The kernel may leave an interface out of a list while others come and go,

@@ -12,6 +12,7 @@
 //! filter                          who may send VXLAN to this host
 //! policy                          masquerade, rules for local ports, and the host's FORWARD chain
 //! isolation                       network policies: which connections containers may have
+//! tables problem                  the list of all our nftables tables; what is not as needed, and what helps
 //! support error container         what a host can do, what went wrong, what an attachment asks for
 //! io                              netlink, ioctl and /proc/sys: read, change, attach, watch
 //! ```
@@ -33,8 +34,10 @@ pub mod mac;
 pub mod names;
 pub mod plan;
 pub mod policy;
+pub mod problem;
 pub mod remote;
 pub mod support;
+mod tables;
 pub mod vxlan;
 
 pub use actual::Actual;
@@ -46,14 +49,16 @@ pub use error::Error;
 pub use filter::{Filter, FilterChange, FilterState, plan_filter};
 pub use forwarding::{Entry, Forwarding, UplinkPort};
 pub use io::{
-    AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, HostRoute, Monitor,
-    PolicyReport, ProbeEvent, ProbeSocket, Report, Teardown,
+    AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, ForwardChains, ForwardReport,
+    HostRoute, Monitor, ProbeEvent, ProbeSocket, Report, Teardown, check_bridge_netfilter,
 };
 pub use isolation::{Isolation, Member};
 pub use mac::MacAddr;
 pub use names::{BridgeName, PortId};
 pub use plan::{missing, obstacles, plan};
-pub use policy::{LocalPorts, Lock, Masquerade, Policy, PolicyChange, PolicyState, plan_policy};
+pub use policy::{LocalPorts, Lock, Masquerade, Policy};
+pub use problem::{Part, Problem, Problems};
 pub use remote::{Hop, Remote, RemoteId, Uplink};
 pub use support::{Facts, Release};
+pub use tables::{OwnTable, tables};
 pub use vxlan::{Underlay, Vxlan};

@@ -1,8 +1,7 @@
 //! What containers need of the host's firewall, and what they may not do.
 //!
-//! There is what is wanted ([`Policy`]), what exists ([`PolicyState`]), one step ([`PolicyChange`]), and a pure function that
-//! plans the steps ([`plan_policy`]). Each part has its own table, so when the kernel lacks what one of them needs, the
-//! others work all the same, and above all the source filter:
+//! Each part of what is wanted ([`Policy`]) has its own table. So when the kernel lacks what one of them needs, the others work
+//! all the same, and above all the source filter:
 //!
 //! ```text
 //! table inet   weft-<bridge>   the source filter (see `filter`)
@@ -13,10 +12,9 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::Ipv4Addr;
 
-use weft_nftables::{Count, Family, ForeignChain, Place, Table, TableChange, TableState};
+use weft_nftables::{Family, ForeignChain, Place, Table, TableChange};
 
 use crate::filter::table_name;
 use crate::names::BridgeName;
@@ -72,37 +70,6 @@ impl Default for LocalPorts {
     }
 }
 
-/// What exists of it.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct PolicyState {
-    /// The masquerade.
-    pub masquerade: TableState,
-    /// The masquerade of IPv6.
-    pub masquerade6: TableState,
-    /// The rules for local ports.
-    pub ports: TableState,
-    /// The FORWARD chains of this host.
-    pub forward: BTreeMap<Backend, ForwardChain>,
-}
-
-/// One step.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PolicyChange {
-    /// A change to a table of ours.
-    Table(TableChange),
-    /// A change to a FORWARD chain.
-    Forward(ForwardChange),
-}
-
-impl fmt::Display for PolicyChange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Table(change) => change.fmt(f),
-            Self::Forward(change) => change.fmt(f),
-        }
-    }
-}
-
 impl Policy {
     /// The changes to the masquerade.
     pub(crate) fn plan_masquerade(&self, bridge: &BridgeName, found: Option<&Table>) -> Vec<TableChange> {
@@ -139,18 +106,6 @@ impl Policy {
     }
 }
 
-impl PolicyState {
-    /// What the rules for local ports have dropped since they were last written as a whole, by reason.
-    pub fn dropped(&self) -> BTreeMap<&str, Count> {
-        let mut dropped: BTreeMap<&str, Count> = BTreeMap::new();
-        for ((_, reason), count) in &self.ports.counts {
-            let sum = dropped.entry(reason).or_default();
-            *sum = sum.plus(*count);
-        }
-        dropped
-    }
-}
-
 fn plan_masquerade(
     wish: Option<&Masquerade>,
     bridge: &BridgeName,
@@ -180,16 +135,6 @@ pub(crate) fn forward_chain(family: Family) -> ForeignChain {
 /// Where the rules for the local ports of a bridge are.
 pub(crate) fn ports_place(bridge: &BridgeName) -> Place {
     Place { family: Family::Bridge, name: table_name(bridge), what: PORTS }
-}
-
-/// The changes that make the host's firewall what is wanted for this bridge; empty when it is.
-pub fn plan_policy(bridge: &BridgeName, desired: &Policy, actual: &PolicyState) -> Vec<PolicyChange> {
-    let masquerade = desired.plan_masquerade(bridge, actual.masquerade.table.as_ref());
-    let masquerade6 = desired.plan_masquerade6(bridge, actual.masquerade6.table.as_ref());
-    let ports = desired.plan_ports(bridge, actual.ports.table.as_ref());
-    let forward = plan_forward(desired, &actual.forward);
-    let tables = masquerade.into_iter().chain(masquerade6).chain(ports).map(PolicyChange::Table);
-    tables.chain(forward.into_iter().map(PolicyChange::Forward)).collect()
 }
 
 #[cfg(test)]

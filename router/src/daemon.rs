@@ -18,12 +18,12 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use weft_api::{ApiError, Descriptors, Request, Response};
-use weft_fastpath::{BridgeName, Fastpath, RemoteId};
+use weft_fastpath::{BridgeName, ContainerLink, Fastpath, Part, RemoteId};
 use weft_gossip::io::{Transport, TransportEvent};
 use weft_gossip::{ConnectionId, PeerName, Target};
 
@@ -36,11 +36,13 @@ use crate::io::capture::CaptureKind;
 use crate::io::dataplane::{DataplaneConfig, DataplaneHandle};
 use crate::io::dns::NameServer;
 use crate::io::host::{self, Places};
-use crate::io::kernel::{self, Answer, Convergence, Job};
+use crate::io::kernel::{self, Answer, Job};
 use crate::io::probe::Prober;
 use crate::io::store::{self, Expendable, Loaded, Store, Writer};
 use crate::io::{clock, dataplane, journal, signals};
-use crate::node::{CallId, DesiredKernel, Inspection, KernelConfig, KernelJob, KernelReport, Node, Output};
+use crate::node::{
+    CallId, Changed, DesiredKernel, Inspection, KernelConfig, KernelReport, Node, Outcome, Output,
+};
 use cni_times::CniTimes;
 use resources::HostResources;
 use settings::{capture_mode, direct, identity, log_start, name_server, next_state, node_config, tunnel};
@@ -249,9 +251,10 @@ impl Daemon {
                     }
                 }
                 Output::Persist => self.save(),
-                Output::Kernel(job) => self.run_kernel_job(job),
+                Output::Wish(wish) => self.send_job(Job::Wish(wish)),
+                Output::Connect(call, link) => self.connect(call, link),
                 Output::Inspect(call, mut inspection) => {
-                    if let Inspection::Report(report, _) = &mut inspection {
+                    if let Inspection::Report(report) = &mut inspection {
                         report.log = journal::recent();
                     }
                     let peers = addresses(&self.node.state().targets);
@@ -313,25 +316,14 @@ impl Daemon {
         }
     }
 
-    fn run_kernel_job(&mut self, job: KernelJob) {
-        let job = match job {
-            KernelJob::Converge(desired) => Job::Converge(desired),
-            KernelJob::Attach(call, link, lock) => {
-                let descriptors = self.waiting.get_mut(&call).and_then(|waiting| waiting.descriptors.take());
-                let Some(descriptors) = descriptors else {
-                    let result = Err("the call came without the descriptors of the namespace".to_owned());
-                    let report = KernelReport::Attached(call, result);
-                    return self.node.handle_kernel(report, clock::now());
-                };
-                Job::Attach { call, link, lock, descriptors }
+    fn connect(&mut self, call: CallId, link: Box<ContainerLink>) {
+        match self.waiting.get_mut(&call).and_then(|waiting| waiting.descriptors.take()) {
+            Some(descriptors) => self.send_job(Job::Connect(call, link, descriptors)),
+            None => {
+                let result = Err("the call came without the descriptors of the namespace".to_owned());
+                self.node.handle_kernel(KernelReport::Attached(call, result), clock::now());
             }
-            KernelJob::Detach(key) => Job::Detach(key),
-            KernelJob::SetPort(key, up) => Job::SetPort(key, up),
-            KernelJob::Fence(call) => Job::Fence(call),
-            KernelJob::Remotes(remotes) => Job::Remotes(remotes),
-            KernelJob::Isolate(isolation) => Job::Isolate(isolation),
-        };
-        self.send_job(job);
+        }
     }
 
     fn send_job(&self, job: Job) {
@@ -356,12 +348,11 @@ impl Daemon {
     fn handle_answer(&mut self, answer: Answer) {
         match answer {
             Answer::Report(report) => {
-                if matches!(report, KernelReport::Fastpath(Ok(()))) {
+                if let KernelReport::Applied(Outcome { has_vxlan: true, links: Some(_), .. }) = &report {
                     self.prober.open();
                 }
                 self.node.handle_kernel(report, clock::now());
             }
-            Answer::Links(links) => self.node.handle_links(&links, clock::now()),
             Answer::Inspected(call, result) => self.answer(call, result),
             Answer::TornDown(call, errors) => self.finish_leaving(call, errors),
         }
@@ -498,25 +489,15 @@ impl Parts {
         for (peer, remote) in &desired.remotes {
             desired.inherited.forget(RemoteId(peer.as_u64()), remote);
         }
-        let Convergence { bridge, fastpath, direct, unmet: _, isolation: _ } =
-            kernel::converge_kernel(&mut resources.fastpath, &desired).await;
-        bridge?;
+        let mut outcome = Outcome::default();
+        kernel::apply(&mut resources.fastpath, &desired, &Changed::everything(), &mut outcome).await;
+        outcome.problems.check(Part::Bridge).map_err(anyhow::Error::msg)?;
+        ensure!(outcome.links.is_some(), "the kernel does not list its interfaces");
         let range = config.range.filter(|_| config.direct.is_some());
         let mut prober = Prober::new(resources.fastpath.bridge().clone(), range);
-        if let Some(ready) = fastpath {
-            match &ready {
-                Ok(()) => prober.open(),
-                Err(reason) => tracing::warn!(
-                    reason,
-                    "fastpath does not work, so sleeve is used; the router keeps trying"
-                ),
-            }
-            node.handle_kernel(KernelReport::Fastpath(ready), clock::now());
+        if outcome.has_vxlan {
+            prober.open();
         }
-        if let Some(card) = direct {
-            node.handle_kernel(KernelReport::Direct(card), clock::now());
-        }
-        node.handle_links(&resources.fastpath.adopt().await?.into_iter().collect::<Vec<_>>(), clock::now());
         let (events_in, events) = mpsc::channel(EVENTS);
         let data = config.sleeve.then(|| {
             let config = DataplaneConfig {
@@ -531,6 +512,7 @@ impl Parts {
             dataplane::spawn(config, events_in)
         });
         let data = data.transpose().context("cannot start sleeve")?;
+        node.handle_kernel(KernelReport::Applied(outcome), clock::now());
         Ok(Self { node, desired, prober, data, events })
     }
 }

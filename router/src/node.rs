@@ -11,6 +11,7 @@
 //! | `Addresses` | what the allocator was asked for, and why |
 //! | `names::Directory` | the names of all containers |
 //! | `Traffic` | network policies: which connections are allowed |
+//! | `Wishes` | what the kernel must look like, and which calls wait for that |
 //! | `Durability` | what waits until the state is on disk |
 
 mod addresses;
@@ -33,6 +34,7 @@ mod state;
 mod status;
 mod traffic;
 mod votes;
+mod wishes;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -40,14 +42,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::{ApiError, Response};
-use weft_fastpath::{MacAddr, ProbeEvent, Remote, StandingLink};
+use weft_fastpath::{MacAddr, ProbeEvent, Remote};
 use weft_gossip::{ChannelName, Connected, ConnectionId, Input, Mesh, PeerName};
 
 pub use config::{KernelConfig, NodeConfig};
-pub use desired::{DesiredHost, DesiredKernel, Tunnel};
-pub use output::{CallId, Inspection, KernelJob, KernelReport, Output};
+pub use desired::{Changed, DesiredHost, DesiredKernel, Tunnel};
+pub use output::{CallId, Inspection, KernelReport, Output};
 pub use state::State;
 pub(crate) use status::{SPLIT_ADVICE, without_secret};
+pub use wishes::{Outcome, Wish};
 
 use crate::carrier::{Carriers, Way};
 use crate::dataplane::{Counters, Event};
@@ -63,6 +66,7 @@ use network::Network;
 use ping::Pings;
 use traffic::Traffic;
 use votes::Votes;
+use wishes::Wishes;
 
 /// The gossip channel for the ownership of addresses.
 const ADDRESSES: ChannelName = ChannelName::new("ipam");
@@ -86,6 +90,7 @@ pub struct Node {
     containers: Containers,
     names: names::Directory,
     traffic: Traffic,
+    wishes: Wishes,
     durability: Durability<Deferred>,
     lookups: Lookups,
     votes: Votes,
@@ -98,8 +103,6 @@ pub struct Node {
     incarnation: u64,
     /// Whether the name server answers, or why not; `None` until it has tried, and with `--no-dns`.
     name_server: Option<Result<(), String>>,
-    /// Whether the bridge is set up, or the error; `None` until the first attempt.
-    bridge: Option<Result<(), String>>,
     /// Whether the log already says "ready". It says so only once.
     logged_ready: bool,
     /// This router is leaving the cluster and accepts no more connections.
@@ -165,7 +168,7 @@ impl Node {
             counted: counters::Counted::default(),
             incarnation: incarnation.0,
             name_server: None,
-            bridge: None,
+            wishes: Wishes::default(),
             logged_ready: false,
             leaving: false,
             outputs: VecDeque::new(),
@@ -238,46 +241,53 @@ impl Node {
         self.reply_all(answers, now);
     }
 
-    /// Handles the result of a kernel job, or a change that the kernel made by itself.
+    /// Handles a report of the kernel task.
     pub fn handle_kernel(&mut self, report: KernelReport, now: Instant) {
         match report {
-            KernelReport::Converged(result) => {
-                self.counted.kernel("bridge", &result);
-                self.bridge = Some(result);
-                self.log_ready();
-            }
+            KernelReport::Applied(outcome) => self.handle_outcome(outcome, now),
             KernelReport::Attached(call, result) => {
-                self.counted.kernel("attach", &result);
+                if result.is_err() {
+                    self.counted.kernel_failure("attach");
+                }
                 self.containers.attached(call, result);
             }
-            KernelReport::Isolated { asked, result } => {
-                self.counted.kernel("policies", &result);
-                self.traffic.enforced(asked, result);
-                self.answer_enforced(now);
-            }
             KernelReport::Dropped(more) => self.traffic.count_dropped(more),
-            KernelReport::Fenced(call) => match self.containers.take_refusal(call) {
-                Some(refusal) => self.outputs.push_back(Output::Reply(call, Err(refusal))),
-                None => self.reply(call, Ok(output::done()), now),
-            },
-            KernelReport::Fastpath(ready) => {
-                self.counted.kernel("fastpath", &ready);
-                self.network.carriers.handle_kernel(ready, now);
-            }
-            KernelReport::Direct(card) => {
-                self.counted.kernel("direct", &card.as_ref().map(|_| ()).map_err(Clone::clone));
-                self.network.carriers.handle_direct(card, now);
-            }
-            KernelReport::Failed(change, error) => self.counted.kernel(change, &Err(error)),
             KernelReport::Learned { mac, there } => self.network.learned(mac, there, now),
         }
         self.settle(now);
     }
 
-    /// Compares the attachments with the container links that exist in the kernel.
-    pub fn handle_links(&mut self, standing: &[StandingLink], now: Instant) {
-        self.containers.handle_links(standing, now);
-        self.settle(now);
+    /// Tells each part what concerns it of the kernel's state.
+    fn handle_outcome(&mut self, mut outcome: Outcome, now: Instant) {
+        for (part, problem) in outcome.problems.iter().filter(|(part, _)| part.is_ours()) {
+            // Whenever the links are read, what has failed was tried again.
+            if outcome.links.is_some() || !self.wishes.knows(problem) {
+                self.counted.kernel_failure(part.name());
+            }
+        }
+        let before = self.wishes.outcome();
+        if let Some(ready) = outcome.fastpath()
+            && before.and_then(Outcome::fastpath).as_ref() != Some(&ready)
+        {
+            self.network.carriers.handle_kernel(ready, now);
+        }
+        if let Some(card) = outcome.direct()
+            && before.and_then(Outcome::direct).as_ref() != Some(&card)
+        {
+            self.network.carriers.handle_direct(card, now);
+        }
+        let links = outcome.links.take();
+        for (call, answer) in self.wishes.applied(outcome) {
+            match answer {
+                // A refusal does not wait for the disk, which may be its reason.
+                Err(_) if self.durability.is_failing() => self.outputs.push_back(Output::Reply(call, answer)),
+                answer => self.reply(call, answer, now),
+            }
+        }
+        if let Some(links) = links {
+            self.containers.handle_links(&links, now);
+        }
+        self.log_ready();
     }
 
     /// Handles that the name server begins to answer, or cannot do so any more.
@@ -397,7 +407,8 @@ impl Node {
     /// When the bytes are no policies.
     pub fn load_policies(&mut self, bytes: &[u8], now: Instant) -> Result<(), serde_json::Error> {
         self.traffic.load(bytes, now)?;
-        self.update_isolation();
+        self.wishes.change_host();
+        self.settle(now);
         Ok(())
     }
 
@@ -406,7 +417,7 @@ impl Node {
         self.traffic.save()
     }
 
-    /// Returns what the kernel must know of every peer at start. Later changes are sent as jobs.
+    /// Returns what the kernel must know of every peer at start. Later changes are sent as wishes.
     #[must_use]
     pub fn remotes(&self) -> BTreeMap<PeerName, Remote> {
         self.network.remotes()

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::errno::Errno;
 
@@ -28,6 +30,10 @@ const ROUNDS: usize = 4;
 /// The multicast groups of netfilter netlink that report every change to any table, as a mask (`NFNLGRP_NFTABLES`).
 pub const NEWS_GROUPS: u32 = 1 << 6;
 
+/// Counts the transactions of several connections, so that none takes those of another for a foreign change.
+#[derive(Debug, Clone, Default)]
+pub struct OwnTransactions(Arc<AtomicU32>);
+
 /// Reads and changes one table.
 pub struct Connection {
     place: Place,
@@ -35,6 +41,7 @@ pub struct Connection {
     socket: Result<Socket, Error>,
     /// The generation that was read last, and the table in it.
     seen: Option<(u32, TableState)>,
+    own: OwnTransactions,
 }
 
 impl Connection {
@@ -42,7 +49,13 @@ impl Connection {
     pub fn open(place: Place) -> Self {
         let opened = Socket::open(encode::family(place.family));
         let socket = opened.map_err(|error| Error::new(&place, "", "open netlink for", &error));
-        Self { place, socket, seen: None }
+        Self { place, socket, seen: None, own: OwnTransactions::default() }
+    }
+
+    /// Counts its transactions together with connections to other tables.
+    #[must_use]
+    pub fn sharing(self, own: &OwnTransactions) -> Self {
+        Self { own: own.clone(), seen: None, ..self }
     }
 
     /// Which table it is.
@@ -55,14 +68,13 @@ impl Connection {
     }
 
     /// Carries out the changes that `plan` returns for the existing table, until it returns none. A kernel without
-    /// nf_tables has no table, which is right when none is `wanted`. The kernel answers within the call, so there is
+    /// nf_tables has no table, which is right when none is wanted. The kernel answers within the call, so there is
     /// nothing to wait for.
     ///
     /// # Errors
     /// When this kernel has no nf_tables, or refuses (then packets pass as before), or somebody undoes the changes.
     pub fn converge(
         &mut self,
-        wanted: bool,
         plan: impl Fn(Option<&Table>) -> Vec<TableChange>,
     ) -> Result<Vec<TableChange>, Error> {
         let mut done = Vec::new();
@@ -70,7 +82,7 @@ impl Connection {
         for _ in 0..ROUNDS {
             let changes = match self.look() {
                 Ok(()) => self.seen.as_ref().map(|(_, state)| plan(state.table.as_ref())).unwrap_or_default(),
-                Err(error) if !wanted && error.is(&[libc::EOPNOTSUPP]) => return Ok(done),
+                Err(error) if error.is(&[libc::EOPNOTSUPP]) && plan(None).is_empty() => return Ok(done),
                 Err(error) => return Err(error),
             };
             let Some(change) = changes.first() else { return Ok(done) };
@@ -91,6 +103,15 @@ impl Connection {
             }
         }
         Err(open)
+    }
+
+    /// Removes the table; returns whether there was one.
+    ///
+    /// # Errors
+    /// As [`Self::converge`].
+    pub fn remove(&mut self) -> Result<bool, Error> {
+        let what = self.place.what;
+        Ok(!self.converge(|found| Table::plan(None, found, what))?.is_empty())
     }
 
     /// Brings what we have seen up to date. One lost answer must not look like a kernel without nf_tables, so it tries
@@ -133,11 +154,13 @@ impl Connection {
             && self.generation()? == then.wrapping_add(1)
         {
             changes.iter().for_each(|change| state.after(change));
-            self.seen = Some((then.wrapping_add(1), state));
+            self.own.0.fetch_add(1, Ordering::Relaxed);
+            self.seen = Some((then, state));
         }
         Ok(())
     }
 
+    /// Returns the generation of the rule set, not counting our own transactions.
     fn generation(&self) -> Result<u32, Error> {
         let answer =
             self.socket()?.get(NFT_MSG_GETGEN, |_| {}).map_err(|error| match error.raw_os_error() {
@@ -145,7 +168,8 @@ impl Connection {
                 Some(libc::EINVAL) => Error::new(&self.place, "", "read", &Errno::EOPNOTSUPP.into()),
                 _ => Error::new(&self.place, "", "read", &error),
             })?;
-        decode::generation(&answer).ok_or_else(|| {
+        let own = self.own.0.load(Ordering::Relaxed);
+        decode::generation(&answer).map(|all| all.wrapping_sub(own)).ok_or_else(|| {
             Error::new(&self.place, "", "read", &io::Error::other("no generation in the answer"))
         })
     }
@@ -243,10 +267,11 @@ mod tests {
     fn without_a_socket_an_unwanted_table_is_absent_and_a_wanted_one_is_an_error() {
         let place = Place { family: Family::Inet, name: "weft".to_owned(), what: "filter" };
         let missing = Error::new(&place, "", "open netlink for", &Errno::EPROTONOSUPPORT.into());
-        let mut connection = Connection { place, socket: Err(missing.clone()), seen: None };
+        let mut connection =
+            Connection { place, socket: Err(missing.clone()), seen: None, own: OwnTransactions::default() };
         let table = Table::default();
-        assert_eq!(connection.converge(false, |found| Table::plan(None, found, "filter")), Ok(vec![]));
+        assert_eq!(connection.converge(|found| Table::plan(None, found, "filter")), Ok(vec![]));
         let wanted = |found: Option<&Table>| Table::plan(Some((&table, "")), found, "filter");
-        assert_eq!(connection.converge(true, wanted), Err(missing));
+        assert_eq!(connection.converge(wanted), Err(missing));
     }
 }

@@ -44,7 +44,7 @@ mod wire;
 
 pub use chain::{ForeignChain, FoundChain};
 pub use change::TableChange;
-pub use connection::{Connection, NEWS_GROUPS};
+pub use connection::{Connection, NEWS_GROUPS, OwnTransactions};
 pub use error::Error;
 pub use table::{
     Base, Bound, Chain, Count, Element, Expression, Family, Header, Key, Limit, Meta, Place, Rule, Set,

@@ -47,8 +47,7 @@ impl DirectPath {
         };
         let table = desired.table(&self.bridge, self.ways(index, &card)?);
         let summary = desired.to_string();
-        self.rules
-            .converge(true, |found| Table::plan(Some((&table, summary.as_str())), found, direct::WHAT))?;
+        self.rules.converge(|found| Table::plan(Some((&table, summary.as_str())), found, direct::WHAT))?;
         Ok(card)
     }
 
@@ -78,8 +77,7 @@ impl DirectPath {
     /// # Errors
     /// When the kernel refuses.
     pub fn remove(&mut self) -> Result<bool, Error> {
-        let removed = self.rules.converge(false, |found| Table::plan(None, found, direct::WHAT))?;
-        Ok(!removed.is_empty())
+        Ok(self.rules.remove()?)
     }
 
     /// Returns the MAC addresses from which packets without a tunnel are accepted now.

@@ -1,80 +1,121 @@
-//! What we have in the host's firewall: the filter for VXLAN, the rules for containers, and network policies.
+//! Reads and writes our tables in the host's firewall. `tables.rs` lists them.
 
-mod filter;
-mod isolation;
-mod policy;
+mod forward;
 
-use weft_nftables::{Connection, Family, ForeignChain, TableChange};
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use weft_nftables::{Connection, OwnTransactions, Place, TableChange, TableState};
 
 use super::Teardown;
-use crate::isolation::{Isolation, Which};
+use crate::error::Error;
+use crate::isolation::Isolation;
 use crate::names::BridgeName;
-use crate::policy::{self as rules, Policy, PolicyChange};
+use crate::policy::Policy;
+use crate::problem::Part;
+use crate::tables::{OwnTable, tables};
 
-pub use isolation::DropCounts;
-pub(super) use isolation::check_bridge_netfilter;
-pub use policy::PolicyReport;
+pub use forward::{ForwardChains, ForwardReport};
+
+/// The settings of `br_netfilter`, which exist while it is loaded.
+const BRIDGE_NETFILTER: &str = "/proc/sys/net/bridge";
+
+/// How many packets were dropped, by chain and reason.
+pub type DropCounts = BTreeMap<(String, String), u64>;
 
 /// Reads and changes what one bridge needs in the host's firewall.
 pub struct Firewall {
-    bridge: BridgeName,
-    filter: Connection,
-    masquerade: Connection,
-    masquerade6: Connection,
-    ports: Connection,
-    forward: ForeignChain,
-    forward6: ForeignChain,
-    isolation: [(Which, Connection); 2],
+    connections: Vec<(Part, Connection)>,
+    /// Our rules in the host's FORWARD chains.
+    pub forward: ForwardChains,
 }
 
 impl Firewall {
     pub(super) fn open(bridge: BridgeName) -> Self {
-        Self {
-            filter: Connection::open(crate::filter::place(&bridge)),
-            masquerade: Connection::open(rules::masquerade_place(&bridge)),
-            masquerade6: Connection::open(rules::masquerade6_place(&bridge)),
-            ports: Connection::open(rules::ports_place(&bridge)),
-            forward: rules::forward_chain(Family::Ipv4),
-            forward6: rules::forward_chain(Family::Ipv6),
-            isolation: [Which::Packets, Which::Frames]
-                .map(|which| (which, Connection::open(which.place(&bridge)))),
-            bridge,
+        let own = OwnTransactions::default();
+        let connections = tables(&bridge, None, &Policy::default(), &Isolation::default())
+            .into_iter()
+            .map(|table| (table.part, Connection::open(table.place).sharing(&own)))
+            .collect();
+        Self { connections, forward: ForwardChains::open(bridge) }
+    }
+
+    fn position(&self, place: &Place) -> Result<usize, Error> {
+        let position = self.connections.iter().position(|(_, connection)| connection.place() == place);
+        position.ok_or_else(|| Error::refused(place.to_string(), "it is not a table of this bridge"))
+    }
+
+    /// Reads a table, and what its rules have counted.
+    ///
+    /// # Errors
+    /// When this kernel has no nf_tables, or refuses, or others change the table faster than it can be read.
+    pub fn observe(&self, place: &Place) -> Result<TableState, Error> {
+        let (_, connection) = &self.connections[self.position(place)?];
+        Ok(connection.observe()?.1)
+    }
+
+    /// Returns what [`Self::converge`] would change, and changes nothing.
+    ///
+    /// # Errors
+    /// As [`Self::observe`], unless the table is not wanted.
+    pub fn plan(&self, table: &OwnTable<'_>) -> Result<Vec<TableChange>, Error> {
+        match self.observe(&table.place) {
+            Ok(state) => Ok((table.plan)(state.table.as_ref())),
+            Err(_) if (table.plan)(None).is_empty() => Ok(Vec::new()),
+            Err(error) => Err(error),
         }
+    }
+
+    /// Makes a table what is wanted, and returns what was changed. The kernel answers within the call: for a source filter with
+    /// a thousand peers, finding that all is right takes 0.2 ms, one more peer 0.4 ms, and the whole table 2 ms.
+    ///
+    /// # Errors
+    /// When this kernel has no nf_tables (unless the table is not wanted), or refuses (then nothing was changed); or Restless
+    /// when somebody undoes our changes.
+    pub fn converge(&mut self, table: &OwnTable<'_>) -> Result<Vec<TableChange>, Error> {
+        let position = self.position(&table.place)?;
+        let (_, connection) = &mut self.connections[position];
+        Ok(connection.converge(&table.plan)?)
+    }
+
+    /// Returns how many packets the tables of a part have dropped. A chain that is written again begins at zero.
+    ///
+    /// # Errors
+    /// When the kernel refuses to show its tables.
+    pub fn dropped(&self, by: Part) -> Result<DropCounts, Error> {
+        let mut dropped = DropCounts::new();
+        for (_, connection) in self.connections.iter().filter(|(part, _)| *part == by) {
+            dropped.extend(connection.counts()?.into_iter().map(|(rule, count)| (rule, count.packets)));
+        }
+        Ok(dropped)
     }
 
     /// Removes everything. An error does not stop it.
     pub(super) async fn teardown(&mut self, done: &mut Teardown) {
-        match self.teardown_filter() {
-            Ok(true) => done.removed.push(self.filter.place().to_string()),
-            Ok(false) => {}
-            Err(error) => done.errors.push(error),
-        }
-        self.teardown_policy(done).await;
-        match self.converge_isolation(&Isolation::default()) {
-            Ok(changes) => {
-                let removed = |(_, table): &(Which, Connection)| {
-                    let deleted = TableChange::Delete { what: table.place().what };
-                    changes.contains(&deleted).then(|| table.place().to_string())
-                };
-                done.removed.extend(self.isolation.iter().filter_map(removed));
+        for (_, connection) in &mut self.connections {
+            match connection.remove() {
+                Ok(true) => done.removed.push(connection.place().to_string()),
+                Ok(false) => {}
+                Err(error) => done.errors.push(error.into()),
             }
-            Err(error) => done.errors.push(error),
         }
-    }
-
-    async fn teardown_policy(&mut self, done: &mut Teardown) {
-        let report = self.converge_policy(&Policy::default()).await;
+        let report = self.forward.converge(&Policy::default()).await;
         for change in report.changes {
-            let tables = [&self.ports, &self.masquerade, &self.masquerade6].map(Connection::place);
-            done.removed.push(match change {
-                PolicyChange::Table(TableChange::Delete { what }) => {
-                    let table = tables.into_iter().find(|table| table.what == what);
-                    table.map_or_else(|| what.to_owned(), ToString::to_string)
-                }
-                PolicyChange::Table(change) => change.to_string(),
-                PolicyChange::Forward(change) => format!("rule in the FORWARD chain of {}", change.backend()),
-            });
+            done.removed.push(format!("rule in the FORWARD chain of {}", change.backend()));
         }
         done.errors.extend(report.unmet);
     }
+}
+
+/// Checks that a bridge can pass packets to the host's firewall, which network policies need.
+///
+/// # Errors
+/// Refused, with what to do, when the kernel module for that is not loaded.
+pub fn check_bridge_netfilter() -> Result<(), Error> {
+    if Path::new(BRIDGE_NETFILTER).exists() {
+        return Ok(());
+    }
+    let cause = "the kernel shows packets between containers to no firewall, because its module br_netfilter is not loaded: \
+                 run `modprobe br_netfilter`, and name it in /etc/modules-load.d for the next start of this host";
+    Err(Error::refused("network policies", cause))
 }

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
+use weft_nftables::TableState;
 
 use super::*;
 use crate::mac::MacAddr;
+use crate::{Isolation, tables};
 
 fn lock(last: u8) -> Lock {
     let address = Ipv4Addr::new(10, 32, 0, last);
@@ -25,21 +27,43 @@ fn wish() -> Policy {
     }
 }
 
+/// A picture of the host's firewall: our tables by what they are for, and the FORWARD chains.
+#[derive(Default)]
+struct PolicyState {
+    tables: BTreeMap<&'static str, TableState>,
+    forward: BTreeMap<Backend, ForwardChain>,
+}
+
+#[derive(Debug, PartialEq)]
+enum PolicyChange {
+    Table(&'static str, TableChange),
+    Forward(ForwardChange),
+}
+
+fn plan_policy(bridge: &BridgeName, desired: &Policy, actual: &PolicyState) -> Vec<PolicyChange> {
+    let mut changes = Vec::new();
+    for table in tables(bridge, None, desired, &Isolation::default()) {
+        let what = table.place.what;
+        let found = actual.tables.get(what).and_then(|state| state.table.as_ref());
+        changes.extend((table.plan)(found).into_iter().map(|change| PolicyChange::Table(what, change)));
+    }
+    changes.extend(plan_forward(desired, &actual.forward).into_iter().map(PolicyChange::Forward));
+    changes
+}
+
 fn lines(desired: &Policy, actual: &PolicyState) -> Vec<String> {
-    plan_policy(&BridgeName::default(), desired, actual).iter().map(ToString::to_string).collect()
+    let line = |change: &PolicyChange| match change {
+        PolicyChange::Table(_, change) => change.to_string(),
+        PolicyChange::Forward(change) => change.to_string(),
+    };
+    plan_policy(&BridgeName::default(), desired, actual).iter().map(line).collect()
 }
 
 /// What the kernel would show after these changes.
 fn run(actual: &mut PolicyState, changes: &[PolicyChange]) {
     for change in changes {
         match change {
-            PolicyChange::Table(change) if change.to_string().contains(MASQUERADE6) => {
-                actual.masquerade6.after(change);
-            }
-            PolicyChange::Table(change) if change.to_string().contains(MASQUERADE) => {
-                actual.masquerade.after(change);
-            }
-            PolicyChange::Table(change) => actual.ports.after(change),
+            PolicyChange::Table(what, change) => actual.tables.entry(what).or_default().after(change),
             PolicyChange::Forward(ForwardChange::Insert { backend, accept, before }) => {
                 let rules = &mut actual.forward.get_mut(backend).unwrap().rules;
                 let place = |before| rules.iter().position(|(at, _)| at == before).expect("it stands");

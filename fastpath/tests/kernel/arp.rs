@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use weft_fastpath::{MacAddr, Policy, Underlay};
 
+use crate::firewall::dropped_at_ports;
 use crate::masquerade::converge;
 use crate::mesh::mesh;
 use crate::packet::{Tap, arp_request};
 use crate::vxlan::containers;
-use crate::world::{Namespace, attach, fastpath, link};
+use crate::world::{Namespace, attach, link};
 
 const SHORT: Duration = Duration::from_millis(200);
 const HERE: [u8; 4] = [10, 32, 0, 1];
@@ -56,8 +57,7 @@ fn a_request_for_a_container_of_this_host_stays_and_all_others_travel() {
     assert_eq!(converge(host, &policy), Vec::<String>::new(), "what is read back is what was written");
     assert_eq!(arrives(container, &request(HERE, NEIGHBOUR)), stays);
     assert_eq!(arrives((host, "weft"), &request(UNKNOWN, NEIGHBOUR)), stays, "the host itself asks");
-    let state = host.block_on(|| async { fastpath().firewall.observe_policy().await }).unwrap();
-    assert_eq!(state.dropped()["ARP for a container of this host"].packets, 4, "two frames, two uplinks");
+    assert_eq!(dropped_at_ports(&host)["ARP for a container of this host"], 4, "two frames, two uplinks");
 
     let mut reply = request(HERE, NEIGHBOUR);
     reply[21] = 2;

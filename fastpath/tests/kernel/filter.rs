@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use weft_fastpath::{BridgeName, Fastpath, Filter, FilterChange, FilterState, Monitor, plan_filter};
 
+use crate::firewall::{plan_removal, read_filter, write_filter};
 use crate::world::{Namespace, fastpath};
 
 const SOON: Duration = Duration::from_secs(2);
@@ -46,7 +47,7 @@ fn nft(arguments: &str) -> String {
 
 /// Converges as a router that has just started would.
 pub(crate) fn converge(filter: Option<&Filter>) -> Vec<FilterChange> {
-    fastpath().firewall.converge_filter(filter).unwrap()
+    write_filter(&mut fastpath(), filter)
 }
 
 /// Runs in a new namespace, on a runtime.
@@ -126,18 +127,18 @@ fn what_was_written_is_found_as_it_was_wanted_and_a_restart_changes_nothing() {
         alone(|| {
             let filter = Filter { destination, ..filter() };
             let mut fastpath = fastpath();
-            assert_eq!(fastpath.firewall.observe_filter().unwrap(), FilterState::default());
+            assert_eq!(read_filter(&fastpath), FilterState::default());
             let create = plan_filter(Some(&filter), &FilterState::default());
-            assert_eq!(fastpath.firewall.converge_filter(Some(&filter)).unwrap(), create);
-            assert_eq!(fastpath.firewall.converge_filter(Some(&filter)).unwrap(), []);
-            assert_eq!(fastpath.firewall.observe_filter().unwrap().table, Some(filter.table()));
+            assert_eq!(write_filter(&mut fastpath, Some(&filter)), create);
+            assert_eq!(write_filter(&mut fastpath, Some(&filter)), []);
+            assert_eq!(read_filter(&fastpath).table, Some(filter.table()));
 
             let before = nft("-a list ruleset");
             assert_eq!(converge(Some(&filter)), [], "another process finds it right");
             assert_eq!(nft("-a list ruleset"), before);
-            assert!(fastpath.firewall.teardown_filter().unwrap());
+            assert_eq!(write_filter(&mut fastpath, None).len(), 1);
             assert_eq!(nft("list ruleset"), "");
-            assert!(!fastpath.firewall.teardown_filter().unwrap(), "there is none any more");
+            assert_eq!(write_filter(&mut fastpath, None), [], "there is none any more");
         });
     }
 }
@@ -148,21 +149,17 @@ fn elements_come_and_go_and_the_rules_stay() {
         let rules = || nft("-a -s list chain inet weft-weft vxlan");
         let mut fastpath = fastpath();
         let mut filter = filter();
-        fastpath.firewall.converge_filter(Some(&filter)).unwrap();
+        write_filter(&mut fastpath, Some(&filter));
         let before = rules();
         filter.sources = BTreeSet::from([ip("192.0.2.3"), ip("192.0.2.4"), ip("2001:db8::3")]);
         filter.mesh_tcp.insert(16783);
-        let changes = fastpath.firewall.converge_filter(Some(&filter)).unwrap();
+        let changes = write_filter(&mut fastpath, Some(&filter));
         assert_eq!(changes.len(), 5, "{changes:?}");
         assert_eq!(rules(), before);
-        assert_eq!(
-            fastpath.firewall.observe_filter().unwrap().table,
-            Some(filter.table()),
-            "as it was foreseen"
-        );
+        assert_eq!(read_filter(&fastpath).table, Some(filter.table()), "as it was foreseen");
 
         filter.vxlan_port = Some(4789);
-        let changes = fastpath.firewall.converge_filter(Some(&filter)).unwrap();
+        let changes = write_filter(&mut fastpath, Some(&filter));
         assert!(matches!(changes[..], [FilterChange::Replace { .. }]), "{changes:?}");
         assert_eq!(converge(Some(&filter)), []);
     });
@@ -172,7 +169,7 @@ fn elements_come_and_go_and_the_rules_stay() {
 fn what_others_do_to_it_is_repaired_and_what_is_theirs_is_left_alone() {
     alone(|| {
         let mut fastpath = fastpath();
-        fastpath.firewall.converge_filter(Some(&filter())).unwrap();
+        write_filter(&mut fastpath, Some(&filter()));
         let handle = |rule: &str| {
             let shown = nft("-a list table inet weft-weft");
             let line = shown.lines().find(|line| line.contains(rule)).expect("a rule");
@@ -207,19 +204,14 @@ fn what_others_do_to_it_is_repaired_and_what_is_theirs_is_left_alone() {
             nft("add chain inet theirs input { type filter hook input priority 0 ; policy drop ; }");
             nft(deed);
             let theirs = nft("list tables").contains("theirs");
-            let lines: Vec<String> = fastpath
-                .firewall
-                .converge_filter(Some(&filter()))
-                .unwrap()
-                .iter()
-                .map(ToString::to_string)
-                .collect();
+            let lines: Vec<String> =
+                write_filter(&mut fastpath, Some(&filter())).iter().map(ToString::to_string).collect();
             assert_eq!(lines, [said], "{deed}");
-            assert_eq!(fastpath.firewall.observe_filter().unwrap().table, Some(filter().table()), "{deed}");
+            assert_eq!(read_filter(&fastpath).table, Some(filter().table()), "{deed}");
             assert_eq!(nft("list tables").contains("theirs"), theirs, "{deed}");
         }
         nft(&format!("delete rule inet weft-weft vxlan handle {}", handle("not from a peer")));
-        assert_eq!(fastpath.firewall.converge_filter(Some(&filter())).unwrap().len(), 1);
+        assert_eq!(write_filter(&mut fastpath, Some(&filter())).len(), 1);
         assert_eq!(converge(Some(&filter())), []);
     });
 }
@@ -230,9 +222,9 @@ fn two_bridges_of_one_host_have_two_filters() {
         let other: BridgeName = "other".parse().unwrap();
         converge(Some(&filter()));
         let mut second = Fastpath::new(other).unwrap();
-        second.firewall.converge_filter(Some(&Filter::new(6794))).unwrap();
+        write_filter(&mut second, Some(&Filter::new(6794)));
         assert_eq!(converge(Some(&filter())), []);
-        assert!(second.firewall.teardown_filter().unwrap());
+        assert_eq!(write_filter(&mut second, None).len(), 1);
         assert_eq!(nft("list tables").trim(), "table inet weft-weft");
     });
 }
@@ -247,7 +239,9 @@ fn a_transaction_that_is_refused_in_part_changes_nothing_and_says_what_was_refus
             set: set.to_owned(),
             elements: BTreeSet::from([weft_nftables::Element::Address(ip("192.0.2.9"))]),
         };
-        let error = fastpath().firewall.apply_filter(&[element("sources4"), element("nothing")]).unwrap_err();
+        let mut table = weft_nftables::Connection::open(weft_fastpath::filter::place(&BridgeName::default()));
+        let error =
+            weft_fastpath::Error::from(table.apply(&[element("sources4"), element("nothing")]).unwrap_err());
         assert_eq!(error.errno(), Some(libc::ENOENT));
         assert!(error.to_string().contains("source filter weft-weft (elements of set nothing)"), "{error}");
         assert_eq!(nft("-a list ruleset"), before);
@@ -277,7 +271,7 @@ fn a_thousand_sources_take_milliseconds() {
     alone(|| {
         let (all, one_more) = (many(1000), many(1001));
         let fastpath = std::cell::RefCell::new(fastpath());
-        let wish = |filter: Option<&Filter>| fastpath.borrow_mut().firewall.converge_filter(filter).unwrap();
+        let wish = |filter: Option<&Filter>| write_filter(&mut fastpath.borrow_mut(), filter);
         let first = best(|| drop(wish(None)), || assert_eq!(wish(Some(&all)).len(), 1));
         let element = best(|| drop(wish(Some(&all))), || assert_eq!(wish(Some(&one_more)).len(), 1));
         let nothing = best(|| (), || assert_eq!(wish(Some(&one_more)), []));
@@ -339,13 +333,11 @@ fn tearing_down_removes_the_filter_last_and_says_so() {
     Namespace::new().block_on(|| async {
         fastpath().converge(&crate::world::wish()).await.unwrap();
         converge(Some(&filter()));
-        let plan = fastpath().firewall.plan_filter(None).unwrap();
-        let lines: Vec<String> = plan.iter().map(ToString::to_string).collect();
-        assert_eq!(lines, ["delete the source filter"]);
+        assert_eq!(plan_removal(&fastpath()), ["delete the source filter"]);
         let done = fastpath().teardown().await;
         assert_eq!(done.errors, []);
         assert_eq!(done.removed.last().map(String::as_str), Some("nftables table inet weft-weft"));
-        assert_eq!(fastpath().firewall.plan_filter(None).unwrap(), []);
+        assert!(plan_removal(&fastpath()).is_empty());
         assert_eq!(fastpath().teardown().await, weft_fastpath::Teardown::default());
     });
 }

@@ -147,8 +147,8 @@ fn a_chain_that_drops_nothing_is_left_alone_and_none_is_made() {
     for program in BOTH {
         world.host.run(|| run(program, "-P FORWARD ACCEPT"));
     }
-    let state = world.host.block_on(|| async { fastpath().firewall.observe_policy().await }).unwrap();
-    assert_eq!(state.forward.keys().copied().collect::<Vec<_>>(), [Backend::Nftables, Backend::Legacy]);
+    let state = world.host.block_on(|| async { fastpath().firewall.forward.chains().await }).unwrap();
+    assert_eq!(state.keys().copied().collect::<Vec<_>>(), [Backend::Nftables, Backend::Legacy]);
     assert_eq!(converge(&world.host, &wish()), Vec::<String>::new(), "open chains without rules");
     world.host.run(|| run("iptables-nft", "-P FORWARD DROP"));
     assert_eq!(converge(&world.host, &wish()).len(), 2);
@@ -182,7 +182,7 @@ fn two_bridges_of_one_host_have_rules_of_their_own() {
     let forward = Policy { forward: true, ..Policy::default() };
     world.host.block_on(|| async {
         let mut second = Fastpath::new(other).unwrap();
-        assert_eq!(second.firewall.converge_policy(&forward).await.changes.len(), 2);
+        assert_eq!(second.firewall.forward.converge(&forward).await.changes.len(), 2);
         assert_eq!(second.teardown().await.removed.len(), 2);
     });
     assert!(has_ours(&world.host, "iptables-nft"));

@@ -20,6 +20,7 @@ use weft_fastpath::filter::Dropped;
 use weft_fastpath::{DefaultRoute, Filter};
 
 use crate::filter::{converge, filter, ip, run};
+use crate::firewall::{read_filter, write_filter};
 use crate::world::{Namespace, attach, fastpath, link, wish_with};
 
 /// How long a packet may take that is to come.
@@ -86,7 +87,7 @@ impl World {
     /// Makes this the filter; drops are counted from here on.
     fn set(&self, filter: &Filter) {
         self.host.block_on(|| async {
-            fastpath().firewall.teardown_filter().unwrap();
+            write_filter(&mut fastpath(), None);
             converge(Some(filter));
         });
     }
@@ -98,7 +99,7 @@ impl World {
     }
 
     fn dropped(&self) -> Dropped {
-        self.host.block_on(|| async { fastpath().firewall.observe_filter().unwrap().dropped })
+        self.host.block_on(|| async { read_filter(&fastpath()).dropped })
     }
 }
 
@@ -248,7 +249,7 @@ fn a_container_reaches_no_mesh_port_of_any_host_and_everything_else() {
     assert_eq!(dropped.vxlan.packets, 0, "it came from containers");
     assert!(dropped.mesh.packets >= refused + 3, "{dropped:?}");
     // Without the filter all of it would get through: it is the filter that stops it.
-    world.host.block_on(|| async { fastpath().firewall.teardown_filter().unwrap() });
+    world.host.block_on(|| async { write_filter(&mut fastpath(), None) });
     for host in [(&world.host, BRIDGE), (&world.peer, PEER[0])] {
         assert!(arrives(&world.one, host, 6784), "{}", host.1);
         assert!(connects(&world.one, host, 6783, SOON), "{}", host.1);

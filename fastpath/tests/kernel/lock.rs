@@ -13,6 +13,7 @@ use std::time::Duration;
 use weft_fastpath::{Lock, MacAddr, Policy};
 
 use crate::filter::{ip, run};
+use crate::firewall::dropped_at_ports;
 use crate::masquerade::converge;
 use crate::packet::Tap;
 use crate::world::{Namespace, attach, fastpath, host, host_end, link, wish_with};
@@ -62,8 +63,7 @@ impl World {
     }
 
     fn dropped(&self) -> BTreeMap<String, u64> {
-        let state = self.host.block_on(|| async { fastpath().firewall.observe_policy().await }).unwrap();
-        state.dropped().iter().map(|(reason, count)| ((*reason).to_owned(), count.packets)).collect()
+        dropped_at_ports(&self.host)
     }
 }
 

@@ -11,6 +11,7 @@ mod capture;
 mod converge;
 mod direct;
 mod filter;
+mod firewall;
 mod forward;
 mod forwarding;
 mod host;

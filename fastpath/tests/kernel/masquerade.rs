@@ -10,9 +10,10 @@ use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use weft_fastpath::{DefaultRoute, Firewall, Masquerade, Policy, PolicyChange, PolicyReport};
+use weft_fastpath::{DefaultRoute, Firewall, Masquerade, Policy};
 
 use crate::filter::{ip, run};
+use crate::firewall::{plan_removal, write_policy};
 use crate::world::{Namespace, attach, fastpath, host, link, wish_with};
 
 const SOON: Duration = Duration::from_secs(2);
@@ -57,9 +58,7 @@ pub(crate) fn policy() -> Policy {
 
 /// Converges as a router that has just started would, and expects that all could be had.
 pub(crate) fn converge(host: &Namespace, policy: &Policy) -> Vec<String> {
-    let report = host.block_on(|| async { fastpath().firewall.converge_policy(policy).await });
-    assert_eq!(report.unmet, []);
-    report.changes.iter().map(ToString::to_string).collect()
+    host.block_on(|| async { write_policy(&mut fastpath(), policy).await })
 }
 
 /// Whom a question comes from, as the receiver sees it, and whether the answer gets back; None: it does not come.
@@ -176,11 +175,10 @@ fn nft_shows_the_masquerade_as_it_is_drawn_and_what_others_bend_comes_back() {
     }
     host.block_on(|| async {
         let mut fastpath = fastpath();
-        let plan = fastpath.firewall.plan_policy(&Policy::default()).await.unwrap();
-        assert_eq!(plan.iter().map(PolicyChange::to_string).collect::<Vec<_>>(), ["delete the masquerade"]);
+        assert_eq!(plan_removal(&fastpath), ["delete the masquerade"]);
         let done = fastpath.teardown().await;
         assert!(done.removed.contains(&"nftables table ip weft-weft".to_owned()), "{done:?}");
-        assert_eq!(fastpath.firewall.converge_policy(&Policy::default()).await, PolicyReport::default());
+        assert!(write_policy(&mut fastpath, &Policy::default()).await.is_empty());
     });
     assert_eq!(host.run(|| run("nft", "list ruleset")), "");
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use weft_fastpath::{BridgeName, LocalPorts, MacAddr, Policy, ProbeEvent, ProbeSocket, Underlay};
 
+use crate::firewall::dropped_at_ports;
 use crate::masquerade::converge;
 use crate::mesh::{Mesh, device, mesh, name};
 use crate::packet::{Tap, arp_request};
@@ -27,8 +28,7 @@ fn limited(broadcasts: u32, addresses: u32) -> (Mesh, Vec<Namespace>) {
 }
 
 fn dropped(mesh: &Mesh, reason: &str) -> u64 {
-    let state = mesh.hosts[0].block_on(|| async { fastpath().firewall.observe_policy().await }).unwrap();
-    state.dropped()[reason].packets
+    dropped_at_ports(&mesh.hosts[0])[reason]
 }
 
 /// Sends frames from the first container and counts those that reach the second.

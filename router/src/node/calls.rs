@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use weft_api::{ApiError, ErrorCode, Request, Response};
+use weft_fastpath::Part;
 use weft_gossip::PeerName;
 use weft_policy::{Object, Policies};
 
@@ -19,6 +20,7 @@ use super::lookup::{self, Found, Message};
 use super::names;
 use super::output::done;
 use super::status::CountersUse;
+use super::wishes::Pending;
 use super::{CallId, Deferred, Inspection, Node, Output};
 use crate::ipam::{self, IpamError, IpamState};
 
@@ -101,10 +103,7 @@ impl Node {
                 let lines = self.doctor(now);
                 return self.outputs.push_back(Output::Inspect(call, Inspection::Doctor(lines)));
             }
-            Request::Plan => {
-                let desired = Box::new(self.desired_host());
-                return self.outputs.push_back(Output::Inspect(call, Inspection::Plan(desired)));
-            }
+            Request::Plan => return self.outputs.push_back(Output::Inspect(call, Inspection::Plan)),
             Request::CniAdd(add) => match AttachRequest::of_pod(*add, &self.settings) {
                 Ok(request) => {
                     let pod = request.options.as_ref().and_then(|options| options.name.as_ref());
@@ -352,7 +351,7 @@ impl Node {
     fn set_policies(&mut self, call: CallId, policies: Policies, now: Instant) {
         match self.traffic.set_cluster(policies) {
             Ok(changed) => {
-                self.enforce(call, changed, Vec::new(), now);
+                self.enforce(call, changed, Vec::new());
                 self.containers.policies_changed();
             }
             Err(error) => self.reply(call, Err(error), now),
@@ -364,28 +363,24 @@ impl Node {
         self.traffic.set_elsewhere(self.names.elsewhere());
         let here = self.here();
         match self.traffic.set_host(policies, &here) {
-            Ok((changed, lines)) => self.enforce(call, changed, lines, now),
+            Ok((changed, lines)) => self.enforce(call, changed, lines),
             Err(error) => self.reply(call, Err(error), now),
         }
     }
 
     /// Answers a call when the policies that it has brought are on disk and in force.
-    fn enforce(&mut self, call: CallId, changed: bool, lines: Vec<String>, now: Instant) {
+    fn enforce(&mut self, call: CallId, changed: bool, lines: Vec<String>) {
         if changed {
             self.durability.change();
-            self.isolate_now();
         }
-        self.traffic.answer_when_enforced(call, lines);
-        self.answer_enforced(now);
+        self.wishes.answer_when_applied(call, Pending::Policies(lines));
     }
 
     /// Returns why no pod can be connected now. That no peer is reachable, or that one belongs to another cluster, is no
     /// reason: the runtime would take the node out of service, and with it the last one that can take over the pods.
     fn cni_status(&self, addresses: bool) -> Result<(), String> {
         // While the bridge is still being set up, a pod waits for it and is connected.
-        if let Some(Err(error)) = &self.bridge {
-            return Err(error.clone());
-        }
+        self.wishes.check(Part::Bridge).transpose()?;
         if self.durability.is_failing() {
             return Err("the state cannot be written to disk".to_owned());
         }

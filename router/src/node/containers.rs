@@ -21,14 +21,14 @@ use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::{ApiError, Response};
-use weft_fastpath::{ContainerLink, Lock, MacAddr};
+use weft_fastpath::{ContainerLink, MacAddr, PortId};
 
+use super::CallId;
 use super::addresses::Purpose;
 use super::attachments::{Attachment, Attachments, Exposure, LinkKey, Stage, Wiring};
 use super::config::Settings;
 use super::names::Names;
 use super::output::done;
-use super::{CallId, KernelJob};
 use crate::ipam::Command;
 use pod_names::PodNames;
 pub(super) use pods::PodOptions;
@@ -43,7 +43,7 @@ const EXPOSE_ID: &str = "/expose";
 /// What the control half has to do because of containers, in this order.
 #[derive(Debug)]
 pub(super) enum Output {
-    /// Save the state, and tell the other routers and the policies which addresses are here.
+    /// Save the state, and tell the kernel, the other routers and the policies which addresses are here.
     Changed,
     /// Save within a second that a container is connected. If the router crashes before that, its next start finds the link.
     Connected,
@@ -61,11 +61,11 @@ pub(super) enum Output {
     /// Give the container with this MAC address these names.
     Named(MacAddr, Names),
     /// Connect a container.
-    Attach(CallId, Box<ContainerLink>, Option<Lock>),
-    /// Have the kernel task do another job.
-    Kernel(KernelJob),
-    /// Have the kernel task bring links and firewall to the state that is desired now.
-    Converge,
+    Connect(CallId, Box<ContainerLink>),
+    /// Remove a container link.
+    Disconnect(PortId),
+    /// Answer a call when the kernel has followed all changes so far.
+    ReplyWhenApplied(CallId, Result<Response, ApiError>),
 }
 
 /// The checked arguments of a call that attaches a container.
@@ -116,9 +116,6 @@ pub(super) struct Containers {
     pods: CniJournal,
     pod_names: PodNames,
     attaching: BTreeMap<CallId, Attaching>,
-    /// Calls that are refused because the state could not be written, after their containers were connected. Each gets its error when
-    /// the container is disconnected again.
-    undoing: BTreeMap<CallId, ApiError>,
     /// Calls of the CNI plugin that wait for an address without attaching anything, and the id that each address is for.
     leasing: BTreeMap<CallId, String>,
     /// Whether the state of an earlier run is known. If it is lost, a link that is down may belong to a container that still runs.
@@ -145,7 +142,6 @@ impl Containers {
             pods,
             pod_names: PodNames::default(),
             attaching: BTreeMap::new(),
-            undoing: BTreeMap::new(),
             leasing: BTreeMap::new(),
             unknown_links: None,
             outputs: VecDeque::new(),
@@ -366,8 +362,7 @@ impl Containers {
         self.attachments.insert(attachment);
         self.outputs.push_back(Output::Changed);
         self.outputs.extend(names.map(|names| Output::Named(mac, names)));
-        let lock = self.lock(&key);
-        self.outputs.push_back(Output::Attach(call, link, lock));
+        self.outputs.push_back(Output::Connect(call, link));
     }
 
     /// The kernel task has connected the container, or has failed and undone its changes.
@@ -399,26 +394,19 @@ impl Containers {
             Ok(answer) if is_new => Output::Attached(call, attaching.key, answer),
             answer => Output::Reply(call, answer),
         };
-        self.outputs.extend([Output::Connected, answer, Output::Converge]);
+        self.outputs.extend([Output::Connected, answer]);
     }
 
     /// Disconnects a container again because the state could not be written. Then its call gets this error.
     pub(super) fn undo_attached(&mut self, call: CallId, key: &LinkKey, refusal: ApiError) {
         self.remove(key);
-        self.undoing.insert(call, refusal);
-        self.outputs.extend([Output::Kernel(KernelJob::Fence(call)), Output::Converge]);
-    }
-
-    /// Returns the error for a call whose container had to be disconnected again; `None` for all other calls.
-    pub(super) fn take_refusal(&mut self, call: CallId) -> Option<ApiError> {
-        self.undoing.remove(&call)
+        self.outputs.push_back(Output::ReplyWhenApplied(call, Err(refusal)));
     }
 
     /// Removes the attachment of a call that has failed, unless it existed before the call.
     fn undo(&mut self, key: &LinkKey) {
         if self.attachments.get(key).is_some_and(|attachment| attachment.stage == Stage::Begun) {
             self.forget(key);
-            self.outputs.push_back(Output::Converge);
         }
     }
 
@@ -446,10 +434,10 @@ impl Containers {
         for key in keys {
             self.remove(&key);
         }
-        self.outputs.extend([Output::Kernel(KernelJob::Fence(call)), Output::Converge]);
+        self.outputs.push_back(Output::ReplyWhenApplied(call, Ok(done())));
     }
 
-    /// Cancels or undoes an attachment; returns false if there is none. The kernel must be compared afterwards.
+    /// Cancels or undoes an attachment; returns false if there is none.
     fn remove(&mut self, key: &LinkKey) -> bool {
         let begun = self.cancel(key);
         let stood = self.attachments.get(key).is_some();
@@ -475,9 +463,7 @@ impl Containers {
 
     /// Removes an attachment, and has the kernel task remove its link.
     fn disconnect(&mut self, key: &LinkKey) {
-        // The kernel must disconnect the container before it is forgotten. Forgetting it removes its network policies, and as long as
-        // it is connected, it could then use connections that they forbid.
-        self.outputs.push_back(Output::Kernel(KernelJob::Detach(key.clone())));
+        self.outputs.extend(key.port().map(Output::Disconnect));
         self.forget(key);
     }
 
@@ -528,7 +514,7 @@ impl Containers {
                 exposure.addresses.push(net);
             }
         }
-        self.outputs.extend([Output::Changed, Output::Converge]);
+        self.outputs.push_back(Output::Changed);
     }
 
     /// Removes the host's addresses from the bridge.
@@ -536,7 +522,6 @@ impl Containers {
         if let Some(exposed) = self.exposed.take() {
             self.outputs.push_back(Output::Changed);
             self.release(EXPOSE_ID, &exposed.addresses);
-            self.outputs.push_back(Output::Converge);
         }
         self.reply(call, Ok(done()));
     }

@@ -38,11 +38,9 @@ impl Default for Counted {
 }
 
 impl Counted {
-    /// Counts a change of the kernel if it has failed.
-    pub(super) fn kernel(&mut self, change: &'static str, result: &Result<(), String>) {
-        if result.is_err() {
-            *self.kernel_failures.entry(change).or_default() += 1;
-        }
+    /// Counts a change of the kernel that has failed.
+    pub(super) fn kernel_failure(&mut self, change: &'static str) {
+        *self.kernel_failures.entry(change).or_default() += 1;
     }
 }
 

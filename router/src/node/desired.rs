@@ -1,19 +1,20 @@
 //! The desired state of this host's kernel as a whole: links and firewall, and the forwarding entries of all peers.
 //!
-//! The two parts arrive separately: changes of links and addresses wait until the state is on disk, changes of peers
-//! do not. Here they are combined into what [`weft_fastpath`] takes: links with forwarding entries
+//! It is the sum of all wishes so far ([`DesiredKernel::take`]), and [`Changed`] says which parts of it the kernel may not have
+//! yet. Here it is also turned into what [`weft_fastpath`] takes: links with forwarding entries
 //! ([`DesiredKernel::links`]), the source filter ([`DesiredKernel::filter`]), and the way without a tunnel
 //! ([`DesiredKernel::direct`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_fastpath::{
-    Desired, Direct, Filter, Forwarding, Isolation, MacAddr, Policy, Remote, RemoteId, Vxlan,
+    Desired, Direct, Filter, Forwarding, Isolation, MacAddr, Policy, PortId, Remote, RemoteId, Vxlan,
 };
 use weft_gossip::PeerName;
 
+use super::Wish;
 use crate::config::Ports;
 
 /// The VXLAN settings, which do not change while the router runs.
@@ -55,7 +56,88 @@ pub struct DesiredKernel {
     pub direct: Option<Direct>,
 }
 
+/// The parts of the kernel that may differ from the desired state, because of a wish or because others have changed them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changed {
+    /// Container links that must be removed.
+    pub gone: BTreeSet<PortId>,
+    /// Container links that must be taken down.
+    pub down: BTreeSet<PortId>,
+    /// Our nftables tables.
+    pub tables: bool,
+    /// The rules of other programs.
+    pub other_firewalls: bool,
+    /// Any interface, address or forwarding entry.
+    pub links: bool,
+    /// The forwarding entries of single peers: as they were, and as they must be.
+    pub peers: BTreeMap<RemoteId, (Option<Remote>, Option<Remote>)>,
+}
+
+impl Changed {
+    /// Marks everything, for the first comparison and the regular ones.
+    #[must_use]
+    pub fn everything() -> Self {
+        Self { tables: true, other_firewalls: true, links: true, ..Self::default() }
+    }
+
+    /// Whether the rules for packets without a tunnel may differ.
+    #[must_use]
+    pub fn direct(&self) -> bool {
+        let mut peers = self.peers.values().flat_map(|(before, after)| [before, after]).flatten();
+        self.links || self.other_firewalls || peers.any(|remote| remote.direct.is_some())
+    }
+}
+
 impl DesiredKernel {
+    /// Takes over a wish, and adds what it changes to `changed`.
+    pub fn take(&mut self, wish: Wish, changed: &mut Changed) {
+        changed.gone.extend(wish.gone);
+        if let Some(host) = wish.host {
+            self.take_host(*host, changed);
+        }
+        for (peer, remote) in wish.remotes {
+            self.take_remote(peer, remote, changed);
+        }
+    }
+
+    fn take_host(&mut self, host: DesiredHost, changed: &mut Changed) {
+        let before = std::mem::replace(&mut self.local, host);
+        let after = &self.local;
+        changed.tables |= before.policy != after.policy || before.isolation != after.isolation;
+        // A link that comes or goes needs no comparison of all others.
+        let bridge = |links: &Desired| Desired { ports: BTreeMap::new(), ..links.clone() };
+        changed.links |= bridge(&before.links) != bridge(&after.links);
+        changed.links |= before.isolation.is_empty() != after.isolation.is_empty();
+        let down = after.links.ports.iter().filter(|(_, port)| !port.up);
+        changed.down.extend(down.map(|(id, _)| id.clone()));
+    }
+
+    fn take_remote(&mut self, peer: PeerName, after: Option<Remote>, changed: &mut Changed) {
+        let id = RemoteId(peer.as_u64());
+        let before = match &after {
+            Some(remote) => {
+                self.inherited.forget(id, remote);
+                self.remotes.insert(peer, remote.clone())
+            }
+            None => self.remotes.remove(&peer),
+        };
+        if before == after {
+            return;
+        }
+        let source = |remote: &Remote| (remote.probed, remote.address);
+        changed.tables |= before.as_ref().map(source) != after.as_ref().map(source);
+        let (_, newest) = changed.peers.entry(id).or_insert((before, None));
+        *newest = after;
+    }
+
+    /// Gives up what an earlier run has left for peers that are still unknown.
+    pub fn forget_inherited(&mut self) {
+        self.inherited = Forwarding::default();
+        if let Some(direct) = &mut self.direct {
+            direct.neighbours.clear();
+        }
+    }
+
     /// Returns the desired links and forwarding entries. Without a source filter (`guarded` is false) there is no
     /// VXLAN device, because an open VXLAN port would accept frames from anybody.
     #[must_use]

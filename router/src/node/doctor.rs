@@ -5,6 +5,7 @@
 use std::time::Instant;
 
 use weft_api::{DoctorLine, IpamState};
+use weft_fastpath::Part;
 use weft_gossip::PeerName;
 
 use super::{Node, SPLIT_ADVICE, without_secret};
@@ -38,14 +39,15 @@ impl Node {
             ));
         }
         lines.extend(self.name_server_line());
-        lines.extend(self.traffic.doctor());
+        lines.extend(self.wishes.doctor());
+        lines.extend(self.traffic.doctor(self.wishes.check(Part::Policies)));
         lines.extend(self.network.doctor(now));
         lines
     }
 
     fn bridge_line(&self) -> DoctorLine {
         let name = &self.settings.kernel.bridge;
-        match &self.bridge {
+        match self.wishes.check(Part::Bridge) {
             Some(Ok(())) => DoctorLine::fine("bridge", format!("bridge {name} is set up")),
             Some(Err(error)) => DoctorLine::error(
                 "bridge",

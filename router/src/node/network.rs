@@ -26,6 +26,7 @@ use weft_gossip::{
 
 use super::Output;
 use super::config::Settings;
+use super::wishes::Wishes;
 use crate::carrier::{self, Carriers, Facts, Offer, Peer};
 use crate::dataplane::Command;
 use crate::sleeve::handshake::Handshakes;
@@ -308,8 +309,8 @@ impl Network {
     }
 
     /// Tells the kernel and the data half about all peers that have changed; returns false if there are none.
-    pub(super) fn distribute(&mut self, outputs: &mut VecDeque<Output>) -> bool {
-        self.distribution.flush(&self.mesh, &self.carriers, &self.locations, outputs)
+    pub(super) fn distribute(&mut self, wishes: &mut Wishes, outputs: &mut VecDeque<Output>) -> bool {
+        self.distribution.flush(&self.mesh, &self.carriers, &self.locations, wishes, outputs)
     }
 
     /// Returns the peers that may have changed since [`Self::distribute`].

@@ -1,15 +1,13 @@
 //! Every effect the control half can ask for.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use weft_api::{ApiError, DoctorLine, Report, Response};
 
-use weft_fastpath::{Card, ContainerLink, Isolation, Lock, MacAddr, Remote};
+use weft_fastpath::{ContainerLink, MacAddr};
 use weft_gossip::{ConnectionId, PeerName};
 
-use super::attachments::LinkKey;
-use super::desired::DesiredHost;
+use super::wishes::{Outcome, Wish};
 use crate::carrier::{Size, Way};
 use crate::dataplane::Command;
 use crate::dns::Named;
@@ -34,8 +32,11 @@ pub enum Output {
     },
     /// Write the state to disk and report with [`super::Node::handle_persisted`].
     Persist,
-    /// Change the kernel and report with [`super::Node::handle_kernel`].
-    Kernel(KernelJob),
+    /// Bring the kernel to this state, keep it there, and report [`KernelReport::Applied`].
+    Wish(Wish),
+    /// Connect a container, with the descriptors of its namespace that came with the call, and report
+    /// [`KernelReport::Attached`]. The wishes before this have its lock and its policies.
+    Connect(CallId, Box<ContainerLink>),
     /// Probe a path to a peer. The answer comes from the peer's kernel, to [`super::Node::handle_probe`].
     Probe {
         /// The MAC address of the peer's VXLAN device.
@@ -62,56 +63,21 @@ pub enum Output {
 pub enum Inspection {
     /// Add the checks of the host to these lines.
     Doctor(Vec<DoctorLine>),
-    /// List the changes that would lead to this state.
-    Plan(Box<DesiredHost>),
+    /// List the changes that would lead to the desired state.
+    Plan,
     /// Add the checks of the host and the planned changes to this report.
-    Report(Box<Report>, Box<DesiredHost>),
+    Report(Box<Report>),
 }
 
-/// A job for the kernel task, which carries out one after the other.
-#[derive(Clone, Debug)]
-pub enum KernelJob {
-    /// Bring the bridge, its ports and the host's firewall to this state.
-    Converge(Box<DesiredHost>),
-    /// Connect a container, with the descriptors of its namespace that came with the call. The lock, if there is one,
-    /// limits the container to its own addresses from the first frame.
-    Attach(CallId, Box<ContainerLink>, Option<Lock>),
-    /// Disconnect a container.
-    Detach(LinkKey),
-    /// Enforce these network policies, and report [`KernelReport::Isolated`]. A container in them may be attached next.
-    Isolate(Arc<Isolation>),
-    /// Take the port of an attachment down because its address is in conflict, or up again.
-    SetPort(LinkKey, bool),
-    /// Report [`KernelReport::Fenced`] when all earlier jobs that connect or disconnect containers are done.
-    Fence(CallId),
-    /// Bring the forwarding entries of these peers and the source filter to this state; `None` if the peer is gone.
-    Remotes(BTreeMap<PeerName, Option<Remote>>),
-}
-
-/// The result of a [`KernelJob`], or something that the kernel did by itself.
+/// What the kernel task tells the control half.
 #[derive(Clone, Debug)]
 pub enum KernelReport {
-    /// The bridge, its ports and its addresses are as desired, or the error that prevents it.
-    Converged(Result<(), String>),
+    /// A wish was applied, or the kernel was compared with the last one.
+    Applied(Outcome),
     /// The container is connected, or the error. After an error nothing of the link is left.
     Attached(CallId, Result<(), String>),
-    /// The network policies are in force, or the error.
-    Isolated {
-        /// Whether this answers a job. Otherwise the regular comparison has found a change.
-        asked: bool,
-        /// The result.
-        result: Result<(), String>,
-    },
     /// How many packets network policies have dropped since the last report, by reason.
     Dropped(BTreeMap<String, u64>),
-    /// All jobs that came before the fence of this call are done.
-    Fenced(CallId),
-    /// VXLAN works on this host, or the reason why it does not.
-    Fastpath(Result<(), String>),
-    /// The network card for packets without a tunnel, or the reason why there is none.
-    Direct(Result<Card, String>),
-    /// Another change has failed: its name among the metrics, and the error.
-    Failed(&'static str, String),
     /// The bridge has learned a MAC address on a local port, or has forgotten it.
     Learned {
         /// The MAC address.

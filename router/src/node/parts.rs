@@ -10,7 +10,8 @@ use weft_gossip::DeliverKind;
 use super::attachments::Attachment;
 use super::names::{self, Names};
 use super::traffic::Local;
-use super::{ADDRESSES, CallId, Deferred, KernelJob, Node, Output, containers, lookup, network};
+use super::wishes::Pending;
+use super::{ADDRESSES, CallId, Deferred, Node, Output, containers, lookup, network};
 use crate::ipam::{self, Allocator};
 
 impl Node {
@@ -25,7 +26,7 @@ impl Node {
                 self.handle_container_output(output, now);
             } else {
                 self.update_name_server();
-                let told = self.network.distribute(&mut self.outputs);
+                let told = self.network.distribute(&mut self.wishes, &mut self.outputs);
                 if !told && !self.addresses.update_peers(&self.network, now) {
                     break;
                 }
@@ -35,8 +36,9 @@ impl Node {
             if self.traffic.set_elsewhere(self.names.elsewhere()) {
                 self.durability.note(now);
             }
-            self.isolate_now();
+            self.wishes.change_host();
         }
+        self.wish();
         if self.durability.poll_write(now) {
             self.outputs.push_back(Output::Persist);
         }
@@ -98,6 +100,7 @@ impl Node {
         match output {
             Containers::Changed => {
                 self.durability.change();
+                self.wishes.change_host();
                 self.announce(now);
             }
             // Nothing waits for this on disk: after a restart, the kernel says which containers are connected.
@@ -112,16 +115,14 @@ impl Node {
             }
             Containers::Cancel(call) => self.addresses.cancel(call, now),
             Containers::Named(mac, names) => self.name_container(mac, names, now),
-            Containers::Attach(call, link, lock) => {
-                // The kernel isolates a container before it is connected.
-                self.isolate_now();
-                self.outputs.push_back(Output::Kernel(KernelJob::Attach(call, link, lock)));
+            Containers::Connect(call, link) => {
+                // The kernel locks and isolates a container before it is connected.
+                self.wish();
+                self.outputs.push_back(Output::Connect(call, link));
             }
-            Containers::Kernel(job) => self.outputs.push_back(Output::Kernel(job)),
-            Containers::Converge => {
-                self.update_isolation();
-                let desired = Box::new(self.desired_host());
-                self.outputs.push_back(Output::Kernel(KernelJob::Converge(desired)));
+            Containers::Disconnect(port) => self.wishes.remove_link(port),
+            Containers::ReplyWhenApplied(call, result) => {
+                self.wishes.answer_when_applied(call, Pending::Answer(result))
             }
         }
     }
@@ -209,26 +210,22 @@ impl Node {
         self.containers.connected().map(local).collect()
     }
 
-    /// Finds out what the kernel must enforce of the policies; returns whether that has changed.
-    pub(super) fn update_isolation(&mut self) -> bool {
-        self.traffic.is_changed() && {
+    /// Finds out what the kernel must enforce of the policies.
+    pub(super) fn update_isolation(&mut self) {
+        if self.traffic.is_changed() {
             let here = self.here();
-            self.traffic.update(&self.settings.kernel.bridge, &here)
+            self.traffic.update(&self.settings.kernel.bridge, &here);
         }
     }
 
-    /// Has the kernel task enforce changes of the policies at once.
-    pub(super) fn isolate_now(&mut self) {
-        if self.update_isolation() {
-            let isolation = self.traffic.begin_job();
-            self.outputs.push_back(Output::Kernel(KernelJob::Isolate(isolation)));
+    /// Tells the kernel task what has changed since the last wish.
+    fn wish(&mut self) {
+        let mut host = None;
+        if self.wishes.needs_host() {
+            self.update_isolation();
+            host = Some(self.desired_host());
         }
-    }
-
-    /// Answers the calls whose policies are in force, or cannot be enforced.
-    pub(super) fn answer_enforced(&mut self, now: Instant) {
-        let answers = self.traffic.answers();
-        self.reply_all(answers, now);
+        self.outputs.extend(self.wishes.take(host).map(Output::Wish));
     }
 
     /// Logs once that containers can be attached.

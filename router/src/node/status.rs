@@ -7,6 +7,7 @@ use weft_api::{
     Attachment, AttachmentState, Counter, Endpoint, Ipam, IpamState, Metrics, Owner, Report, Response,
     Severity, Status, ThisPeer,
 };
+use weft_fastpath::Part;
 use weft_gossip::{PeerName, Psk};
 
 use super::{CallId, Inspection, Node, Output, attachments, counters};
@@ -65,7 +66,8 @@ impl Node {
         let has_addresses = |ipam: &ipam::Allocator| {
             matches!(ipam.status().state, ipam::IpamState::Ready | ipam::IpamState::Off)
         };
-        matches!(self.bridge, Some(Ok(()))) && self.addresses.allocator.as_ref().is_none_or(has_addresses)
+        matches!(self.wishes.check(Part::Bridge), Some(Ok(())))
+            && self.addresses.allocator.as_ref().is_none_or(has_addresses)
     }
 
     /// Whether containers can ask this router for names; it begins with that when the bridge is set up.
@@ -91,7 +93,7 @@ impl Node {
         warnings.extend(self.network.flapping().map(|mac| {
             format!("{mac} is announced by this host and by another one in turn: does a container run twice?")
         }));
-        if let Some(Err(error)) = &self.bridge {
+        if let Some(Err(error)) = self.wishes.check(Part::Bridge) {
             warnings.push(format!("the bridge cannot be set up: {error}"));
         }
         warnings.extend(self.faults());
@@ -233,9 +235,7 @@ impl Node {
                         doctor: self.doctor(now),
                         log: Vec::new(),
                     };
-                    let desired = Box::new(self.desired_host());
-                    self.outputs
-                        .push_back(Output::Inspect(call, Inspection::Report(Box::new(report), desired)));
+                    self.outputs.push_back(Output::Inspect(call, Inspection::Report(Box::new(report))));
                 }
             }
         }

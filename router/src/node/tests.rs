@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use weft_api::{Attach, ErrorCode, Request};
-use weft_fastpath::{BridgeName, PortId, StandingLink};
+use weft_fastpath::{BridgeName, Part, PortId, Problem, StandingLink};
 use weft_gossip::{BootId, Connected, Entropy, Identity, Incarnation, MeshConfig, Psk};
 
 use super::*;
@@ -18,21 +18,21 @@ struct Bench {
     node: Node,
     now: Instant,
     calls: u64,
+    /// The number of the last wish.
+    wished: u64,
 }
 
 /// Names the outputs that matter to these tests, in order.
 fn words(outputs: &[Output]) -> Vec<&'static str> {
     let word = |output: &Output| match output {
         Output::Persist => Some("persist"),
-        Output::Kernel(KernelJob::Attach(..)) => Some("attach"),
-        Output::Kernel(KernelJob::Detach(_)) => Some("detach"),
-        Output::Kernel(KernelJob::SetPort(..)) => Some("port"),
-        Output::Kernel(KernelJob::Fence(_)) => Some("fence"),
+        Output::Connect(..) => Some("attach"),
+        Output::Wish(wish) if !wish.gone.is_empty() => Some("detach"),
         Output::Reply(_, Ok(_)) => Some("yes"),
         Output::Reply(_, Err(_)) => Some("no"),
         Output::Leave(_) => Some("leave"),
         Output::Stop => Some("stop"),
-        Output::Kernel(KernelJob::Converge(_) | KernelJob::Remotes(_) | KernelJob::Isolate(_))
+        Output::Wish(_)
         | Output::Probe { .. }
         | Output::Transport(_)
         | Output::Data(_)
@@ -114,13 +114,34 @@ impl Bench {
             mesh_entropy: Entropy::seeded(1),
             sleeve_entropy: Entropy::seeded(2),
         };
-        let mut bench = Self { node: Node::new(config, state, now), now, calls: 0 };
+        let mut bench = Self { node: Node::new(config, state, now), now, calls: 0, wished: 0 };
         bench.quiet();
         bench
     }
 
     fn drain(&mut self) -> Vec<Output> {
-        std::iter::from_fn(|| self.node.poll_output()).collect()
+        let outputs: Vec<Output> = std::iter::from_fn(|| self.node.poll_output()).collect();
+        for output in &outputs {
+            if let Output::Wish(wish) = output {
+                self.wished = wish.number;
+            }
+        }
+        outputs
+    }
+
+    /// Reports that the last wish is applied, perhaps with a problem.
+    fn applied(&mut self, problem: Option<(Part, &str)>) {
+        let mut outcome = Outcome { applied: self.wished, ..Outcome::default() };
+        if let Some((part, what)) = problem {
+            outcome.problems.set(part, [Problem::error(what, "")]);
+        }
+        self.node.handle_kernel(KernelReport::Applied(outcome), self.now);
+    }
+
+    /// Reports that these container links exist.
+    fn links(&mut self, links: &[StandingLink]) {
+        let outcome = Outcome { links: Some(links.to_vec()), ..Outcome::default() };
+        self.node.handle_kernel(KernelReport::Applied(outcome), self.now);
     }
 
     /// Lets time pass, confirms every write, and returns all outputs.
@@ -232,9 +253,9 @@ fn with_a_full_disk_attaching_is_refused_and_later_it_works_again() {
     bench.drain();
     bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
     bench.node.handle_persisted(Err("No space left on device".into()), bench.now);
-    assert_eq!(words(&bench.drain()), ["detach", "fence"], "the call is answered when the link is removed");
+    assert_eq!(words(&bench.drain()), ["detach"], "the call is answered when the link is removed");
     assert!(bench.held("late").is_empty());
-    bench.node.handle_kernel(KernelReport::Fenced(call), bench.now);
+    bench.applied(None);
     let refused = bench.drain().iter().find_map(|output| {
         let Output::Reply(_, Err(error)) = output else { return None };
         Some(error.clone())
@@ -270,7 +291,7 @@ fn the_address_of_a_container_is_released_only_when_it_is_gone() {
     bench.attached("stays");
     let kept = bench.held("stays");
     let standing = standing("stays", true, None);
-    bench.node.handle_links(&[standing], bench.now);
+    bench.links(&[standing]);
     assert!(words(&bench.quiet()).contains(&"detach"));
     assert!(bench.held("gone").is_empty());
     assert_eq!(bench.held("stays"), kept);
@@ -306,13 +327,10 @@ fn a_restart_keeps_what_was_wired_and_undoes_what_was_left_half_made() {
         standing("half-made", false, None),
         standing("half-made and not recorded", false, None),
     ];
-    again.node.handle_links(&links, again.now);
+    again.links(&links);
     let outputs = again.quiet();
-    assert_eq!(
-        words(&outputs).iter().filter(|word| **word == "detach").count(),
-        2,
-        "only the half-made links go"
-    );
+    let gone = |output: &Output| if let Output::Wish(wish) = output { wish.gone.len() } else { 0 };
+    assert_eq!(outputs.iter().map(gone).sum::<usize>(), 2, "only the half-made links go");
     assert_eq!([again.held("wired"), again.held("finished")], kept);
     assert!(again.held("half-made").is_empty());
 }
@@ -321,7 +339,7 @@ fn a_restart_keeps_what_was_wired_and_undoes_what_was_left_half_made() {
 fn with_the_state_lost_the_address_of_a_running_container_is_claimed_again() {
     let mut bench = Bench::new();
     let running = Ipv4Addr::new(10, 32, 0, 1);
-    bench.node.handle_links(&[standing("old", true, Some(running))], bench.now);
+    bench.links(&[standing("old", true, Some(running))]);
     bench.quiet();
     assert_eq!(bench.held("old"), [running]);
     bench.attached("new");
@@ -345,7 +363,7 @@ fn an_address_that_was_reassigned_just_before_a_crash_has_one_owner_afterwards()
     bench.quiet();
     assert_eq!(bench.held("second"), [address]);
     let mut again = Bench::with(State::decode(&bench.node.state().encode()).unwrap());
-    again.node.handle_links(&[standing("first", true, Some(address))], again.now);
+    again.links(&[standing("first", true, Some(address))]);
     again.quiet();
     assert_eq!((again.held("first"), again.held("second")), (vec![address], vec![]));
     again.attached("third");

@@ -19,11 +19,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use weft_api::{ApiError, DoctorLine, PodName, PolicyView, Response};
+use weft_api::{ApiError, DoctorLine, PodName, PolicyView};
 use weft_fastpath::{BridgeName, Isolation};
 use weft_policy::{Direction, Kind, Object, Policies};
 
-use super::CallId;
 use crate::dns::Named;
 pub(super) use members::Local;
 
@@ -53,12 +52,6 @@ pub(super) struct Traffic {
     urgent: bool,
     /// Until when names stay that the last run knew.
     inherited_until: Option<Instant>,
-    /// How many jobs the kernel task got and has answered, and the result of the last one.
-    jobs: u64,
-    answers: u64,
-    result: Option<Result<(), String>>,
-    /// Calls that are answered when the kernel task has answered so many jobs, and with what.
-    applying: Vec<(u64, CallId, Response)>,
     /// Dropped packets by reason.
     dropped: BTreeMap<String, u64>,
 }
@@ -180,30 +173,6 @@ impl Traffic {
         changed
     }
 
-    /// Keeps a call until the policies are in force.
-    pub(super) fn answer_when_enforced(&mut self, call: CallId, lines: Vec<String>) {
-        self.applying.push((self.jobs, call, Response::Done(lines)));
-    }
-
-    /// Returns the answers to the calls whose policies are in force, or cannot be enforced.
-    pub(super) fn answers(&mut self) -> Vec<(CallId, Result<Response, ApiError>)> {
-        let ready = self.applying.extract_if(.., |(job, ..)| *job <= self.answers);
-        let answer = |(_, call, answer)| match &self.result {
-            Some(Err(error)) => {
-                let text = format!("the policies are kept, but not in force: {error}");
-                (call, Err(ApiError::failed(text)))
-            }
-            Some(Ok(())) | None => (call, Ok(answer)),
-        };
-        ready.map(answer).collect()
-    }
-
-    /// The kernel task has brought policies into force, or not; `asked` if this answers a job.
-    pub(super) fn enforced(&mut self, asked: bool, result: Result<(), String>) {
-        self.result = Some(result);
-        self.answers += u64::from(asked);
-    }
-
     /// Counts what network policies have dropped.
     pub(super) fn count_dropped(&mut self, more: BTreeMap<String, u64>) {
         for (reason, count) in more {
@@ -226,25 +195,17 @@ impl Traffic {
         self.changed
     }
 
-    /// Finds out what the kernel must enforce for these containers; returns whether that has changed.
-    pub(super) fn update(&mut self, bridge: &BridgeName, here: &[Local]) -> bool {
+    /// Finds out what the kernel must enforce for these containers.
+    pub(super) fn update(&mut self, bridge: &BridgeName, here: &[Local]) {
         self.changed = false;
         let (policies, members) = self.members(here);
         let isolation = Isolation::new(bridge, &policies, &members, self.version);
         self.policies = policies;
         self.unknown = self.unknown_pods(here);
-        let differs = !isolation.judges_like(&self.isolation);
-        if differs {
+        if !isolation.judges_like(&self.isolation) {
             self.version = self.version.wrapping_add(1);
             self.isolation = Arc::new(isolation);
         }
-        differs
-    }
-
-    /// Returns what a job for the kernel task must enforce, which will be answered.
-    pub(super) fn begin_job(&mut self) -> Arc<Isolation> {
-        self.jobs += 1;
-        self.isolation()
     }
 
     /// Whether the kernel must hear of changes at once.
@@ -293,9 +254,9 @@ impl Traffic {
         policies.policies.iter().map(view).collect()
     }
 
-    /// Checks that policies are in force and understood.
-    pub(super) fn doctor(&self) -> Vec<DoctorLine> {
-        let Self { given, policies, isolation, unknown, result, .. } = self;
+    /// Checks that policies are in force and understood; `result` is what the kernel task has said about them.
+    pub(super) fn doctor(&self, result: Option<Result<(), String>>) -> Vec<DoctorLine> {
+        let Self { given, policies, isolation, unknown, .. } = self;
         if given.is_empty() {
             return Vec::new();
         }

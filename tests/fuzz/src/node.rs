@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::Request;
 use weft_fastpath::ProbeEvent;
-use weft_fastpath::{BridgeName, Card, MacAddr};
+use weft_fastpath::{BridgeName, Card, MacAddr, Part, Problem};
 use weft_gossip::{
     BootId, ChannelName, Connected, ConnectionId, Endpoint, Entropy, Identity, Incarnation, Input, Mesh,
     MeshConfig, Output as Wants, PeerName, Psk, Target,
@@ -14,7 +14,7 @@ use weft_gossip::{
 use weft_router::carrier::{self, ClearText};
 use weft_router::dataplane::Event;
 use weft_router::ipam::{AllocatorConfig, InitMode};
-use weft_router::node::{CallId, KernelConfig, KernelJob, KernelReport, Node, NodeConfig, Output, State};
+use weft_router::node::{CallId, KernelConfig, KernelReport, Node, NodeConfig, Outcome, Output, State};
 use weft_router::sleeve::packet::Destination;
 use weft_router::sleeve::path::{Path, PathState};
 use weft_router::sleeve::seal::Suites;
@@ -89,7 +89,7 @@ struct World {
     /// The session with the peer: the node's number for it, and the peer's.
     wire: Option<(ConnectionId, ConnectionId)>,
     stranger: Option<ConnectionId>,
-    jobs: VecDeque<KernelJob>,
+    reports: VecDeque<KernelReport>,
     kernel_fails: bool,
     disk_fails: bool,
 }
@@ -104,13 +104,12 @@ impl World {
             calls: 0,
             wire: None,
             stranger: None,
-            jobs: VecDeque::new(),
+            reports: VecDeque::new(),
             kernel_fails: false,
             disk_fails: false,
         };
-        world.node.handle_links(&[], now);
-        world.pump();
-        world.node.handle_kernel(KernelReport::Fastpath(Ok(())), now);
+        let outcome = Outcome { has_vxlan: true, links: Some(Vec::new()), ..Outcome::default() };
+        world.node.handle_kernel(KernelReport::Applied(outcome), now);
         world.pump();
         world
     }
@@ -127,8 +126,8 @@ impl World {
                 self.carry_out(output);
             } else if let Some(output) = self.peer.poll_output() {
                 self.peer_wants(output);
-            } else if let Some(job) = self.jobs.pop_front() {
-                self.work(job);
+            } else if let Some(report) = self.reports.pop_front() {
+                self.node.handle_kernel(report, self.now);
             } else {
                 return;
             }
@@ -159,7 +158,13 @@ impl World {
                 let result = if self.disk_fails { Err("no space left".to_owned()) } else { Ok(()) };
                 self.node.handle_persisted(result, self.now);
             }
-            Output::Kernel(job) => self.jobs.push_back(job),
+            Output::Wish(wish) => {
+                self.reports.push_back(applied(wish.number, self.kernel_fails.then_some(Part::Policies)))
+            }
+            Output::Connect(call, _) => {
+                let result = if self.kernel_fails { Err("no such device".to_owned()) } else { Ok(()) };
+                self.reports.push_back(KernelReport::Attached(call, result));
+            }
             Output::Transport(_)
             | Output::Data(_)
             | Output::OpenTunnel { .. }
@@ -170,18 +175,6 @@ impl World {
             | Output::Stop
             | Output::Leave(_) => {}
         }
-    }
-
-    fn work(&mut self, job: KernelJob) {
-        let result = if self.kernel_fails { Err("no such device".to_owned()) } else { Ok(()) };
-        let report = match job {
-            KernelJob::Converge(_) => KernelReport::Converged(result),
-            KernelJob::Attach(call, ..) => KernelReport::Attached(call, result),
-            KernelJob::Isolate(_) => KernelReport::Isolated { asked: true, result },
-            KernelJob::Fence(call) => KernelReport::Fenced(call),
-            KernelJob::Detach(_) | KernelJob::SetPort(..) | KernelJob::Remotes(_) => return,
-        };
-        self.node.handle_kernel(report, self.now);
     }
 
     fn peer_wants(&mut self, output: Wants) {
@@ -309,18 +302,19 @@ impl World {
     fn kernel(&mut self, first: u8, rest: &[u8]) {
         let number = rest.iter().skip(1).take(8).fold(0, |sum, byte| sum << 8 | u64::from(*byte));
         let report = match first & 7 {
-            0 => KernelReport::Converged(Err("gone".into())),
-            1 => KernelReport::Fenced(CallId(number)),
+            0 => applied(0, Some(Part::Bridge)),
+            1 => applied(number, None),
             2 | 3 => {
                 KernelReport::Learned { mac: MacAddr::new([2, 0, 0, 0, 0, first]), there: first & 1 == 0 }
             }
-            4 => KernelReport::Fastpath(Err("no vxlan".into())),
+            4 => applied(0, Some(Part::Fastpath)),
             5 => KernelReport::Attached(CallId(number), Ok(())),
             6 => {
                 let subnets = ["10.0.0.0/8".parse().expect("a subnet")].into();
-                KernelReport::Direct(Ok(Card { mac: MacAddr::new([2, 0, 0, 0, 0, first]), subnets }))
+                let card = Some(Card { mac: MacAddr::new([2, 0, 0, 0, 0, first]), subnets });
+                KernelReport::Applied(Outcome { card, ..Outcome::default() })
             }
-            _ => KernelReport::Fastpath(Ok(())),
+            _ => KernelReport::Applied(Outcome { has_vxlan: true, ..Outcome::default() }),
         };
         self.node.handle_kernel(report, self.now);
     }
@@ -398,4 +392,13 @@ pub(super) fn lives() -> Vec<Vec<u8>> {
         say(10, b"WEFT"),
     ])));
     lives
+}
+
+/// The report that a wish was applied, perhaps without one of its parts.
+fn applied(wish: u64, failed: Option<Part>) -> KernelReport {
+    let mut outcome = Outcome { applied: wish, ..Outcome::default() };
+    if let Some(part) = failed {
+        outcome.problems.set(part, [Problem::error("no such device", "")]);
+    }
+    KernelReport::Applied(outcome)
 }

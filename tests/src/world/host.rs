@@ -19,6 +19,7 @@ use weft_router::sleeve::hop::Hop;
 use super::disk::Disk;
 use super::frame::Arp;
 use super::kernel::{Exit, Kernel, Port};
+use super::kernel_task::Job;
 use super::router::{Launch, Router};
 
 /// From one half of the router to the other, to its kernel task, or from the kernel to the router.
@@ -242,7 +243,8 @@ impl Host {
             Output::OpenTunnel { .. } => {} // all hosts are in one site
             Output::Names(..) => {}         // nobody asks for names
             Output::Persist => self.write(),
-            Output::Kernel(job) => self.order(job),
+            Output::Wish(wish) => self.order(Job::Wish(wish)),
+            Output::Connect(call, link) => self.order(Job::Connect(call, link)),
             Output::Probe { mac, size, way: _ } => {
                 let nobody = (self.kernel.device, Ipv4Addr::UNSPECIFIED);
                 let mut probe = Arp::request(nobody, PROBE_ADDRESS).frame(mac);

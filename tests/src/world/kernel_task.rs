@@ -1,12 +1,10 @@
 //! The task of a router that changes the kernel, as `io/kernel.rs` does on a real host: one job after the other, and a
 //! look at everything when something has changed.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use weft_fastpath::{Remote, RemoteId};
-use weft_gossip::PeerName;
-use weft_router::node::{KernelJob, KernelReport};
+use weft_fastpath::{ContainerLink, Part, Problem, StandingLink};
+use weft_router::node::{CallId, Changed, KernelReport, Outcome, Wish};
 
 use super::host::{Effect, Host, QUEUE};
 
@@ -18,13 +16,20 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(30);
 /// …or while there can be no VXLAN device.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
+/// What the task is asked to do.
+#[derive(Debug)]
+pub(super) enum Job {
+    Wish(Wish),
+    Connect(CallId, Box<ContainerLink>),
+}
+
 impl Host {
     pub(super) fn tell(&mut self, report: KernelReport) {
         self.later(QUEUE, |host| host.control(|node, time| node.handle_kernel(report, time)));
     }
 
     /// Gives the task a job.
-    pub(super) fn order(&mut self, job: KernelJob) {
+    pub(super) fn order(&mut self, job: Job) {
         self.trace(&job);
         if let Some(router) = &mut self.router {
             router.kernel_jobs.push_back(job);
@@ -38,62 +43,62 @@ impl Host {
     fn next_job(&mut self) {
         let takes = JOB + self.kernel_delay;
         let Some(router) = &mut self.router else { return };
-        let Some(mut job) = router.kernel_jobs.pop_front() else { return router.kernel_is_busy = false };
-        if let KernelJob::Remotes(changed) = &mut job {
-            while let Some(KernelJob::Remotes(more)) =
-                router.kernel_jobs.pop_front_if(|job| matches!(job, KernelJob::Remotes(_)))
-            {
-                changed.extend(more);
+        match router.kernel_jobs.pop_front() {
+            None => router.kernel_is_busy = false,
+            Some(Job::Wish(first)) => {
+                let mut wishes = vec![first];
+                while let Some(Job::Wish(next)) =
+                    router.kernel_jobs.pop_front_if(|job| matches!(job, Job::Wish(_)))
+                {
+                    wishes.push(next);
+                }
+                self.later(takes, |host| {
+                    host.apply(wishes);
+                    host.next_job();
+                });
+            }
+            Some(Job::Connect(call, link)) => {
+                // A router that dies in between leaves half a link.
+                let half = link.clone();
+                self.later(takes / 2, move |host| drop(host.kernel.make_link(&half)));
+                self.later(takes, move |host| {
+                    let made = host.kernel.make_link(&link).map(|()| host.kernel.finish_link(&link.id));
+                    host.tell(KernelReport::Attached(call, made));
+                    host.links_changed();
+                    host.next_job();
+                });
             }
         }
-        if let KernelJob::Attach(_, link, _) = &job {
-            // A router that dies in between leaves half a link.
-            let link = link.clone();
-            self.later(takes / 2, move |host| drop(host.kernel.make_link(&link)));
-        }
-        self.later(takes, |host| {
-            host.do_job(job);
-            host.next_job();
-        });
     }
 
-    fn do_job(&mut self, job: KernelJob) {
-        match job {
-            KernelJob::Converge(host) => {
-                self.router.iter_mut().for_each(|router| router.desired.local = (*host).clone());
-                return self.look();
-            }
-            KernelJob::Remotes(changed) => return self.change_remotes(changed),
-            KernelJob::Isolate(_) => {
-                return self.tell(KernelReport::Isolated { asked: true, result: Ok(()) });
-            }
-            KernelJob::Fence(call) => return self.tell(KernelReport::Fenced(call)),
-            KernelJob::Attach(call, link, _) => {
-                let made = self.kernel.make_link(&link).map(|()| self.kernel.finish_link(&link.id));
-                self.tell(KernelReport::Attached(call, made));
-            }
-            KernelJob::Detach(key) => self.kernel.remove_link(&key.id),
-            KernelJob::SetPort(key, up) => self.kernel.set_port(&key.id, up),
-        }
-        self.links_changed();
-    }
-
-    fn change_remotes(&mut self, changed: BTreeMap<PeerName, Option<Remote>>) {
+    fn apply(&mut self, wishes: Vec<Wish>) {
         let Some(router) = &mut self.router else { return };
-        let remotes = &mut router.desired.remotes;
-        let mut pairs = BTreeMap::new();
-        for (peer, after) in changed {
-            let before = match &after {
-                Some(remote) => remotes.insert(peer, remote.clone()),
-                None => remotes.remove(&peer),
-            };
-            pairs.insert(RemoteId(peer.as_u64()), (before, after));
+        let mut changed = Changed::default();
+        for wish in wishes {
+            router.applied = wish.number;
+            router.desired.take(wish, &mut changed);
         }
+        changed.gone.iter().for_each(|port| self.kernel.remove_link(&port.id));
+        changed.down.iter().for_each(|port| self.kernel.set_port(&port.id, false));
         // Without the VXLAN device, the next look writes the entries.
-        let stands = router.desired.tunnel.vni.is_none() || self.launch.has_vxlan;
-        if stands && !self.kernel.change_remotes(&pairs, &router.desired, self.now) {
-            self.look();
+        if !self.launch.fastpath || self.launch.has_vxlan {
+            changed.links |= !self.kernel.change_remotes(&changed.peers, &router.desired, self.now);
         }
+        if !changed.gone.is_empty() || !changed.down.is_empty() {
+            self.links_changed();
+        }
+        if changed.links { self.look() } else { self.tell(self.outcome(None)) }
+    }
+
+    /// Returns the report about the last wish.
+    fn outcome(&self, links: Option<Vec<StandingLink>>) -> KernelReport {
+        let applied = self.router.as_ref().map_or(0, |router| router.applied);
+        let has_vxlan = self.launch.fastpath && self.launch.has_vxlan;
+        let mut outcome = Outcome { applied, has_vxlan, links, ..Outcome::default() };
+        if self.launch.fastpath && !has_vxlan {
+            outcome.problems.set(Part::Fastpath, [Problem::error("no VXLAN", "")]);
+        }
+        KernelReport::Applied(outcome)
     }
 
     /// Something about the container links has changed: the task notices, and looks soon.
@@ -112,13 +117,7 @@ impl Host {
         if let Err(error) = self.kernel.converge(&router.desired, self.launch.has_vxlan, self.now) {
             return self.effects.push_back(Effect::Broken(error));
         }
-        self.tell(KernelReport::Converged(Ok(())));
-        if self.launch.fastpath {
-            let ready = if self.launch.has_vxlan { Ok(()) } else { Err("no VXLAN".to_owned()) };
-            self.tell(KernelReport::Fastpath(ready));
-        }
-        let links = self.kernel.standing_links();
-        self.later(QUEUE, move |host| host.control(|node, time| node.handle_links(&links, time)));
+        self.tell(self.outcome(Some(self.kernel.standing_links())));
         self.effects.push_back(Effect::LinksChanged);
     }
 

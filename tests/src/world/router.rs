@@ -10,13 +10,12 @@ use weft_router::carrier::{self, ClearText};
 use weft_router::config::Ports;
 use weft_router::dataplane::{Dataplane, Setup};
 use weft_router::ipam::{AllocatorConfig, InitMode};
-use weft_router::node::{
-    DesiredKernel, KernelConfig, KernelJob, KernelReport, Node, NodeConfig, State, Tunnel,
-};
+use weft_router::node::{DesiredKernel, KernelConfig, Node, NodeConfig, State, Tunnel};
 use weft_router::sleeve::keys::KeyLimits;
 use weft_router::sleeve::seal::Suites;
 
 use super::events::HostId;
+use super::kernel_task::Job;
 use super::paths::{self, INTERFACE_MTU};
 
 /// What VXLAN adds to a container's packet, in bytes.
@@ -87,7 +86,9 @@ pub(super) struct Router {
     /// What the kernel has to look like.
     pub(super) desired: DesiredKernel,
     /// What the kernel task has to do after the job under way.
-    pub(super) kernel_jobs: VecDeque<KernelJob>,
+    pub(super) kernel_jobs: VecDeque<Job>,
+    /// The number of the last wish that it has applied.
+    pub(super) applied: u64,
     pub(super) kernel_is_busy: bool,
     /// It will look at the kernel soon.
     pub(super) look_planned: bool,
@@ -113,10 +114,7 @@ impl Router {
         let me = identity.name();
         let setup = Setup { me, noise_key: *identity.noise_key(), limits: launch.key_limits };
         let config = node_config(launch, nickname, identity, &state, directory, seed);
-        let mut node = Node::new(config, state, now);
-        if launch.fastpath {
-            node.handle_kernel(KernelReport::Fastpath(Ok(())), now);
-        }
+        let node = Node::new(config, state, now);
         let tunnel =
             Tunnel { me, ports: Ports::default(), listen: None, vni: launch.fastpath.then_some(VNI) };
         let desired = DesiredKernel {
@@ -131,6 +129,7 @@ impl Router {
             data: Dataplane::new(&setup, now),
             desired,
             kernel_jobs: VecDeque::new(),
+            applied: 0,
             kernel_is_busy: false,
             look_planned: false,
             control_due: None,

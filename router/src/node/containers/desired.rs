@@ -9,7 +9,7 @@ use weft_fastpath::{
 };
 
 use super::{Containers, PodOptions};
-use crate::node::attachments::{Attachment, LinkKey, Stage};
+use crate::node::attachments::{Attachment, LinkKey};
 
 /// The address of the name server, which every host has.
 const NAME_SERVER: Ipv4Net = Ipv4Net::new_assert(weft_api::DNS_ADDRESS, 32);
@@ -43,13 +43,11 @@ impl Containers {
     /// Returns the desired bridge with its ports and addresses.
     pub(in crate::node) fn desired_links(&self) -> Desired {
         let kernel = &self.settings.kernel;
-        // The attach job makes links that are not complete. Listed here, they would be reported as missing.
-        let wired = self.iter().filter(|a| a.stage == Stage::Wired);
         let exposed = self.exposed.iter().flat_map(|exposed| self.settings.with_ipv6(&exposed.addresses));
         Desired {
             addresses: exposed.chain(kernel.dns.then_some(NAME_SERVER.into())).collect(),
             sleeve: kernel.sleeve.then_some(Sleeve { offloads: kernel.offloads }),
-            ports: wired.filter_map(|a| Some((a.key.port()?, self.port(a)))).collect(),
+            ports: self.iter().filter_map(|a| Some((a.key.port()?, self.port(a)))).collect(),
             ..Desired::new(kernel.bridge.clone(), self.settings.bridge_mac(), kernel.mtu)
         }
     }
@@ -87,7 +85,7 @@ impl Containers {
 
     /// Returns the addresses that a container may send from; `None` if it was attached with `--no-lock`, because it contains a
     /// bridge or uses further addresses.
-    pub(super) fn lock(&self, key: &LinkKey) -> Option<Lock> {
+    fn lock(&self, key: &LinkKey) -> Option<Lock> {
         let attachment = self.attachments.get(key)?;
         if !attachment.wiring.locked && !self.pods.links.contains_key(key) {
             return None;

@@ -21,7 +21,7 @@ use crate::node::arguments::{
 use crate::node::attachments::{LinkKey, Stage, Wiring};
 use crate::node::config::Settings;
 use crate::node::output::done;
-use crate::node::{CallId, KernelJob, names};
+use crate::node::{CallId, names};
 
 /// The smallest MTU of a link, in bytes: the minimum of IPv4 (RFC 791).
 const SMALLEST_MTU: u32 = 576;
@@ -164,7 +164,7 @@ impl Containers {
     /// needs to form. With `request` false, it is not requested now.
     pub(in crate::node) fn prepare_host(&mut self, call: CallId, request: bool, now: Instant) {
         if !std::mem::replace(&mut self.pods.outward, true) {
-            self.outputs.extend([Output::Changed, Output::Converge]);
+            self.outputs.push_back(Output::Changed);
         }
         if self.settings.range.is_none() || self.host_address().is_some() {
             return self.reply(call, Ok(done()));
@@ -238,8 +238,7 @@ impl Containers {
     /// Disconnects a pod. The reply comes when the kernel task has removed the link.
     pub(in crate::node) fn delete_pod(&mut self, call: CallId, name: CniName) {
         if self.remove(&name.into()) {
-            // The reply comes before the following convergence, because it says only that the link is gone.
-            self.outputs.extend([Output::Kernel(KernelJob::Fence(call)), Output::Converge]);
+            self.outputs.push_back(Output::ReplyWhenApplied(call, Ok(done())));
         } else {
             self.reply(call, Ok(done()));
         }
@@ -334,7 +333,6 @@ impl Containers {
             lines.push(format!("removed {} of {}", key.ifname, key.id));
             self.remove(&key);
         }
-        self.outputs.push_back(Output::Converge);
         for id in leases {
             lines.push(format!("released the addresses of {id}"));
             self.end_lease(&id);

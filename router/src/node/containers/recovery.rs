@@ -9,7 +9,6 @@ use weft_gossip::PeerName;
 
 use super::{Containers, Output};
 use crate::ipam::{self, Command};
-use crate::node::KernelJob;
 use crate::node::addresses::Purpose;
 use crate::node::attachments::{Attachment, LinkKey, Stage, Wiring};
 
@@ -26,8 +25,7 @@ impl Containers {
                 |link: &&StandingLink| self.attachments.get(&LinkKey::from(&link.port)).is_none();
             let (unfinished, unknown): (Vec<_>, Vec<_>) =
                 standing.iter().filter(is_unknown).partition(|link| self.has_state && !link.carrier);
-            let detach = |link: &StandingLink| Output::Kernel(KernelJob::Detach(LinkKey::from(&link.port)));
-            self.outputs.extend(unfinished.into_iter().map(detach));
+            self.outputs.extend(unfinished.into_iter().map(|link| Output::Disconnect(link.port.clone())));
             self.unknown_links = Some(unknown.into_iter().map(|link| LinkKey::from(&link.port)).collect());
         }
         let stands = |a: &Attachment| {
@@ -50,7 +48,6 @@ impl Containers {
         for key in gone {
             tracing::info!(id = key.id, ifname = key.ifname, "container is gone: its addresses are released");
             self.disconnect(&key);
-            self.outputs.push_back(Output::Converge);
         }
         // This comes last: a removed attachment may have held an address that one of these containers still uses.
         self.adopt_unknown_links(standing, now);
@@ -132,8 +129,7 @@ impl Containers {
             {
                 attachment.conflicts.push(address);
             }
-            self.outputs.extend([Output::Changed, Output::Kernel(KernelJob::SetPort(key, false))]);
+            self.outputs.push_back(Output::Changed);
         }
-        self.outputs.push_back(Output::Converge);
     }
 }

@@ -6,8 +6,7 @@
 //!  locations ──┘    address, MAC addresses, flooding    ──► data half
 //! ```
 //!
-//! When a peer changes its carrier, the new carrier is prepared first: the data half before the kernel for a change
-//! to sleeve, and the kernel before the data half for a change to fastpath.
+//! The data half is told first, so it is ready when the kernel begins to send it the frames for a peer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -18,7 +17,8 @@ use weft_gossip::{Mesh, PeerName};
 use super::locations::Locations;
 use crate::carrier::Carriers;
 use crate::dataplane::Command;
-use crate::node::{KernelJob, Output};
+use crate::node::Output;
+use crate::node::wishes::Wishes;
 
 /// What the data half knows already, and which peers have changed.
 #[derive(Debug, Default)]
@@ -50,12 +50,12 @@ impl Distribution {
         mesh: &Mesh,
         carriers: &Carriers,
         locations: &Locations,
+        wishes: &mut Wishes,
         outputs: &mut VecDeque<Output>,
     ) -> bool {
         if self.changed.is_empty() {
             return false;
         }
-        let mut remotes = BTreeMap::new();
         let mut flooded = self.flooded.clone();
         for peer in std::mem::take(&mut self.changed) {
             let remote = Self::remote(peer, mesh, carriers, locations);
@@ -67,14 +67,9 @@ impl Distribution {
                 flooded.remove(&peer)
             };
             self.update_data_half(peer, remote.as_ref(), carriers, outputs);
-            remotes.insert(peer, remote);
+            wishes.change_remote(peer, remote);
         }
-        let more: BTreeSet<PeerName> = flooded.union(&self.flooded).copied().collect();
-        if more != self.flooded {
-            outputs.push_back(Output::Data(Command::Flood { peers: more.clone() }));
-        }
-        outputs.push_back(Output::Kernel(KernelJob::Remotes(remotes)));
-        if flooded != more {
+        if flooded != self.flooded {
             outputs.push_back(Output::Data(Command::Flood { peers: flooded.clone() }));
         }
         self.flooded = flooded;

@@ -42,7 +42,7 @@ impl Bench {
     pub(super) fn pod(&mut self, add: CniAdd) -> (CallId, Option<ContainerLink>) {
         let call = self.call(Request::CniAdd(Box::new(add)));
         let link = self.quiet().into_iter().find_map(|output| {
-            let Output::Kernel(KernelJob::Attach(_, link, _)) = output else { return None };
+            let Output::Connect(_, link) = output else { return None };
             Some(*link)
         });
         (call, link)
@@ -262,12 +262,10 @@ fn a_pod_deleted_while_it_is_added_is_never_attached() {
 fn a_delete_is_answered_after_the_link_is_removed_and_can_be_repeated() {
     let mut bench = Bench::new();
     bench.wired(add("c1"));
-    let call = bench.call(Request::CniDel(name("c1")));
-    let outputs = bench.quiet();
-    let place = |found: &dyn Fn(&Output) -> bool| outputs.iter().position(found).unwrap();
-    let detached = place(&|output| matches!(output, Output::Kernel(KernelJob::Detach(_))));
-    let asked = place(&|output| matches!(output, Output::Kernel(KernelJob::Fence(one)) if *one == call));
-    assert!(detached < asked);
+    bench.call(Request::CniDel(name("c1")));
+    assert_eq!(words(&bench.quiet()), ["detach", "persist"]);
+    bench.applied(None);
+    assert_eq!(words(&bench.drain()), ["yes"]);
     assert!(bench.held("c1").is_empty());
     for _ in 0..3 {
         bench.call(Request::CniDel(name("c1")));
@@ -278,12 +276,12 @@ fn a_delete_is_answered_after_the_link_is_removed_and_can_be_repeated() {
 #[test]
 fn an_old_list_of_links_does_not_bring_a_deleted_pod_back() {
     let mut bench = Bench::new();
-    bench.node.handle_links(&[], bench.now);
+    bench.links(&[]);
     bench.wired(add("c1"));
     let looked = standing("c1", true, Some(Ipv4Addr::new(10, 32, 0, 2)));
     bench.call(Request::CniDel(name("c1")));
     bench.quiet();
-    bench.node.handle_links(&[looked], bench.now);
+    bench.links(&[looked]);
     bench.quiet();
     assert!(bench.held("c1").is_empty() && bench.node.status(bench.now).attachments.is_empty());
 }
@@ -319,9 +317,9 @@ fn garbage_collection_removes_only_what_its_network_no_longer_uses() {
 fn with_no_address_left_the_reply_to_a_pod_is_not_now() {
     let mut bench = Bench::new();
     assert_eq!(bench.obstacle(), None, "a pod waits for the bridge");
-    bench.node.handle_kernel(KernelReport::Converged(Err("no bridge".into())), bench.now);
+    bench.applied(Some((Part::Bridge, "no bridge")));
     assert_eq!(bench.obstacle().as_deref(), Some("no bridge"));
-    bench.node.handle_kernel(KernelReport::Converged(Ok(())), bench.now);
+    bench.applied(None);
     assert_eq!(bench.obstacle(), None);
     for number in 0..254 {
         bench.call(Request::IpamAllocate { id: format!("i{number}"), cidr: None, timeout_ms: 1_000 });
@@ -343,7 +341,7 @@ fn a_check_fails_for_a_pod_that_is_not_attached() {
     bench.wired(add("c1"));
     bench.call(Request::CniCheck(name("c1")));
     assert_eq!(replies(&bench.quiet()), [Ok(Response::Addresses(vec!["10.32.0.2/24".into()]))]);
-    bench.node.handle_links(&[], bench.now);
+    bench.links(&[]);
     bench.quiet();
     bench.call(Request::CniCheck(name("c1")));
     assert_eq!(words(&bench.quiet()), ["no"], "its namespace has vanished");

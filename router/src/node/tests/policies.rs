@@ -29,14 +29,14 @@ fn named(namespace: &str, name: &str) -> CniAdd {
     CniAdd { pod: Some(PodName { namespace: namespace.into(), name: name.into() }), ..add(name) }
 }
 
-/// The kernel jobs about isolation and attachments, in order: how many containers are isolated, or `None` for an attachment.
-fn jobs(outputs: &[Output]) -> Vec<Option<usize>> {
-    let mut jobs = Vec::new();
+/// Returns for each container that is connected how many are isolated by the wish before it.
+fn jobs(outputs: &[Output]) -> Vec<usize> {
+    let (mut jobs, mut isolated) = (Vec::new(), 0);
     for output in outputs {
-        if let Output::Kernel(KernelJob::Isolate(isolation)) = output {
-            jobs.push(Some(isolation.count()));
-        } else if let Output::Kernel(KernelJob::Attach(..)) = output {
-            jobs.push(None);
+        if let Output::Wish(Wish { host: Some(host), .. }) = output {
+            isolated = host.isolation.count();
+        } else if let Output::Connect(..) = output {
+            jobs.push(isolated);
         }
     }
     jobs
@@ -52,21 +52,17 @@ impl Bench {
         let (here, elsewhere) = (self.node.here(), self.node.names.elsewhere());
         self.node.traffic.judge((from, to, port), &here, elsewhere).map(|found| found.reason)
     }
-
-    fn isolated(&mut self, result: Result<(), String>) {
-        self.node.handle_kernel(KernelReport::Isolated { asked: true, result }, self.now);
-    }
 }
 
 #[test]
 fn a_pod_is_isolated_before_it_is_attached() {
     let mut bench = Bench::new();
     bench.set_policies(&isolate(&["web"]));
-    assert_eq!(jobs(&bench.quiet()), [], "nobody is here yet");
+    assert_eq!(jobs(&bench.quiet()).len(), 0, "nobody is here yet");
     bench.call(Request::CniAdd(Box::new(named("default", "web"))));
-    assert_eq!(jobs(&bench.quiet()), [Some(1), None]);
+    assert_eq!(jobs(&bench.quiet()), [1]);
     bench.call(Request::CniAdd(Box::new(named("other", "free"))));
-    assert_eq!(jobs(&bench.quiet()), [None], "no policy is about its namespace");
+    assert_eq!(jobs(&bench.quiet()), [1], "no policy is about its namespace");
 }
 
 #[test]
@@ -75,12 +71,12 @@ fn a_pod_whose_policies_are_not_known_waits_for_them_but_not_for_ever() {
     bench.set_policies(&isolate(&[]));
     bench.quiet();
     bench.call(Request::CniAdd(Box::new(named("default", "early"))));
-    assert_eq!(jobs(&bench.drain()), []);
+    assert_eq!(jobs(&bench.drain()).len(), 0);
     bench.set_policies(&isolate(&["early"]));
-    assert_eq!(jobs(&bench.quiet()), [Some(1), None]);
+    assert_eq!(jobs(&bench.quiet()), [1]);
     bench.call(Request::CniAdd(Box::new(named("default", "forgotten"))));
-    assert_eq!(jobs(&bench.drain()), []);
-    assert_eq!(jobs(&bench.quiet()), [Some(2), None], "after a while it is attached and isolated");
+    assert_eq!(jobs(&bench.drain()).len(), 0);
+    assert_eq!(jobs(&bench.quiet()), [2], "after a while it is attached and isolated");
     let lines = bench.node.doctor(bench.now);
     assert!(lines.iter().any(|line| !line.ok && line.message.contains("pod default/forgotten")), "{lines:?}");
 }
@@ -93,7 +89,7 @@ fn a_pod_that_is_deleted_while_it_waits_is_never_attached() {
     let call = bench.call(Request::CniAdd(Box::new(named("default", "short"))));
     bench.call(Request::CniDel(add("short").name));
     let outputs = bench.quiet();
-    assert_eq!(jobs(&outputs), []);
+    assert_eq!(jobs(&outputs).len(), 0);
     assert!(outputs.iter().any(|output| matches!(output, Output::Reply(to, Err(_)) if *to == call)));
 }
 
@@ -109,13 +105,13 @@ fn a_call_is_answered_when_the_policies_are_in_force_or_with_the_reason_why_not(
     };
     bench.call(Request::PolicyApply { policies: vec![object("one")] });
     assert_eq!(words(&bench.quiet()), ["persist"], "the kernel has not answered yet");
-    bench.isolated(Ok(()));
+    bench.applied(None);
     assert_eq!(words(&bench.drain()), ["yes"]);
     assert!(bench.node.changed_policies().is_some() && bench.node.changed_policies().is_none());
 
     bench.call(Request::PolicyApply { policies: vec![object("other")] });
     bench.quiet();
-    bench.isolated(Err("no br_netfilter".into()));
+    bench.applied(Some((Part::Policies, "no br_netfilter")));
     let outputs = bench.drain();
     assert!(
         matches!(&outputs[..], [Output::Reply(_, Err(error))] if error.message.contains("no br_netfilter")),
@@ -169,12 +165,14 @@ fn a_container_that_is_being_detached_stays_isolated_until_its_link_is_gone() {
     bench.set_policies(&Policies::default());
     let outputs = bench.quiet();
     let isolated = outputs.iter().filter_map(|output| match output {
-        Output::Kernel(KernelJob::Isolate(isolation)) => Some(isolation.count()),
-        Output::Kernel(KernelJob::Converge(desired)) => Some(desired.isolation.count()),
-        Output::Kernel(KernelJob::Detach(_)) => Some(100),
+        Output::Wish(wish) => Some((wish.gone.len(), wish.host.as_ref()?.isolation.count())),
         _ => None,
     });
-    assert_eq!(isolated.collect::<Vec<_>>(), [100, 1, 0], "the link is removed first");
+    assert_eq!(
+        isolated.collect::<Vec<_>>(),
+        [(1, 1), (0, 0)],
+        "its link and its rules go with the same wish"
+    );
 }
 
 #[test]

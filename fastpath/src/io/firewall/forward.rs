@@ -1,90 +1,39 @@
-//! The host's firewall, looked at and changed; and forwarding, which is switched on only when asked.
+//! Reads the FORWARD chains of iptables, and keeps our rules in them.
 
 use std::collections::BTreeMap;
 use std::io;
 
-use weft_nftables::{ForeignChain, FoundChain};
+use weft_nftables::{Family, ForeignChain, FoundChain};
 
 use super::Firewall;
 use crate::error::Error;
 use crate::io::{ROUNDS, legacy};
+use crate::names::BridgeName;
 use crate::policy::{
-    Accept, Backend, ForwardChain, ForwardChange, Found, Locator, Policy, PolicyChange, PolicyState,
-    plan_forward, plan_policy,
+    Accept, Backend, ForwardChain, ForwardChange, Found, Locator, Policy, forward_chain, plan_forward,
 };
 
 /// The switches that make a host a router.
 const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 const IPV6_FORWARDING: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
 
-/// What converging did to the host's firewall.
+/// What converging did to the FORWARD chains.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct PolicyReport {
+pub struct ForwardReport {
     /// What was changed, in order; empty when everything was right.
-    pub changes: Vec<PolicyChange>,
+    pub changes: Vec<ForwardChange>,
     /// What was not possible, and why. Everything else is as wanted.
     pub unmet: Vec<Error>,
 }
 
+/// The FORWARD chains of this host.
+pub struct ForwardChains {
+    bridge: BridgeName,
+    forward: ForeignChain,
+    forward6: ForeignChain,
+}
+
 impl Firewall {
-    /// Reads the parts of the host's firewall that concern us.
-    ///
-    /// # Errors
-    /// When this kernel has no nf_tables, or refuses, or the chain that the host uses cannot be read.
-    pub async fn observe_policy(&self) -> Result<PolicyState, Error> {
-        Ok(PolicyState {
-            masquerade: self.masquerade.observe()?.1,
-            // Without IPv6 in this kernel, there is none.
-            masquerade6: self.masquerade6.observe().map(|(_, state)| state).unwrap_or_default(),
-            ports: self.ports.observe()?.1,
-            forward: self.chains().await?,
-        })
-    }
-
-    /// Returns what converging would change, and changes nothing.
-    ///
-    /// # Errors
-    /// As [`Self::observe_policy`].
-    pub async fn plan_policy(&self, desired: &Policy) -> Result<Vec<PolicyChange>, Error> {
-        Ok(plan_policy(&self.bridge, desired, &self.observe_policy().await?))
-    }
-
-    /// Makes the host's firewall what is wanted. What is not possible does not prevent the rest. A container must be in
-    /// [`Policy::locks`] before its link is made; otherwise its first frames are not checked.
-    pub async fn converge_policy(&mut self, desired: &Policy) -> PolicyReport {
-        let mut report = PolicyReport::default();
-        let bridge = &self.bridge;
-        let masquerade = self
-            .masquerade
-            .converge(desired.masquerade.is_some(), |found| desired.plan_masquerade(bridge, found));
-        let masquerade6 = self
-            .masquerade6
-            .converge(desired.masquerade6.is_some(), |found| desired.plan_masquerade6(bridge, found));
-        let ports = self.ports.converge(desired.has_port_rules(), |found| desired.plan_ports(bridge, found));
-        for done in [masquerade, masquerade6, ports] {
-            match done {
-                Ok(changes) => report.changes.extend(changes.into_iter().map(PolicyChange::Table)),
-                Err(error) => report.unmet.push(error.into()),
-            }
-        }
-        for backend in Backend::ALL {
-            if let Err(error) = self.converge_forward(backend, desired, &mut report).await {
-                report.unmet.push(error);
-            }
-        }
-        report
-    }
-
-    /// The part of [`Self::converge_policy`] that must hold before a new port carries its first frame.
-    ///
-    /// # Errors
-    /// When this kernel has no nf_tables, or refuses; or Restless when somebody undoes our changes.
-    pub fn converge_locks(&mut self, desired: &Policy) -> Result<(), Error> {
-        let bridge = &self.bridge;
-        self.ports.converge(desired.has_port_rules(), |found| desired.plan_ports(bridge, found))?;
-        Ok(())
-    }
-
     /// Makes this host forward IPv4, which masquerading needs; returns whether it did not do so before. This is a setting of the
     /// whole host that nothing changes back, so call it only when the user has asked for it.
     ///
@@ -114,13 +63,38 @@ impl Firewall {
                      accept_ra=2 on that interface)";
         Err(Error::refused("IPv6 forwarding", cause))
     }
+}
+
+impl ForwardChains {
+    pub(super) fn open(bridge: BridgeName) -> Self {
+        Self { bridge, forward: forward_chain(Family::Ipv4), forward6: forward_chain(Family::Ipv6) }
+    }
+
+    /// Returns what converging would change, and changes nothing.
+    ///
+    /// # Errors
+    /// As [`Self::chains`].
+    pub async fn plan(&self, desired: &Policy) -> Result<Vec<ForwardChange>, Error> {
+        Ok(plan_forward(desired, &self.chains().await?))
+    }
+
+    /// Brings all chains to what is wanted. What is not possible does not prevent the rest.
+    pub async fn converge(&self, desired: &Policy) -> ForwardReport {
+        let mut report = ForwardReport::default();
+        for backend in Backend::ALL {
+            if let Err(error) = self.converge_forward(backend, desired, &mut report).await {
+                report.unmet.push(error);
+            }
+        }
+        report
+    }
 
     /// Brings one chain to what is wanted.
     async fn converge_forward(
         &self,
         backend: Backend,
         desired: &Policy,
-        report: &mut PolicyReport,
+        report: &mut ForwardReport,
     ) -> Result<(), Error> {
         let mut open = Error::Restless { rounds: ROUNDS, first: format!("FORWARD chain of {backend}") };
         for _ in 0..ROUNDS {
@@ -138,7 +112,7 @@ impl Firewall {
                 Ok(()) => {
                     for change in changes {
                         tracing::info!(%change, "changed the host's firewall");
-                        report.changes.push(PolicyChange::Forward(change));
+                        report.changes.push(change);
                     }
                 }
                 // Somebody changed the chain between our look and our change.
@@ -149,7 +123,11 @@ impl Firewall {
         Err(open)
     }
 
-    async fn chains(&self) -> Result<BTreeMap<Backend, ForwardChain>, Error> {
+    /// Reads the chains that exist.
+    ///
+    /// # Errors
+    /// When the kernel refuses, or a chain that the host uses cannot be read.
+    pub async fn chains(&self) -> Result<BTreeMap<Backend, ForwardChain>, Error> {
         let mut chains = BTreeMap::new();
         for backend in Backend::ALL {
             chains.extend(self.chain(backend).await?.map(|chain| (backend, chain)));

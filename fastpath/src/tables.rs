@@ -1,0 +1,54 @@
+//! The list of our nftables tables.
+//!
+//! A new kind of rule needs one entry in [`tables`]. It is then written before the container that needs it is connected,
+//! repaired when others change it, shown by `weft doctor --plan`, and removed by `weft reset`. Only the table of `direct` is
+//! not listed: it names interfaces by their index, so it is written after them.
+
+use weft_nftables::{Place, Table, TableChange};
+
+use crate::filter::{self, Filter};
+use crate::isolation::{Isolation, Which};
+use crate::names::BridgeName;
+use crate::policy::{self, Policy};
+use crate::problem::Part;
+
+/// Returns the changes that turn the table in the kernel, if there is one, into the wanted one.
+type Planner<'a> = Box<dyn Fn(Option<&Table>) -> Vec<TableChange> + Send + 'a>;
+
+/// One table of ours, and what is wanted of it.
+pub struct OwnTable<'a> {
+    /// What does not work without it.
+    pub part: Part,
+    /// Its family and name.
+    pub place: Place,
+    pub(crate) plan: Planner<'a>,
+}
+
+/// Lists all tables of a bridge in the order in which they are written, also those that must not exist.
+pub fn tables<'a>(
+    bridge: &'a BridgeName,
+    filter: Option<&'a Filter>,
+    policy: &'a Policy,
+    isolation: &'a Isolation,
+) -> Vec<OwnTable<'a>> {
+    vec![
+        table(Part::SourceFilter, filter::place(bridge), move |found| filter::plan_table(filter, found)),
+        table(Part::Policies, Which::Packets.place(bridge), |found| isolation.plan(Which::Packets, found)),
+        table(Part::Policies, Which::Frames.place(bridge), |found| isolation.plan(Which::Frames, found)),
+        table(Part::Translation, policy::masquerade_place(bridge), |found| {
+            policy.plan_masquerade(bridge, found)
+        }),
+        table(Part::Translation, policy::masquerade6_place(bridge), |found| {
+            policy.plan_masquerade6(bridge, found)
+        }),
+        table(Part::PortRules, policy::ports_place(bridge), |found| policy.plan_ports(bridge, found)),
+    ]
+}
+
+fn table<'a>(
+    part: Part,
+    place: Place,
+    plan: impl Fn(Option<&Table>) -> Vec<TableChange> + Send + 'a,
+) -> OwnTable<'a> {
+    OwnTable { part, place, plan: Box::new(plan) }
+}

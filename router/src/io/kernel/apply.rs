@@ -1,0 +1,112 @@
+//! Brings the changed parts of the kernel to the desired state, always in this order:
+//!
+//! 1. Container links are removed or taken down, while their locks and policies are still in force.
+//! 2. Our tables are written: the source filter before there is VXLAN, and the rules of a container before its link.
+//! 3. Interfaces, addresses and forwarding entries.
+//! 4. The way without a tunnel, which needs these interfaces.
+//! 5. What belongs to others.
+
+use std::collections::BTreeMap;
+
+use weft_fastpath::{
+    Error, Fastpath, Firewall, Part, Problem, Problems, Underlay, check_bridge_netfilter, tables,
+};
+
+use crate::node::{Changed, DesiredKernel, Outcome};
+
+const WITHOUT_VXLAN: &str = "sleeve is used in place of VXLAN, and the router keeps trying; choose another port with \
+                             --vxlan-port, or switch VXLAN off with --no-fastpath";
+
+/// Applies what has changed, and updates the outcome for these parts. A part that fails does not stop the others.
+pub async fn apply(
+    fastpath: &mut Fastpath,
+    desired: &DesiredKernel,
+    changed: &Changed,
+    outcome: &mut Outcome,
+) {
+    cut_off(fastpath, changed, &mut outcome.problems).await;
+    let mut compare_links = changed.links;
+    if changed.tables || changed.links {
+        write_tables(fastpath, desired, &mut outcome.problems);
+        compare_links |= outcome.has_vxlan && outcome.problems.of(Part::SourceFilter).is_some();
+    }
+    // While the VXLAN device is missing, each attempt to make it also writes the entries.
+    if !changed.peers.is_empty() && outcome.problems.of(Part::Fastpath).is_none() {
+        compare_links |= fastpath.change_remotes(&changed.peers).await.is_err();
+    }
+    if compare_links {
+        write_links(fastpath, desired, outcome).await;
+    }
+    if changed.direct() {
+        write_direct(fastpath, desired, outcome).await;
+    }
+    let policy = &desired.local.policy;
+    if changed.other_firewalls {
+        outcome.problems.set(Part::OtherFirewalls, fastpath.firewall.forward.converge(policy).await.unmet);
+    }
+    if changed.tables {
+        let forwarding = policy.masquerade.and_then(|_| Firewall::enable_forwarding().err());
+        let forwarding6 = policy.masquerade6.and_then(|_| Firewall::check_ipv6_forwarding().err());
+        outcome.problems.set(Part::Settings, forwarding.into_iter().chain(forwarding6));
+    }
+}
+
+/// Removes container links, and takes others down. One that cannot be removed is a leftover that `weft doctor` names.
+async fn cut_off(fastpath: &mut Fastpath, changed: &Changed, problems: &mut Problems) {
+    problems.set(Part::Removal, fastpath.detach_all(&changed.gone).await.into_values());
+    for port in changed.down.difference(&changed.gone) {
+        if let Err(error) = fastpath.set_port_up(&port.id, &port.ifname, false).await {
+            tracing::warn!(%port, %error, "the port of a container cannot be taken down");
+        }
+    }
+}
+
+fn write_tables(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: &mut Problems) {
+    let host = &desired.local;
+    let mut errors: BTreeMap<Part, Vec<Error>> = BTreeMap::new();
+    for table in tables(&host.links.bridge, Some(&desired.filter()), &host.policy, &host.isolation) {
+        errors.entry(table.part).or_default().extend(fastpath.firewall.converge(&table).err());
+    }
+    if !host.isolation.is_empty() {
+        errors.entry(Part::Policies).or_default().extend(check_bridge_netfilter().err());
+    }
+    for (part, errors) in errors {
+        problems.set(part, errors);
+    }
+}
+
+async fn write_links(fastpath: &mut Fastpath, desired: &DesiredKernel, outcome: &mut Outcome) {
+    let no_filter = outcome.problems.check(Part::SourceFilter).err();
+    let result = fastpath.converge(&desired.links(no_filter.is_none())).await;
+    if let Ok(report) = &result
+        && desired.tunnel.vni.is_some()
+    {
+        let obstacle = no_filter.or_else(|| report.no_vxlan.get(&Underlay::V4).map(ToString::to_string));
+        outcome.has_vxlan = obstacle.is_none();
+        outcome.problems.set(Part::Fastpath, obstacle.map(|what| Problem::error(what, WITHOUT_VXLAN)));
+        if let Some(error) = report.no_vxlan.get(&Underlay::V6)
+            && outcome.has_vxlan
+        {
+            tracing::warn!(%error, "VXLAN to IPv6 peers does not work");
+        }
+    }
+    outcome.problems.set(Part::Bridge, result.err());
+    outcome.links = fastpath.adopt().await.ok().map(Vec::from_iter);
+}
+
+/// Writes or removes the rules for packets without a tunnel. They need VXLAN, which carries all other packets.
+async fn write_direct(fastpath: &mut Fastpath, desired: &DesiredKernel, outcome: &mut Outcome) {
+    match desired.direct() {
+        Some(direct) if outcome.has_vxlan => {
+            let card = fastpath.direct.converge(&direct).await;
+            outcome.card = card.clone().ok();
+            outcome.problems.set(Part::Direct, card.err());
+        }
+        Some(_) => {}
+        None => {
+            if let Err(error) = fastpath.direct.remove() {
+                tracing::warn!(%error, "packets without a tunnel are still accepted");
+            }
+        }
+    }
+}

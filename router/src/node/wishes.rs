@@ -1,0 +1,170 @@
+//! What the control half wishes of the kernel, and how much of it has come true.
+//!
+//! ```text
+//!  containers, policies, peers ──► Wish 7 ──► kernel task ──► Outcome: 7 is applied, with these problems
+//! ```
+//!
+//! Wishes are numbered. A call that must not be answered before the kernel has changed remembers the number of its wish.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_api::{ApiError, DoctorLine, Response};
+use weft_fastpath::{Card, Part, PortId, Problem, Problems, Remote, StandingLink};
+use weft_gossip::PeerName;
+
+use super::{CallId, DesiredHost};
+
+/// What the kernel must look like from now on, as far as it differs from the wish before.
+#[derive(Clone, Debug, Default)]
+pub struct Wish {
+    /// Counts the wishes of this run, from 1.
+    pub number: u64,
+    /// The links and the firewall of this host; `None` if they are as before.
+    pub host: Option<Box<DesiredHost>>,
+    /// The peers that have changed; `None` for one that is gone.
+    pub remotes: BTreeMap<PeerName, Option<Remote>>,
+    /// Container links that must be removed. No other link ever is, because the state may have been lost while its container runs.
+    pub gone: BTreeSet<PortId>,
+}
+
+/// What the kernel task has achieved.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Outcome {
+    /// The number of the newest wish that was applied.
+    pub applied: u64,
+    /// Everything that is not as Weft needs it.
+    pub problems: Problems,
+    /// Whether the VXLAN device is set up.
+    pub has_vxlan: bool,
+    /// The network card for packets without a tunnel, if one is in use.
+    pub card: Option<Card>,
+    /// All container links that exist; `None` if they were not read this time.
+    pub links: Option<Vec<StandingLink>>,
+}
+
+impl Outcome {
+    /// Returns whether VXLAN works, or why not; `None` if it is not wanted or could not be tried.
+    pub(super) fn fastpath(&self) -> Option<Result<(), String>> {
+        self.problems.check(Part::Fastpath).map(|()| self.has_vxlan.then_some(())).transpose()
+    }
+
+    /// Returns the card for packets without a tunnel, or why there is none; `None` if it is not wanted or could not be tried.
+    pub(super) fn direct(&self) -> Option<Result<Card, String>> {
+        self.problems.check(Part::Direct).map(|()| self.card.clone()).transpose()
+    }
+}
+
+/// The answer to a call that waits for the kernel.
+#[derive(Debug)]
+pub(super) enum Pending {
+    /// It is this, whatever the kernel says.
+    Answer(Result<Response, ApiError>),
+    /// It has these lines if the network policies are in force, and is an error otherwise.
+    Policies(Vec<String>),
+}
+
+/// The next wish, the calls that wait for one, and the last outcome.
+#[derive(Debug, Default)]
+pub(super) struct Wishes {
+    /// The number of the last wish that was sent.
+    sent: u64,
+    /// Whether links or firewall may have changed since then.
+    host_changed: bool,
+    next: Wish,
+    waiting: Vec<(u64, CallId, Pending)>,
+    outcome: Option<Outcome>,
+}
+
+impl Wishes {
+    /// Notes that links or firewall may have changed.
+    pub(super) fn change_host(&mut self) {
+        self.host_changed = true;
+    }
+
+    /// Notes that a peer has changed or is gone.
+    pub(super) fn change_remote(&mut self, peer: PeerName, remote: Option<Remote>) {
+        self.next.remotes.insert(peer, remote);
+    }
+
+    /// Notes that a container link must be removed.
+    pub(super) fn remove_link(&mut self, port: PortId) {
+        self.next.gone.insert(port);
+        self.change_host();
+    }
+
+    /// Keeps a call until the kernel has followed all changes so far.
+    pub(super) fn answer_when_applied(&mut self, call: CallId, answer: Pending) {
+        self.waiting.push((self.sent + 1, call, answer));
+        self.change_host();
+    }
+
+    /// Whether the next wish needs the links and the firewall.
+    pub(super) fn needs_host(&self) -> bool {
+        self.host_changed
+    }
+
+    /// Returns the next wish; `None` if nothing has changed.
+    pub(super) fn take(&mut self, host: Option<DesiredHost>) -> Option<Wish> {
+        if host.is_none() && self.next.remotes.is_empty() {
+            return None;
+        }
+        self.sent += 1;
+        self.host_changed = false;
+        Some(Wish { number: self.sent, host: host.map(Box::new), ..std::mem::take(&mut self.next) })
+    }
+
+    /// Takes over an outcome and logs its new problems. Returns the answers to the calls that have waited for it.
+    pub(super) fn applied(&mut self, outcome: Outcome) -> Vec<(CallId, Result<Response, ApiError>)> {
+        for (part, problem) in outcome.problems.iter().filter(|(_, problem)| !self.knows(problem)) {
+            tracing::warn!(part = part.name(), advice = problem.advice, "{}", problem.what);
+        }
+        let mut answers = Vec::new();
+        for (_, call, pending) in self.waiting.extract_if(.., |(wish, ..)| *wish <= outcome.applied) {
+            let answer = match (pending, outcome.problems.check(Part::Policies)) {
+                (Pending::Answer(answer), _) => answer,
+                (Pending::Policies(lines), Ok(())) => Ok(Response::Done(lines)),
+                (Pending::Policies(_), Err(error)) => {
+                    Err(ApiError::failed(format!("the policies are kept, but not in force: {error}")))
+                }
+            };
+            answers.push((call, answer));
+        }
+        self.outcome = Some(outcome);
+        answers
+    }
+
+    /// Whether the last outcome had this problem.
+    pub(super) fn knows(&self, problem: &Problem) -> bool {
+        self.outcome.iter().flat_map(|outcome| outcome.problems.iter()).any(|(_, known)| known == problem)
+    }
+
+    /// Returns the last outcome; `None` before the first.
+    pub(super) fn outcome(&self) -> Option<&Outcome> {
+        self.outcome.as_ref()
+    }
+
+    /// Returns whether a part works, or why not; `None` before the first outcome.
+    pub(super) fn check(&self, part: Part) -> Option<Result<(), String>> {
+        Some(self.outcome.as_ref()?.problems.check(part))
+    }
+
+    /// Returns the lines for `weft doctor` and `weft status`. The bridge, policies and `--direct` have theirs elsewhere.
+    pub(super) fn doctor(&self) -> Vec<DoctorLine> {
+        let Some(outcome) = &self.outcome else { return Vec::new() };
+        let mut lines = Vec::new();
+        if outcome.has_vxlan {
+            lines.push(DoctorLine::fine("fastpath", "VXLAN and its source filter are set up"));
+        }
+        for (part, Problem { what, advice, is_serious }) in outcome.problems.iter() {
+            if matches!(part, Part::Bridge | Part::Policies | Part::Direct) {
+                continue;
+            }
+            lines.push(if *is_serious {
+                DoctorLine::error(part.name(), what, advice)
+            } else {
+                DoctorLine::warning(part.name(), what, advice)
+            });
+        }
+        lines
+    }
+}
