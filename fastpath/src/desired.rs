@@ -44,6 +44,8 @@ pub struct Desired {
     pub mtu: u32,
     /// The host's own addresses on the bridge: that of `weft expose`, and that of the name server.
     pub addresses: BTreeSet<IpNet>,
+    /// The ranges from which containers get their addresses. No route of others should overlap them.
+    pub ranges: BTreeSet<IpNet>,
     /// Whether packets between containers pass the host's firewall.
     pub netfilter: bool,
     /// The port that leads to the router; None: there must be none.
@@ -86,6 +88,7 @@ impl Desired {
             mac,
             mtu,
             addresses: BTreeSet::new(),
+            ranges: BTreeSet::new(),
             netfilter: false,
             sleeve: None,
             vxlan: None,

@@ -15,6 +15,7 @@ mod attach;
     reason = "newer kernels send more kinds; we read those that we know"
 )]
 mod batch;
+mod bpf;
 mod direct;
 mod facts;
 mod firewall;
@@ -26,7 +27,12 @@ mod forwarding;
 mod inside;
 mod kernel;
 mod legacy;
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "newer kernels send more kinds; we read those that we know"
+)]
 mod monitor;
+mod neighbours;
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "newer kernels send more kinds; we read those that we know"
@@ -41,6 +47,8 @@ mod retrying;
     reason = "newer kernels send more kinds; we read those that we know"
 )]
 mod routes;
+mod settings;
+mod surroundings;
 #[expect(unsafe_code, reason = "ioctl and adopting a descriptor; nothing else in this crate is unsafe")]
 mod sys;
 #[expect(
@@ -68,9 +76,9 @@ use kernel::Kernel;
 pub use addresses::{AddressChange, AddressMonitor};
 pub use direct::DirectPath;
 pub use firewall::{DropCounts, Firewall, ForwardChains, ForwardReport, check_bridge_netfilter};
-pub use monitor::Monitor;
+pub use monitor::{Monitor, News};
 pub use probe::{ProbeEvent, ProbeSocket};
-pub use routes::HostRoute;
+pub use surroundings::Surroundings;
 
 /// How often we look and change before we report that somebody undoes our changes.
 const ROUNDS: usize = 4;
@@ -86,6 +94,8 @@ pub struct Fastpath {
     pub firewall: Firewall,
     /// The rules for packets without a tunnel.
     pub direct: DirectPath,
+    /// What the bridge relies on although we did not make it.
+    pub surroundings: Surroundings,
 }
 
 /// What converging did.
@@ -122,6 +132,7 @@ impl Fastpath {
             batches: Batches::open().map_err(|error| Error::kernel("netlink socket", "open", &error))?,
             firewall: Firewall::open(bridge.clone()),
             direct: DirectPath::open(bridge.clone(), kernel.clone()),
+            surroundings: Surroundings::new(bridge.clone(), kernel.clone()),
             kernel,
             bridge,
         })
@@ -177,6 +188,9 @@ impl Fastpath {
             changes.retain(|change| !refused.contains(change) && !self.left_out(change, &report));
             if changes.is_empty() {
                 self.forward(entries, &mut report).await;
+                if report.changes.iter().any(|change| matches!(change, Change::SetMac { .. })) {
+                    neighbours::announce_bridge(desired);
+                }
                 report.missing = self.missing(desired, &actual).await?;
                 log_changes(&report);
                 return Ok(report);

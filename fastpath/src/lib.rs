@@ -12,6 +12,7 @@
 //! filter                          who may send VXLAN to this host
 //! policy                          masquerade, rules for local ports, and the host's FORWARD chain
 //! isolation                       network policies: which connections containers may have
+//! surroundings                    what we rely on but did not make: settings, routes, room in the kernel's tables
 //! tables problem                  the list of all our nftables tables; what is not as needed, and what helps
 //! support error container         what a host can do, what went wrong, what an attachment asks for
 //! io                              netlink, ioctl and /proc/sys: read, change, attach, watch
@@ -37,6 +38,7 @@ pub mod policy;
 pub mod problem;
 pub mod remote;
 pub mod support;
+mod surroundings;
 mod tables;
 pub mod vxlan;
 
@@ -50,7 +52,7 @@ pub use filter::{Filter, FilterChange, FilterState, plan_filter};
 pub use forwarding::{Entry, Forwarding, UplinkPort};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, ForwardChains, ForwardReport,
-    HostRoute, Monitor, ProbeEvent, ProbeSocket, Report, Teardown, check_bridge_netfilter,
+    Monitor, News, ProbeEvent, ProbeSocket, Report, Surroundings, Teardown, check_bridge_netfilter,
 };
 pub use isolation::{Isolation, Member};
 pub use mac::MacAddr;
@@ -60,5 +62,6 @@ pub use policy::{LocalPorts, Lock, Masquerade, Policy};
 pub use problem::{Part, Problem, Problems};
 pub use remote::{Hop, Remote, RemoteId, Uplink};
 pub use support::{Facts, Release};
+pub use surroundings::Needs;
 pub use tables::{OwnTable, tables};
 pub use vxlan::{Underlay, Vxlan};

@@ -25,27 +25,32 @@ pub enum Part {
     Translation,
     /// The chains of other programs that our packets must pass.
     OtherFirewalls,
-    /// Settings of the host and of its interfaces, such as forwarding.
+    /// Settings of the host and of its interfaces, such as forwarding, and room in the kernel's tables.
     Settings,
+    /// The route of the bridge, and routes of others that compete with it.
+    Routes,
+    /// Addresses that others have put on the bridge.
+    OtherAddresses,
 }
 
 impl Part {
     /// Returns its name in `weft doctor` and among the metrics.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Bridge => "bridge",
+            Self::Bridge | Self::OtherAddresses => "bridge",
             Self::Removal => "detach",
             Self::Fastpath => "fastpath",
             Self::Direct => "direct",
             Self::Policies => "policies",
             Self::SourceFilter | Self::PortRules | Self::Translation | Self::OtherFirewalls => "firewall",
             Self::Settings => "settings",
+            Self::Routes => "routes",
         }
     }
 
     /// Whether Weft makes this part itself, so that another attempt may succeed without anybody's help.
     pub fn is_ours(self) -> bool {
-        !matches!(self, Self::OtherFirewalls | Self::Settings)
+        !matches!(self, Self::OtherFirewalls | Self::Settings | Self::Routes | Self::OtherAddresses)
     }
 }
 

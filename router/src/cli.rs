@@ -12,6 +12,7 @@ mod connectivity;
 mod doctor;
 mod error;
 mod events;
+mod expose;
 mod ipam;
 mod launch;
 mod log;
@@ -173,10 +174,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
         args::Command::Rmpeer(remove) => peer::remove(&mut context, &remove),
         args::Command::Attach(attach) => attach::attach(&mut context, attach),
         args::Command::Detach(detach) => attach::detach(&mut context, detach),
-        args::Command::Expose { cidr } => {
-            let response = context.call(&Request::Expose { cidr: cidr.map(|cidr| cidr.to_string()) })?;
-            context.show(response)
-        }
+        args::Command::Expose { cidr } => expose::run(&mut context, cidr.map(|cidr| cidr.to_string())),
         args::Command::Hide => {
             let response = context.call(&Request::Hide)?;
             context.show(response)

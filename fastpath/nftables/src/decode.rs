@@ -222,7 +222,7 @@ fn source_kind(data: &[u8]) -> Option<Expression> {
 /// Reads a fact about the connection, or that it is written. The message has a direction only for other facts.
 fn tracked(data: &[u8]) -> Option<Expression> {
     let key = number(data, NFTA_CT_KEY)?;
-    let known = [Tracked::State, Tracked::Direction, Tracked::Mark, Tracked::Labels];
+    let known = [Tracked::State, Tracked::Direction, Tracked::Status, Tracked::Mark, Tracked::Labels];
     let fact = known.into_iter().find(|fact| tracked_key(*fact) == key)?;
     match (number(data, NFTA_CT_DREG), number(data, NFTA_CT_SREG)) {
         (Some(NFT_REG_1), None) => Some(Expression::Tracked(fact)),

@@ -441,6 +441,7 @@ pub(crate) fn meta_key(meta: Meta) -> u32 {
 pub(crate) fn tracked_key(fact: Tracked) -> u32 {
     match fact {
         Tracked::State => NFT_CT_STATE,
+        Tracked::Status => NFT_CT_STATUS,
         Tracked::Direction => NFT_CT_DIRECTION,
         Tracked::Mark => NFT_CT_MARK,
         Tracked::Labels => NFT_CT_LABELS,

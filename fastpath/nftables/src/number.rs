@@ -143,6 +143,7 @@ pub(crate) const NFT_CMP_LTE: u32 = 3;
 pub(crate) const NFT_CMP_GTE: u32 = 5;
 pub(crate) const NFT_CT_STATE: u32 = 0;
 pub(crate) const NFT_CT_DIRECTION: u32 = 1;
+pub(crate) const NFT_CT_STATUS: u32 = 2;
 pub(crate) const NFT_CT_MARK: u32 = 3;
 pub(crate) const NFT_CT_LABELS: u32 = 13;
 pub(crate) const NFT_LOOKUP_F_INV: u32 = 1;

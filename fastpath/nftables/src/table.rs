@@ -283,6 +283,8 @@ pub enum Tracked {
     State,
     /// 0 for a packet from the one who began the connection, 1 for an answer to it.
     Direction,
+    /// What has happened to the connection, such as a translation of its addresses (the bits `IPS_*`).
+    Status,
     /// A number that rules can set.
     Mark,
     /// 128 bits that rules can set.

@@ -18,6 +18,7 @@ use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket, protocols::NETLINK_ROUTE
 use rtnetlink::constants::RTMGRP_NEIGH;
 
 use super::Fastpath;
+use super::bpf::{ANY_OF, BYTE_AT, EQUAL, RETURN, SHORT_AT, WORD_AT, step};
 use super::kernel::Kernel;
 use super::monitor::was_lost;
 use super::sys;
@@ -134,7 +135,7 @@ impl AddressMonitor {
     }
 }
 
-fn mac(entry: &NeighbourMessage) -> Option<MacAddr> {
+pub(super) fn mac(entry: &NeighbourMessage) -> Option<MacAddr> {
     entry.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::LinkLayerAddress(octets) => MacAddr::from_slice(octets),
         _ => None,
@@ -153,17 +154,10 @@ fn filter(socket: &TokioSocket, kernel: &Kernel, bridge: &BridgeName) -> Result<
 /// header of 16 bytes, such a message has its family at 0, its interface at 4 and its state at 8. The filter machine
 /// reads numbers in network order, netlink writes them as this machine does.
 fn learned_elsewhere(interfaces: &[u32]) -> Vec<libc::sock_filter> {
-    const WORD_AT: u16 = 0x20;
-    const SHORT_AT: u16 = 0x28;
-    const BYTE_AT: u16 = 0x30;
-    const EQUAL: u16 = 0x15;
-    const ANY_OF: u16 = 0x45;
-    const RETURN: u16 = 0x06;
     /// `NUD_NOARP` and `NUD_PERMANENT`.
     const LASTING: u16 = 0x40 | 0x80;
     let state = u32::from(u16::from_be_bytes(LASTING.to_ne_bytes()));
     let bridge = libc::AF_BRIDGE.cast_unsigned();
-    let step = |code, jt, jf, k| libc::sock_filter { code, jt, jf, k };
     let mut program = vec![
         step(BYTE_AT, 0, 0, 16),
         step(EQUAL, 1, 0, bridge),

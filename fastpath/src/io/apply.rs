@@ -19,6 +19,7 @@ use super::kernel::{Kernel, ask};
 use super::observe::ADDRESS_MARK;
 use super::offload;
 use super::removal;
+use super::settings;
 use super::tunnel;
 use crate::change::Change;
 use crate::desired::PROBE_ADDRESS;
@@ -49,6 +50,10 @@ pub(super) async fn apply(kernel: &Kernel, change: &Change) -> Result<(), Error>
     } else {
         if let Change::Set { flag: Flag::Netfilter, on: true, .. } = change {
             check_bridge_netfilter()?;
+        }
+        if let Change::SetMac { link, .. } = change {
+            // This makes the kernel announce the change for IPv6. Without it, neighbours find out within half a minute.
+            let _ = settings::write(kernel, &format!("net/ipv6/conf/{link}/ndisc_notify"), 1).await;
         }
         request(kernel, change).await
     };

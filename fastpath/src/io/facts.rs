@@ -12,7 +12,7 @@ use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
 use super::Fastpath;
 use super::kernel::ask;
-use super::observe;
+use super::{observe, settings};
 use crate::desired::Desired;
 use crate::error::Error;
 use crate::support::{Facts, Release};
@@ -79,5 +79,5 @@ fn switch(path: &str) -> Option<bool> {
 
 /// Reads a number there.
 fn setting<T: FromStr>(path: &str) -> Option<T> {
-    std::fs::read_to_string(format!("/proc/sys/net/{path}")).ok()?.trim().parse().ok()
+    settings::read(&format!("net/{path}"))
 }

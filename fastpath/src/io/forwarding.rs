@@ -27,7 +27,7 @@ use crate::remote::{Remote, RemoteId};
 use crate::vxlan::Underlay;
 
 /// The mark on neighbour entries of ours (`NDA_PROTOCOL`, since Linux 5.0).
-const NEIGHBOUR_MARK: RouteProtocol = RouteProtocol::Other(b'w');
+pub(super) const NEIGHBOUR_MARK: RouteProtocol = RouteProtocol::Other(b'w');
 
 /// One line of a table, as the kernel shows it.
 struct Row {

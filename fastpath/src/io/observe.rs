@@ -117,17 +117,21 @@ fn controller_of(message: &LinkMessage) -> Option<u32> {
     })
 }
 
-/// Our addresses on an interface: those with our mark. Where the kernel does not keep marks, all but those that it has made
-/// itself (link-local IPv6), which it has checked for duplicates.
+/// Reads our addresses on an interface.
 pub(super) async fn marked(kernel: &Kernel, index: u32) -> Result<BTreeSet<IpNet>, Error> {
     let dump = || kernel.handle.address().get().set_link_index_filter(index).execute();
     let messages = all("addresses", "list", dump).await?;
+    Ok(messages.iter().filter(|message| is_our_address(message)).filter_map(address_of).collect())
+}
+
+/// Whether an address on one of our interfaces has our mark. Where the kernel does not keep marks, all count as ours but those
+/// that it has made itself (link-local IPv6), which it has checked for duplicates.
+pub(super) fn is_our_address(message: &AddressMessage) -> bool {
     let unmarked = !facts::release().is_some_and(|release| release.marks_addresses());
-    let ours = |message: &AddressMessage| match address_of(message) {
+    match address_of(message) {
         Some(IpNet::V6(net)) if unmarked && net.addr().is_unicast_link_local() => is_unchecked(message),
         _ => unmarked || is_marked(message),
-    };
-    Ok(messages.iter().filter(|message| ours(message)).filter_map(address_of).collect())
+    }
 }
 
 fn is_marked(message: &AddressMessage) -> bool {

@@ -33,6 +33,7 @@ use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, recv, send, socket};
 use tokio::io::unix::AsyncFd;
 
+use super::bpf::{EQUAL, RETURN, SHORT_AT, WORD_AT, step};
 use super::sys;
 use crate::desired::PROBE_ADDRESS;
 #[cfg(doc)]
@@ -85,12 +86,7 @@ pub struct ProbeSocket {
 
 /// Accepts frames to this address. Other ARP messages on the bridge do not wake us.
 fn answers_to(own: MacAddr) -> [libc::sock_filter; 6] {
-    const WORD_AT: u16 = 0x20;
-    const SHORT_AT: u16 = 0x28;
-    const EQUAL: u16 = 0x15;
-    const RETURN: u16 = 0x06;
     let [a, b, c, d, e, f] = own.octets();
-    let step = |code, jt, jf, k| libc::sock_filter { code, jt, jf, k };
     [
         step(WORD_AT, 0, 0, 0),
         step(EQUAL, 0, 3, u32::from_be_bytes([a, b, c, d])),
@@ -191,6 +187,13 @@ impl ProbeSocket {
             }
         }
     }
+}
+
+/// An ARP request with which the owner of an address tells everybody its MAC address (RFC 5227, section 2.3).
+pub(super) fn announcement(own: MacAddr, address: Ipv4Addr) -> Vec<u8> {
+    let (own, address) = (own.octets(), address.octets());
+    let ethernet = [&[0xff; 6][..], &own, &ETHERTYPE.to_be_bytes()].concat();
+    [&ethernet[..], &FORM, &REQUEST, &own, &address, &[0; 6], &address].concat()
 }
 
 /// An ARP request for [`PROBE_ADDRESS`].

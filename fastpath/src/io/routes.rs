@@ -1,56 +1,102 @@
-//! The host's routes, read only: what our range must not overlap, and how large a packet of a container may be.
+//! The host's routes: those that affect containers, that of the bridge, and how large a packet of a container may be.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::future::ready;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
-use netlink_packet_route::AddressFamily;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
+    RouteType,
 };
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::RouteMessageBuilder;
 
 use super::Fastpath;
-use super::kernel::{Kernel, all, first};
-use super::observe::{mtu_of, name_of};
+use super::kernel::{Kernel, all, ask, first};
+use super::observe::mtu_of;
+use super::sys;
 use crate::error::Error;
+use crate::surroundings::Needs;
+use crate::surroundings::routes::HostRoute;
 use crate::vxlan::Underlay;
 
 /// The MTU of Ethernet in bytes, used when nothing better is known.
 const ETHERNET_MTU: u32 = 1500;
 
-/// A route of the host.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct HostRoute {
-    /// Its destination.
-    pub destination: IpNet,
-    /// Its interface; None for a route that leads nowhere (blackhole) or uses several.
-    pub device: Option<String>,
+/// The metric that the kernel gives the route of an IPv6 address.
+const IPV6_METRIC: u32 = 256;
+
+/// Reads the routes that may lead packets for containers somewhere, in all tables but `local`.
+pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<HostRoute>, Error> {
+    let mut query = RouteMessageBuilder::<Ipv4Addr>::new().build();
+    query.header.address_family = AddressFamily::Unspec;
+    // A host that speaks BGP may have a million others.
+    let matters =
+        |route: &RouteMessage| ready(destination(route).is_some_and(|net| needs.is_affected_by(net)));
+    let messages =
+        all("routes", "list", || kernel.handle.route().get(query.clone()).execute().try_filter(matters))
+            .await?;
+    let route = |message: &RouteMessage| {
+        Some(HostRoute {
+            destination: destination(message)?,
+            device: device(kernel, message),
+            is_main: message.header.table == RouteHeader::RT_TABLE_MAIN,
+        })
+    };
+    Ok(messages.iter().filter_map(route).collect())
+}
+
+/// Adds the route that the kernel makes for an address of an interface. It goes again with that address.
+pub(super) async fn add(kernel: &Kernel, device: &str, address: IpNet) -> Result<(), Error> {
+    let object = format!("route to {}", address.trunc());
+    let index =
+        sys::index(kernel.socket()?, device).map_err(|error| Error::kernel(&object, "add", &error))?;
+    let mut route = match address {
+        IpNet::V4(net) => RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(net.network(), net.prefix_len())
+            .pref_source(net.addr())
+            .scope(RouteScope::Link)
+            .build(),
+        IpNet::V6(net) => RouteMessageBuilder::<Ipv6Addr>::new()
+            .destination_prefix(net.network(), net.prefix_len())
+            .priority(IPV6_METRIC)
+            .build(),
+    };
+    route.header.protocol = RouteProtocol::Kernel;
+    route.attributes.push(RouteAttribute::Oif(index));
+    // Without further flags, a route of others to the same network stays.
+    match ask(&object, "add", kernel.send(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_ACK))
+        .await
+    {
+        Err(error) if !error.is(&[libc::EEXIST]) => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns the interface by which the kernel would send a packet to an address; None if there is no way.
+pub(super) async fn device_towards(kernel: &Kernel, address: IpAddr) -> Result<Option<String>, Error> {
+    Ok(look_up(kernel, address).await?.and_then(|route| device(kernel, &route)))
+}
+
+async fn look_up(kernel: &Kernel, towards: IpAddr) -> Result<Option<RouteMessage>, Error> {
+    let bits = if towards.is_ipv4() { 32 } else { 128 };
+    let query = RouteMessageBuilder::<IpAddr>::new().destination_prefix(towards, bits);
+    let Ok(query) = query else { return Ok(None) };
+    let query = query.build();
+    let answer = || kernel.handle.route().get(query.clone()).execute();
+    match all(&format!("route to {towards}"), "look up", answer).await {
+        Err(Error::Kernel { errno: Some(_), .. }) => Ok(None),
+        found => found.map(first),
+    }
+}
+
+fn device(kernel: &Kernel, route: &RouteMessage) -> Option<String> {
+    sys::name(kernel.socket().ok()?, interface(route)?).ok()
 }
 
 impl Fastpath {
-    /// Reads the host's routes in all tables but `local`, without default routes and those of our own bridge.
-    ///
-    /// # Errors
-    /// When the kernel does not answer.
-    pub async fn host_routes(&self) -> Result<Vec<HostRoute>, Error> {
-        let mut routes = Vec::new();
-        let mut messages = dump(&self.kernel, AddressFamily::Inet).await?;
-        messages.extend(dump(&self.kernel, AddressFamily::Inet6).await?);
-        for message in messages {
-            let Some(destination) = destination(&message) else { continue };
-            let device = match interface(&message) {
-                Some(index) => self.device(index).await?.map(|(name, _)| name),
-                None => None,
-            };
-            if device.as_deref() != Some(self.bridge.as_str()) {
-                routes.push(HostRoute { destination, device });
-            }
-        }
-        routes.sort();
-        routes.dedup();
-        Ok(routes)
-    }
-
     /// The largest packet of a container, in bytes, that VXLAN can carry whole to all these addresses. If there are none, the
     /// default route decides, and that of IPv4 before that of IPv6; without a default route, Ethernet's MTU.
     ///
@@ -72,17 +118,10 @@ impl Fastpath {
     }
 
     async fn path_mtu(&self, towards: IpAddr) -> Result<Option<u32>, Error> {
-        let bits = if towards.is_ipv4() { 32 } else { 128 };
-        let query = RouteMessageBuilder::<IpAddr>::new().destination_prefix(towards, bits);
-        let Ok(query) = query else { return Ok(None) };
-        let query = query.build();
-        let answer = || self.kernel.handle.route().get(query.clone()).execute();
-        match all(&format!("route to {towards}"), "look up", answer).await.map(first) {
-            // An address of this host: its loopback, which takes 65,536 bytes, says nothing of the network.
-            Ok(Some(route)) if route.header.kind == RouteType::Local => Ok(None),
-            Ok(Some(route)) => self.route_mtu(&route).await,
-            Ok(None) | Err(Error::Kernel { errno: Some(_), .. }) => Ok(None),
-            Err(error) => Err(error),
+        match look_up(&self.kernel, towards).await? {
+            // For an address of this host, the loopback says nothing of the network: it takes 65,536 bytes.
+            Some(route) if route.header.kind != RouteType::Local => self.route_mtu(&route).await,
+            Some(_) | None => Ok(None),
         }
     }
 
@@ -110,20 +149,11 @@ impl Fastpath {
             _ => None,
         });
         let Some(index) = interface(route) else { return Ok(own) };
-        let device = self.device(index).await?.and_then(|(_, mtu)| mtu);
+        let device = self.kernel.link_at(index).await?.as_ref().and_then(mtu_of);
         Ok(match (own, device) {
             (Some(own), Some(device)) => Some(own.min(device)),
             (own, device) => own.or(device),
         })
-    }
-
-    async fn device(&self, index: u32) -> Result<Option<(String, Option<u32>)>, Error> {
-        let answer = || self.kernel.handle.link().get().match_index(index).execute();
-        match all(&format!("interface {index}"), "look up", answer).await.map(first) {
-            Ok(link) => Ok(link.and_then(|link| Some((name_of(&link)?, mtu_of(&link))))),
-            Err(error) if error.is(&[libc::ENODEV]) => Ok(None),
-            Err(error) => Err(error),
-        }
     }
 }
 
@@ -159,20 +189,18 @@ pub(super) fn gateway(route: &RouteMessage) -> Option<IpAddr> {
     })
 }
 
-/// The destination of a route; None for a default route, for an address of the host itself, and for the link-local addresses,
-/// which every interface has.
-fn destination(route: &RouteMessage) -> Option<IpNet> {
-    /// The table with the host's own addresses.
-    const LOCAL: u8 = libc::RT_TABLE_LOCAL;
-    if route.header.table == LOCAL || route.header.destination_prefix_length == 0 {
-        return None;
-    }
+/// The destination of an IP route; None for an address of the host itself.
+pub(super) fn destination(route: &RouteMessage) -> Option<IpNet> {
+    let any = match route.header.address_family {
+        _ if route.header.table == libc::RT_TABLE_LOCAL => return None,
+        AddressFamily::Inet => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        AddressFamily::Inet6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        _ => return None,
+    };
     let address = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-        RouteAttribute::Destination(RouteAddress::Inet6(address)) if !address.is_unicast_link_local() => {
-            Some(IpAddr::V6(*address))
-        }
+        RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
         _ => None,
-    })?;
-    IpNet::new(address, route.header.destination_prefix_length).ok()
+    });
+    IpNet::new(address.unwrap_or(any), route.header.destination_prefix_length).ok()
 }

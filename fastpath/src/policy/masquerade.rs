@@ -7,6 +7,7 @@
 //!     type nat hook postrouting priority 100; policy accept;
 //!     ip saddr <range> ip daddr != <range> ip daddr != 224.0.0.0/4 oifname != <bridge> masquerade fully-random
 //!     ip saddr != <range> ip daddr <range> oifname <bridge> fib saddr type local masquerade fully-random
+//!     ip saddr != <range> ip daddr <range> oifname <bridge> ct status dnat ip daddr != @here masquerade fully-random
 //!   }
 //! }
 //! ```
@@ -18,17 +19,18 @@
 //!
 //! The second rule is for a program on the host that connects to a service. It has chosen the address of another interface
 //! before kube-proxy replaces the service by a container. The answer would go to that address outside of the mesh, unencrypted,
-//! and a host with a strict `rp_filter` would drop it. Packets of others that are routed to a container keep their source.
+//! and a host with a strict `rp_filter` would drop it. The third rule does the same for clients whom this host passes on to a
+//! container of another host, as a load balancer does. Packets that are only routed to a container keep their source.
 //!
-//! IPv6 has the same two rules in the table `ip6 weft-<bridge>`. Neighbour discovery passes this hook, too, but the kernel
+//! IPv6 has the same rules in the table `ip6 weft-<bridge>`. Neighbour discovery passes this hook, too, but the kernel
 //! translates no packet that it does not track.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use weft_nftables::{Base, Chain, Expression, Header, Meta, Rule, Table};
+use weft_nftables::{Base, Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table, Tracked};
 
 use crate::filter::octets;
 use crate::names::BridgeName;
@@ -36,15 +38,23 @@ use crate::names::BridgeName;
 /// `NF_INET_POST_ROUTING` and `NF_IP_PRI_NAT_SRC`.
 const POSTROUTING: u32 = 4;
 const SOURCE_NAT: i32 = 100;
+/// `IPS_DST_NAT`.
+const DESTINATION_TRANSLATED: u32 = 1 << 5;
+/// The set of the containers on this host.
+const HERE: &str = "here";
 /// Where the headers of IPv4 and of IPv6 have their addresses.
 const SOURCE: [u32; 2] = [12, 8];
 const DESTINATION: [u32; 2] = [16, 24];
 
 /// Which packets get the host's address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Masquerade {
     /// The range of the containers' addresses. It decides whether the table is for IPv4 or for IPv6.
     pub range: IpNet,
+    /// Whether containers get the host's address towards the outside.
+    pub outward: bool,
+    /// The addresses of the containers on this host, which see their clients as they are.
+    pub here: BTreeSet<IpAddr>,
 }
 
 impl fmt::Display for Masquerade {
@@ -54,6 +64,11 @@ impl fmt::Display for Masquerade {
 }
 
 impl Masquerade {
+    /// Returns the masquerade in both directions, for a host without containers.
+    pub fn new(range: IpNet) -> Self {
+        Self { range, outward: true, here: BTreeSet::new() }
+    }
+
     /// The masquerade as a table.
     pub fn table(&self, bridge: &BridgeName) -> Table {
         let multicast = match self.range {
@@ -76,13 +91,24 @@ impl Masquerade {
             within(SOURCE, self.range, false),
             within(DESTINATION, self.range, true),
             vec![Expression::Meta(Meta::InterfaceOut), Expression::Is(name)],
-            vec![Expression::SourceKind, Expression::this_host(), Expression::Masquerade],
+        ]
+        .concat();
+        let from_host = vec![Expression::SourceKind, Expression::this_host(), Expression::Masquerade];
+        let passed_on = vec![
+            Expression::Tracked(Tracked::Status),
+            Expression::Masked(DESTINATION_TRANSLATED.to_ne_bytes().to_vec()),
+            Expression::IsNot(vec![0; 4]),
+            address(DESTINATION, self.range),
+            Expression::NotIn(HERE.to_owned()),
+            Expression::Masquerade,
         ];
         let rule = |expressions, comment: &str| Rule { expressions, comment: comment.to_owned() };
-        let rules = vec![
-            rule(outward.concat(), "containers to the world"),
-            rule(inward.concat(), "this host to containers"),
-        ];
+        let mut rules = Vec::new();
+        if self.outward {
+            rules.push(rule(outward.concat(), "containers to the world"));
+        }
+        rules.push(rule([inward.clone(), from_host].concat(), "this host to containers"));
+        rules.push(rule([inward, passed_on].concat(), "clients to containers of other hosts"));
         let base = Base {
             kind: "nat".to_owned(),
             hook: POSTROUTING,
@@ -91,16 +117,27 @@ impl Masquerade {
             accepts: true,
         };
         let chain = Chain { base: Some(base), rules };
-        Table { chains: BTreeMap::from([("postrouting".to_owned(), chain)]), ..Table::default() }
+        let key = if self.range.addr().is_ipv4() { Key::Ipv4 } else { Key::Ipv6 };
+        let here = Set::new(key, self.here.iter().copied().map(Element::Address).collect());
+        Table {
+            chains: BTreeMap::from([("postrouting".to_owned(), chain)]),
+            sets: BTreeMap::from([(HERE.to_owned(), here)]),
+            ..Table::default()
+        }
     }
 }
 
-/// Holds when an address is in a network, or when it is not.
-fn within([offset4, offset6]: [u32; 2], network: IpNet, inside: bool) -> Vec<Expression> {
+/// Takes an address of the same family as a network.
+fn address([offset4, offset6]: [u32; 2], network: IpNet) -> Expression {
     let (offset, length) = if network.addr().is_ipv4() { (offset4, 4) } else { (offset6, 16) };
+    Expression::Payload { header: Header::Network, offset, length }
+}
+
+/// Holds when an address is in a network, or when it is not.
+fn within(offsets: [u32; 2], network: IpNet, inside: bool) -> Vec<Expression> {
     let first = octets(network.network());
     vec![
-        Expression::Payload { header: Header::Network, offset, length },
+        address(offsets, network),
         Expression::Masked(octets(network.netmask())),
         if inside { Expression::Is(first) } else { Expression::IsNot(first) },
     ]

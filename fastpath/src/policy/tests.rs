@@ -17,8 +17,8 @@ fn lock(last: u8) -> Lock {
 
 fn wish() -> Policy {
     Policy {
-        masquerade: Some(Masquerade { range: "10.32.0.0/12".parse().unwrap() }),
-        masquerade6: Some(Masquerade { range: "fd00:32::a20:0/108".parse().unwrap() }),
+        masquerade: Some(Masquerade::new("10.32.0.0/12".parse().unwrap())),
+        masquerade6: Some(Masquerade::new("fd00:32::a20:0/108".parse().unwrap())),
         local_ports: None,
         locks: BTreeMap::from([("wv01".to_owned(), lock(1))]),
         local_addresses: BTreeSet::new(),
@@ -185,13 +185,13 @@ fn another_range_or_bridge_is_another_masquerade() {
     let mut actual = PolicyState::default();
     run(&mut actual, &plan_policy(&BridgeName::default(), &wish(), &PolicyState::default()));
     let mut other = wish();
-    other.masquerade = Some(Masquerade { range: "10.64.0.0/12".parse().unwrap() });
+    other.masquerade = Some(Masquerade::new("10.64.0.0/12".parse().unwrap()));
     assert_eq!(lines(&other, &actual), ["replace the masquerade: chain postrouting differs"]);
     let other: BridgeName = "other".parse().unwrap();
     assert_eq!(plan_policy(&other, &wish(), &actual).len(), 3, "the port rules name the bridge's uplinks");
     // The same range, written with an address of it.
     let mut same = wish();
-    same.masquerade = Some(Masquerade { range: "10.33.0.1/12".parse().unwrap() });
+    same.masquerade = Some(Masquerade::new("10.33.0.1/12".parse().unwrap()));
     assert_eq!(lines(&same, &actual), Vec::<String>::new());
 }
 

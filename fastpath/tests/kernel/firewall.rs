@@ -56,3 +56,8 @@ pub(crate) fn dropped_at_ports(host: &Namespace) -> BTreeMap<String, u64> {
     }
     dropped
 }
+
+/// Makes the namespace of the calling thread forward IPv4.
+pub(crate) fn switch_forwarding_on() {
+    std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
+}

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use weft_fastpath::policy::Backend;
-use weft_fastpath::{BridgeName, Fastpath, Firewall, Policy};
+use weft_fastpath::{BridgeName, Fastpath, Policy};
 
 use crate::filter::run;
 use crate::masquerade::{World, asks, converge, policy};
@@ -27,7 +27,7 @@ fn wish() -> Policy {
 fn world() -> World {
     let world = World::new();
     world.host.run(|| {
-        Firewall::enable_forwarding().unwrap();
+        crate::firewall::switch_forwarding_on();
         std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "1")
             .expect("these tests need a kernel with br_netfilter");
     });

@@ -93,20 +93,19 @@ fn more_news_than_the_socket_holds_is_still_news() {
 }
 
 #[test]
-fn routes_of_the_host_are_listed_without_default_and_without_ours() {
+fn overlapping_routes_are_listed_without_default_and_without_ours() {
     let mut desired = wish();
     desired.addresses.insert("10.32.0.1/12".parse().unwrap());
     let host = host(&desired);
     host.block_on(|| async {
         underlay(&stranger()).await;
-        let found: Vec<String> = fastpath()
-            .host_routes()
-            .await
-            .unwrap()
-            .iter()
-            .map(|route| format!("{} {}", route.destination, route.device.as_deref().unwrap_or("-")))
-            .collect();
-        assert_eq!(found, ["10.40.0.0/16 u0", "192.0.2.0/24 u0"]);
+        let needs = weft_fastpath::Needs::before_launch(
+            desired.bridge.clone(),
+            ["10.32.0.0/12".parse().unwrap()].into(),
+        );
+        let found = fastpath().surroundings.overlapping_routes(&needs).await.unwrap();
+        let found: Vec<&str> = found.iter().map(|problem| problem.what.as_str()).collect();
+        assert_eq!(found, ["range 10.32.0.0/12 overlaps the host's route to 10.40.0.0/16 (device u0)"]);
     });
 }
 

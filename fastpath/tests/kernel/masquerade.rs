@@ -10,7 +10,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use weft_fastpath::{DefaultRoute, Firewall, Masquerade, Policy};
+use weft_fastpath::{DefaultRoute, Masquerade, Policy};
 
 use crate::filter::{ip, run};
 use crate::firewall::{plan_removal, write_policy};
@@ -53,7 +53,7 @@ impl World {
 }
 
 pub(crate) fn policy() -> Policy {
-    Policy { masquerade: Some(Masquerade { range: "10.32.0.0/12".parse().unwrap() }), ..Policy::default() }
+    Policy { masquerade: Some(Masquerade::new("10.32.0.0/12".parse().unwrap())), ..Policy::default() }
 }
 
 /// Converges as a router that has just started would, and expects that all could be had.
@@ -89,8 +89,7 @@ fn what_leaves_the_range_has_the_hosts_address_and_finds_back() {
     assert_eq!(converge(&world.host, &policy()), ["create the masquerade: what leaves 10.32.0.0/12"]);
     assert_eq!(converge(&world.host, &policy()), Vec::<String>::new(), "a restart finds it right");
     assert_eq!(asks(&world.one, &world.world, "192.0.2.2", NEVER), None, "the host does not forward yet");
-    assert!(world.host.run(|| Firewall::enable_forwarding().unwrap()));
-    assert!(!world.host.run(|| Firewall::enable_forwarding().unwrap()), "it does already");
+    world.host.run(crate::firewall::switch_forwarding_on);
 
     let (asker, answered) = asks(&world.one, &world.world, "192.0.2.2", SOON).expect("it arrives");
     assert_eq!((asker.ip(), answered), (ip("192.0.2.1"), true));
@@ -109,7 +108,7 @@ fn what_leaves_the_range_has_the_hosts_address_and_finds_back() {
 fn what_the_host_sends_to_a_service_has_its_address_on_the_bridge_and_others_keep_theirs() {
     let world = World::new();
     world.host.run(|| {
-        Firewall::enable_forwarding().unwrap();
+        crate::firewall::switch_forwarding_on();
         std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1").unwrap();
         run("ip", "route add default via 192.0.2.2");
         for hook in ["OUTPUT", "PREROUTING"] {
@@ -122,6 +121,10 @@ fn what_the_host_sends_to_a_service_has_its_address_on_the_bridge_and_others_kee
     converge(&world.host, &policy());
     let (host, answered) = asker(&world.host);
     assert_eq!((host.ip(), answered), (ip(GATEWAY), true));
+    assert_eq!(asker(&world.world).0.ip(), ip(GATEWAY), "as if the container were on another host");
+    let mut here = policy();
+    here.masquerade.as_mut().unwrap().here.insert(ip("10.32.0.2"));
+    converge(&world.host, &here);
     let (outside, answered) = asker(&world.world);
     assert_eq!((outside.ip(), answered), (ip("192.0.2.2"), true));
 }
@@ -131,7 +134,7 @@ fn within_the_range_and_to_other_networks_on_the_bridge_addresses_are_kept() {
     let world = World::new();
     converge(&world.host, &policy());
     world.host.run(|| {
-        Firewall::enable_forwarding().unwrap();
+        crate::firewall::switch_forwarding_on();
         // A part of the range behind another interface, and a network outside of the range on the bridge.
         run("ip", "route add 10.40.0.0/16 via 192.0.2.2");
         run("ip", "address add 172.30.0.1/24 dev weft");

@@ -197,6 +197,12 @@ pub struct Attachment {
     /// What Kubernetes calls it, if it is a pod.
     #[serde(default)]
     pub pod: Option<PodName>,
+    /// Whether it may send from its own addresses only.
+    #[serde(default)]
+    pub locked: bool,
+    /// Whether it gets a default route when its host has an address on the bridge. False for pods, whose runtime decides that.
+    #[serde(default)]
+    pub default_route: bool,
     /// The names under which other containers find it.
     #[serde(default)]
     pub names: Vec<String>,

@@ -83,6 +83,8 @@ mod tests {
             mac: String::new(),
             addresses: vec!["10.32.0.1/12".to_owned()],
             state: AttachmentState::Ok,
+            locked: true,
+            default_route: false,
             pod: None,
             names: Vec::new(),
         };

@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use ipnet::IpNet;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use weft_fastpath::{BridgeName, Fastpath};
+use weft_fastpath::{BridgeName, Fastpath, Needs};
 use weft_gossip::io::Transport;
 
 use crate::config::{Config, Ipv6Addresses};
@@ -116,18 +116,11 @@ async fn listen_on(listen: SocketAddr, quic: Option<u16>) -> std::io::Result<Tra
 
 /// Refuses a range that overlaps a route of the host, because packets would then go to the wrong network.
 async fn refuse_overlap(fastpath: &Fastpath, config: &Config) -> anyhow::Result<()> {
-    let range = config.range.map(|range| (IpNet::V4(range), "--range"));
     let range6 = config.ipv6.and_then(|ipv6| ipv6.of(config.range?));
-    let range6 = range6.map(|range| (IpNet::V6(range), "--ipv6-prefix"));
-    let routes = fastpath.host_routes().await?;
-    for (ours, flag) in range.into_iter().chain(range6) {
-        let overlaps = |net: &IpNet| net.contains(&ours.network()) || ours.contains(&net.network());
-        if let Some(route) = routes.iter().find(|route| overlaps(&route.destination)) {
-            let device =
-                route.device.as_ref().map(|device| format!(" (device {device})")).unwrap_or_default();
-            let net = route.destination;
-            bail!("range {ours} overlaps the host's route to {net}{device}: choose another with {flag}");
-        }
+    let ranges = config.range.map(IpNet::V4).into_iter().chain(range6.map(IpNet::V6)).collect();
+    let needs = Needs::before_launch(fastpath.bridge().clone(), ranges);
+    if let Some(problem) = fastpath.surroundings.overlapping_routes(&needs).await?.first() {
+        bail!("{}: {}", problem.what, problem.advice);
     }
     Ok(())
 }

@@ -7,7 +7,6 @@ use std::{
 };
 
 use weft_api::DoctorLine;
-use weft_fastpath::Desired;
 
 use crate::config::Ports;
 
@@ -136,21 +135,6 @@ pub fn mtu_line(containers: u32, most: u32) -> DoctorLine {
             "launch with --mtu {most} or less, or raise the MTU of the network; then attach the containers again"
         ),
     )
-}
-
-/// Warns when the host drops what containers send to the name server. The setting is that of all interfaces, which is not ours
-/// to change.
-#[must_use]
-pub fn sources_line(links: &Desired) -> Option<DoctorLine> {
-    let setting = std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter").ok()?;
-    (links.answers_without_route() && setting.trim() == "1").then(|| {
-        DoctorLine::warning(
-            "names",
-            "containers get no answer when they ask for names: net.ipv4.conf.all.rp_filter is 1, and this host has no \
-             address in their network",
-            "run `weft expose`, or set it to 0 and leave the choice to each interface",
-        )
-    })
 }
 
 /// Checks that the clock was set.

@@ -40,8 +40,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the forwarding entries of unknown peers stay that an earlier run has left. If such a peer still exists, its
 /// record arrives within this time.
 const INHERITED_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often the packets are counted that network policies have dropped.
-const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// How often we read what the kernel sends no news of: settings, full tables, and what network policies have dropped.
+const POLL_INTERVAL: Duration = Duration::from_millis(800);
 
 /// A message to the kernel task: a wish, or one of three orders.
 #[derive(Debug)]
@@ -88,7 +88,7 @@ pub fn spawn(
         refresh_at: now + Fastpath::REFRESH_INTERVAL,
         inherited_until: now + INHERITED_TIMEOUT,
         dropped: DropCounts::new(),
-        count_at: now + COUNT_INTERVAL,
+        poll_at: now + POLL_INTERVAL,
     };
     tokio::spawn(task.run(inbox));
     (jobs, answers)
@@ -107,9 +107,9 @@ struct Task {
     refresh_at: Instant,
     /// Until when the entries of unknown peers stay that an earlier run has left.
     inherited_until: Instant,
-    /// What network policies have dropped, as last counted, and when that is counted next.
+    /// What network policies have dropped, as last counted.
     dropped: DropCounts,
-    count_at: Instant,
+    poll_at: Instant,
 }
 
 impl Task {
@@ -149,13 +149,19 @@ impl Task {
                     None => return,
                 },
                 change = self.watch.changed() => match change {
-                    Change::Links => changed.links = true,
-                    Change::Filter => (changed.tables, changed.other_firewalls) = (true, true),
+                    Change::News(all) => all.into_iter().for_each(|news| self.desired.note(news, &mut changed)),
                     Change::Address(change) => self.report_address(change).await,
                 },
-                () = sleep_until(self.converge_at) => changed = self.begin_comparison().await,
+                () = sleep_until(self.converge_at) => {
+                    // A host may have a million routes, and news of them is reliable.
+                    changed = Changed { routes: false, ..self.begin_comparison().await };
+                }
                 () = sleep_until(self.refresh_at) => self.refresh().await,
-                () = sleep_until(self.count_at), if !self.desired.local.isolation.is_empty() => self.count().await,
+                () = sleep_until(self.poll_at) => {
+                    self.poll_at = Instant::now() + POLL_INTERVAL;
+                    changed.settings = true;
+                    self.count().await;
+                }
             }
         }
     }
@@ -203,7 +209,9 @@ impl Task {
 
     /// Reports what the network policies have dropped since the last time.
     async fn count(&mut self) {
-        self.count_at = Instant::now() + COUNT_INTERVAL;
+        if self.desired.local.isolation.is_empty() {
+            return;
+        }
         let Ok(counts) = self.fastpath.firewall.dropped(Part::Policies) else { return };
         let mut more = BTreeMap::new();
         for ((chain, reason), count) in &counts {

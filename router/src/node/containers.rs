@@ -480,8 +480,7 @@ impl Containers {
     pub(super) fn expose(&mut self, call: CallId, cidr: Option<Ipv4Net>, deadline: Instant) {
         let has = self.exposed.as_ref().filter(|e| cidr.is_none_or(|net| e.addresses.contains(&net)));
         if let Some(exposed) = has {
-            let reply = self.settings.addresses_reply(&exposed.addresses);
-            return self.reply(call, Ok(reply));
+            return self.exposed_as(call, Ok(exposed.addresses.clone()));
         }
         let id = EXPOSE_ID.to_owned();
         let command = match (cidr, self.settings.range) {
@@ -499,11 +498,12 @@ impl Containers {
     /// The host has these addresses for `weft expose`, or can get none.
     pub(super) fn exposed_as(&mut self, call: CallId, result: Result<Vec<Ipv4Net>, ApiError>) {
         let answer = result.map(|nets| {
+            self.pods.outward = true;
             self.add_to_host(nets);
             let all = self.exposed.as_ref().map(|exposed| exposed.addresses.as_slice());
             self.settings.addresses_reply(all.unwrap_or_default())
         });
-        self.reply(call, answer);
+        self.outputs.push_back(Output::ReplyWhenApplied(call, answer));
     }
 
     /// Adds addresses to the bridge.
@@ -517,13 +517,21 @@ impl Containers {
         self.outputs.push_back(Output::Changed);
     }
 
-    /// Removes the host's addresses from the bridge.
+    /// Removes the host's addresses from the bridge. They stay reserved while a container may use one as its gateway: whoever got
+    /// it next would receive all that this container sends to the outside.
     pub(super) fn hide(&mut self, call: CallId) {
-        if let Some(exposed) = self.exposed.take() {
-            self.outputs.push_back(Output::Changed);
-            self.release(EXPOSE_ID, &exposed.addresses);
+        let gateway = self.host_address();
+        self.exposed = None;
+        self.pods.outward = false;
+        self.outputs.push_back(Output::Changed);
+        let mut lines = Vec::new();
+        if self.attaching.is_empty() && !self.iter().any(|attachment| attachment.wiring.default_route) {
+            self.outputs.push_back(Output::Release(EXPOSE_ID.to_owned(), None));
+        } else if let Some(gateway) = gateway {
+            lines.push(format!("{gateway} stays reserved, because containers here use it as their gateway"));
+            lines.push("they reach the outside again after `weft expose`".to_owned());
         }
-        self.reply(call, Ok(done()));
+        self.outputs.push_back(Output::ReplyWhenApplied(call, Ok(Response::Done(lines))));
     }
 }
 

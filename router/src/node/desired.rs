@@ -10,7 +10,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_fastpath::{
-    Desired, Direct, Filter, Forwarding, Isolation, MacAddr, Policy, PortId, Remote, RemoteId, Vxlan,
+    Desired, Direct, Filter, Forwarding, Isolation, MacAddr, Needs, News, Policy, PortId, Remote, RemoteId,
+    Vxlan,
 };
 use weft_gossip::PeerName;
 
@@ -69,6 +70,10 @@ pub struct Changed {
     pub other_firewalls: bool,
     /// Any interface, address or forwarding entry.
     pub links: bool,
+    /// The routes that affect containers.
+    pub routes: bool,
+    /// Settings, and the room in the kernel's tables.
+    pub settings: bool,
     /// The forwarding entries of single peers: as they were, and as they must be.
     pub peers: BTreeMap<RemoteId, (Option<Remote>, Option<Remote>)>,
 }
@@ -77,7 +82,14 @@ impl Changed {
     /// Marks everything, for the first comparison and the regular ones.
     #[must_use]
     pub fn everything() -> Self {
-        Self { tables: true, other_firewalls: true, links: true, ..Self::default() }
+        Self {
+            tables: true,
+            other_firewalls: true,
+            links: true,
+            routes: true,
+            settings: true,
+            ..Self::default()
+        }
     }
 
     /// Whether the rules for packets without a tunnel may differ.
@@ -108,6 +120,7 @@ impl DesiredKernel {
         let bridge = |links: &Desired| Desired { ports: BTreeMap::new(), ..links.clone() };
         changed.links |= bridge(&before.links) != bridge(&after.links);
         changed.links |= before.isolation.is_empty() != after.isolation.is_empty();
+        changed.settings |= Needs::of(&before.links, &before.policy) != self.needs();
         let down = after.links.ports.iter().filter(|(_, port)| !port.up);
         changed.down.extend(down.map(|(id, _)| id.clone()));
     }
@@ -128,6 +141,41 @@ impl DesiredKernel {
         changed.tables |= before.as_ref().map(source) != after.as_ref().map(source);
         let (_, newest) = changed.peers.entry(id).or_insert((before, None));
         *newest = after;
+    }
+
+    /// Adds to `changed` what may no longer be as desired after this news of the kernel.
+    pub fn note(&self, news: News, changed: &mut Changed) {
+        match news {
+            News::Links => changed.links = true,
+            News::Firewall => (changed.tables, changed.other_firewalls) = (true, true),
+            News::Route(destination) => changed.routes |= self.needs().is_affected_by(destination),
+            News::RoutingRule => changed.routes = true,
+            // We remove entries ourselves whenever a container of another host ends.
+            News::EntryRemoved(mac) => changed.links = changed.links || self.needs_entry(mac),
+            News::NeighbourRemoved(address) => changed.links = changed.links || self.is_remote(address),
+            News::Lost => *changed = Changed::everything(),
+        }
+    }
+
+    /// Whether the kernel needs a forwarding entry for a MAC address. The entries for broadcasts have the address zero.
+    fn needs_entry(&self, mac: MacAddr) -> bool {
+        let has_it = |(peer, remote): (&PeerName, &Remote)| {
+            MacAddr::vxlan_of(peer.as_u64()) == mac || remote.endpoints.contains_key(&mac)
+        };
+        mac == MacAddr::ZERO || self.remotes.iter().any(has_it)
+    }
+
+    fn is_remote(&self, address: IpAddr) -> bool {
+        self.remotes
+            .values()
+            .flat_map(|remote| remote.endpoints.values())
+            .any(|addresses| addresses.contains(&address))
+    }
+
+    /// Returns what all this relies on in the host.
+    #[must_use]
+    pub fn needs(&self) -> Needs {
+        Needs::of(&self.local.links, &self.local.policy)
     }
 
     /// Gives up what an earlier run has left for peers that are still unknown.

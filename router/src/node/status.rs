@@ -153,6 +153,9 @@ impl Node {
                 .map(ToString::to_string)
                 .collect(),
             state: if conflict { AttachmentState::Conflict } else { AttachmentState::Ok },
+            locked: attachment.wiring.locked,
+            default_route: attachment.wiring.default_route
+                && !self.containers.pods().links.contains_key(&attachment.key),
             pod: self.containers.pod_name(&attachment.key),
             names: self.names.get(self.settings.me, attachment.mac),
         }

@@ -136,6 +136,7 @@ fn tracked(fact: Tracked, packet: &Packet) -> Vec<u8> {
         Tracked::Direction => vec![u8::from(packet.answers)],
         Tracked::Mark => packet.mark.to_vec(),
         Tracked::Labels => packet.labels.to_vec(),
+        Tracked::Status => vec![0; 4],
     }
 }
 

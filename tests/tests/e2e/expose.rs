@@ -4,8 +4,11 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use weft_tests::traffic::{reaches, wait_reaches};
-use weft_tests::{host, scenario};
+use weft_tests::sniff::Sniffer;
+use weft_tests::traffic::{Echo, reaches, udp_round_trip, wait_reaches};
+use weft_tests::{deadline, host, scenario};
+
+use crate::other_programs::shell;
 
 #[test]
 fn a_host_reaches_containers_once_it_is_exposed_and_no_longer_when_hidden() -> Result<()> {
@@ -83,9 +86,89 @@ fn a_container_has_a_default_route_only_if_it_leads_somewhere() -> Result<()> {
         ensure!(!routes.contains("default"), "it leads nowhere:\n{routes}");
         ensure!(routes.contains("224.0.0.0/4") && routes.contains("255.255.255.255"), "{routes}");
         let gateway = host::first_address(&host.expect(&["expose"])?)?;
-        host.attach(&mut container)?;
         let routes = container.netns().ip("route show")?;
         ensure!(routes.contains(&format!("default via {gateway}")), "{routes}");
+        Ok(())
+    })
+}
+
+#[test]
+fn old_and_new_containers_reach_the_outside_and_a_hidden_gateway_is_given_to_nobody() -> Result<()> {
+    scenario(|fabric| {
+        let (mut host, outside) = (fabric.host("host1")?, fabric.host("outside")?);
+        host.launch(&[])?;
+        host.wait_ready()?;
+        let [mut early, mut routeless, mut late] =
+            [fabric.container("early")?, fabric.container("routeless")?, fabric.container("late")?];
+        host.attach_with(&mut early, &["--no-lock", "--id", "mine", "--name", "web"])?;
+        host.attach_with(&mut routeless, &["--no-default-route"])?;
+        let before = host.status()?["attachments"].clone();
+        let gateway = host::first_address(&host.expect(&["expose"])?)?;
+        ensure!(host.status()?["attachments"] == before, "containers have lost their names or options");
+        wait_reaches(early.netns(), outside.address(), Duration::from_secs(5))?;
+        ensure!(!routeless.netns().ip("route show")?.contains("default"));
+
+        ensure!(host.expect(&["hide"])?.contains("stays reserved"));
+        host.kill()?;
+        host.launch(&[])?;
+        host.wait_ready()?;
+        ensure!(
+            host.attach_with(&mut late, &["--address", &format!("{gateway}/12")]).is_err(),
+            "it has got the gateway"
+        );
+        ensure!(host.attach(&mut late)? != gateway);
+        ensure!(host::first_address(&host.expect(&["expose"])?)? == gateway);
+        wait_reaches(early.netns(), outside.address(), Duration::from_secs(5))?;
+        wait_reaches(late.netns(), outside.address(), Duration::from_secs(5)).map(drop)
+    })
+}
+
+#[test]
+fn containers_with_addresses_given_by_hand_reach_the_outside_too() -> Result<()> {
+    scenario(|fabric| {
+        let (mut host, outside) = (fabric.host("host1")?, fabric.host("outside")?);
+        host.launch(&["--range", "none"])?;
+        host.wait_ready()?;
+        host.expect(&["expose", "192.0.2.1/24"])?;
+        let mut container = fabric.container("c1")?;
+        host.attach_with(&mut container, &["--address", "192.0.2.2/24"])?;
+        wait_reaches(container.netns(), outside.address(), Duration::from_secs(5)).map(drop)
+    })
+}
+
+/// host1 passes its port on to a container of host2, for programs of its own and for a client outside.
+#[test]
+fn a_container_answers_what_another_host_passes_on_and_nothing_leaves_its_host_in_clear() -> Result<()> {
+    const MARKER: &[u8] = b"nobody on the wire may read this";
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        let client = fabric.host("client")?;
+        hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
+        host::mesh(&mut hosts, &[])?;
+        hosts.iter().try_for_each(|host| host.expect(&["expose"]).map(drop))?;
+        let mut web = fabric.container("web")?;
+        let target = hosts[1].attach(&mut web)?;
+        let _echo = Echo::start(web.netns())?;
+        for chain in ["PREROUTING", "OUTPUT"] {
+            shell(
+                hosts[0].netns(),
+                &format!("iptables -t nat -A {chain} -p udp --dport 7007 -j DNAT --to {target}"),
+            )?;
+        }
+        shell(hosts[1].netns(), "iptables -t mangle -A POSTROUTING -o eth0 -p udp --sport 7007")?;
+        for from in [&hosts[0], &client] {
+            let wire = Sniffer::start(fabric.netns(), MARKER)?;
+            deadline::until_true("an answer", Duration::from_secs(8), || {
+                udp_round_trip(from.netns(), hosts[0].address(), MARKER)
+            })?;
+            let in_clear = wire.finish()?.marked > 0;
+            ensure!(
+                in_clear == (from.name() == "client"),
+                "only what the client sends and gets is on the wire"
+            );
+        }
+        let counted = shell(hosts[1].netns(), "iptables-save -c -t mangle")?;
+        ensure!(counted.contains("[0:0] -A POSTROUTING"), "answers have left host2 in clear: {counted}");
         Ok(())
     })
 }

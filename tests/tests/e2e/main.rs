@@ -27,6 +27,7 @@ mod look;
 mod monitoring;
 mod names;
 mod operator;
+mod other_programs;
 mod partition;
 mod policy;
 mod policy_changes;

@@ -18,8 +18,6 @@ const REPAIRED: Duration = Duration::from_secs(2);
 /// How much later forwarding entries may point to the VXLAN device again: sleeve carries the frames meanwhile, and after
 /// the second break within a minute the return waits until probes were answered for two seconds.
 const RETURN: Duration = Duration::from_secs(4);
-/// How soon the rest must be found and repaired: the router looks every half minute.
-const FOUND: Duration = Duration::from_secs(35);
 /// Whether the bridge listens to router advertisements: a setting that changes in silence.
 const SILENT: &str = "/proc/sys/net/ipv6/conf/weft/accept_ra";
 
@@ -69,10 +67,6 @@ fn all_as_before(host: &Netns, before: &str, limit: Duration) -> Result<()> {
 
 /// Does damage in the first host and watches everything come back.
 fn repaired(damage: impl Fn(&Netns) -> Result<()>) -> Result<()> {
-    repaired_within(REPAIRED, damage)
-}
-
-fn repaired_within(limit: Duration, damage: impl Fn(&Netns) -> Result<()>) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         mesh(&mut hosts, &[])?;
@@ -95,8 +89,8 @@ fn repaired_within(limit: Duration, damage: impl Fn(&Netns) -> Result<()>) -> Re
         };
         let had = addresses(&containers)?;
 
-        // First while the router stands still, so that the damage is seen to be one; then, if it hears of it, under its eyes.
-        for frozen in if limit == REPAIRED { vec![true, false] } else { vec![true] } {
+        // First while the router stands still, so that the damage is seen to be one; then under its eyes.
+        for frozen in [true, false] {
             if frozen {
                 hosts[0].freeze()?;
                 damage(hosts[0].netns())?;
@@ -109,7 +103,7 @@ fn repaired_within(limit: Duration, damage: impl Fn(&Netns) -> Result<()>) -> Re
             } else {
                 damage(hosts[0].netns())?;
             }
-            all_as_before(hosts[0].netns(), &before, limit + RETURN)?;
+            all_as_before(hosts[0].netns(), &before, REPAIRED + RETURN)?;
             for (from, to) in pairs {
                 wait_reaches(from.netns(), to.address(), REPAIRED)?;
                 let pings = ping(from.netns(), to.address(), 3, 56)?;
@@ -117,7 +111,7 @@ fn repaired_within(limit: Duration, damage: impl Fn(&Netns) -> Result<()>) -> Re
             }
             ensure!(addresses(&containers)? == had, "a container lost its address");
             wait_all_on(&hosts, "fastpath")?;
-            all_as_before(hosts[0].netns(), &before, limit + RETURN)?;
+            all_as_before(hosts[0].netns(), &before, REPAIRED + RETURN)?;
         }
         Ok(())
     })
@@ -164,10 +158,10 @@ fn a_tunnel_that_was_taken_down_and_out_of_the_bridge_comes_back() -> Result<()>
     repaired(|host| host.ip("link set dev weft-vx nomaster down").map(drop))
 }
 
-/// Forwarding entries change too often for a router to listen, and of settings the kernel tells nobody.
 #[test]
-fn deleted_forwarding_entries_and_changed_settings_are_found_within_half_a_minute() -> Result<()> {
-    repaired_within(FOUND, |host| {
+fn deleted_forwarding_entries_and_changed_settings_come_back() -> Result<()> {
+    repaired(|host| {
+        host.run(|| Ok(std::fs::write(SILENT, "1")?))?;
         let entries = kernel::forwarding(host)?;
         let of_a_container = |entry: &&String| entry.starts_with("0a:58:") && entry.contains("dst 10.99.0.2");
         let entry = entries.iter().find(of_a_container).context("no entry of a container")?;
@@ -175,6 +169,6 @@ fn deleted_forwarding_entries_and_changed_settings_are_found_within_half_a_minut
         for gone in [mac, "00:00:00:00:00:00"] {
             kernel::bridge(host, &format!("fdb del {gone} dev weft-vx dst 10.99.0.2 self"))?;
         }
-        host.run(|| Ok(std::fs::write(SILENT, "1")?))
+        Ok(())
     })
 }

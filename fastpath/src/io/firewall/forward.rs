@@ -1,21 +1,15 @@
 //! Reads the FORWARD chains of iptables, and keeps our rules in them.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use weft_nftables::{Family, ForeignChain, FoundChain};
 
-use super::Firewall;
 use crate::error::Error;
 use crate::io::{ROUNDS, legacy};
 use crate::names::BridgeName;
 use crate::policy::{
     Accept, Backend, ForwardChain, ForwardChange, Found, Locator, Policy, forward_chain, plan_forward,
 };
-
-/// The switches that make a host a router.
-const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
-const IPV6_FORWARDING: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
 
 /// What converging did to the FORWARD chains.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -31,38 +25,6 @@ pub struct ForwardChains {
     bridge: BridgeName,
     forward: ForeignChain,
     forward6: ForeignChain,
-}
-
-impl Firewall {
-    /// Makes this host forward IPv4, which masquerading needs; returns whether it did not do so before. This is a setting of the
-    /// whole host that nothing changes back, so call it only when the user has asked for it.
-    ///
-    /// # Errors
-    /// When `/proc/sys` is read-only or not there.
-    pub fn enable_forwarding() -> Result<bool, Error> {
-        let failed = |error: io::Error| Error::kernel("net.ipv4.ip_forward", "switch on", &error);
-        if std::fs::read_to_string(IP_FORWARD).map_err(failed)?.trim() == "1" {
-            return Ok(false);
-        }
-        std::fs::write(IP_FORWARD, "1").map_err(failed)?;
-        tracing::info!("switched on net.ipv4.ip_forward");
-        Ok(true)
-    }
-
-    /// Checks that this host forwards IPv6, which masquerading needs. Unlike IPv4's, this setting is never switched on here: it
-    /// makes the kernel ignore router advertisements, from which the host itself may have its addresses and routes.
-    ///
-    /// # Errors
-    /// Refused, with what to do, when it does not forward.
-    pub fn check_ipv6_forwarding() -> Result<(), Error> {
-        if std::fs::read_to_string(IPV6_FORWARDING).is_ok_and(|text| text.trim() != "0") {
-            return Ok(());
-        }
-        let cause = "it is off, so pods reach nothing outside over IPv6; switch it on with `sysctl -w \
-                     net.ipv6.conf.all.forwarding=1` (a host that gets its own address from router advertisements also needs \
-                     accept_ra=2 on that interface)";
-        Err(Error::refused("IPv6 forwarding", cause))
-    }
 }
 
 impl ForwardChains {

@@ -8,9 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_fastpath::{
-    Error, Fastpath, Firewall, Part, Problem, Problems, Underlay, check_bridge_netfilter, tables,
-};
+use weft_fastpath::{Error, Fastpath, Part, Problem, Problems, Underlay, check_bridge_netfilter, tables};
 
 use crate::node::{Changed, DesiredKernel, Outcome};
 
@@ -44,10 +42,26 @@ pub async fn apply(
     if changed.other_firewalls {
         outcome.problems.set(Part::OtherFirewalls, fastpath.firewall.forward.converge(policy).await.unmet);
     }
-    if changed.tables {
-        let forwarding = policy.masquerade.and_then(|_| Firewall::enable_forwarding().err());
-        let forwarding6 = policy.masquerade6.and_then(|_| Firewall::check_ipv6_forwarding().err());
-        outcome.problems.set(Part::Settings, forwarding.into_iter().chain(forwarding6));
+    keep_surroundings(fastpath, desired, changed, &mut outcome.problems).await;
+}
+
+async fn keep_surroundings(
+    fastpath: &mut Fastpath,
+    desired: &DesiredKernel,
+    changed: &Changed,
+    problems: &mut Problems,
+) {
+    let (surroundings, needs) = (&mut fastpath.surroundings, desired.needs());
+    let or_error = |found: Result<Vec<Problem>, Error>| found.unwrap_or_else(|error| vec![error.into()]);
+    if changed.links {
+        problems.set(Part::OtherAddresses, or_error(surroundings.keep_addresses(&needs).await));
+    }
+    // The kernel sends no news of IPv4 routes that go with their interface.
+    if changed.routes || (changed.links && problems.of(Part::Routes).is_some()) {
+        problems.set(Part::Routes, or_error(surroundings.keep_routes(&needs).await));
+    }
+    if changed.settings || changed.links {
+        problems.set(Part::Settings, surroundings.keep_settings(&needs).await);
     }
 }
 

@@ -67,7 +67,6 @@ async fn host_lines(
     if let Ok(most) = fastpath.container_mtu(peers).await {
         lines.push(host::mtu_line(desired.local.links.mtu, most));
     }
-    lines.extend(host::sources_line(&desired.local.links));
     lines.push(host::clock_line());
     lines
 }

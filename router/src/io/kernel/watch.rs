@@ -1,14 +1,14 @@
 //! Watches for changes that others make to the kernel, and for addresses that the bridge learns on local ports.
 
-use weft_fastpath::{AddressChange, AddressMonitor, Error, Fastpath, Monitor};
+use std::collections::BTreeSet;
+
+use weft_fastpath::{AddressChange, AddressMonitor, Error, Fastpath, Monitor, News};
 
 /// A change of the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Change {
-    /// Of links, addresses or permanent forwarding entries.
-    Links,
-    /// Of some nftables table.
-    Filter,
+    /// Of anything that we have made or rely on.
+    News(BTreeSet<News>),
     /// Of the addresses on local ports.
     Address(AddressChange),
 }
@@ -37,11 +37,11 @@ impl Watch {
         loop {
             let error = tokio::select! {
                 result = next(&mut self.links) => match result {
-                    Ok(()) => return Change::Links,
+                    Ok(news) => return Change::News(news),
                     Err(error) => { self.links = None; error }
                 },
                 result = next(&mut self.filter) => match result {
-                    Ok(()) => return Change::Filter,
+                    Ok(news) => return Change::News(news),
                     Err(error) => { self.filter = None; error }
                 },
                 result = next_address(&mut self.addresses) => match result {
@@ -55,7 +55,7 @@ impl Watch {
 }
 
 /// Waits for the next change; never returns without a monitor.
-async fn next(monitor: &mut Option<Monitor>) -> Result<(), Error> {
+async fn next(monitor: &mut Option<Monitor>) -> Result<BTreeSet<News>, Error> {
     match monitor {
         Some(open) => open.changed().await,
         None => std::future::pending().await,

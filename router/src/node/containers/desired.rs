@@ -46,6 +46,7 @@ impl Containers {
         let exposed = self.exposed.iter().flat_map(|exposed| self.settings.with_ipv6(&exposed.addresses));
         Desired {
             addresses: exposed.chain(kernel.dns.then_some(NAME_SERVER.into())).collect(),
+            ranges: self.settings.with_ipv6(self.settings.range.as_slice()).into_iter().collect(),
             sleeve: kernel.sleeve.then_some(Sleeve { offloads: kernel.offloads }),
             ports: self.iter().filter_map(|a| Some((a.key.port()?, self.port(a)))).collect(),
             ..Desired::new(kernel.bridge.clone(), self.settings.bridge_mac(), kernel.mtu)
@@ -70,17 +71,37 @@ impl Containers {
         let addresses = self.connected().flat_map(|attachment| &attachment.addresses);
         let exposed = self.exposed.iter().flat_map(|exposed| &exposed.addresses);
         let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
-        let range = settings.range.filter(|_| self.pods.outward);
-        let range6 = range.and_then(|range| settings.ipv6?.of(range));
+        let (masquerade, masquerade6) = self.masquerades();
         Policy {
-            masquerade: range.map(|range| Masquerade { range: range.into() }),
-            masquerade6: range6.map(|range| Masquerade { range: range.into() }),
+            masquerade,
+            masquerade6,
             local_ports: Some(LocalPorts::default()),
             locks: locks.collect(),
             local_addresses: addresses.chain(exposed).chain(name_server).map(Ipv4Net::addr).collect(),
             forward: true,
             forward6: settings.ipv6.is_some(),
         }
+    }
+
+    /// Returns the address translation of IPv4 and of IPv6.
+    fn masquerades(&self) -> (Option<Masquerade>, Option<Masquerade>) {
+        let exposed = self.exposed.as_ref().and_then(|exposed| exposed.addresses.first());
+        // Also where pods keep their addresses towards the outside, their answers to this host must not travel in clear.
+        let guards_answers = exposed.is_some() && !self.settings.psk.is_open();
+        if !self.pods.outward && !guards_answers {
+            return (None, None);
+        }
+        let masquerade = |range: IpNet| {
+            let here = self.connected().flat_map(|attachment| self.all_addresses(attachment));
+            Masquerade {
+                range,
+                outward: self.pods.outward,
+                here: here.filter(|address| range.contains(address)).collect(),
+            }
+        };
+        let range = self.settings.range.or(exposed.map(Ipv4Net::trunc));
+        let range6 = range.and_then(|range| self.settings.ipv6?.of(range));
+        (range.map(IpNet::V4).map(masquerade), range6.map(IpNet::V6).map(masquerade))
     }
 
     /// Returns the addresses that a container may send from; `None` if it was attached with `--no-lock`, because it contains a

@@ -36,7 +36,7 @@ pub struct CniJournal {
     pub links: BTreeMap<LinkKey, CniLink>,
     /// The network of each lease, by the id of its addresses.
     pub leases: BTreeMap<String, String>,
-    /// Whether the host needs masquerading because it has had pods or will have some. It stays on.
+    /// Whether containers get a way to the outside, because a pod, `weft cni install` or `weft expose` has asked for it.
     pub outward: bool,
 }
 

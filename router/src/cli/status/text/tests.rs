@@ -111,6 +111,8 @@ pub(in crate::cli) fn status() -> Status {
             mac: "0a:58:0a:20:00:01".to_owned(),
             addresses: vec!["10.32.0.1/12".to_owned()],
             state: AttachmentState::Ok,
+            locked: true,
+            default_route: false,
             pod: None,
             names: vec!["c1".to_owned(), "web".to_owned()],
         }],

@@ -1,0 +1,29 @@
+//! Reads and writes numbers below `/proc/sys`, in the network namespace of the calling thread.
+
+use std::str::FromStr;
+
+use super::apply::{devconf, named};
+use super::kernel::{Kernel, ask};
+use crate::error::Error;
+
+/// `IPV4_DEVCONF_FORWARDING` and `IPV4_DEVCONF_ARP_IGNORE`.
+const FORWARDING: u16 = 1;
+const ARP_IGNORE: u16 = 19;
+
+/// Reads a setting; None if this kernel does not have it, or its interface is gone.
+pub(super) fn read<T: FromStr>(path: &str) -> Option<T> {
+    std::fs::read_to_string(format!("/proc/sys/{path}")).ok()?.trim().parse().ok()
+}
+
+/// Writes a setting. In a pod these files are read-only, but the IPv4 settings of an interface can be written over netlink.
+pub(super) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(), Error> {
+    let Err(error) = std::fs::write(format!("/proc/sys/{path}"), value.to_string()) else { return Ok(()) };
+    let (interface, number) = match path.strip_prefix("net/ipv4/conf/").and_then(|rest| rest.split_once('/'))
+    {
+        Some((interface, "forwarding")) => (interface, FORWARDING),
+        Some((interface, "arp_ignore")) => (interface, ARP_IGNORE),
+        Some(_) | None => return Err(Error::kernel(path, "write", &error)),
+    };
+    let message = named(interface).append_extra_attribute(devconf(number, value.cast_unsigned())).build();
+    ask(path, "write", kernel.handle.link().change(message).execute()).await
+}

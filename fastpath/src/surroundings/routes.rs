@@ -1,0 +1,74 @@
+//! Judges the host's routes: ours must exist, and no other may take the packets for containers.
+
+use ipnet::IpNet;
+
+use super::Needs;
+use crate::problem::Problem;
+
+/// How many overlapping routes are named. Another container network may have one for each host.
+const NAMED: usize = 3;
+
+/// A route of the host.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct HostRoute {
+    /// Its destination.
+    pub(crate) destination: IpNet,
+    /// Its interface; None for a route that leads nowhere (blackhole) or uses several.
+    pub(crate) device: Option<String>,
+    /// Whether it is in the main table.
+    pub(crate) is_main: bool,
+}
+
+impl HostRoute {
+    /// Whether it is a default route, or one of the two halves with which VPNs override that.
+    pub(crate) fn is_default(&self) -> bool {
+        self.destination.prefix_len() <= 1
+    }
+
+    fn leads_to_bridge(&self, needs: &Needs) -> bool {
+        self.device.as_deref() == Some(needs.bridge.as_str())
+    }
+}
+
+/// Whether two networks have an address in common.
+pub(super) fn overlap(one: IpNet, other: IpNet) -> bool {
+    one.contains(&other.network()) || other.contains(&one.network())
+}
+
+/// Returns the addresses of the bridge whose route is missing.
+pub(crate) fn missing(needs: &Needs, routes: &[HostRoute]) -> Vec<IpNet> {
+    let ours = || routes.iter().filter(|route| route.is_main && route.leads_to_bridge(needs));
+    needs.routed().filter(|address| !ours().any(|route| route.destination == address.trunc())).collect()
+}
+
+/// Describes the routes of others that overlap a range of containers.
+pub(crate) fn overlapping(needs: &Needs, routes: &[HostRoute]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for route in routes.iter().filter(|route| !route.is_default() && !route.leads_to_bridge(needs)) {
+        let Some(range) = needs.ranges.iter().find(|range| overlap(**range, route.destination)) else {
+            continue;
+        };
+        let device = route.device.as_ref().map(|device| format!(" (device {device})")).unwrap_or_default();
+        let flag = if range.addr().is_ipv4() { "--range" } else { "--ipv6-prefix" };
+        problems.push(Problem::warning(
+            format!("range {range} overlaps the host's route to {}{device}", route.destination),
+            format!("choose another with {flag} on every host, or remove that route"),
+        ));
+    }
+    problems.truncate(NAMED);
+    problems
+}
+
+/// Describes that the kernel does not use our route to a network, because a routing rule names another table first.
+pub(crate) fn diverted(needs: &Needs, network: IpNet, device: Option<&str>) -> Problem {
+    let ip = if network.addr().is_ipv4() { "ip" } else { "ip -6" };
+    let place = device.map_or_else(|| "nowhere".to_owned(), |device| format!("to {device}"));
+    Problem::error(
+        format!(
+            "this host routes packets for {network} {place}, not to the bridge {}: containers reach neither this host nor \
+             the outside",
+            needs.bridge
+        ),
+        format!("if a VPN has added a routing rule, run `{ip} rule add to {network} lookup main`"),
+    )
+}

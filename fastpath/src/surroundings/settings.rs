@@ -1,0 +1,93 @@
+//! The kernel's settings that Weft relies on. Linux describes them in `Documentation/networking/ip-sysctl.rst`.
+
+use std::collections::BTreeSet;
+
+use super::Needs;
+use crate::problem::Problem;
+
+/// One number below `/proc/sys`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Setting {
+    /// Its path, such as `net/ipv4/ip_forward`.
+    pub(crate) path: String,
+    /// The values with which Weft works. The first is the one to set.
+    pub(crate) good: &'static [i32],
+    /// What happens with any other value.
+    harm: &'static str,
+    /// Whether the router sets it. Otherwise it only reports it.
+    pub(crate) is_repaired: bool,
+}
+
+impl Setting {
+    fn repaired(path: impl Into<String>, good: &'static [i32], harm: &'static str) -> Self {
+        Self { path: path.into(), good, harm, is_repaired: true }
+    }
+
+    fn reported(path: impl Into<String>, good: &'static [i32], harm: &'static str) -> Self {
+        Self { is_repaired: false, ..Self::repaired(path, good, harm) }
+    }
+
+    /// Returns its name for `sysctl`, which needs the slashes if the name of an interface has a dot.
+    pub(crate) fn name(&self) -> String {
+        if self.path.contains('.') { self.path.clone() } else { self.path.replace('/', ".") }
+    }
+
+    /// Describes that it has this wrong value.
+    pub(crate) fn problem(&self, value: i32) -> Problem {
+        let name = self.name();
+        Problem {
+            what: format!("{name} is {value}: {}", self.harm),
+            advice: format!("run `sysctl -w {name}={}`, and write it into /etc/sysctl.d", self.good[0]),
+            is_serious: self.is_repaired,
+        }
+    }
+}
+
+/// The host's interfaces that are not ours.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Cards {
+    /// Those that have an IPv4 address.
+    pub(crate) addressed: BTreeSet<String>,
+    /// Those that have a default route of IPv4.
+    pub(crate) outward: BTreeSet<String>,
+}
+
+/// Lists the settings that are needed, in the order in which they are set.
+pub(crate) fn needed(needs: &Needs, cards: &Cards) -> Vec<Setting> {
+    let bridge = needs.bridge.as_str();
+    let ipv4 = |interface: &str, name: &str| format!("net/ipv4/conf/{interface}/{name}");
+    let no_arp =
+        "this host does not answer all ARP requests of containers and peers, so names or fastpath may fail";
+    let mut settings = vec![
+        Setting::repaired(ipv4(bridge, "arp_ignore"), &[0, 1, 3], no_arp),
+        Setting::reported(ipv4("all", "arp_ignore"), &[1, 0, 3], no_arp),
+    ];
+    if needs.answers_without_route {
+        let harm = "containers get no answer when they ask for names, unless `weft expose` gives this host an address \
+                    in their network";
+        settings.push(Setting::reported(ipv4("all", "rp_filter"), &[2, 0], harm));
+    }
+    if needs.addresses.iter().any(|address| address.addr().is_ipv6()) {
+        let harm = "this host and its containers do not reach each other by IPv6";
+        settings.push(Setting::repaired(format!("net/ipv6/conf/{bridge}/disable_ipv6"), &[0], harm));
+    }
+    if needs.forwards {
+        let harm = "this host does not forward, so its containers reach nothing outside";
+        settings.push(Setting::repaired("net/ipv4/ip_forward", &[1], harm));
+        settings.push(Setting::repaired(ipv4(bridge, "forwarding"), &[1], harm));
+        for card in &cards.outward {
+            settings.push(Setting::repaired(ipv4(card, "forwarding"), &[1], harm));
+        }
+        // Somebody may have closed one of these on purpose.
+        for card in cards.addressed.difference(&cards.outward) {
+            let harm = "containers get no answers from the networks behind this interface";
+            settings.push(Setting::reported(ipv4(card, "forwarding"), &[1], harm));
+        }
+    }
+    if needs.forwards6 {
+        let harm = "without IPv6 forwarding, containers reach nothing outside over IPv6 (with it, a host that gets its own \
+                    address from router advertisements needs accept_ra=2 on that interface)";
+        settings.push(Setting::reported("net/ipv6/conf/all/forwarding", &[1, 2], harm));
+    }
+    settings
+}
