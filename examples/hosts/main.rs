@@ -47,7 +47,7 @@ fn play(fabric: &Fabric, voice: &mut Voice) -> Result<()> {
 
 fn launch(hosts: &mut [Host], voice: &mut Voice) -> Result<()> {
     voice.step("Three hosts, a secret, one command each")?;
-    voice.command("host1", "weft secret generate > /etc/weft.secret    # and copy it to the others")?;
+    voice.command("host1", "(umask 077; weft secret generate > /etc/weft.secret)  # copy it to all")?;
     let secret = hosts[0].expect(&["secret", "generate"])?;
     let addresses: Vec<String> = hosts.iter().map(|host| host.address().to_string()).collect();
     let launched = deadline::now();

@@ -3,6 +3,7 @@
 use std::{
     fs,
     io::Read,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -28,11 +29,15 @@ pub(super) fn run(arguments: Box<Launch>, socket: PathBuf) -> Result<ExitCode, C
         Some(Ok(secret)) => Some(secret),
         None => None,
     };
+    let exposed = arguments.secret_file.clone().filter(|path| everybody_may_read(path));
     let (config, filter) = config(*arguments, socket, secret)?;
     if !may_change_the_network() {
         return Err(anyhow::anyhow!(NEEDS_ROOT).into());
     }
     log::start(filter, config.log_format);
+    if let Some(file) = exposed {
+        tracing::warn!(file = %file.display(), "every user can read the secret file; run `chmod 600` on it");
+    }
     daemon::run(config)?;
     Ok(ExitCode::Done)
 }
@@ -125,6 +130,11 @@ fn host_name() -> Result<Nickname, CliError> {
     name.parse().map_err(|error| {
         CliError::Usage(format!("the host name '{name}' cannot be the nickname; give --nickname: {error}"))
     })
+}
+
+/// Whether the mode of a file lets all users of this host read it.
+fn everybody_may_read(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & 0o004 != 0)
 }
 
 fn read_secret(path: &Path) -> Result<Secret, CliError> {

@@ -28,9 +28,7 @@ pub(super) fn run(context: &mut Context<'_>, open: bool) -> Result<ExitCode, Cli
             context.output.progress("The mesh is drawn at this address, until you press Ctrl-C:");
             context.output.text(&format!("{address}\n"))?;
         }
-        if open {
-            browser::open(&address);
-        }
+        let _redirect = open.then(|| browser::open(&address));
         tokio::select! {
             () = server.serve() => {}
             _ = signals.next() => {}

@@ -6,13 +6,15 @@
 pub(crate) mod devices;
 pub(crate) mod limit;
 mod metrics;
+pub(crate) mod rebinding;
 
 use std::{io, net::SocketAddr, path::Path, time::Duration};
 
 use axum::{
     Json, Router,
-    extract::{DefaultBodyLimit, State, rejection::JsonRejection},
+    extract::{DefaultBodyLimit, Request as HttpRequest, State, rejection::JsonRejection},
     http::{StatusCode, header},
+    middleware::{self, Next},
     response::{IntoResponse, Response as HttpResponse},
     routing::{get, post},
 };
@@ -110,16 +112,30 @@ impl MetricsServer {
     /// Serves until the queue's receiver is dropped, then finishes the answers in progress.
     pub async fn serve(self, calls: mpsc::Sender<Call>) {
         let end = calls.clone();
+        let only_loopback = self.address().is_ok_and(|address| address.ip().is_loopback());
         let bridge = self.bridge;
-        let router = Router::new()
+        let mut router = Router::new()
             .route("/metrics", get(move |calls: Calls| scrape(calls, bridge.clone())))
             .route("/healthz", get(health))
             .route("/readyz", get(readiness))
             .with_state(calls);
+        // On any other address, Prometheus may know this host by any name.
+        if only_loopback {
+            router = router.layer(middleware::from_fn(refuse_other_names));
+        }
         let listener = Bounded::ending_oldest(self.listener, METRICS_CONNECTIONS, METRICS_LIFETIME);
         // axum's serve never fails.
         let _ = axum::serve(listener, router).with_graceful_shutdown(async move { end.closed().await }).await;
     }
+}
+
+/// Refuses a request that a web page may have sent. One without `Host` is not from a browser.
+async fn refuse_other_names(request: HttpRequest, next: Next) -> HttpResponse {
+    if request.headers().contains_key(header::HOST) && !rebinding::is_for_loopback(request.headers()) {
+        let text = "this port is for this host only: ask for 127.0.0.1 or localhost\n";
+        return (StatusCode::FORBIDDEN, text).into_response();
+    }
+    next.run(request).await
 }
 
 type Calls = State<mpsc::Sender<Call>>;

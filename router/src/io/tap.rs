@@ -1,6 +1,13 @@
 //! Captures the frames of an interface for people and their tools (`weft capture`): into a file, or one after the other.
 
-use std::{io, os::fd::AsFd, path::Path, time::Duration};
+use std::{
+    fs::{self, OpenOptions, Permissions},
+    io,
+    os::fd::AsFd,
+    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    path::Path,
+    time::Duration,
+};
 
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
@@ -54,6 +61,9 @@ impl Tap {
     /// # Errors
     /// When the file cannot be written or the interface is gone.
     pub fn save(&mut self, file: &Path, limit: u64) -> io::Result<u64> {
+        if file != Path::new("-") {
+            create_private(file)?;
+        }
         let mut saved = self.handle.savefile(file).map_err(failed)?;
         saved.flush().map_err(failed)?; // A reader at the other end of a pipe waits for the header.
         let mut unwritten = false;
@@ -122,5 +132,14 @@ impl Tap {
             [&self.handle.as_fd(), &self.signals.as_fd()].map(|fd| PollFd::new(*fd, PollFlags::POLLIN));
         poll(&mut ready, PollTimeout::NONE)?;
         Ok(ready[1].any().unwrap_or_default())
+    }
+}
+
+/// Makes sure that only its owner can read a file: a capture holds in clear what travels encrypted. Pipes and devices stay as they are.
+fn create_private(path: &Path) -> io::Result<()> {
+    match fs::metadata(path) {
+        Ok(found) if found.is_file() => fs::set_permissions(path, Permissions::from_mode(0o600)),
+        Ok(_) => Ok(()),
+        Err(_) => OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map(drop),
     }
 }

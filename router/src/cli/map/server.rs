@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use axum::{
     Json, Router,
     extract::State,
-    http::{HeaderMap, Method, StatusCode, Uri, header, uri::Authority},
+    http::{HeaderMap, Method, StatusCode, Uri, header},
     response::{IntoResponse, Response as HttpResponse},
 };
 use rand::{TryRng, rngs::SysRng};
@@ -21,6 +21,7 @@ use crate::{
     io::http::{
         devices::{self, Carried},
         limit::Bounded,
+        rebinding::is_for_loopback,
     },
 };
 
@@ -121,13 +122,6 @@ async fn answer(State(page): State<Arc<Page>>, method: Method, uri: Uri, headers
         StatusCode::NOT_FOUND.into_response()
     };
     (HEADERS, response).into_response()
-}
-
-/// Whether the browser believes that it talks to this computer. A page from elsewhere can have its own name lead to 127.0.0.1
-/// (DNS rebinding), but the browser then sends that name. The port may be another one, as through `ssh -L`.
-fn is_for_loopback(headers: &HeaderMap) -> bool {
-    let host = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    host.is_some_and(|host| host.host() == "127.0.0.1" || host.host().eq_ignore_ascii_case("localhost"))
 }
 
 /// Asks the router, on a thread that may wait.
