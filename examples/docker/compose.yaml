@@ -1,7 +1,7 @@
 # Two services on two hosts that reach each other by name. Put this file on both, and run on one of them
-#   docker compose up web
+#   docker compose -p shop up web
 # and on the other
-#   docker compose up visitor
+#   docker compose -p shop up visitor
 # Each host needs a router, `weft-docker` and Docker: see docs/docker.md.
 
 services:

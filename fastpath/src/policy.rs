@@ -24,6 +24,7 @@ mod forward;
 mod lock;
 mod masquerade;
 mod ports;
+mod questions;
 
 pub(crate) use forward::plan_forward;
 pub use forward::{Accept, Backend, ForwardChain, ForwardChange, Found, Locator};
@@ -62,11 +63,13 @@ pub struct LocalPorts {
     pub broadcasts: u32,
     /// MAC addresses that frames may come from.
     pub addresses: u32,
+    /// The address of the name server, to which each port may send only its share; None: there is none.
+    pub name_server: Option<Ipv4Addr>,
 }
 
 impl Default for LocalPorts {
     fn default() -> Self {
-        Self { broadcasts: 100, addresses: 128 }
+        Self { broadcasts: 100, addresses: 128, name_server: None }
     }
 }
 

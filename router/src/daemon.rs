@@ -245,6 +245,11 @@ impl Daemon {
                 Output::Transport(output) => drop(self.transport.execute(output)),
                 Output::Data(command) => self.send_command(command),
                 Output::OpenTunnel { peer, connection } => self.open_tunnel(peer, connection),
+                Output::DnsClients(clients) => {
+                    if let Some(server) = &self.name_server {
+                        server.set_clients(clients);
+                    }
+                }
                 Output::Names(peer, containers) => {
                     if let Some(server) = &self.name_server {
                         server.update(peer, containers);

@@ -6,13 +6,18 @@
 //! ```
 //!
 //! Our names are those in `weft.internal`, and those that stand for the addresses of containers (`in-addr.arpa` and
-//! `ip6.arpa`). `io/dns.rs` has the sockets.
+//! `ip6.arpa`). `io/dns.rs` has the sockets. `clients.rs` knows who asks and what its policies allow, and `places.rs` shares out
+//! the room for questions that wait.
 
 mod answer;
+mod clients;
+mod places;
 mod resolvers;
 mod reverse;
 mod zone;
 
-pub use answer::{Reply, Transport, failure, is_answer, reply};
+pub use answer::{Reply, Transport, failure, is_answer, refusal, reply};
+pub use clients::{Client, Clients};
+pub use places::Places;
 pub use resolvers::resolvers;
 pub use zone::{Named, Zone};

@@ -13,6 +13,7 @@ pub mod containerd;
 pub mod counters;
 pub mod deadline;
 pub mod disk;
+pub mod dns;
 pub mod docker;
 pub mod fabric;
 pub mod flaky;

@@ -16,7 +16,9 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use weft_api::{ApiError, CniAdd, CniAttached, CniName, DNS_ADDRESS, ErrorCode, Request, Response, Status};
+use weft_api::{
+    ApiError, CniAdd, CniAttached, CniName, DNS_ADDRESS, DOCKER_NETNS, ErrorCode, Request, Response, Status,
+};
 
 use crate::messages::{CreateEndpoint, CreateNetwork, Endpoint, ReleaseAddress, RequestAddress, RequestPool};
 use crate::pool::Pool;
@@ -217,7 +219,7 @@ fn id(mac: &str) -> String {
 
 /// What the router shows in place of the path of a namespace, and by which an attachment is found again.
 pub(crate) fn netns(endpoint: &str) -> String {
-    format!("docker/{}", short(endpoint))
+    format!("{DOCKER_NETNS}{}", short(endpoint))
 }
 
 /// The name of a container's interface while it is in the host's namespace; the kernel allows 15 bytes.

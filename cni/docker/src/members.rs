@@ -3,9 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
-use weft_api::{Attachment, container_name};
+use weft_api::{Attachment, container_name, full_name, split_name};
 
 use crate::driver::netns;
+
+/// The label in which Compose records the project of a container.
+const PROJECT: &str = "com.docker.compose.project";
 
 /// A network, as Docker's API describes it.
 #[derive(Debug, Deserialize)]
@@ -54,7 +57,7 @@ pub(crate) fn unnamed<'a>(
 ) -> impl Iterator<Item = (&'a Attachment, &'a Member)> {
     let with_member = attachments.iter().filter_map(|known| Some((known, members.get(&known.netns)?)));
     with_member.filter(|(known, member)| match container_name(&member.name) {
-        Some(name) => !known.names.contains(&name),
+        Some(name) => known.names.iter().all(|full| split_name(full).0 != name),
         None => known.names.is_empty(), // Its name has a dot, but it may have aliases.
     })
 }
@@ -72,6 +75,14 @@ pub(crate) struct Container {
     name: String,
     #[serde(rename = "NetworkSettings")]
     settings: Settings,
+    #[serde(rename = "Config", default)]
+    config: Config,
+}
+
+#[derive(Debug, Default, Deserialize)]
+struct Config {
+    #[serde(rename = "Labels")]
+    labels: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -101,7 +112,16 @@ impl Container {
         let name = self.name.trim_start_matches('/');
         let names: BTreeSet<String> =
             others.map(String::as_str).chain([name]).filter_map(container_name).collect();
-        names.into_iter().collect()
+        let group = self.group();
+        names.iter().map(|name| full_name(name, group.as_deref())).collect()
+    }
+
+    /// Returns its Compose project. A project whose name is no DNS label is called by the FNV-1a hash of that name.
+    fn group(&self) -> Option<String> {
+        let project = self.config.labels.as_ref()?.get(PROJECT)?;
+        let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        let hashed = || format!("project-{:016x}", project.bytes().fold(0xcbf2_9ce4_8422_2325, step));
+        Some(container_name(project).unwrap_or_else(hashed))
     }
 }
 
@@ -140,7 +160,7 @@ mod tests {
     #[test]
     fn a_container_is_named_when_it_is_new_or_renamed() {
         let attachments = [
-            attachment("docker/e1", &["shop-web-1", "web"]),
+            attachment("docker/e1", &["shop-web-1.shop", "web.shop"]),
             attachment("docker/e2", &["old"]),
             attachment("/run/netns/other", &[]),
         ];
@@ -148,6 +168,19 @@ mod tests {
         let found: Vec<&str> =
             unnamed(&attachments, &members).map(|(_, member)| member.container.as_str()).collect();
         assert_eq!(found, ["c2"]);
+    }
+
+    #[test]
+    fn the_names_of_a_compose_service_belong_to_its_project_whatever_that_is_called() {
+        let names = |project: &str| {
+            let networks = json!({"Networks": {"n": {"EndpointID": "e1", "Aliases": ["db.bank"]}}});
+            let config = json!({"Labels": {PROJECT: project}});
+            let container = json!({"Name": "/db", "Config": config, "NetworkSettings": networks});
+            serde_json::from_value::<Container>(container).unwrap().names("docker/e1")
+        };
+        assert_eq!(names("shop"), ["db.shop"]);
+        assert!(names("shop-")[0].starts_with("db.project-"));
+        assert_ne!(names("shop-"), names("shop--"));
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //!   set flooding   { type ifname; flags dynamic,timeout }                 ports that send broadcasts
 //!   set newcomers  { type ifname; flags dynamic,timeout }                 ports from which new addresses come
 //!   set senders    { type ifname . ether_addr; flags dynamic,timeout }    addresses that frames came from
-//!   (and the sets of `lock` and `arp`)
+//!   (and the sets of `lock`, `arp` and `questions`)
 //!
 //!   chain prerouting {
 //!     type filter hook prerouting priority -300; policy accept;
@@ -38,7 +38,7 @@
 use weft_nftables::{Base, Chain, Expression, Header, Key, Limit, Meta, Rule, Set, Table};
 
 use super::{LocalPorts, Policy};
-use super::{arp, lock};
+use super::{arp, lock, questions};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, GROUP};
 
@@ -71,16 +71,22 @@ pub(super) fn table(bridge: &BridgeName, policy: &Policy) -> Table {
     rules.extend(lock::entrance());
     let mut sets = lock::sets(&policy.locks);
     sets.insert(arp::LOCAL.to_owned(), arp::set(&policy.local_addresses));
+    let mut input = Vec::new();
     if let Some(limits) = limits {
         rules.extend(senders(limits));
         let ports = |timeout| Set::dynamic(Key::Interface, timeout, PORTS_LIMIT);
         sets.insert(FLOODING.to_owned(), ports(FLOODING_TIMEOUT));
         sets.insert(NEWCOMERS.to_owned(), ports(2 * AGEING));
         sets.insert(SENDERS.to_owned(), Set::dynamic(Key::InterfaceMac, AGEING, SENDERS_LIMIT));
+        if let Some(name_server) = limits.name_server {
+            input.extend(questions::rules(bridge, name_server));
+            sets.insert(questions::ASKING.to_owned(), ports(FLOODING_TIMEOUT));
+        }
     }
+    input.push(lock::reserved());
     let mut chains = lock::chains();
     chains.insert("prerouting".to_owned(), Chain { base: Some(base(PREROUTING)), rules });
-    chains.insert("input".to_owned(), Chain { base: Some(base(INPUT)), rules: vec![lock::reserved()] });
+    chains.insert("input".to_owned(), Chain { base: Some(base(INPUT)), rules: input });
     chains
         .insert("postrouting".to_owned(), Chain { base: Some(base(POSTROUTING)), rules: arp::rules(bridge) });
     Table { flags: 0, chains, sets }

@@ -157,7 +157,10 @@ fn limits_for_all_ports_need_no_lock() {
     assert_eq!(lines(&limits, &actual), ["create the port rules: 0 locked ports"]);
     run(&mut actual, &changes);
     assert_eq!(lines(&limits, &actual), Vec::<String>::new());
-    let fewer = Policy { local_ports: Some(LocalPorts { broadcasts: 5, addresses: 1 }), ..Policy::default() };
+    let fewer = Policy {
+        local_ports: Some(LocalPorts { broadcasts: 5, addresses: 1, name_server: None }),
+        ..Policy::default()
+    };
     assert_eq!(lines(&fewer, &actual), ["replace the port rules: chain prerouting differs"]);
     assert_eq!(lines(&Policy::default(), &actual), ["delete the port rules"]);
 }

@@ -21,7 +21,10 @@ const SHORT: Duration = Duration::from_millis(300);
 fn limited(broadcasts: u32, addresses: u32) -> (Mesh, Vec<Namespace>) {
     let mesh = mesh(2, Underlay::V4);
     let containers = containers(&mesh);
-    let policy = Policy { local_ports: Some(LocalPorts { broadcasts, addresses }), ..Policy::default() };
+    let policy = Policy {
+        local_ports: Some(LocalPorts { broadcasts, addresses, name_server: None }),
+        ..Policy::default()
+    };
     assert_eq!(converge(&mesh.hosts[0], &policy), ["create the port rules: 0 locked ports"]);
     assert_eq!(converge(&mesh.hosts[0], &policy), Vec::<String>::new());
     (mesh, containers)

@@ -28,7 +28,9 @@ pub use answer::{Answer, Response};
 pub use client::{CALL_PATH, Client, LARGEST_PACKET, attach_socket};
 pub use cni::{CniAdd, CniAttached, CniLease, CniName, CniNote, CniRoute, PodName, notes_directory};
 pub use error::{ApiError, ErrorCode};
-pub use names::{DNS_ADDRESS, DNS_DOMAIN, container_name};
+pub use names::{
+    DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, container_name, full_name, parse_full_name, split_name,
+};
 pub use netns::{Descriptors, Namespace, NetnsError};
 pub use policy::{Judgement, PolicyView};
 pub use reach::{Endpoint, Pong};

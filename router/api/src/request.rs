@@ -218,7 +218,7 @@ pub struct Attach {
     pub netns_inode: u64,
     /// How long to wait for an address.
     pub timeout_ms: u64,
-    /// The names under which other containers find it (see [`container_name`](crate::container_name)). If there are none, an
+    /// The [full names](crate::full_name) under which other containers find it, all of one group. If there are none, an
     /// attachment keeps those it has, and a new one in `/run/netns` gets the name of its namespace.
     #[serde(default)]
     pub names: Vec<String>,

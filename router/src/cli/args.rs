@@ -255,6 +255,9 @@ pub(super) struct Attach {
     /// Name by which other containers find it; may be given more than once [default: that of the namespace]
     #[arg(long = "name", value_name = "NAME")]
     pub names: Vec<ContainerName>,
+    /// Group that owns its names; other groups find it as NAME.GROUP.weft.internal
+    #[arg(long, value_name = "GROUP", requires = "names")]
+    pub group: Option<ContainerName>,
     /// Use this address instead of any free one; may be given more than once
     #[arg(long = "address", value_name = "CIDR")]
     pub addresses: Vec<AddressArgument>,

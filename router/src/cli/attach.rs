@@ -1,6 +1,6 @@
 //! `weft attach` and `weft detach`. The client opens the namespace, because the router may not see its path.
 
-use weft_api::{ApiError, Namespace, NetnsError, Request, Response, Status, attachment_id};
+use weft_api::{ApiError, Namespace, NetnsError, Request, Response, Status, attachment_id, full_name};
 
 use super::{
     Context,
@@ -13,6 +13,8 @@ use crate::exit_code::ExitCode;
 pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<ExitCode, CliError> {
     let namespace = Namespace::open(&arguments.netns)?;
     let typed = Typed { netns: arguments.netns.clone(), id: attachment_id(namespace.inode()) };
+    let group = arguments.group.map(String::from);
+    let in_group = |name| full_name(&String::from(name), group.as_deref());
     let request = Request::Attach(weft_api::Attach {
         id: arguments.id.map(String::from),
         addresses: arguments.addresses.iter().map(ToString::to_string).collect(),
@@ -22,7 +24,7 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
         netns: namespace.path().display().to_string(),
         netns_inode: namespace.inode(),
         timeout_ms: arguments.wait.timeout.as_millis(),
-        names: arguments.names.into_iter().map(String::from).collect(),
+        names: arguments.names.into_iter().map(in_group).collect(),
     });
     let resolver = Resolver::of(namespace.path()).filter(|resolver| !resolver.exists());
     let descriptors = namespace.into_descriptors()?;

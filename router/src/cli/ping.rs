@@ -78,7 +78,7 @@ fn named(context: &Context<'_>, name: &str) -> Result<Option<IpAddr>, CliError> 
     if status.peer.nickname == name || status.peers.iter().any(|peer| peer.nickname == name) {
         return Ok(None);
     }
-    let name = weft_api::container_name(name);
+    let name = weft_api::parse_full_name(name);
     let named = |endpoint: &Endpoint| name.as_ref().is_some_and(|name| endpoint.names.contains(name));
     let found = endpoints(context)?.into_iter().filter(named).flat_map(|endpoint| endpoint.addresses);
     Ok(found.filter_map(|address| address.parse().ok()).find(IpAddr::is_ipv4))

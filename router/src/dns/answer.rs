@@ -45,9 +45,9 @@ pub enum Reply {
 /// What a record says.
 type Data = ZoneRecordData<Vec<u8>, Name<Vec<u8>>>;
 
-/// Answers a question about our names.
+/// Answers a question about our names, for a container of this group.
 #[must_use]
-pub fn reply(zone: &Zone, question: &[u8], over: Transport) -> Reply {
+pub fn reply(zone: &Zone, group: Option<&str>, question: &[u8], over: Transport) -> Reply {
     let Ok(question) = Message::from_octets(question) else { return Reply::Nothing };
     if question.header().qr() {
         return Reply::Nothing;
@@ -59,7 +59,7 @@ pub fn reply(zone: &Zone, question: &[u8], over: Transport) -> Reply {
         return Reply::Answer(error(&question, OptRcode::FORMERR));
     };
     let name = asked.qname().to_string().to_ascii_lowercase();
-    let Some(found) = zone.find(&name) else { return Reply::AskHost };
+    let Some(found) = zone.find(&name, group) else { return Reply::AskHost };
     if question.opt().is_some_and(|opt| opt.version() != 0) {
         return Reply::Answer(error(&question, OptRcode::BADVERS));
     }
@@ -70,6 +70,11 @@ pub fn reply(zone: &Zone, question: &[u8], over: Transport) -> Reply {
     let rcode = if found.exists { OptRcode::NOERROR } else { OptRcode::NXDOMAIN };
     let answer = records(&name, &found).and_then(|mut records| {
         records.retain(|record| kind == Rtype::ANY || kind == record.rtype());
+        if matches!(kind, Rtype::A | Rtype::AAAA) {
+            // Most clients take the first address. Their ids are random, so each container is first equally often.
+            let first = usize::from(question.header().id()) % records.len().max(1);
+            records.rotate_left(first);
+        }
         compose(&question, rcode, &records, Some(found.zone), room(&question, over))
     });
     Reply::Answer(answer.unwrap_or_else(|_| error(&question, OptRcode::SERVFAIL)))
@@ -79,6 +84,12 @@ pub fn reply(zone: &Zone, question: &[u8], over: Transport) -> Reply {
 #[must_use]
 pub fn failure(question: &[u8]) -> Vec<u8> {
     Message::from_octets(question).map(|question| error(&question, OptRcode::SERVFAIL)).unwrap_or_default()
+}
+
+/// Says that the container may not ask the resolvers of this host.
+#[must_use]
+pub fn refusal(question: &[u8]) -> Vec<u8> {
+    Message::from_octets(question).map(|question| error(&question, OptRcode::REFUSED)).unwrap_or_default()
 }
 
 /// Whether a message from a resolver answers this question.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_api::DNS_DOMAIN;
+use weft_api::{DNS_DOMAIN, full_name};
 use weft_gossip::PeerName;
 
 use super::reverse;
@@ -12,10 +12,12 @@ use super::reverse;
 /// A container that has names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Named {
-    /// Its names, each a label in small letters.
+    /// Its full names, in small letters.
     pub names: BTreeSet<String>,
     /// Its addresses.
     pub addresses: BTreeSet<IpAddr>,
+    /// Whether frames do not reach its host at present.
+    pub unreachable: bool,
 }
 
 /// All containers that have names.
@@ -64,21 +66,34 @@ impl Zone {
         }
     }
 
-    /// Looks up a domain name in small letters; `None` if it is not ours.
-    pub(super) fn find<'a>(&'a self, name: &'a str) -> Option<Found<'a>> {
-        if let Some(addresses) = self.addresses.get(name) {
-            // Not every container adds a search domain: on Docker's networks, those with musl never do.
-            let addresses = addresses.iter().map(|(address, _)| *address).collect();
+    /// Returns the addresses of a name in the asker's group, or else those of this full name. Containers on unreachable hosts
+    /// count only if there are no others: for a client, a name that does not exist is a worse error than a short silence.
+    fn addresses_of(&self, name: &str, group: Option<&str>) -> Option<BTreeSet<IpAddr>> {
+        let all = self.addresses.get(&full_name(name, group)).or_else(|| self.addresses.get(name))?;
+        let reachable = |peer| self.of_peer.get(peer).into_iter().flatten().any(|one| !one.unreachable);
+        let none_reachable = !all.iter().any(|(_, peer)| reachable(peer));
+        Some(
+            all.iter()
+                .filter(|(_, peer)| none_reachable || reachable(peer))
+                .map(|(address, _)| *address)
+                .collect(),
+        )
+    }
+
+    /// Looks up a domain name in small letters for a container of this group; `None` if it is not ours.
+    pub(super) fn find<'a>(&'a self, name: &'a str, group: Option<&str>) -> Option<Found<'a>> {
+        // Not every container adds a search domain: on Docker's networks, those with musl never do. A full name needs the
+        // domain, or a group called `com` could answer for the outside.
+        if !name.contains('.') {
+            let addresses = self.addresses_of(name, group)?;
             return Some(Found { zone: name, exists: true, addresses, names: BTreeSet::new() });
         }
         if let Some(label) = name.strip_suffix(DNS_DOMAIN) {
             let addresses = match label.strip_suffix('.') {
-                Some(label) => self.addresses.get(label),
-                None if label.is_empty() => None,
+                Some(label) => self.addresses_of(label, group).unwrap_or_default(),
+                None if label.is_empty() => BTreeSet::new(),
                 None => return None, // such as `myweft.internal`
             };
-            let addresses: BTreeSet<IpAddr> =
-                addresses.into_iter().flatten().map(|(address, _)| *address).collect();
             let exists = label.is_empty() || !addresses.is_empty();
             return Some(Found { zone: DNS_DOMAIN, exists, addresses, names: BTreeSet::new() });
         }
@@ -120,11 +135,12 @@ mod tests {
         Named {
             names: names.iter().map(ToString::to_string).collect(),
             addresses: [address.parse().unwrap()].into(),
+            unreachable: false,
         }
     }
 
     fn addresses(zone: &Zone, name: &str) -> Vec<String> {
-        zone.find(name).unwrap().addresses.iter().map(ToString::to_string).collect()
+        zone.find(name, None).unwrap().addresses.iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -134,12 +150,12 @@ mod tests {
         zone.replace(TWO, vec![container(&["web"], "10.40.0.1")]);
         assert_eq!(addresses(&zone, "web.weft.internal"), ["10.32.0.1", "10.32.0.2", "10.40.0.1"]);
         assert_eq!(addresses(&zone, "a"), ["10.32.0.1"], "without the domain");
-        assert_eq!(zone.find("1.0.32.10.in-addr.arpa").unwrap().names, ["a", "web"].into());
+        assert_eq!(zone.find("1.0.32.10.in-addr.arpa", None).unwrap().names, ["a", "web"].into());
         zone.replace(ONE, vec![container(&["a"], "10.32.0.1")]);
         assert_eq!(addresses(&zone, "web.weft.internal"), ["10.40.0.1"]);
         zone.replace(TWO, Vec::new());
-        assert!(!zone.find("web.weft.internal").unwrap().exists);
-        assert!(!zone.find("1.0.40.10.in-addr.arpa").unwrap().exists);
+        assert!(!zone.find("web.weft.internal", None).unwrap().exists);
+        assert!(!zone.find("1.0.40.10.in-addr.arpa", None).unwrap().exists);
     }
 
     #[test]
@@ -149,7 +165,20 @@ mod tests {
         zone.replace(TWO, vec![container(&["web"], "10.32.0.1")]);
         zone.replace(ONE, Vec::new());
         assert_eq!(addresses(&zone, "web.weft.internal"), ["10.32.0.1"]);
-        assert_eq!(zone.find("1.0.32.10.in-addr.arpa").unwrap().zone, "1.0.32.10.in-addr.arpa");
+        assert_eq!(zone.find("1.0.32.10.in-addr.arpa", None).unwrap().zone, "1.0.32.10.in-addr.arpa");
+    }
+
+    #[test]
+    fn a_group_cannot_answer_for_another_or_for_the_outside() {
+        let mut zone = Zone::default();
+        zone.replace(ONE, vec![container(&["db.shop"], "10.32.0.1"), container(&["db"], "10.32.0.2")]);
+        zone.replace(TWO, vec![container(&["db.com", "example.com"], "10.40.0.1")]);
+        let found = |name, group| zone.find(name, group).map(|found| format!("{:?}", found.addresses));
+        assert_eq!(found("db", Some("shop")).unwrap(), "{10.32.0.1}");
+        assert_eq!(found("db.shop.weft.internal", Some("com")).unwrap(), "{10.32.0.1}");
+        assert_eq!(found("db", None).unwrap(), "{10.32.0.2}");
+        assert_eq!(found("example", Some("shop")), None);
+        assert_eq!(found("example.com", Some("shop")), None);
     }
 
     #[test]
@@ -158,10 +187,10 @@ mod tests {
         for other in
             ["example.com", "web", "myweft.internal", "internal", "10.in-addr.arpa", "1.0.0.127.in-addr.arpa"]
         {
-            assert_eq!(zone.find(other), None, "{other}");
+            assert_eq!(zone.find(other, None), None, "{other}");
         }
-        assert!(zone.find("weft.internal").unwrap().exists);
-        assert!(zone.find("32.10.in-addr.arpa").unwrap().exists, "there are names below it");
-        assert!(!zone.find("a.b.weft.internal").unwrap().exists);
+        assert!(zone.find("weft.internal", None).unwrap().exists);
+        assert!(zone.find("32.10.in-addr.arpa", None).unwrap().exists, "there are names below it");
+        assert!(!zone.find("a.b.weft.internal", None).unwrap().exists);
     }
 }

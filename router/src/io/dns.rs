@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddrV4;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
 use std::time::Duration;
 
@@ -20,22 +20,41 @@ use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, bind, listen, setsockopt, socket, sockopt,
 };
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use weft_api::DNS_ADDRESS;
 use weft_gossip::PeerName;
 
-use crate::dns::{Named, Zone};
+use crate::dns::{Clients, Named, Zone};
 
 const PORT: u16 = 53;
 /// The pause before the sockets are bound again.
 const PAUSE: Duration = Duration::from_secs(1);
 /// How many connections may wait to be accepted.
-const BACKLOG: i32 = 64;
+const BACKLOG: i32 = 1024;
+/// The size of both buffers of the UDP socket, in bytes. One container can fill neither: the rules of its port limit its
+/// questions, and the kernel keeps only 208 kB of answers for an address that does not answer ARP.
+const BUFFER: usize = 4 << 20;
+
+/// What the control loop has told the name server.
+#[derive(Debug, Default)]
+struct Known {
+    zone: RwLock<Zone>,
+    clients: Mutex<Clients>,
+    clients_changed: Notify,
+    /// Lets the name server begin. Before it knows the clients, it would pass on questions that policies forbid.
+    told: Notify,
+}
+
+impl Known {
+    fn clients(&self) -> MutexGuard<'_, Clients> {
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// The name server. Its thread ends when this is dropped.
 #[derive(Debug)]
 pub struct NameServer {
-    zone: Arc<RwLock<Zone>>,
+    known: Arc<Known>,
     changes: mpsc::Receiver<Result<(), String>>,
     _running: oneshot::Sender<Infallible>,
 }
@@ -46,10 +65,10 @@ impl NameServer {
     /// # Errors
     /// When there can be no further thread.
     pub fn spawn(bridge: String, zone: Zone) -> io::Result<Self> {
-        let zone = Arc::new(RwLock::new(zone));
+        let known = Arc::new(Known { zone: RwLock::new(zone), ..Known::default() });
         let (report, changes) = mpsc::channel(1);
         let (_running, ended) = oneshot::channel::<Infallible>();
-        let shared = Arc::clone(&zone);
+        let shared = Arc::clone(&known);
         let serve = async move {
             tokio::select! {
                 () = run(&bridge, &shared, &report) => {}
@@ -62,12 +81,19 @@ impl NameServer {
                 Err(error) => tracing::error!(%error, "containers cannot ask for names"),
             }
         })?;
-        Ok(Self { zone, changes, _running })
+        Ok(Self { known, changes, _running })
     }
 
     /// Replaces the containers with names behind a peer, or on this host.
     pub fn update(&self, peer: PeerName, containers: Vec<Named>) {
-        self.zone.write().unwrap_or_else(PoisonError::into_inner).replace(peer, containers);
+        self.known.zone.write().unwrap_or_else(PoisonError::into_inner).replace(peer, containers);
+    }
+
+    /// Replaces the containers that ask.
+    pub fn set_clients(&self, clients: Clients) {
+        *self.known.clients() = clients;
+        self.known.clients_changed.notify_waiters();
+        self.known.told.notify_one();
     }
 
     /// Waits until it begins to answer, or cannot do so any more, for this reason.
@@ -80,7 +106,8 @@ impl NameServer {
 }
 
 /// Answers for as long as the router runs, and reports whether that works whenever it changes.
-async fn run(bridge: &str, zone: &Arc<RwLock<Zone>>, report: &mpsc::Sender<Result<(), String>>) {
+async fn run(bridge: &str, known: &Arc<Known>, report: &mpsc::Sender<Result<(), String>>) {
+    known.told.notified().await;
     let mut last = None;
     loop {
         let sockets = Sockets::bind(bridge)
@@ -93,7 +120,7 @@ async fn run(bridge: &str, zone: &Arc<RwLock<Zone>>, report: &mpsc::Sender<Resul
         if let Ok(sockets) = sockets {
             // Sockets stay bound to a bridge that is gone, so they are needed anew when it was made anew.
             let index = sockets.index;
-            serve::serve(sockets, zone, || if_nametoindex(bridge) == Ok(index)).await;
+            serve::serve(sockets, known, || if_nametoindex(bridge) == Ok(index)).await;
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -110,7 +137,7 @@ impl Sockets {
     fn bind(bridge: &str) -> io::Result<Self> {
         let index = if_nametoindex(bridge)?;
         let tcp = bound(SockType::Stream, bridge)?;
-        listen(&tcp, Backlog::new(BACKLOG)?)?;
+        listen(&tcp, Backlog::new(BACKLOG).unwrap_or(Backlog::MAXALLOWABLE))?;
         Ok(Self {
             udp: UdpSocket::from_std(bound(SockType::Datagram, bridge)?.into())?,
             tcp: TcpListener::from_std(tcp.into())?,
@@ -124,6 +151,12 @@ fn bound(kind: SockType, bridge: &str) -> io::Result<OwnedFd> {
     let socket = socket(AddressFamily::Inet, kind, SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC, None)?;
     if kind == SockType::Stream {
         setsockopt(&socket, sockopt::ReuseAddr, &true)?; // Connections of the last run may still be closing.
+    } else {
+        // In a user namespace, the limits of the host cannot be exceeded.
+        setsockopt(&socket, sockopt::RcvBufForce, &BUFFER)
+            .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &BUFFER))?;
+        setsockopt(&socket, sockopt::SndBufForce, &BUFFER)
+            .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &BUFFER))?;
     }
     setsockopt(&socket, sockopt::BindToDevice, &OsString::from(bridge))?;
     bind(socket.as_raw_fd(), &SockaddrIn::from(SocketAddrV4::new(DNS_ADDRESS, PORT)))?;

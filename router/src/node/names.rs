@@ -10,17 +10,20 @@ mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use weft_api::{ApiError, container_name};
+use weft_api::{ApiError, DOCKER_NETNS, container_name, parse_full_name, split_name};
 use weft_fastpath::MacAddr;
 use weft_gossip::{ChannelName, PeerName};
+use weft_policy::Policies;
 
+use super::attachments::Attachment;
 use super::config::Settings;
 use super::containers::Containers;
 use super::network::Network;
-use crate::dns::Named;
+use super::traffic::Traffic;
+use crate::dns::{Client, Clients, Named};
 pub(super) use shared::Names;
 use shared::{Part, Shared};
 
@@ -43,6 +46,8 @@ pub(super) struct Directory {
     /// Peers whose names have changed since the name server was told.
     changed: BTreeSet<PeerName>,
     told: BTreeMap<PeerName, Vec<Named>>,
+    /// The policies that the name server was given with its clients. Empty if the clients have changed since.
+    told_policies: Weak<Policies>,
 }
 
 /// Checks the names in a call.
@@ -56,7 +61,19 @@ pub(super) fn checked(names: &[String]) -> Result<Names, ApiError> {
             "'{shown}' cannot be a name: it has 1 to 63 letters, digits, hyphens and underscores"
         ))
     };
-    names.iter().map(|name| container_name(name).ok_or_else(|| malformed(name))).collect()
+    let parsed = names.iter().map(|name| parse_full_name(name).ok_or_else(|| malformed(name)));
+    let names: Names = parsed.collect::<Result<_, _>>()?;
+    match names.iter().find(|name| split_name(name).1 != group(&names)) {
+        Some(name) => {
+            Err(ApiError::usage(format!("'{name}' is of another group: a container is in only one")))
+        }
+        None => Ok(names),
+    }
+}
+
+/// Returns the group of the container with these full names.
+pub(super) fn group<'a>(names: impl IntoIterator<Item = &'a String>) -> Option<&'a str> {
+    split_name(names.into_iter().next()?).1
 }
 
 /// Returns the name of a new container that was given none: that of its namespace, if `ip netns` knows it.
@@ -74,6 +91,7 @@ impl Directory {
             unsaved: false,
             changed: BTreeSet::new(),
             told: BTreeMap::new(),
+            told_policies: Weak::new(),
         }
     }
 
@@ -155,6 +173,9 @@ impl Directory {
     pub(super) fn update(&mut self, network: &Network) -> Vec<(PeerName, Vec<Named>)> {
         let mut changed = std::mem::take(&mut self.changed);
         changed.extend(network.changed());
+        if changed.contains(&self.settings.me) {
+            self.told_policies = Weak::new();
+        }
         let mut news = Vec::new();
         for peer in changed {
             let named = self.named(peer, network);
@@ -172,6 +193,27 @@ impl Directory {
         news
     }
 
+    /// Returns the containers of this host as the name server sees them, if they or their policies have changed.
+    pub(super) fn changed_clients(&mut self, containers: &Containers, traffic: &Traffic) -> Option<Clients> {
+        let policies = traffic.policies();
+        if !self.settings.kernel.dns || self.told_policies.as_ptr() == Arc::as_ptr(policies) {
+            return None;
+        }
+        self.told_policies = Arc::downgrade(policies);
+        let client = |attachment: &Attachment| {
+            let names = self.get(self.settings.me, attachment.mac);
+            let pod = containers.pod_name(&attachment.key);
+            Client {
+                addresses: attachment.addresses.iter().map(|address| address.addr().into()).collect(),
+                locked: attachment.wiring.locked,
+                awaits_names: names.is_empty() && attachment.netns.starts_with(DOCKER_NETNS),
+                awaits_policies: pod.as_ref().is_some_and(|pod| !traffic.knows(pod)),
+                group: group(&names).map(str::to_owned).or(pod.map(|pod| pod.namespace)),
+            }
+        };
+        Some(Clients::new(containers.connected().map(client), Arc::clone(policies)))
+    }
+
     /// Returns the containers on other hosts that have names.
     pub(super) fn elsewhere(&self) -> impl Iterator<Item = &Named> + Clone {
         self.told.iter().filter(|(peer, _)| **peer != self.settings.me).flat_map(|(_, named)| named)
@@ -182,11 +224,13 @@ impl Directory {
         if network.is_other_cluster(peer) {
             return Vec::new();
         }
+        // The carrier decides and not the session: the kernel of a host goes on forwarding while its router is away.
+        let unreachable = network.carriers.peer(peer).is_some_and(|peer| peer.choice().carrier.is_none());
         let container = |(mac, names): (weft_gossip::Mac, &Names)| {
             let addresses = network.endpoint(peer, MacAddr::new(mac))?.addresses.clone();
             // Another router may have sent anything.
-            let names = names.iter().filter_map(|name| container_name(name)).collect();
-            Some(Named { names, addresses })
+            let names = names.iter().take(NAMES_LIMIT).filter_map(|name| parse_full_name(name)).collect();
+            Some(Named { names, addresses, unreachable })
         };
         self.shared.of(peer).filter_map(container).collect()
     }
@@ -206,7 +250,9 @@ mod tests {
 
     #[test]
     fn a_refused_name_is_shown_with_what_is_allowed() {
-        let error = checked(&["web".to_owned(), "web.example".to_owned()]).unwrap_err().to_string();
-        assert!(error.contains("'web.example'") && error.contains("letters, digits"), "{error}");
+        let error = checked(&["web".to_owned(), "web.example.com".to_owned()]).unwrap_err().to_string();
+        assert!(error.contains("'web.example.com'") && error.contains("letters, digits"), "{error}");
+        let error = checked(&["db.bank".to_owned(), "db.shop".to_owned()]).unwrap_err().to_string();
+        assert!(error.contains("another group"), "{error}");
     }
 }

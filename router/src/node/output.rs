@@ -10,7 +10,7 @@ use weft_gossip::{ConnectionId, PeerName};
 use super::wishes::{Outcome, Wish};
 use crate::carrier::{Size, Way};
 use crate::dataplane::Command;
-use crate::dns::Named;
+use crate::dns::{Clients, Named};
 
 /// Identifies a call of the local API. The daemon numbers them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,6 +48,8 @@ pub enum Output {
     },
     /// Tell the name server all containers behind a peer, or on this host, that have names.
     Names(PeerName, Vec<Named>),
+    /// Tell the name server which containers are on this host, and what they may ask.
+    DnsClients(Clients),
     /// Add what only the host knows, and answer the call.
     Inspect(CallId, Inspection),
     /// Answer a call.

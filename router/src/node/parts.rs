@@ -39,6 +39,11 @@ impl Node {
             self.wishes.change_host();
         }
         self.wish();
+        if let Some(clients) = self.names.changed_clients(&self.containers, &self.traffic) {
+            // At a start, the list from before the saved policies were loaded must never be used.
+            self.outputs.retain(|output| !matches!(output, Output::DnsClients(_)));
+            self.outputs.push_back(Output::DnsClients(clients));
+        }
         if self.durability.poll_write(now) {
             self.outputs.push_back(Output::Persist);
         }

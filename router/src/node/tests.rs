@@ -38,6 +38,7 @@ fn words(outputs: &[Output]) -> Vec<&'static str> {
         | Output::Data(_)
         | Output::OpenTunnel { .. }
         | Output::Names(..)
+        | Output::DnsClients(_)
         | Output::Inspect(..) => None,
     };
     outputs.iter().filter_map(word).collect()

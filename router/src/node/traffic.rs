@@ -42,7 +42,7 @@ pub(super) struct Traffic {
     /// Whether they differ from those on disk.
     unsaved: bool,
     /// All policies with the addresses of all containers, and what the kernel must enforce of them.
-    policies: Policies,
+    policies: Arc<Policies>,
     isolation: Arc<Isolation>,
     /// Pods of this host that are isolated because their policies are not known.
     unknown: Vec<String>,
@@ -114,6 +114,11 @@ impl Traffic {
         self.given.knows(pod)
     }
 
+    /// Returns all policies, with the addresses of all containers.
+    pub(super) fn policies(&self) -> &Arc<Policies> {
+        &self.policies
+    }
+
     /// Notes that containers have come or gone, or have other addresses.
     pub(super) fn containers_changed(&mut self) {
         self.changed |= !self.given.is_empty();
@@ -161,7 +166,13 @@ impl Traffic {
             resolved.groups.get(policy.selects).is_some_and(|group| !group.members.is_empty())
         };
         let idle = resolved.policies.iter().filter(|policy| !selects(policy));
-        let lines = idle.map(|policy| format!("{} selects no container yet", policy.name)).collect();
+        let mut lines: Vec<_> =
+            idle.map(|policy| format!("{} selects no container yet", policy.name)).collect();
+        if !lines.is_empty() && here.iter().any(|one| super::names::group(&one.names).is_some()) {
+            lines.push(
+                "to select a container of a group or Compose project, write name: NAME.GROUP".to_owned(),
+            );
+        }
         Ok((self.give(Given { host, ..self.given.clone() }), lines))
     }
 
@@ -200,7 +211,7 @@ impl Traffic {
         self.changed = false;
         let (policies, members) = self.members(here);
         let isolation = Isolation::new(bridge, &policies, &members, self.version);
-        self.policies = policies;
+        self.policies = Arc::new(policies);
         self.unknown = self.unknown_pods(here);
         if !isolation.judges_like(&self.isolation) {
             self.version = self.version.wrapping_add(1);

@@ -39,11 +39,14 @@ pub(super) fn request(bytes: &[u8]) {
 /// A question of a container for the name server.
 pub(super) fn dns(bytes: &[u8]) {
     let mut zone = Zone::new(vec!["10.32.0.0/12".parse().expect("a range")]);
-    let web =
-        Named { names: ["web".into()].into(), addresses: ["10.32.0.1".parse().expect("an address")].into() };
+    let web = Named {
+        names: ["web".into()].into(),
+        addresses: ["10.32.0.1".parse().expect("an address")].into(),
+        unreachable: false,
+    };
     zone.replace(PeerName::from_u64(1), vec![web]);
     for (transport, longest) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
-        if let Reply::Answer(answer) = weft_router::dns::reply(&zone, bytes, transport) {
+        if let Reply::Answer(answer) = weft_router::dns::reply(&zone, Some("shop"), bytes, transport) {
             assert!(answer.len() <= longest, "{} bytes", answer.len());
         }
     }

@@ -169,6 +169,7 @@ impl World {
             | Output::Data(_)
             | Output::OpenTunnel { .. }
             | Output::Names(..)
+            | Output::DnsClients(_)
             | Output::Probe { .. }
             | Output::Inspect(..)
             | Output::Reply(..)

@@ -37,6 +37,16 @@ fn the_services_of_the_compose_example_reach_each_other_from_two_hosts() -> Resu
         let greeted = || Ok(said()?.contains("hello from"));
         let read = deadline::until_true("the visitor reads the page of the other host", SERVICES, greeted);
         read.with_context(|| said().unwrap_or_default())?;
+        // The very first question of a container is already answered for its project.
+        let finds_web = |project: &str| -> Result<bool> {
+            let label = format!("com.docker.compose.project={project}");
+            let run =
+                ["run", "--rm", "--label", &label, "--network", "shop_default", "--dns", "169.254.32.53"];
+            let ping = [IMAGE, "/bin/ping", "-c", "1", "web.weft.internal."];
+            Ok(dockers[1].docker(&[&run[..], &ping].concat())?.code == 0)
+        };
+        ensure!(finds_web("shop")?, "its own project does not find web");
+        ensure!(!finds_web("blog")?, "another project finds web");
         dockers.iter().try_for_each(|docker| docker.compose(&file, &["down"]).map(drop))
     })
 }

@@ -6,9 +6,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::{Container, Host, deadline, host, scenario};
+use weft_tests::dns::{Resolver, use_local_resolver};
+use weft_tests::traffic::wait_reaches;
+use weft_tests::{Container, Fabric, Host, deadline, host, scenario};
 
 const SECOND: Duration = Duration::from_secs(1);
+const SOON: Duration = Duration::from_secs(30);
 
 /// Runs a program as a user would: `ip netns exec` also puts the namespace's own resolver setting in place.
 fn execute(container: &Container, words: &str) -> Result<String> {
@@ -88,35 +91,79 @@ fn names_outlive_a_router_that_is_killed_and_started_again() -> Result<()> {
     })
 }
 
-/// A resolver that knows one address, and gives it for every name.
-fn resolver(host: &Host, at: Ipv4Addr, knows: Ipv4Addr) -> Result<()> {
-    let socket = host.netns().run(|| Ok(UdpSocket::bind((at, 53))?))?;
-    std::thread::spawn(move || {
-        let mut question = [0; 512];
-        while let Ok((length, from)) = socket.recv_from(&mut question) {
-            let name = question[12..length].iter().position(|byte| *byte == 0).unwrap_or_default();
-            let mut answer = question[..(12 + name + 5).min(length)].to_vec();
-            // An answer, recursion available, one record: the name at byte 12, an address, 60 s, four bytes.
-            answer[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0]);
-            answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
-            answer.extend(knows.octets());
-            let _ = socket.send_to(&answer, from);
+#[test]
+fn a_name_belongs_to_its_group_in_answers_and_in_policies() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        host::mesh(&mut hosts, &[])?;
+        let attach = |host: usize, name: &str, group: &str| -> Result<Container> {
+            let mut container = fabric.container(name)?;
+            hosts[host].attach_with(&mut container, &["--name", name, "--group", group])?;
+            Ok(container)
+        };
+        let (db, web) = (attach(0, "db", "shop")?, attach(1, "web", "shop")?);
+        let second_db = attach(1, "db", "shop")?;
+        let (other_db, other_web) = (attach(0, "db", "blog")?, attach(1, "web", "blog")?);
+        wait_finds(&other_web, "db", &[other_db.address()], SOON)?;
+        wait_finds(&web, "db", &[db.address(), second_db.address()], SOON)?;
+        wait_finds(&db, "web.blog.weft.internal", &[other_web.address()], SOON)?;
+        wait_finds(&db, "web", &[web.address()], SOON)?;
+
+        for from in ["name: web.shop", "group: shop"] {
+            let rule = format!("{{from: [{{podSelector: {{matchLabels: {{{from}}}}}}}]}}");
+            apply(fabric, &hosts[0], "db.shop", &format!("ingress: [{rule}]"))?;
+            wait_reaches(web.netns(), db.address(), SOON)?;
+            wait_reaches(other_web.netns(), other_db.address(), SOON)?;
+            ensure!(
+                wait_reaches(other_web.netns(), db.address(), SECOND / 2).is_err(),
+                "blog passes as {from}"
+            );
         }
-    });
-    Ok(())
+        let said = apply(fabric, &hosts[0], "db", "ingress: []")?;
+        ensure!(said.contains("NAME.GROUP"), "{said}");
+        Ok(())
+    })
+}
+
+/// Applies one policy, about the containers with this name.
+pub(super) fn apply(fabric: &Fabric, host: &Host, name: &str, rules: &str) -> Result<String> {
+    let file = fabric.home().join("policy.yaml");
+    let head = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: one}";
+    std::fs::write(
+        &file,
+        format!("{head}\nspec: {{podSelector: {{matchLabels: {{name: {name}}}}}, {rules}}}"),
+    )?;
+    host.expect(&["policy", "apply", &file.display().to_string()])
+}
+
+#[test]
+fn containers_of_a_dead_host_are_not_answered_beside_living_ones() -> Result<()> {
+    let play = |fabric: &Fabric, arguments: &[&str]| {
+        let mut hosts = fabric.hosts(2)?;
+        host::mesh(&mut hosts, arguments)?;
+        let (mut living, mut dead) = (fabric.container("c1")?, fabric.container("c2")?);
+        hosts[0].attach_with(&mut living, &["--name", "web"])?;
+        hosts[1].attach_with(&mut dead, &["--name", "web", "--name", "db"])?;
+        let both = [living.address(), dead.address()];
+        wait_finds(&living, "web", &both, SOON)?;
+        fabric.silence(&hosts[1])?;
+        wait_finds(&living, "web", &[living.address()], SOON)?;
+        wait_finds(&living, "db", &[dead.address()], SOON)?;
+        fabric.heal()?;
+        wait_finds(&living, "web", &both, SOON)
+    };
+    scenario(|fabric| play(fabric, &[]))?;
+    scenario(|fabric| play(fabric, &["--no-fastpath"]))
 }
 
 #[test]
 fn other_names_are_for_the_resolvers_of_the_host() -> Result<()> {
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
-        let settings = fabric.home().join("resolv.conf");
-        std::fs::write(&settings, "nameserver 127.0.0.1\n")?;
-        let mount = format!("mount --bind {} /etc/resolv.conf && exec \"$@\"", settings.display());
-        host.set_under(&["unshare", "--mount", "sh", "-c", &mount, "sh"]);
+        let settings = use_local_resolver(fabric, &mut host)?;
         let (first, second) = (Ipv4Addr::new(192, 0, 2, 80), Ipv4Addr::new(192, 0, 2, 81));
-        resolver(&host, Ipv4Addr::LOCALHOST, first)?;
-        resolver(&host, Ipv4Addr::new(127, 0, 0, 2), second)?;
+        Resolver::start(&host, Ipv4Addr::LOCALHOST, first)?;
+        Resolver::start(&host, Ipv4Addr::new(127, 0, 0, 2), second)?;
         host.launch(&[])?;
         host.wait_ready()?;
         let mut container = fabric.container("c1")?;

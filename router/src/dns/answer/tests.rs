@@ -15,6 +15,7 @@ fn zone() -> Zone {
     let container = |names: &[&str], addresses: &[&str]| Named {
         names: names.iter().map(ToString::to_string).collect(),
         addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
+        unreachable: false,
     };
     let here = vec![
         container(&["web", "www"], &["10.32.0.1", "fd00:32::a20:1"]),
@@ -46,7 +47,7 @@ fn question(name: &str, kind: Rtype, size: Option<u16>) -> Vec<u8> {
 }
 
 fn ask(question: &[u8], over: Transport) -> Message<Vec<u8>> {
-    let Reply::Answer(answer) = reply(&zone(), question, over) else { panic!("no answer") };
+    let Reply::Answer(answer) = reply(&zone(), None, question, over) else { panic!("no answer") };
     let answer = Message::from_octets(answer).unwrap();
     assert!(answer.is_answer(Message::from_slice(question).unwrap()), "it repeats the question");
     answer
@@ -109,7 +110,7 @@ fn a_name_without_such_a_record_is_there_and_an_unknown_one_is_not() {
 fn all_other_names_are_for_the_resolvers_of_the_host() {
     for name in ["example.com", "gone", "1.1.1.1.in-addr.arpa", "."] {
         let asked = question(name, Rtype::A, Some(4096));
-        assert_eq!(reply(&zone(), &asked, Transport::Udp), Reply::AskHost, "{name}");
+        assert_eq!(reply(&zone(), None, &asked, Transport::Udp), Reply::AskHost, "{name}");
         let failed = Message::from_octets(failure(&asked)).unwrap();
         assert!(failed.is_answer(Message::from_slice(&asked).unwrap()));
         assert_eq!(failed.header().rcode(), Rcode::SERVFAIL);
@@ -143,7 +144,7 @@ fn what_cannot_be_answered_is_refused_in_the_words_of_the_standard() {
     let version = newer.len() - 5; // of the ten bytes after the name: type, size, extended code, version, flags, length
     newer[version] = 1;
     assert_eq!(ask(&newer, Transport::Udp).opt_rcode(), OptRcode::BADVERS);
-    let Reply::Answer(nothing) = reply(&zone(), &[0; 12], Transport::Udp) else { panic!("no answer") };
+    let Reply::Answer(nothing) = reply(&zone(), None, &[0; 12], Transport::Udp) else { panic!("no answer") };
     assert_eq!(Message::from_octets(nothing).unwrap().header().rcode(), Rcode::FORMERR);
 }
 
@@ -153,7 +154,7 @@ fn many_questions_at_once_are_refused_in_a_few_bytes() {
     for _ in 0..200 {
         message.push(Question::new_in(Name::vec_from_str("web.weft.internal").unwrap(), Rtype::A)).unwrap();
     }
-    let Reply::Answer(answer) = reply(&zone(), &message.finish(), Transport::Udp) else {
+    let Reply::Answer(answer) = reply(&zone(), None, &message.finish(), Transport::Udp) else {
         panic!("no answer")
     };
     let answer = Message::from_octets(answer).unwrap();
@@ -164,20 +165,20 @@ fn many_questions_at_once_are_refused_in_a_few_bytes() {
 fn an_answer_is_never_answered() {
     let mut answer = Message::from_octets(question("web.weft.internal", Rtype::A, None)).unwrap();
     answer.header_mut().set_qr(true);
-    assert_eq!(reply(&zone(), answer.as_slice(), Transport::Udp), Reply::Nothing);
-    assert_eq!(reply(&zone(), b"short", Transport::Udp), Reply::Nothing);
+    assert_eq!(reply(&zone(), None, answer.as_slice(), Transport::Udp), Reply::Nothing);
+    assert_eq!(reply(&zone(), None, b"short", Transport::Udp), Reply::Nothing);
 }
 
 proptest! {
     #[test]
     fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), cut in 0usize..60, at in 0usize..60, byte in any::<u8>()) {
-        let _ = reply(&zone(), &bytes, Transport::Udp);
+        let _ = reply(&zone(), None, &bytes, Transport::Udp);
         let mut damaged = question("web.weft.internal", Rtype::A, Some(1232));
         damaged.truncate(damaged.len().saturating_sub(cut));
         if let Some(hit) = damaged.get_mut(at) {
             *hit = byte;
         }
-        if let Reply::Answer(answer) = reply(&zone(), &damaged, Transport::Udp) {
+        if let Reply::Answer(answer) = reply(&zone(), None, &damaged, Transport::Udp) {
             prop_assert!(answer.len() <= 1232);
         }
         let _ = failure(&damaged);

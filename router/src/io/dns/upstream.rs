@@ -14,11 +14,14 @@ const CONFIGURATION: &str = "/etc/resolv.conf";
 /// How long each resolver may take. Most containers give up after five seconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Returns the resolvers of this host. The file is small, and is read for each question because it can change at any time.
+pub(super) fn resolvers() -> Vec<SocketAddr> {
+    dns::resolvers(&std::fs::read_to_string(CONFIGURATION).unwrap_or_default())
+}
+
 /// Asks one resolver after the other; `None` if none of them answers.
-pub(super) async fn ask(question: &[u8], over: Transport) -> Option<Vec<u8>> {
-    // A small file, which is read anew for each question because it can change at any time.
-    let configuration = std::fs::read_to_string(CONFIGURATION).unwrap_or_default();
-    for resolver in dns::resolvers(&configuration) {
+pub(super) async fn ask(resolvers: Vec<SocketAddr>, question: &[u8], over: Transport) -> Option<Vec<u8>> {
+    for resolver in resolvers {
         let asked = async {
             match over {
                 Transport::Udp => by_datagram(resolver, question).await,

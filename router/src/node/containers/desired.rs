@@ -75,7 +75,10 @@ impl Containers {
         Policy {
             masquerade,
             masquerade6,
-            local_ports: Some(LocalPorts::default()),
+            local_ports: Some(LocalPorts {
+                name_server: name_server.map(Ipv4Net::addr),
+                ..LocalPorts::default()
+            }),
             locks: locks.collect(),
             local_addresses: addresses.chain(exposed).chain(name_server).map(Ipv4Net::addr).collect(),
             forward: true,

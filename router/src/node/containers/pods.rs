@@ -111,6 +111,8 @@ impl AttachRequest {
             mtu: add.mtu.filter(|mtu| *mtu != kernel.mtu),
             hairpin: add.hairpin,
         };
+        let group = add.pod.as_ref().map(|pod| pod.namespace.as_str());
+        let names: Vec<String> = add.names.iter().map(|name| weft_api::full_name(name, group)).collect();
         let options = PodOptions {
             link,
             within: optional(add.subnet.as_deref())?.map(|net| net.trunc()),
@@ -127,7 +129,7 @@ impl AttachRequest {
             wiring: Wiring { default_route: true, locked: true },
             addresses: add.addresses.iter().map(address).collect::<Result<_, _>>()?,
             timeout: millis(add.timeout_ms),
-            names: Some(names::checked(&add.names)?).filter(|names| !names.is_empty()),
+            names: Some(names::checked(&names)?).filter(|names| !names.is_empty()),
             options: Some(options),
         })
     }

@@ -36,6 +36,12 @@ pub(super) fn full_name(pod: &PodName) -> String {
     format!("{}/{}", pod.namespace, pod.name)
 }
 
+/// Returns the labels by which policies select a container with this full name.
+fn name_labels(full: &str) -> impl Iterator<Item = (&'static str, String)> {
+    let group = weft_api::split_name(full).1.map(|group| ("group", group.to_owned()));
+    [("name", full.to_owned())].into_iter().chain(group)
+}
+
 impl Traffic {
     /// Returns all policies with the addresses of our containers in them, and our containers by their host ends.
     pub(super) fn members(&self, here: &[Local]) -> (Policies, BTreeMap<String, Member>) {
@@ -98,7 +104,7 @@ impl Traffic {
     /// order. Of others, only the names are known.
     pub(super) fn host_objects(&self, policies: &[Object], here: &[Local]) -> Objects {
         let ours = here.iter().map(|one| {
-            let names = one.names.iter().map(|name| ("name", name.clone()));
+            let names = one.names.iter().flat_map(|name| name_labels(name));
             Pod {
                 name: one.id.clone(),
                 labels: labels([("id", one.id.clone())].into_iter().chain(names)),
@@ -108,7 +114,7 @@ impl Traffic {
         });
         let others = self.given.elsewhere.iter().map(|(names, addresses)| Pod {
             name: names.first().cloned().unwrap_or_default(),
-            labels: labels(names.iter().map(|name| ("name", name.clone()))),
+            labels: labels(names.iter().flat_map(|name| name_labels(name))),
             addresses: addresses.clone(),
             ..Pod::default()
         });

@@ -1,0 +1,129 @@
+//! Both ends of a question about a name: a container that asks its router, and a resolver of the host.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use crate::{Fabric, Host, Netns};
+
+/// Where containers ask.
+pub const NAME_SERVER: SocketAddrV4 = SocketAddrV4::new(weft_api::DNS_ADDRESS, 53);
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The response code of an answer (RFC 1035).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Code(u8);
+
+impl Code {
+    /// The name exists.
+    pub const FOUND: Self = Self(0);
+    /// The sender may not ask this.
+    pub const REFUSED: Self = Self(5);
+
+    fn of(header: [u8; 4]) -> Self {
+        Self(header[3] & 0xf)
+    }
+}
+
+/// Returns a question for the IPv4 addresses of a name.
+pub fn question(name: &str) -> Vec<u8> {
+    let mut message = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    for label in name.split('.') {
+        message.push(u8::try_from(label.len()).unwrap_or(u8::MAX));
+        message.extend(label.bytes());
+    }
+    message.extend([0, 0, 1, 0, 1]);
+    message
+}
+
+/// Asks once over UDP.
+///
+/// # Errors
+/// When no answer comes.
+pub fn ask(from: &Netns, name: &str) -> Result<Code> {
+    let socket = from.run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.send_to(&question(name), NAME_SERVER)?;
+    let mut header = [0; 4];
+    socket.recv(&mut header).with_context(|| format!("no answer about {name}"))?;
+    Ok(Code::of(header))
+}
+
+/// Connects to the name server.
+///
+/// # Errors
+/// When it does not accept.
+pub fn connect(from: &Netns) -> Result<TcpStream> {
+    from.run(|| Ok(TcpStream::connect_timeout(&SocketAddr::V4(NAME_SERVER), TIMEOUT)?))
+}
+
+/// Asks once over TCP.
+///
+/// # Errors
+/// When no answer comes.
+pub fn ask_by_tcp(from: &Netns, name: &str) -> Result<Code> {
+    let (mut stream, question) = (connect(from)?, question(name));
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(&[&u16::try_from(question.len())?.to_be_bytes(), &question[..]].concat())?;
+    let mut start = [0; 6];
+    stream.read_exact(&mut start).with_context(|| format!("no answer about {name}"))?;
+    let [_, _, header @ ..] = start;
+    Ok(Code::of(header))
+}
+
+/// Gives later routers of a host their own `/etc/resolv.conf`, which names 127.0.0.1. Returns the file.
+///
+/// # Errors
+/// When it cannot be written.
+pub fn use_local_resolver(fabric: &Fabric, host: &mut Host) -> Result<PathBuf> {
+    let settings = fabric.home().join(format!("{}-resolv.conf", host.name()));
+    std::fs::write(&settings, "nameserver 127.0.0.1\n")?;
+    let mount = format!("mount --bind {} /etc/resolv.conf && exec \"$@\"", settings.display());
+    host.set_under(&["unshare", "--mount", "sh", "-c", &mount, "sh"]);
+    Ok(settings)
+}
+
+/// A resolver that gives one address for every name, and no answer for names with `silent` in them.
+#[derive(Debug)]
+pub struct Resolver {
+    heard: Arc<Mutex<String>>,
+}
+
+impl Resolver {
+    /// Starts it at an address of the host.
+    ///
+    /// # Errors
+    /// When the port is taken.
+    pub fn start(host: &Host, at: Ipv4Addr, knows: Ipv4Addr) -> Result<Self> {
+        let socket = host.netns().run(|| Ok(UdpSocket::bind((at, 53))?))?;
+        let heard = Arc::<Mutex<String>>::default();
+        let resolver = Self { heard: Arc::clone(&heard) };
+        std::thread::spawn(move || {
+            let mut question = [0; 512];
+            while let Ok((length, from)) = socket.recv_from(&mut question) {
+                let text = String::from_utf8_lossy(&question[..length]);
+                heard.lock().unwrap_or_else(PoisonError::into_inner).push_str(&text);
+                if text.contains("silent") {
+                    continue;
+                }
+                let name = question[12..length].iter().position(|byte| *byte == 0).unwrap_or_default();
+                let mut answer = question[..(12 + name + 5).min(length)].to_vec();
+                // An answer, recursion available, one record: the name at byte 12, an address, 60 s, four bytes.
+                answer[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0]);
+                answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
+                answer.extend(knows.octets());
+                let _ = socket.send_to(&answer, from);
+            }
+        });
+        Ok(resolver)
+    }
+
+    /// Returns how many questions had this label in them.
+    pub fn heard(&self, label: &str) -> usize {
+        self.heard.lock().unwrap_or_else(PoisonError::into_inner).matches(label).count()
+    }
+}

@@ -1,0 +1,156 @@
+//! All containers of a host share its name server. None can keep the others from it, or get round a policy with it.
+//!
+//! ```text
+//!   evil ─┬─ host ── resolver at 127.0.0.1
+//!   user ─┘
+//! ```
+
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use weft_tests::attack::{Amount, Storm};
+use weft_tests::dns::{self, Code, NAME_SERVER, Resolver, ask, ask_by_tcp, question};
+use weft_tests::kernel::port_drops;
+use weft_tests::{Container, Fabric, Host, deadline, frames, host, scenario};
+
+use super::names::apply;
+
+const SOON: Duration = Duration::from_secs(20);
+
+struct Stage {
+    hosts: Vec<Host>,
+    resolver: Resolver,
+    /// On the last host, without a lock.
+    evil: Container,
+    /// On the first host, as the resolver.
+    user: Container,
+}
+
+impl Stage {
+    fn new(fabric: &Fabric, hosts: usize) -> Result<Self> {
+        let mut hosts = fabric.hosts(hosts)?;
+        dns::use_local_resolver(fabric, &mut hosts[0])?;
+        let resolver = Resolver::start(&hosts[0], Ipv4Addr::LOCALHOST, Ipv4Addr::new(192, 0, 2, 80))?;
+        host::mesh(&mut hosts, &[])?;
+        let (mut evil, mut user) = (fabric.container("evil")?, fabric.container("user")?);
+        hosts[hosts.len() - 1].attach_with(&mut evil, &["--name", "evil", "--no-lock"])?;
+        hosts[0].attach_with(&mut user, &["--name", "user"])?;
+        let stage = Self { hosts, resolver, evil, user };
+        deadline::until("the name server answers", SOON, || stage.user_is_served().map(Some))?;
+        Ok(stage)
+    }
+
+    /// Sends questions from `evil` to the first host, as fast as it can, from the addresses that `source` gives.
+    fn send(&self, name: &str, frames: u64, source: impl Fn(u64) -> Ipv4Addr) -> Result<()> {
+        let to = frames::mac_of(self.hosts[0].netns(), "weft")?;
+        let (from, question) = (frames::mac_of(self.evil.netns(), "eth0")?, question(name));
+        let frame =
+            |number| frames::datagram(to, from, SocketAddrV4::new(source(number), 9), NAME_SERVER, &question);
+        Storm::send(self.evil.netns(), "eth0", Amount { frames, per_second: 1_000_000 }, frame).map(drop)
+    }
+
+    fn user_is_served(&self) -> Result<()> {
+        let codes = [ask(self.user.netns(), "shop.example")?, ask_by_tcp(self.user.netns(), "user")?];
+        ensure!(codes == [Code::FOUND; 2], "another container gets {codes:?}");
+        Ok(())
+    }
+
+    fn has_dropped(&self, reason: &str) -> Result<bool> {
+        Ok(port_drops(self.hosts[0].netns())?.get(reason).is_some_and(|count| *count > 0))
+    }
+}
+
+/// One of 20 addresses that no container has.
+fn invented(number: u64) -> Ipv4Addr {
+    Ipv4Addr::new(10, 33, 0, 1 + (number % 20).to_le_bytes()[0])
+}
+
+#[test]
+fn questions_that_no_resolver_answers_cost_only_their_sender() -> Result<()> {
+    scenario(|fabric| {
+        let stage = Stage::new(fabric, 1)?;
+        stage.send("silent.example", 500, |_| stage.evil.address())?;
+        stage.user_is_served()?;
+        ensure!(stage.resolver.heard("silent") > 100, "the places were not taken");
+        stage.send("silent.example", 500, invented)?;
+        stage.user_is_served()
+    })
+}
+
+#[test]
+fn silent_connections_cost_only_their_sender() -> Result<()> {
+    scenario(|fabric| {
+        let stage = Stage::new(fabric, 1)?;
+        let _held = (0..100).map(|_| dns::connect(stage.evil.netns())).collect::<Result<Vec<_>>>()?;
+        stage.user_is_served()
+    })
+}
+
+#[test]
+fn a_flood_of_questions_is_dropped_at_the_port_of_its_sender() -> Result<()> {
+    scenario(|fabric| {
+        let stage = Stage::new(fabric, 1)?;
+        deadline::until_true("questions are dropped", SOON, || {
+            stage.send("user", 10_000, |_| stage.evil.address())?;
+            stage.has_dropped("too many questions")
+        })?;
+        stage.user_is_served()
+    })
+}
+
+#[test]
+fn containers_of_other_hosts_are_not_heard() -> Result<()> {
+    scenario(|fabric| {
+        let stage = Stage::new(fabric, 2)?;
+        stage.hosts[0].expect(&["expose"])?;
+        deadline::until_true("the question arrives and is dropped", SOON, || {
+            stage.send("distant.example", 1, |_| stage.evil.address())?;
+            stage.has_dropped("a question from another host")
+        })?;
+        stage.user_is_served()?;
+        ensure!(stage.resolver.heard("distant") == 0, "the resolver was asked");
+        Ok(())
+    })
+}
+
+#[test]
+fn questions_are_passed_on_only_where_policies_allow_the_resolver() -> Result<()> {
+    scenario(|fabric| {
+        let mut stage = Stage::new(fabric, 1)?;
+        let evil = stage.evil.netns().clone();
+        let allow = |rule: &str| {
+            apply(fabric, &stage.hosts[0], "evil", &format!("policyTypes: [Egress], egress: [{rule}]"))
+        };
+        for rule in ["{ports: [{port: 53, protocol: UDP}]}", "{to: [{ipBlock: {cidr: 127.0.0.1/32}}]}"] {
+            allow(rule)?;
+            ensure!(ask(&evil, "allowed.example")? == Code::FOUND, "{rule}");
+        }
+        for rule in ["{ports: [{port: 443}]}", "{to: [{ipBlock: {cidr: 192.0.2.0/24}}]}", ""] {
+            allow(rule)?;
+            ensure!(
+                [ask(&evil, "thief.example")?, ask_by_tcp(&evil, "thief")?] == [Code::REFUSED; 2],
+                "{rule}"
+            );
+            ensure!(ask(&evil, "user")? == Code::FOUND, "names of containers stay");
+        }
+        stage.send("thief.example", 1, invented)?;
+        stage.user_is_served()?;
+
+        // It also asks all the time while the router starts.
+        stage.hosts[0].terminate()?;
+        let socket = evil.run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+        socket.set_nonblocking(true)?;
+        let asking = std::thread::spawn(move || {
+            deadline::until_true("the new router answers", SOON, || {
+                socket.send_to(&question("thief.example"), NAME_SERVER)?;
+                Ok(socket.recv(&mut [0; 4]).is_ok())
+            })
+        });
+        stage.hosts[0].launch(&[])?;
+        asking.join().expect("it does not panic")?;
+        ensure!(ask(&evil, "thief.example")? == Code::REFUSED, "after a restart");
+        ensure!(stage.resolver.heard("thief") == 0, "the resolver was asked");
+        Ok(())
+    })
+}
