@@ -75,6 +75,8 @@ pub struct Liveness {
     last_echo: Option<Instant>,
     last_frame: Option<Instant>,
     rtt: Option<Duration>,
+    /// The round trip of the heartbeat that was answered last.
+    latest_rtt: Duration,
     misses: u64,
     /// What became of the last 32 heartbeats that could still be answered: a one for each that was lost.
     lost: u32,
@@ -96,6 +98,7 @@ impl Liveness {
             last_echo: None,
             last_frame: None,
             rtt: None,
+            latest_rtt: Duration::ZERO,
             misses: 0,
             lost: 0,
         }
@@ -109,6 +112,12 @@ impl Liveness {
     /// The smoothed round trip, once there was one.
     pub fn rtt(&self) -> Option<Duration> {
         self.rtt
+    }
+
+    /// The round trip that people are shown. Heartbeats that have waited in a queue while a link was down raise the
+    /// smoothed one for minutes, so a faster echo counts at once.
+    pub fn shown_rtt(&self) -> Duration {
+        self.rtt.unwrap_or_default().min(self.latest_rtt)
     }
 
     /// How many heartbeats stayed unanswered while the path was up.
@@ -157,6 +166,7 @@ impl Liveness {
         };
         let sample = now.saturating_duration_since(sent);
         self.rtt = Some(self.rtt.map_or(sample, |rtt| (rtt * 7 + sample) / 8));
+        self.latest_rtt = sample;
         self.unanswered = None;
         if self.stage != Stage::Up {
             self.enter(Stage::Up, now);
@@ -376,5 +386,18 @@ mod tests {
         path.run(SECOND, true, false);
         path.live.echoed(last, path.now);
         assert_eq!(path.live.stage(), Stage::Down, "an old echo does not bring a path back");
+    }
+
+    #[test]
+    fn an_echo_that_was_held_up_is_forgotten_with_the_next_one() {
+        let mut now = Instant::now();
+        let mut live = Liveness::new(false, now, now);
+        for delay in [RTT, SECOND * 3, RTT] {
+            live.ask(now);
+            let sequence = live.timeout(now).unwrap();
+            now += delay;
+            live.echoed(sequence, now);
+        }
+        assert_eq!(live.shown_rtt(), RTT);
     }
 }

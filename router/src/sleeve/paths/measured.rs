@@ -95,11 +95,9 @@ impl MeasuredPath {
     fn state(&self) -> PathState {
         match self.live.stage() {
             Stage::Trying => PathState::Trying,
-            Stage::Up => PathState::Up {
-                rtt: self.live.rtt().unwrap_or_default(),
-                mtu: self.mtu.usable(),
-                loss: self.live.loss(),
-            },
+            Stage::Up => {
+                PathState::Up { rtt: self.live.shown_rtt(), mtu: self.mtu.usable(), loss: self.live.loss() }
+            }
             Stage::Suspect => PathState::Suspect,
             Stage::Down => PathState::Down,
         }
