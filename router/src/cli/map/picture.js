@@ -160,7 +160,8 @@ function box(element) {
 function end(button, other) {
   const [own, there] = [box(button), box(other)];
   const { side } = button.dataset;
-  const isBeside = ["left", "right"].includes(other.dataset.side) && button.closest(".site") === other.closest(".site");
+  const isInColumn = ["left", "right"].includes(other.dataset.side) && button.closest(".site") === other.closest(".site");
+  const isBeside = isInColumn && (there.right < own.left || there.left > own.right); // on a phone it is below
   const border = button.closest(".compact") ? box(button.firstChild) : own; // among many, hosts have no frame
   if (side === "left") return { x: border.right, y: own.y, dx: 1, dy: 0 };
   if (side === "right") return { x: border.left, y: own.y, dx: -1, dy: 0 };
