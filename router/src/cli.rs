@@ -13,6 +13,7 @@ mod doctor;
 mod error;
 mod events;
 mod expose;
+mod hints;
 mod ipam;
 mod launch;
 mod log;
@@ -22,6 +23,7 @@ mod output;
 mod peer;
 mod ping;
 mod policy;
+mod report;
 mod reset;
 mod resolver;
 mod secret;
@@ -33,7 +35,11 @@ mod value;
 use std::{ffi::OsString, path::PathBuf};
 
 use anyhow::Context as _;
-use clap::{Arg, Command, CommandFactory, FromArgMatches, builder::Resettable, error::ErrorKind};
+use clap::{
+    Arg, Command, CommandFactory, FromArgMatches,
+    builder::Resettable,
+    error::{ContextKind, ErrorKind},
+};
 use weft_api::{Client, Request, Response};
 
 use crate::exit_code::ExitCode;
@@ -82,8 +88,8 @@ impl Context<'_> {
             Response::Done(lines) | Response::Addresses(lines) | Response::Plan(lines) => {
                 self.output.lines(&lines)
             }
-            Response::Report(report) => self.output.json(&report),
-            Response::Status(_)
+            Response::Report(_)
+            | Response::Status(_)
             | Response::Metrics(_)
             | Response::Doctor(_)
             | Response::Pong(_)
@@ -120,8 +126,8 @@ fn parse(arguments: impl IntoIterator<Item = OsString>, settings: &Settings) -> 
     Args::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }
 
-/// The help of the command that these arguments name so far.
-fn help(arguments: &[OsString]) -> String {
+/// The command that these arguments name so far.
+fn named_command(arguments: &[OsString]) -> Command {
     let mut command = command();
     command.build();
     for word in arguments {
@@ -129,7 +135,7 @@ fn help(arguments: &[OsString]) -> String {
             command = named.clone();
         }
     }
-    command.render_help().to_string()
+    command
 }
 
 /// Parses the arguments and runs the command.
@@ -149,22 +155,27 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
                 ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
             ) =>
         {
-            output.usage(&help(&arguments));
+            output.usage(&named_command(&arguments).render_help().to_string());
             return Ok(ExitCode::Usage);
         }
-        Err(error) => return Err(CliError::usage(&error)),
+        Err(error) => {
+            // What follows an unknown command names nothing, as in `weft get policy`.
+            let unknown =
+                error.get(ContextKind::InvalidSubcommand).map(|word| OsString::from(word.to_string()));
+            let known: Vec<_> =
+                arguments.into_iter().take_while(|word| Some(word) != unknown.as_ref()).collect();
+            let hint = hints::explain(&named_command(&known), &error);
+            return Err(hint.map_or_else(|| CliError::usage(&error), CliError::Usage));
+        }
     };
-    let json = args.output == OutputFormat::Json;
+    let json = args.json || args.output == OutputFormat::Json;
     let mut context = Context { client: Client::new(&args.socket), socket: args.socket, json, output };
     match args.command {
         args::Command::Launch(launch) => launch::run(launch, context.socket),
         args::Command::Status { section, watch: true } => status::watch(&mut context, section),
         args::Command::Status { section, watch: false } => status::run(&mut context, section),
         args::Command::Map { no_open } => map::run(&mut context, !no_open),
-        args::Command::Report => {
-            let report = context.call(&Request::Report)?;
-            context.show(report)
-        }
+        args::Command::Report => report::run(&mut context),
         args::Command::Ping { to, count } => ping::run(&mut context, &to, count),
         args::Command::Events => events::run(&mut context),
         args::Command::Capture(capture) => capture::run(&mut context, &capture),

@@ -234,6 +234,21 @@ impl Peer {
         self.choice.carrier.is_none() && !untried && self.paths.as_ref().is_none_or(tried)
     }
 
+    /// What the choice of the carrier rests on, for a bug report. The status has the choice itself.
+    #[must_use]
+    pub fn report(&self) -> serde_json::Value {
+        serde_json::json!({
+            "address": self.facts.address,
+            "address_is_confirmed": self.facts.confirmed,
+            "our_address": self.facts.our_address,
+            "offer": self.facts.offer,
+            "fastpath_probes": self.probe.as_ref().map(Probe::state),
+            "direct_probes": self.direct_probe.as_ref().map(Probe::state),
+            "its_probes_arrive": self.hears_probes,
+            "reason": self.choice().reason.to_string(),
+        })
+    }
+
     /// The UDP port of the peer's sleeve if both ends have one, or what stands in the way.
     pub(super) fn sleeve_port(&self, here: &Config) -> Result<u16, Reason> {
         if self.other_cluster {

@@ -39,7 +39,8 @@ pub enum Size {
 }
 
 /// What is known of VXLAN towards one peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum State {
     /// No probe was answered yet, and too few were lost to say anything.
     Untried,

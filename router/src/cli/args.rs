@@ -38,6 +38,9 @@ pub(super) struct Args {
         default_value = "text"
     )]
     pub output: OutputFormat,
+    /// The same as '-o json'
+    #[arg(long, global = true, hide = true)]
+    pub json: bool,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -169,6 +172,7 @@ pub(super) enum Section {
     Ipam,
     Targets,
     Attachments,
+    Names,
 }
 
 #[derive(Debug, Subcommand)]
@@ -282,7 +286,7 @@ pub(super) struct Detach {
     /// Name of the attachment [default: the one of the namespace]
     #[arg(long)]
     pub id: Option<Id>,
-    /// A path, a name under /run/netns, or pid:N
+    /// A path, a name under /run/netns, pid:N, or the name of the container
     #[arg(value_name = "NETNS")]
     pub netns: String,
 }
@@ -325,6 +329,9 @@ pub(super) enum PolicyCommand {
         /// NetworkPolicy objects of Kubernetes in YAML; '-' is stdin
         #[arg(value_name = "FILE")]
         file: PathBuf,
+        /// Has no effect; kubectl wants it before the file
+        #[arg(short, long, hide = true)]
+        filename: bool,
     },
     /// List all policies and the containers of this host that they are about
     Show,

@@ -36,6 +36,13 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
         // The container is attached all the same.
         context.output.error(&format!("programs in {} find no container by its name: {error}", typed.netns));
     }
+    if let Response::Addresses(given) = &response {
+        for address in arguments.addresses.iter().filter(|address| given.contains(&format!("{address}/32"))) {
+            context.output.error(&format!(
+                "{address} is outside the range, so it has the prefix length 32 and no neighbours; to change that, detach it and give a length, as in {address}/24"
+            ));
+        }
+    }
     context.show(response)
 }
 
@@ -57,7 +64,32 @@ impl Typed {
     }
 }
 
-pub(super) fn detach(context: &mut Context<'_>, arguments: Detach) -> Result<ExitCode, CliError> {
+/// Finds the container of this host that has this name or id. A namespace with that name goes first.
+fn container_called(context: &Context<'_>, name: &str) -> Result<Option<Detach>, CliError> {
+    let path = Namespace::locate(name)?;
+    if path.exists() {
+        return Ok(None);
+    }
+    let mut found = status(context).map(|status| status.attachments).unwrap_or_default();
+    if found.iter().any(|one| path.as_os_str() == one.netns.as_str()) {
+        return Ok(None); // The namespace was deleted a moment ago.
+    }
+    found.retain(|one| one.id == name || one.names.iter().any(|own| own.eq_ignore_ascii_case(name)));
+    let Some(one) = found.pop() else { return Ok(None) };
+    if found.iter().any(|other| other.id != one.id) {
+        return Err(CliError::Usage(format!(
+            "several containers here are called {name}: give the namespace of one, which `weft status attachments` shows"
+        )));
+    }
+    Ok(Some(Detach { id: one.id.parse().ok(), netns: one.netns }))
+}
+
+pub(super) fn detach(context: &mut Context<'_>, mut arguments: Detach) -> Result<ExitCode, CliError> {
+    if arguments.id.is_none()
+        && let Some(container) = container_called(context, &arguments.netns)?
+    {
+        arguments = container;
+    }
     let path = Namespace::locate(&arguments.netns)?;
     let netns_inode = match Namespace::open(&arguments.netns) {
         Ok(namespace) => Some(namespace.inode()),

@@ -15,7 +15,7 @@ use server::Server;
 
 /// Serves the page until SIGINT or SIGTERM.
 pub(super) fn run(context: &mut Context<'_>, open: bool) -> Result<ExitCode, CliError> {
-    status::get(context)?; // Without a router there is nothing to show.
+    let host = status::get(context)?.peer.nickname; // Without a router there is nothing to show.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the server")?;
     let served = runtime.block_on(async {
@@ -27,6 +27,9 @@ pub(super) fn run(context: &mut Context<'_>, open: bool) -> Result<ExitCode, Cli
         } else {
             context.output.progress("The mesh is drawn at this address, until you press Ctrl-C:");
             context.output.text(&format!("{address}\n"))?;
+            let port = server.port();
+            context.output.progress("To see it on another computer, run this there first:");
+            context.output.progress(&format!("ssh -N -L {port}:127.0.0.1:{port} {host}"));
         }
         let _redirect = open.then(|| browser::open(&address));
         tokio::select! {

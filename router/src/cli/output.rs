@@ -1,11 +1,11 @@
 //! The output of a command: results go to stdout, the error goes to stderr.
 
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, IsTerminal, Write};
 
 use anyhow::Context as _;
 use serde::Serialize;
 
-use super::error::CliError;
+use super::{error::CliError, table};
 
 /// The two output streams; tests replace them. Colours stay only on a terminal, and not with `NO_COLOR`.
 pub(super) struct Output {
@@ -71,11 +71,16 @@ impl Output {
         self.text(&(text + "\n"))
     }
 
-    /// Prints an error to stderr as one line.
+    /// Prints an error to stderr as one line. On a terminal, a long line is broken between words.
     pub(super) fn error(&mut self, message: &str) {
         let line = message.split_whitespace().collect::<Vec<_>>().join(" ");
+        let mut text = format!("weft: {line}");
+        if let Some(width) = table::terminal_width().filter(|width| *width > 0 && io::stderr().is_terminal())
+        {
+            text = wrap(&text, width.into());
+        }
         // Nobody can be told when stderr is closed.
-        let _ = writeln!(self.err, "weft: {line}");
+        let _ = writeln!(self.err, "{text}");
     }
 
     /// Prints to stderr what a long command is doing.
@@ -86,5 +91,36 @@ impl Output {
     /// Prints the usage to stderr, for a command line that lacks a command.
     pub(super) fn usage(&mut self, help: &str) {
         let _ = write!(self.err, "{help}");
+    }
+}
+
+/// Breaks an error into lines of at most `width` columns. A command in backticks stays whole, so that it can be copied.
+fn wrap(error: &str, width: usize) -> String {
+    const INDENT: &str = "      ";
+    let mut quoted = false;
+    let words = error.split(|letter| {
+        quoted ^= letter == '`';
+        letter == ' ' && !quoted
+    });
+    let mut lines: Vec<String> = Vec::new();
+    for word in words {
+        match lines.last_mut() {
+            None => lines.push(word.to_owned()),
+            Some(line) if line.chars().count() + word.chars().count() < width => line.extend([" ", word]),
+            Some(_) => lines.push(format!("{INDENT}{word}")),
+        }
+    }
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_is_broken_neither_in_a_word_nor_in_a_command() {
+        let error = "weft: start it with `weft launch`";
+        assert_eq!(wrap(error, error.len()), error);
+        assert_eq!(wrap(error, error.len() - 1), "weft: start it with\n      `weft launch`");
     }
 }

@@ -17,7 +17,7 @@ use crate::exit_code::ExitCode;
 
 pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<ExitCode, CliError> {
     match command {
-        PolicyCommand::Apply { file } => {
+        PolicyCommand::Apply { file, .. } => {
             let policies = read(&file)?;
             let count = policies.len();
             let Response::Done(mut lines) = context.call(&Request::PolicyApply { policies })? else {
@@ -102,9 +102,20 @@ fn parse(text: &str) -> anyhow::Result<Vec<Object>> {
             "{name} is a {kind} of {api_version}; only a NetworkPolicy of networking.k8s.io/v1 can be applied"
         );
         anyhow::ensure!(objects.iter().all(|other| other.name != name), "two policies have the name {name}");
+        if let Some(port) = named_port(&spec) {
+            anyhow::bail!("{name}: give a number for the port '{port}'; ports have names only in Kubernetes");
+        }
         objects.push(Object { kind: Kind::NetworkPolicy, namespace: String::new(), name, spec });
     }
     Ok(objects)
+}
+
+/// The first port in the rules of a policy that is a name and not a number.
+fn named_port(spec: &Value) -> Option<&str> {
+    let rules =
+        ["ingress", "egress"].into_iter().filter_map(|direction| spec[direction].as_array()).flatten();
+    let mut ports = rules.filter_map(|rule| rule["ports"].as_array()).flatten();
+    ports.find_map(|port| port["port"].as_str())
 }
 
 /// One row for each policy.
@@ -157,6 +168,11 @@ spec: {podSelector: {matchLabels: {name: web}}}
             (
                 POLICY.replace("{name: web}\nspec", "{name: web, namespace: default}\nspec"),
                 "unknown field `namespace`",
+            ),
+            (POLICY.replace("spec: {", "spec: {ingress: [{ports: [{port: http}]}], "), "port 'http'"),
+            (
+                POLICY.replace("spec: {", "spec: {egress: [{}, {ports: [{port: 1}, {port: '53'}]}], "),
+                "port '53'",
             ),
             ("just a text".to_owned(), "invalid type"),
         ] {

@@ -39,6 +39,9 @@ pub(super) fn run(context: &mut Context<'_>, force: bool, places: &Places) -> Re
             "{}; `weft reset --force` removes what it has left on this host",
             error.message
         )))),
+        Err(error) if error.code == ErrorCode::NotNow && !force => Err(CliError::Api(ApiError::not_now(
+            format!("{error}; `weft reset --force` leaves without handing the addresses over"),
+        ))),
         Err(error) => Err(error.into()),
     }
 }

@@ -13,7 +13,7 @@ const DEFAULT_PATH: &str = "/etc/weft/weft.toml";
 /// The commands that have settings of the router. The socket is a setting of all.
 const COMMANDS: [&str; 3] = ["launch", "doctor", "reset"];
 /// Flags that say how a command is run, and not how the router works.
-const NO_SETTINGS: [&str; 2] = ["config", "output"];
+const NO_SETTINGS: [&str; 3] = ["config", "output", "json"];
 /// How similar a name must be to one that exists to be taken for a mistake in writing, from 0 to 1.
 const SIMILAR: f64 = 0.7;
 

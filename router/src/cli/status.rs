@@ -9,7 +9,7 @@ pub(super) use text::tests::status as sample;
 
 use std::time::Duration;
 
-use weft_api::{Client, ErrorCode, Request, Response, Status};
+use weft_api::{Client, Endpoint, ErrorCode, Request, Response, Status};
 
 use super::{Context, args::Section, error::CliError, table};
 use crate::{exit_code::ExitCode, io::clock};
@@ -61,6 +61,16 @@ pub(super) fn ask(client: &Client) -> Result<Status, CliError> {
     Ok(*status)
 }
 
+/// Asks for the containers of all hosts that have a name, sorted by name.
+fn named(client: &Client) -> Result<Vec<Endpoint>, CliError> {
+    let Response::Endpoints(mut endpoints) = client.call(&Request::Endpoints)? else {
+        return Err(CliError::Unexpected);
+    };
+    endpoints.retain(|endpoint| !endpoint.names.is_empty());
+    endpoints.sort_by(|one, other| (&one.names, &one.nickname).cmp(&(&other.names, &other.nickname)));
+    Ok(endpoints)
+}
+
 fn show(context: &mut Context<'_>, status: &Status, section: Option<Section>) -> Result<(), CliError> {
     let output = &mut context.output;
     if context.json {
@@ -71,6 +81,7 @@ fn show(context: &mut Context<'_>, status: &Status, section: Option<Section>) ->
             Some(Section::Ipam) => output.json(&status.ipam),
             Some(Section::Targets) => output.json(&status.targets),
             Some(Section::Attachments) => output.json(&status.attachments),
+            Some(Section::Names) => output.json(&named(&context.client)?),
         };
     }
     output.text(&match section {
@@ -80,5 +91,6 @@ fn show(context: &mut Context<'_>, status: &Status, section: Option<Section>) ->
         Some(Section::Ipam) => text::ipam(status),
         Some(Section::Targets) => text::targets(status),
         Some(Section::Attachments) => text::attachments(status),
+        Some(Section::Names) => text::names(&named(&context.client)?),
     })
 }

@@ -106,6 +106,9 @@ fn without_a_router_every_request_exits_with_3() {
         "status",
         "status peers",
         "-o json status",
+        "status --json",
+        "status names",
+        "policy apply -f /dev/null",
         "report",
         "peer add host2 10.0.0.3:7000 [fd00::1]:6783 quic://far",
         "peer connect host2",
@@ -263,12 +266,50 @@ fn an_operator_signs_without_a_router() {
 #[test]
 fn a_usage_error_is_one_line_with_the_tip() {
     let (_, message) = weft("staus");
-    assert_eq!(message, "unrecognized subcommand 'staus'; tip: a similar subcommand exists: 'status'");
+    assert_eq!(message, "there is no command 'staus'; did you mean `weft status`?");
     let (_, message) = weft("ipam claim --id a 10.32.0.300/12");
     assert_eq!(
         message,
         "invalid value '10.32.0.300/12' for '<CIDR>': it is an IPv4 address with its prefix length, like 10.32.0.5/12"
     );
+}
+
+#[test]
+fn typos_and_words_of_other_tools_lead_to_the_right_command() {
+    for (line, hint) in [
+        ("up", "weft launch"),
+        ("down", "systemctl stop weft"),
+        ("restart", "systemctl restart weft"),
+        ("restrat", "systemctl restart weft"),
+        ("netcheck", "weft doctor"),
+        ("show", "weft status"),
+        ("genkey", "weft secret generate"),
+        ("ps -a", "weft status attachments"),
+        ("inspect web", "weft status names"),
+        ("logs -f", "journalctl -u weft"),
+        ("get peer", "weft status peers"),
+        ("peers", "weft peer list"),
+        ("monitor", "weft events"),
+        ("-o json sysdump", "weft report"),
+        ("atach web", "weft attach"),
+        ("doc", "weft doctor"),
+        ("peer ad host2", "weft peer add"),
+        ("attach c1 c2", "weft attach c2"),
+        ("policy delete web", "weft policy apply FILE"),
+        ("status host2", "weft ping host2"),
+        ("status conections", "weft status connections"),
+        ("capture -i eth0", "weft capture --container NAME"),
+        ("launch --password x", "weft secret generate"),
+        ("peer add -x", "weft peer add --help"),
+        ("frobnicate", "weft --help"),
+    ] {
+        let (code, message) = weft(line);
+        assert_eq!(code, ExitCode::Usage, "weft {line}");
+        assert!(
+            message.contains(&format!("`{hint}`")) && !message.contains("reset"),
+            "weft {line}: {message}"
+        );
+    }
 }
 
 #[test]

@@ -14,14 +14,15 @@ const MAX_LENGTH: usize = 1024;
 
 static LINES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
-/// Writes to stderr and keeps a copy.
+/// Writes to stderr and keeps a copy without colours.
 #[derive(Clone, Copy, Debug)]
 pub struct Journal;
 
 impl Write for Journal {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // The subscriber writes one whole line per call.
-        let line = String::from_utf8_lossy(bytes).trim_end().chars().take(MAX_LENGTH).collect();
+        let plain = anstream::adapter::strip_str(&String::from_utf8_lossy(bytes)).to_string();
+        let line = plain.trim_end().chars().take(MAX_LENGTH).collect();
         if let Ok(mut lines) = LINES.lock() {
             if lines.len() == MAX_LINES {
                 lines.pop_front();
@@ -49,7 +50,7 @@ mod tests {
     #[test]
     fn the_latest_lines_are_kept_and_the_oldest_go_first() {
         for number in 0..=MAX_LINES {
-            Journal.write_all(format!("line {number}\n").as_bytes()).unwrap();
+            Journal.write_all(format!("\x1b[32mline\x1b[0m {number}\n").as_bytes()).unwrap();
         }
         let lines = recent();
         assert_eq!(lines.len(), MAX_LINES);

@@ -261,8 +261,8 @@ impl Node {
             .mesh
             .records()
             .filter_map(|record| Some((record.name, self.network.carriers.peer(record.name)?)));
-        let carriers: BTreeMap<String, String> =
-            known.map(|(name, peer)| (name.to_string(), format!("{peer:?}"))).collect();
+        let carriers: BTreeMap<String, serde_json::Value> =
+            known.map(|(name, peer)| (name.to_string(), peer.report())).collect();
         let mut views = BTreeMap::new();
         views.insert("carriers".to_owned(), serde_json::json!(carriers));
         if let Some(ipam) = &self.addresses.allocator {

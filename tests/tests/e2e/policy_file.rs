@@ -147,6 +147,7 @@ fn policies_are_shown_tested_counted_and_outlive_their_router() -> Result<()> {
         ensure!(tested.code == 1 && tested.stdout == "denied by web (ingress)\n", "{tested:?}");
         ensure!(hosts[0].weft(&["policy", "test", "front", "web", "7007/udp"])?.code == 0);
         ensure!(hosts[0].weft(&["policy", "test", "front", "web", "http"])?.code == 2);
+        ensure!(hosts[0].weft(&["policy", "test", "front", "wbe", "80"])?.code == 2);
         hosts[0].wait_status("a drop is counted", 5 * SECOND, |status| {
             status["drops"]["isolated by web"].as_u64().is_some_and(|count| count > 0)
         })?;

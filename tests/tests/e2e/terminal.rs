@@ -45,6 +45,8 @@ fn before_a_router_runs() -> Result<()> {
             "weft help peer add",
             "weft launch --help",
             "weft staus",
+            "weft restart",
+            "weft ps",
             "weft status",
             "weft doctor",
             "weft launch --log loud",
@@ -82,7 +84,7 @@ fn a_host_alone() -> Result<()> {
         for name in ["web", "db", "docker"] {
             host.run(&format!("ip netns add {name}"), "")?;
         }
-        host.run("ip -n docker link add eth0 type dummy", "")?;
+        host.run("ip -n docker link add eth0 type bridge", "")?.success("making eth0")?;
         for command in [
             "weft attach web",
             "weft attach web",
@@ -93,6 +95,8 @@ fn a_host_alone() -> Result<()> {
             "weft detach db",
             "weft detach wbe",
             "weft detach --id storage db",
+            "weft attach --name shop --address 172.30.0.5 db",
+            "weft detach shop",
             "weft expose",
             "weft ipam allocate --id printer",
             "weft ipam claim --id scanner 10.32.0.1/12",
@@ -107,6 +111,8 @@ fn a_host_alone() -> Result<()> {
         for command in [
             "weft status",
             "weft status attachments",
+            "weft status names",
+            "weft report",
             "weft status ipam",
             "weft ping web",
             "weft ping host9",
@@ -126,6 +132,7 @@ fn a_host_alone() -> Result<()> {
 
 #[test]
 fn three_hosts_and_what_stops_frames_between_them() -> Result<()> {
+    const BOTH_CARRIERS: &str = "example.org fastpath 1 ms 1 B 1 B now host3 sleeve";
     scenario(|fabric| {
         let machines = Machine::several(fabric, 3)?;
         let mut transcript = Transcript::new("three-hosts");
@@ -134,7 +141,7 @@ fn three_hosts_and_what_stops_frames_between_them() -> Result<()> {
         launch(&machines[1], 1, &format!("{trusted} --nickname host2.example.org 192.0.2.1"))?;
         launch(&machines[2], 1, "--init seed=host1 192.0.2.1")?;
         let host = &machines[0];
-        transcript.shows(host, "weft status", "example.org fastpath")?;
+        transcript.shows(host, "weft status", BOTH_CARRIERS)?;
         for command in ["weft status peers", "weft status connections", "weft doctor", "weft ping host3"] {
             transcript.shows(host, command, "")?;
         }
@@ -144,7 +151,7 @@ fn three_hosts_and_what_stops_frames_between_them() -> Result<()> {
         transcript.shows(host, "weft status -o json | grep '\"ready\"'", "true")?; // addresses can still be given out
         transcript.shows(host, "weft ping host3", "")?;
         fabric.heal()?;
-        transcript.shows(host, "weft status", "works: 2 peers reached")?;
+        transcript.shows(host, "weft status", BOTH_CARRIERS)?;
         stop(&machines[2])?;
         host.run("until ./weft status | grep 'host3 *none *-'; do sleep 0.1; done", "")?;
         transcript.shows(host, "weft status", "does not answer (Connection refused)")?;

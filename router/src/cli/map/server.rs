@@ -100,6 +100,11 @@ impl Server {
         format!("http://127.0.0.1:{}{}", self.port, self.page.folder)
     }
 
+    /// The TCP port of the page.
+    pub(super) fn port(&self) -> u16 {
+        self.port
+    }
+
     /// Serves until it is dropped.
     pub(super) async fn serve(self) {
         let router = Router::new().fallback(answer).with_state(Arc::new(self.page));

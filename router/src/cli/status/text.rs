@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_api::{Attachment, Carrier, Connection, Direction, Peer, Status};
+use weft_api::{Attachment, Carrier, Connection, Direction, Endpoint, Peer, Status};
 
 use crate::cli::table::Table;
 
@@ -189,6 +189,18 @@ pub(super) fn attachments(status: &Status) -> String {
         tables.push(pod_table(pods));
     }
     tables.join("\n")
+}
+
+/// Containers by name, and the host of each.
+pub(super) fn names(containers: &[Endpoint]) -> String {
+    if containers.is_empty() {
+        return none("containers with a name");
+    }
+    let mut table = Table::new(["NAMES", "ADDRESS", "HOST"]);
+    for container in containers {
+        table.row([container.names.join(" "), container.addresses.join(" "), container.nickname.clone()]);
+    }
+    table.render(&[])
 }
 
 /// The pods of Kubernetes by name. Their ids have 64 digits; the first twelve are enough for the runtime's tools.

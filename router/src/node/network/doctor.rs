@@ -15,7 +15,9 @@ use crate::node::SPLIT_ADVICE;
 /// The most peers that one line names.
 const NAMED: usize = 5;
 
-const OPEN_UDP: &str = "open the UDP ports between the hosts, in both directions";
+const SAME_SITE: &str = "if both hosts are in one place, launch both routers with the same --site";
+/// In advice, this stands for the name of the peer. It is replaced if the line is about a single peer.
+const PEER_NAME: &str = "NAME";
 const SAME_SECRET: &str = "launch both routers with the same secret (--secret-file or WEFT_SECRET)";
 
 /// What was found about a peer: how serious it is, the finding, and what to do about it.
@@ -58,7 +60,7 @@ impl Network {
                     let held = known.is_some_and(by_kernel);
                     Some(silent(held, errors.get(id.to_string().as_str()).copied()))
                 }
-                Some(known) => obstacle(known, relayed.contains(&id), now),
+                Some(known) => obstacle(known, self.carriers.config(), relayed.contains(&id), now),
             };
             match problem {
                 Some(problem) => {
@@ -78,6 +80,10 @@ impl Network {
         }
         lines.extend(problems.into_iter().rev().map(|((severity, finding, advice), (names, peers))| {
             let text = format!("{}: {finding}", list(&names));
+            let advice = match names.as_slice() {
+                [name] => advice.replace(PEER_NAME, name),
+                _ => advice,
+            };
             let line = match severity {
                 Severity::Error => DoctorLine::error("peer", text, advice),
                 Severity::Warning | Severity::Info => DoctorLine::warning("peer", text, advice),
@@ -112,9 +118,11 @@ fn dialled() -> Finding {
 
 /// What is wrong with a peer that does not answer; `held` if the kernel there still takes frames.
 fn silent(held: bool, error: Option<&str>) -> Finding {
-    let advice = match error.filter(|error| is_secret(error)) {
-        Some(_) => SAME_SECRET,
-        None => "start its router; if the host is gone for good, `weft peer remove` takes over its addresses",
+    let advice = match error.and_then(refusal_advice) {
+        Some(advice) => advice.to_owned(),
+        None => format!(
+            "start its router; or run `weft peer remove {PEER_NAME}`, but only if the host is gone for good"
+        ),
     };
     if held {
         let text = "the router does not answer, but the kernel there still takes frames";
@@ -125,31 +133,53 @@ fn silent(held: bool, error: Option<&str>) -> Finding {
 }
 
 /// What is wrong with the path for frames to a peer that answers.
-fn obstacle(peer: &carrier::Peer, relayed: bool, now: Instant) -> Option<Finding> {
+fn obstacle(peer: &carrier::Peer, config: &carrier::Config, relayed: bool, now: Instant) -> Option<Finding> {
     let carrier::Choice { carrier, reason } = peer.choice();
     if carrier.is_none() && peer.is_cut_off(now) {
-        return Some(finding(Severity::Error, format!("no frames get there: {reason}"), OPEN_UDP));
+        return Some(finding(
+            Severity::Error,
+            format!("no frames get there: {reason}"),
+            open_udp(config.sleeve.or(config.fastpath)),
+        ));
     }
     if carrier.is_none() {
         return Some(finding(Severity::Warning, "a path for frames is being looked for", "wait a moment"));
     }
     if relayed {
         let text = "frames go through other hosts, because UDP does not get there directly";
-        return Some(finding(Severity::Warning, text, OPEN_UDP));
+        return Some(finding(Severity::Warning, text, open_udp(config.sleeve)));
     }
     let advice = slower(reason)?;
     Some(finding(Severity::Warning, format!("frames get there, but {reason}"), advice))
 }
 
+fn open_udp(port: Option<u16>) -> String {
+    let port = port.map_or_else(String::new, |port| format!(" {port}"));
+    format!("open UDP{port} between the hosts, in both directions")
+}
+
+/// What to do if this error comes from a router that runs, but refuses us.
+fn refusal_advice(error: &str) -> Option<&'static str> {
+    if is_secret(error) {
+        Some(SAME_SECRET)
+    } else if error.contains("cannot be joined") {
+        Some(SPLIT_ADVICE)
+    } else if error.contains("joined only by gateways") {
+        Some(SAME_SITE)
+    } else {
+        None
+    }
+}
+
 /// What is wrong with a target at which nobody was ever reached.
 fn unanswered(address: &str, error: Option<&str>) -> Finding {
     let Some(error) = error else { return dialled() };
-    let advice = if is_secret(error) {
-        SAME_SECRET
-    } else if error.contains("cannot be joined") {
-        SPLIT_ADVICE
+    let advice = if let Some(advice) = refusal_advice(error) {
+        advice
     } else if error.contains("resolved") {
         "correct the name, or use an address"
+    } else if address.starts_with("quic://") {
+        "check that the router there runs with --gateway, that the address is right, and that its UDP port is open"
     } else {
         "check that the router there runs, that the address is right, and that its TCP port is open"
     };
@@ -157,18 +187,25 @@ fn unanswered(address: &str, error: Option<&str>) -> Finding {
 }
 
 /// What to do about the reason for a carrier that works, if a better one is wanted and something stands in its way.
-fn slower(reason: &Reason) -> Option<&'static str> {
+fn slower(reason: &Reason) -> Option<String> {
     match reason {
-        Reason::FastpathBlocked { .. } | Reason::FastpathBlockedThere { .. } => Some(OPEN_UDP),
-        Reason::PathTooSmall { .. } => {
-            Some("raise the MTU of the network between the hosts, or launch all routers with a smaller --mtu")
+        Reason::PathTooSmall { .. } => Some(
+            "raise the MTU of the network between the hosts, or launch all routers with a smaller --mtu"
+                .to_owned(),
+        ),
+        Reason::FastpathImpossibleHere(_) => {
+            Some("`weft doctor` says more; --no-fastpath switches it off".to_owned())
         }
-        Reason::FastpathImpossibleHere(_) => Some("`weft doctor` says more; --no-fastpath switches it off"),
-        Reason::FastpathImpossibleThere(_) => Some("run `weft doctor` on that host"),
+        Reason::FastpathImpossibleThere(_) => Some("run `weft doctor` on that host".to_owned()),
         Reason::DirectBlocked => {
-            Some("have the network pass packets from the containers' range, or leave out --direct")
+            Some("have the network pass packets from the containers' range, or leave out --direct".to_owned())
         }
-        Reason::DirectImpossible(_) => Some("name another interface with --direct, or leave it out"),
+        Reason::DirectImpossible(_) => {
+            Some("name another interface with --direct, or leave it out".to_owned())
+        }
+        Reason::FastpathBlocked { port } | Reason::FastpathBlockedThere { port } => {
+            Some(open_udp(Some(*port)))
+        }
         Reason::NoOffer
         | Reason::OtherCluster
         | Reason::OtherSite
@@ -217,5 +254,14 @@ mod tests {
         assert_eq!(list(&names[..2]), "host1, host2");
         assert_eq!(list(&names[..6]), "host1, host2, host3, host4, host5, host6");
         assert_eq!(list(&names), "host1, host2, host3, host4, host5 and 4 others");
+    }
+
+    #[test]
+    fn the_advice_fits_the_cause() {
+        let refusal = Some("refused: the sites a and b are joined only by gateways");
+        assert_eq!(silent(false, refusal).2, SAME_SITE);
+        assert!(unanswered("192.0.2.1:6783", refusal).2.starts_with(SAME_SITE));
+        assert!(unanswered("quic://192.0.2.1:6785", Some("no answer")).2.contains("UDP port"));
+        assert!(unanswered("192.0.2.1:6783", Some("no answer")).2.contains("TCP port"));
     }
 }

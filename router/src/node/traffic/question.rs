@@ -28,7 +28,7 @@ impl Traffic {
         let (client, server) = clients
             .iter()
             .find_map(pair)
-            .ok_or_else(|| ApiError::failed(format!("{from} and {to} have no addresses of the same kind")))?;
+            .ok_or_else(|| ApiError::usage(format!("{from} and {to} have no addresses of the same kind")))?;
         Ok(match self.policies.judge(&Connection { client, server, port }) {
             Ok(()) => Judgement { allowed: true, reason: "allowed".to_owned() },
             Err(refusal) => Judgement { allowed: false, reason: refusal.to_string() },
@@ -57,10 +57,10 @@ impl Traffic {
         let mut found = found.into_iter();
         match (found.next(), found.next()) {
             (Some(one), None) => Ok(one),
-            (Some(_), Some(_)) => Err(ApiError::failed(format!(
-                "several containers are called {word}: give the address of one"
-            ))),
-            (None, _) => Err(ApiError::failed(format!("no container is called {word}"))),
+            (Some(_), Some(_)) => {
+                Err(ApiError::usage(format!("several containers are called {word}: give the address of one")))
+            }
+            (None, _) => Err(ApiError::usage(format!("no container is called {word}"))),
         }
     }
 }

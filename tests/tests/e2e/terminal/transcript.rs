@@ -69,8 +69,8 @@ impl Terminal {
         let mut last = String::new();
         let is_there = || {
             last = read(machine, command, "", self.width)?;
-            // Errors and logs are lines of text, which a terminal breaks by itself.
-            let breaks = |line: &&str| line.starts_with("weft: ") || line.starts_with("2026-");
+            // Logs are lines of text, which a terminal breaks by itself.
+            let breaks = |line: &&str| line.starts_with("2026-");
             let longest = last.lines().filter(|line| !breaks(line)).map(|line| line.chars().count()).max();
             if let Some(longest) = longest.filter(|longest| *longest > self.width) {
                 bail!("a line has {longest} characters");
@@ -118,7 +118,7 @@ fn steady(text: &str) -> String {
             (r"\bnetns-\d{10}\b", "netns-4026532251"),
             (r"\b(wv|ping-)[0-9a-f]+\b", "${1}1"),
             (r"\b\d+ frames\b", "3 frames"),
-            (r":[3-6]\d{4}\b", ":40000"), // the other end of a connection
+            (r"(:|-L )[3-6]\d{4}\b", "${1}40000"), // the other end of a connection
         ];
         patterns.map(|(pattern, fixed)| (Regex::new(pattern).expect("a pattern above"), fixed))
     });

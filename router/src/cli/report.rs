@@ -1,0 +1,21 @@
+//! `weft report`: everything for a bug report, as JSON. That is hundreds of lines, so a terminal gets them only on request.
+
+use weft_api::{Request, Response};
+
+use super::{Context, error::CliError, table};
+use crate::exit_code::ExitCode;
+
+const ON_A_TERMINAL: &str = "The report is a long JSON document. It never holds a secret.
+  weft report > report.json    saves it, for a bug report
+  weft report -o json          shows it here
+";
+
+pub(super) fn run(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
+    let Response::Report(report) = context.call(&Request::Report)? else { return Err(CliError::Unexpected) };
+    if context.json || table::terminal_width().is_none() {
+        context.output.json(&report)?;
+    } else {
+        context.output.text(ON_A_TERMINAL)?;
+    }
+    Ok(ExitCode::Done)
+}
