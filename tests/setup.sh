@@ -12,7 +12,7 @@ declare -A package_of=(
 if [ "$for_tests" ]; then
   # Pods: a real runtime, the reference plugins beside ours (portmap calls iptables), and an image from busybox.
   package_of+=(
-    [containerd]=containerd [runc]=runc [busybox]=busybox-static [iptables]=iptables [prlimit]=util-linux
+    [containerd]=containerd [runc]=runc [jq]=jq [busybox]=busybox-static [iptables]=iptables [prlimit]=util-linux
     [dockerd]=docker.io [docker-compose]=docker-compose
   )
 fi
