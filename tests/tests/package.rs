@@ -154,7 +154,8 @@ fn every_link_in_the_guides_leads_to_a_file() -> Result<()> {
     let pages =
         std::fs::read_dir(root().join("docs"))?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     let (mut count, mut broken) = (0, Vec::new());
-    for page in pages.into_iter().chain([root().join("README.md")]) {
+    let pages = pages.into_iter().filter(|page| page.extension().is_some_and(|ending| ending == "md"));
+    for page in pages.chain([root().join("README.md")]) {
         let text = std::fs::read_to_string(&page)?;
         let folder = page.parent().context("a folder")?;
         for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
