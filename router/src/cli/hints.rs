@@ -110,6 +110,7 @@ const HABITS: &[(&str, &str, &str)] = &[
 ];
 
 /// Returns a message for an error in the arguments of `command`, if there is a more helpful one than clap's.
+#[expect(clippy::wildcard_enum_match_arm, reason = "clap explains all other kinds well")]
 pub(super) fn explain(command: &Command, error: &clap::Error) -> Option<String> {
     let context = |kind| error.get(kind).map(ToString::to_string);
     match error.kind() {
