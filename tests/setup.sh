@@ -7,6 +7,7 @@ for_tests=
 
 declare -A package_of=(
   [gcc]=gcc [g++]=g++ [pkg-config]=pkg-config [ip]=iproute2 [nft]=nftables [ping]=iputils-ping [make]=make [unshare]=util-linux
+  [conntrack]=conntrack
   [dpkg-shlibdeps]=dpkg-dev
 )
 if [ "$for_tests" ]; then

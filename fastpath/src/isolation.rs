@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! table inet   weftpolicy-<bridge>   judges connections from, to and between containers (see `isolation/packets`)
-//! table bridge weftpolicy-<bridge>   keeps broadcasts from isolated containers (see `isolation/frames`)
+//! table bridge weftpolicy-<bridge>   drops what the first one cannot judge (see `isolation/frames`)
 //! ```
 //!
 //! The first one sees packets between containers only because the bridge passes them to the host's firewall
@@ -16,13 +16,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_nftables::{Family, Place, Table, TableChange};
-use weft_policy::Policies;
+use weft_policy::{Direction, Policies};
 
 use crate::names::BridgeName;
 
 mod chains;
+mod conditions;
 mod frames;
 mod packets;
+mod version;
 
 const PACKETS: &str = "network policies";
 const FRAMES: &str = "network policies for broadcasts";
@@ -45,6 +47,10 @@ pub struct Isolation {
     isolated: BTreeSet<String>,
     /// How many policies there are.
     policies: usize,
+    bridge: BridgeName,
+    version: version::Version,
+    /// Whether the tables that the kernel has stay as they are.
+    as_found: bool,
 }
 
 /// A container of this host, and what judges its connections.
@@ -67,12 +73,12 @@ impl Isolation {
         version: u64,
     ) -> Self {
         let mut chains = chains::Chains::new(policies);
+        let all: Vec<&Member> = members.values().collect();
+        let [ingress, egress] = Direction::ALL.map(|direction| chains.of(&all, direction));
         let isolated: Vec<Isolated<'_>> = members
             .iter()
-            .map(|(port, member)| {
-                let [ingress, egress] = chains.of(member.endpoints.as_deref());
-                Isolated { port, member, ingress, egress }
-            })
+            .zip(ingress.into_iter().zip(egress))
+            .map(|((port, member), (ingress, egress))| Isolated { port, member, ingress, egress })
             .filter(|one| one.ingress.is_some() || one.egress.is_some())
             .collect();
         if isolated.is_empty() {
@@ -81,11 +87,19 @@ impl Isolation {
         Self {
             isolated: isolated.iter().map(|one| one.port.to_owned()).collect(),
             policies: policies.policies.len(),
+            bridge: bridge.clone(),
+            version: version::Version::new(version),
+            as_found: false,
             tables: Some([
                 packets::table(bridge, &isolated, chains, version),
                 frames::table(bridge, &isolated),
             ]),
         }
+    }
+
+    /// Leaves the tables in the kernel as they are. This is for a router that does not know its policies.
+    pub fn as_found() -> Self {
+        Self { as_found: true, ..Self::default() }
     }
 
     /// The table that judges packets, and the one that judges frames; `None` if there is nothing to enforce.
@@ -99,13 +113,13 @@ impl Isolation {
             (Some([packets, frames]), Some([other_packets, other_frames])) => {
                 packets::judge_alike(packets, other_packets) && frames == other_frames
             }
-            (one, other) => one.is_none() && other.is_none(),
+            _ => self.is_empty() && other.is_empty(),
         }
     }
 
     /// Whether there is nothing to enforce.
     pub fn is_empty(&self) -> bool {
-        self.tables.is_none()
+        self.tables.is_none() && !self.as_found
     }
 
     /// Whether the container with this host end must not be connected without these tables.
@@ -118,15 +132,28 @@ impl Isolation {
         self.isolated.len()
     }
 
-    /// The changes to the two existing tables; empty when both are as wanted.
+    /// The changes to one of the existing tables; empty when it is as wanted. Any change to the table for packets brings a new
+    /// version, so that all connections are judged again.
     pub(crate) fn plan(&self, which: Which, found: Option<&Table>) -> Vec<TableChange> {
-        let Self { tables, isolated, policies } = self;
-        let wanted = tables.as_ref().map(|[packets, frames]| match which {
-            Which::Packets => packets,
-            Which::Frames => frames,
-        });
+        let Self { tables, isolated, policies, bridge, version, as_found } = self;
         let summary = format!("{policies} policies isolate {} containers here", isolated.len());
-        Table::plan_parts(wanted.map(|table| (table, summary.as_str())), found, which.place_name())
+        let plan = |wanted: Option<&Table>| {
+            Table::plan_parts(wanted.map(|table| (table, summary.as_str())), found, which.place_name())
+        };
+        match (tables, which) {
+            (None, _) if *as_found => Vec::new(),
+            (None, _) => plan(None),
+            (Some([_, frames]), Which::Frames) => plan(Some(frames)),
+            (Some([wanted, _]), Which::Packets) => {
+                if found.is_some_and(|found| {
+                    packets::has_version(found, bridge, version.latest())
+                        && packets::judge_alike(found, wanted)
+                }) {
+                    return Vec::new();
+                }
+                plan(Some(&packets::with_version(wanted.clone(), bridge, version.advance())))
+            }
+        }
     }
 }
 

@@ -11,6 +11,7 @@
 
 mod cni_times;
 mod resources;
+mod saved;
 mod settings;
 
 use std::collections::BTreeMap;
@@ -35,17 +36,17 @@ use crate::io::call::Call;
 use crate::io::capture::CaptureKind;
 use crate::io::dataplane::{DataplaneConfig, DataplaneHandle};
 use crate::io::dns::NameServer;
-use crate::io::host::{self, Places};
+use crate::io::host::Places;
 use crate::io::kernel::{self, Answer, Job};
 use crate::io::probe::Prober;
-use crate::io::store::{self, Expendable, Loaded, Store, Writer};
+use crate::io::store::{self, Loaded, Store, Writer};
 use crate::io::{clock, dataplane, journal, signals};
 use crate::node::{
     CallId, Changed, DesiredKernel, Inspection, KernelConfig, KernelReport, Node, Outcome, Output,
 };
 use cni_times::CniTimes;
 use resources::HostResources;
-use settings::{capture_mode, direct, identity, log_start, name_server, next_state, node_config, tunnel};
+use settings::{capture_mode, direct, name_server, tunnel};
 
 /// The capacity of the queue of events. When it is full, the data half keeps only the latest event of each peer.
 const EVENTS: usize = 1024;
@@ -224,7 +225,7 @@ impl Daemon {
 
     fn save_directory(&mut self) {
         if let Some(store) = &mut self.store {
-            store.write_expendable(Expendable::Directory, self.node.directory());
+            store.write_part(store::Part::Directory, self.node.directory());
         }
     }
 
@@ -306,16 +307,10 @@ impl Daemon {
     fn save(&mut self) {
         match &mut self.store {
             Some(store) => {
-                if let Some(policies) = self.node.changed_policies() {
-                    store.add_policies(policies);
-                }
+                store.add(store::Part::Policies, self.node.changed_policies());
+                store.add(store::Part::Names, self.node.changed_names());
+                store.add(store::Part::Pods, self.node.changed_pod_names());
                 store.write(self.node.state().encode());
-                if let Some(names) = self.node.changed_names() {
-                    store.write_expendable(Expendable::Names, names);
-                }
-                if let Some(names) = self.node.changed_pod_names() {
-                    store.write_expendable(Expendable::Pods, names);
-                }
             }
             None => self.node.handle_persisted(Ok(()), clock::now()),
         }
@@ -468,22 +463,9 @@ impl Parts {
             sleeve: config.sleeve,
             dns: config.dns,
         };
-        let state = next_state(config, loaded)?;
-        let mut node_config = node_config(config, identity(store)?, &state, kernel)?;
-        node_config.mesh.directory = store.expendable(Expendable::Directory);
-        // This comes before any contact with a peer, so that an incarnation is never used twice.
-        store.save(&state.encode()).context("the state directory cannot be written")?;
-        log_start(config, &node_config, &state);
-        let (me, noise_key) = (node_config.mesh.identity.name(), *node_config.mesh.identity.noise_key());
-        let mut node = Node::new(node_config, state, clock::now());
-        let listen = resources.listen.ip();
-        node.find_own_addresses(|peer| host::address_towards(peer, listen), clock::now());
-        node.load_pod_names(&store.expendable(Expendable::Pods));
-        node.load_names(&store.expendable(Expendable::Names), clock::now());
-        if let Some(policies) = store.policies()? {
-            node.load_policies(&policies, clock::now())
-                .context("the saved network policies cannot be used")?;
-        }
+        let (mut node, identity, policies) =
+            saved::restore(config, kernel, resources.listen.ip(), store, loaded)?;
+        let (me, noise_key) = (identity.name(), *identity.noise_key());
         let mut desired = DesiredKernel {
             tunnel: tunnel(config, me),
             local: node.desired_host(),
@@ -496,6 +478,7 @@ impl Parts {
         }
         let mut outcome = Outcome::default();
         kernel::apply(&mut resources.fastpath, &desired, &Changed::everything(), &mut outcome).await;
+        policies.succeeded()?;
         outcome.problems.check(Part::Bridge).map_err(anyhow::Error::msg)?;
         ensure!(outcome.links.is_some(), "the kernel does not list its interfaces");
         let range = config.range.filter(|_| config.direct.is_some());

@@ -38,6 +38,7 @@ mod wishes;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -103,6 +104,8 @@ pub struct Node {
     incarnation: u64,
     /// Whether the name server answers, or why not; `None` until it has tried, and with `--no-dns`.
     name_server: Option<Result<(), String>>,
+    /// The saved files that this run does not use, because two starts failed with them.
+    left_out: Vec<PathBuf>,
     /// Whether the log already says "ready". It says so only once.
     logged_ready: bool,
     /// This router is leaving the cluster and accepts no more connections.
@@ -169,6 +172,7 @@ impl Node {
             incarnation: incarnation.0,
             name_server: None,
             wishes: Wishes::default(),
+            left_out: Vec::new(),
             logged_ready: false,
             leaving: false,
             outputs: VecDeque::new(),
@@ -277,7 +281,7 @@ impl Node {
             self.network.carriers.handle_direct(card, now);
         }
         let links = outcome.links.take();
-        for (call, answer) in self.wishes.applied(outcome) {
+        for (call, answer) in self.wishes.applied(outcome, || self.traffic.caveats()) {
             match answer {
                 // A refusal does not wait for the disk, which may be its reason.
                 Err(_) if self.durability.is_failing() => self.outputs.push_back(Output::Reply(call, answer)),
@@ -410,6 +414,14 @@ impl Node {
         self.wishes.change_host();
         self.settle(now);
         Ok(())
+    }
+
+    /// Notes which saved files were left out because two starts failed with them. That of the policies is given apart.
+    pub fn started_without(&mut self, files: Vec<PathBuf>, policies: Option<PathBuf>) {
+        self.left_out = files;
+        if let Some(file) = policies {
+            self.traffic.leave_out(file);
+        }
     }
 
     /// Returns the network policies for the next start, if they have changed since the last call.

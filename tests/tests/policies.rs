@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use rayon::prelude::*;
 use weft_fastpath::{BridgeName, Isolation, Member};
 use weft_nftables::state;
-use weft_policy::{Connection, Objects, Protocol};
+use weft_policy::{Connection, Kind, Object, Objects, Protocol};
 
 use weft_tests::policies::firewall::{Packet, passes};
 use weft_tests::policies::{PORTS, Situation, allowed, cluster};
@@ -83,7 +83,15 @@ fn both_ways(hosts: &[Isolation; 2], to: Packet) -> [bool; 2] {
 
 fn check(seed: u64, ipv4: bool) {
     let addresses = addresses(ipv4);
-    let situation = Situation::new(seed, &addresses);
+    let mut situation = Situation::new(seed, &addresses);
+    // With many policies, containers share their chains.
+    for more in (1..12).filter(|_| seed.is_multiple_of(10)) {
+        let policies = Situation::new(seed + more, &addresses)
+            .policies
+            .into_iter()
+            .filter(|one| one.kind == Kind::NetworkPolicy);
+        situation.policies.extend(policies.map(|one| Object { name: format!("{}-{more}", one.name), ..one }));
+    }
     let objects = Objects { policies: situation.policies.clone(), ..cluster(&addresses) };
     let (policies, hosts) = (objects.resolve(), hosts(&objects, seed));
     for client in &objects.pods {
@@ -153,25 +161,32 @@ fn some_situations_forbid_something_and_none_forbids_all() {
 }
 
 #[test]
-fn a_connection_that_is_older_than_the_policies_is_judged_by_who_began_it() {
+fn a_connection_whose_beginning_was_not_seen_goes_on_only_if_it_is_surely_allowed() {
     let addresses = addresses(true);
-    let spec = serde_json::json!({"podSelector": {"matchLabels": {"pod": "a"}}, "ingress": []});
-    let policy = weft_policy::Object {
-        kind: weft_policy::Kind::NetworkPolicy,
-        namespace: "x".to_owned(),
-        name: "none".to_owned(),
-        spec,
-    };
-    let hosts = hosts(&Objects { policies: vec![policy], ..cluster(&addresses) }, 1);
-    let [packets, _] = hosts[0].tables().expect("a pod is isolated there");
-    // The first packet that the kernel sees goes from the server to the client, so it takes the server for the client.
-    let seen = |server: usize, client: usize| {
-        let to = first(addresses[client], addresses[server], PORTS[0]);
-        Packet { state: state::NEW, answers: false, flags: 16, ..answer(to) }
-    };
-    assert!(!passes(packets, &mut seen(0, 1)));
-    let mut allowed = seen(1, 0);
-    assert!(passes(packets, &mut allowed));
-    assert!(passes(packets, &mut answer(allowed)), "it goes to the real server");
-    assert!(passes(packets, &mut Packet { mark: [0; 4], ..answer(allowed) }), "also without its mark");
+    let [isolated, other] = [addresses[0], addresses[1]];
+    for (types, ports, expected) in [
+        (&["Ingress"][..], [80, 40_000], true),
+        (&["Ingress"], [80, 20_000], true),
+        (&["Ingress", "Egress"], [80, 40_000], true),
+        (&["Ingress"], [81, 40_000], false),
+        (&["Ingress"], [81, 80], false),
+        (&["Ingress"], [50_051, 20_000], false),
+        (&["Ingress"], [50_000, 40_000], false),
+        (&["Egress"], [80, 40_000], false),
+    ] {
+        let spec = serde_json::json!({"podSelector": {"matchLabels": {"pod": "a"}}, "policyTypes": types, "ingress": [{"ports": [{"port": 80}]}]});
+        let policy =
+            Object { kind: Kind::NetworkPolicy, namespace: "x".to_owned(), name: "web".to_owned(), spec };
+        let [host, _] = hosts(&Objects { policies: vec![policy], ..cluster(&addresses) }, 1);
+        let sent = Packet { ports, flags: 16, ..first(isolated, other, PORTS[0]) };
+        // It does not matter whose packet the kernel sees first.
+        for mut seen in [sent, Packet { state: state::NEW, answers: false, ..answer(sent) }] {
+            assert_eq!(lets(&host, &mut seen), expected, "{types:?} {seen:?}");
+            assert_eq!(
+                lets(&host, &mut Packet { mark: [0; 4], ..answer(seen) }),
+                expected,
+                "{types:?} {seen:?}"
+            );
+        }
+    }
 }

@@ -106,7 +106,11 @@ fn next_mac(found: &[u8], bytes: &[u8]) -> Option<Element> {
 /// One end of a range.
 fn bound(found: &[u8], bytes: &[u8]) -> Option<Element> {
     let ends = number(found, NFTA_SET_ELEM_FLAGS).unwrap_or_default() & NFT_SET_ELEM_INTERVAL_END != 0;
-    Some(Element::Bound(address(bytes)?, if ends { Bound::End } else { Bound::Begin }))
+    let bound = if ends { Bound::End } else { Bound::Begin };
+    Some(match bytes.try_into() {
+        Ok(port) => Element::PortBound(u16::from_be_bytes(port), bound),
+        Err(_) => Element::Bound(address(bytes)?, bound),
+    })
 }
 
 fn element(bytes: &[u8], key: Key) -> Element {
@@ -157,7 +161,7 @@ fn expression(part: &[u8]) -> Expression {
         "fwd" => (number(data, NFTA_FWD_SREG_DEV) == Some(NFT_REG_1) && attributes(data).count() == 1)
             .then_some(Expression::SendBy),
         "fib" => source_kind(data),
-        "ct" => tracked(data),
+        "ct" => tracked(data).or_else(|| tracked_source(data)),
         "bitwise" => mask(data),
         "cmp" => comparison(data),
         "masq" => masquerade(data),
@@ -229,6 +233,12 @@ fn tracked(data: &[u8]) -> Option<Expression> {
         (None, Some(NFT_REG_1)) => Some(Expression::Track(fact)),
         _ => None,
     }
+}
+
+fn tracked_source(data: &[u8]) -> Option<Expression> {
+    let key = number(data, NFTA_CT_KEY).filter(|key| [NFT_CT_SRC_IP, NFT_CT_SRC_IP6].contains(key))?;
+    let (reply, ipv6) = (attribute(data, NFTA_CT_DIRECTION)? == [1], key == NFT_CT_SRC_IP6);
+    (number(data, NFTA_CT_DREG)? == NFT_REG_1).then_some(Expression::TrackedSource { reply, ipv6 })
 }
 
 /// Reads bytes that are taken as they are.

@@ -266,7 +266,7 @@ fn member(into: &mut Attributes<'_>, element: &Element) {
     if let Element::NextMac(_, _, next) = element {
         into.nest(NFTA_SET_ELEM_DATA, |data| data.put(NFTA_DATA_VALUE, next));
     }
-    if let Element::Bound(_, Bound::End) = element {
+    if let Element::Bound(_, Bound::End) | Element::PortBound(_, Bound::End) = element {
         into.number(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END);
     }
 }
@@ -301,6 +301,11 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
         Expression::Tracked(fact) => named(into, "ct", &|data| {
             data.number(NFTA_CT_DREG, NFT_REG_1);
             data.number(NFTA_CT_KEY, tracked_key(*fact));
+        }),
+        Expression::TrackedSource { reply, ipv6 } => named(into, "ct", &|data| {
+            data.number(NFTA_CT_DREG, NFT_REG_1);
+            data.number(NFTA_CT_KEY, if *ipv6 { NFT_CT_SRC_IP6 } else { NFT_CT_SRC_IP });
+            data.put(NFTA_CT_DIRECTION, &[u8::from(*reply)]);
         }),
         Expression::Value(value) => named(into, "immediate", &|data| {
             data.number(NFTA_IMMEDIATE_DREG, NFT_REG_1);
@@ -520,7 +525,7 @@ fn bytes(element: &Element) -> Vec<u8> {
         Element::NextMac(address, mac, _) => [&address.octets()[..], &mac[..], &[0; 2]].concat(),
         Element::Ipv6Pair(first, second) => [first.octets(), second.octets()].concat(),
         Element::Ipv4Pair(first, second) => [first.octets(), second.octets()].concat(),
-        Element::Port(port) => port.to_be_bytes().to_vec(),
+        Element::Port(port) | Element::PortBound(port, _) => port.to_be_bytes().to_vec(),
         Element::Interface(name) => interface(name),
         Element::InterfaceMac(name, mac) => [&interface(name)[..], &mac[..], &[0; 2]].concat(),
         Element::InterfaceMacIpv4(name, mac, address) => {

@@ -180,6 +180,13 @@ pub enum Expression {
     SourceKind,
     /// Takes a fact about the connection of the packet.
     Tracked(Tracked),
+    /// Takes the source address that the packets of the connection have in one direction.
+    TrackedSource {
+        /// Whether it is the direction of the answers.
+        reply: bool,
+        /// Whether it is an IPv6 address.
+        ipv6: bool,
+    },
     /// Takes these bytes.
     Value(Vec<u8>),
     /// Writes what was taken into this fact about the connection. Of labels, it only sets those that are set in what was taken.
@@ -364,18 +371,27 @@ impl Set {
         Self { flags: NFT_SET_INTERVAL, ..Self::new(key, ranges.iter().flat_map(ends).collect()) }
     }
 
+    /// A set of ranges of ports, given by their first and last ones. No two ranges may touch each other.
+    pub fn port_ranges(ranges: &[(u16, u16)]) -> Self {
+        let ends = |(first, last): &(u16, u16)| {
+            let end = last.checked_add(1).map(|port| Element::PortBound(port, Bound::End));
+            [Some(Element::PortBound(*first, Bound::Begin)), end].into_iter().flatten()
+        };
+        Self { flags: NFT_SET_INTERVAL, ..Self::new(Key::Port, ranges.iter().flat_map(ends).collect()) }
+    }
+
     /// A set to which rules add elements. The kernel removes each after so many seconds.
     pub fn dynamic(key: Key, timeout: u64, size: u32) -> Self {
         Self { key, flags: Self::DYNAMIC, timeout, size, elements: BTreeSet::new() }
     }
 
     /// Everything about it but its elements.
-    pub(crate) fn kind(&self) -> (Key, u32, u64, u32) {
+    pub fn kind(&self) -> (Key, u32, u64, u32) {
         (self.key, self.flags, self.timeout, self.size)
     }
 
     /// Whether rules add its elements.
-    pub(crate) fn is_dynamic(&self) -> bool {
+    pub fn is_dynamic(&self) -> bool {
         self.flags & Self::DYNAMIC != 0
     }
 }
@@ -432,6 +448,8 @@ pub enum Element {
     Chain(IpAddr, String),
     /// The first address of a range, or the first one after it.
     Bound(IpAddr, Bound),
+    /// The first port of a range, or the first one after it.
+    PortBound(u16, Bound),
     /// A protocol.
     Protocol(u8),
     /// A mark.
@@ -474,6 +492,8 @@ impl fmt::Display for Element {
             Self::Chain(address, chain) => write!(f, "{address} to {chain}"),
             Self::Bound(address, Bound::Begin) => write!(f, "from {address}"),
             Self::Bound(address, Bound::End) => write!(f, "before {address}"),
+            Self::PortBound(port, Bound::Begin) => write!(f, "from {port}"),
+            Self::PortBound(port, Bound::End) => write!(f, "before {port}"),
             Self::Protocol(number) => write!(f, "{number}"),
             Self::Mark(number) => write!(f, "{number:#x}"),
             Self::Interface(name) => f.write_str(name),

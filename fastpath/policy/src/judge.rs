@@ -50,18 +50,18 @@ impl Policies {
 
     /// Asks the policies about one end of a connection.
     fn judge_end(&self, connection: &Connection, direction: Direction) -> Result<(), Refusal<'_>> {
+        let ends = [self.at(connection.client), self.at(connection.server)];
         let own = match direction {
-            Direction::Ingress => connection.server,
-            Direction::Egress => connection.client,
+            Direction::Ingress => &ends[1],
+            Direction::Egress => &ends[0],
         };
-        let endpoints = self.at(own);
-        let about: Vec<&Policy> = self.about(&endpoints, direction).map(|(_, policy)| policy).collect();
+        let about: Vec<&Policy> = self.about(own, direction).map(|(_, policy)| policy).collect();
         let of = |tier| about.iter().copied().filter(move |policy| policy.tier == tier);
         let decide = |tier| {
             let rules = |policy| -> Vec<(&Policy, &Rule)> {
                 Policy::rules(policy, direction).into_iter().flatten().map(|rule| (policy, rule)).collect()
             };
-            of(tier).flat_map(rules).find(|(_, rule)| self.fits(rule, connection, direction))
+            of(tier).flat_map(rules).find(|(_, rule)| self.fits(rule, connection, &ends, direction))
         };
         let refuse = |policies| Err(Refusal { direction, policies });
         match decide(Tier::Admin).map(|(policy, rule)| (policy, rule.action)) {
@@ -81,13 +81,20 @@ impl Policies {
         }
     }
 
-    fn fits(&self, rule: &Rule, connection: &Connection, direction: Direction) -> bool {
-        let other = match direction {
-            Direction::Ingress => connection.client,
-            Direction::Egress => connection.server,
+    /// Whether a rule fits a connection between these endpoints.
+    fn fits(
+        &self,
+        rule: &Rule,
+        connection: &Connection,
+        [client, server]: &[Vec<u32>; 2],
+        direction: Direction,
+    ) -> bool {
+        let (other, endpoints) = match direction {
+            Direction::Ingress => (connection.client, client),
+            Direction::Egress => (connection.server, server),
         };
         let peer = |peers: &Peers| {
-            peers.groups.iter().any(|group| self.is_member(&self.at(other), *group))
+            peers.groups.iter().any(|group| self.is_member(endpoints, *group))
                 || peers.blocks.iter().any(|block| block.contains(other))
         };
         let port = |ports: &Ports| {
@@ -95,7 +102,7 @@ impl Policies {
             connection
                 .port
                 .is_some_and(|(protocol, port)| protocol == ports.protocol && numbers.contains(&port))
-                && ports.at.is_none_or(|group| self.is_member(&self.at(connection.server), group))
+                && ports.at.is_none_or(|group| self.is_member(server, group))
         };
         rule.peers.as_ref().is_none_or(peer) && rule.ports.as_ref().is_none_or(|ports| ports.iter().any(port))
     }

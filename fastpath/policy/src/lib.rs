@@ -18,6 +18,8 @@
 //! object     the policy objects of Kubernetes, and what is known of pods
 //! rules      the rules in them, in the form of the model
 //! resolve    objects → model
+//! effort     limits on the work of resolving
+//! cost       the sets that a rule needs in a kernel, and limits on them
 //! words      rules for people
 //! ```
 //!
@@ -26,6 +28,8 @@
 #![forbid(unsafe_code)]
 
 mod blocks;
+mod cost;
+mod effort;
 mod judge;
 mod model;
 mod object;
@@ -35,6 +39,7 @@ mod selector;
 mod words;
 
 pub use blocks::{Block, ranges};
+pub use cost::PortSet;
 pub use judge::{Connection, Refusal};
 pub use model::{Action, Direction, Endpoint, Group, Peers, Policies, Policy, Ports, Protocol, Rule, Tier};
 pub use object::{Kind, Labels, NamedPort, Object, Objects, Pod, labels};

@@ -29,6 +29,9 @@ pub struct Policies {
     /// What was not understood in the objects. It allows nothing.
     #[serde(default)]
     pub problems: Vec<String>,
+    /// Which policies are above a limit, in words. They isolate what they select, and allow nothing.
+    #[serde(default)]
+    pub too_large: Vec<String>,
 }
 
 /// A container or pod.
@@ -176,6 +179,16 @@ impl Direction {
 }
 
 impl Policy {
+    /// Its namespace; empty if it has none.
+    pub fn namespace(&self) -> &str {
+        self.name.split_once('/').map_or("", |(namespace, _)| namespace)
+    }
+
+    /// Removes its rules. A policy of the tier `Network` then only isolates.
+    pub(crate) fn allow_nothing(&mut self) {
+        self.ingress.iter_mut().chain(&mut self.egress).for_each(|rules| *rules = Vec::new());
+    }
+
     /// What it says about connections in this direction; `None`: nothing.
     pub fn rules(&self, direction: Direction) -> Option<&[Rule]> {
         match direction {
@@ -250,6 +263,7 @@ impl Policies {
         self.policies.append(&mut other.policies);
         self.policies.sort_by_key(|policy| policy.tier); // stable, so each source keeps its order
         self.problems.append(&mut other.problems);
+        self.too_large.append(&mut other.too_large);
         self
     }
 }

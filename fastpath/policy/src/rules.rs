@@ -4,12 +4,12 @@
 //! not: a rule that accepts then fits nothing, and one that denies fits everything. (`ClusterNetworkPolicy` demands this by the
 //! name "fail closed".)
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::blocks::Block;
 use crate::model::{Action, Direction, Peers, Policy, Ports, Protocol, Rule, Tier};
@@ -20,6 +20,8 @@ use crate::selector::{Selector, or_nothing};
 /// What is wrong with a rule that has `to` in place of `from`, or the other way round.
 const WRONG_END: &str = "ingress rules have `from`, egress rules have `to`";
 const NO_NAMES: &str = "domainNames are not enforced, so they allow nothing: use networks";
+/// How many problems of one policy are reported.
+const PROBLEMS: usize = 8;
 
 /// Returns the policy of an object, and its place among others of the same tier.
 pub(crate) fn read(object: &Object, groups: &mut Groups<'_>, problems: &mut Vec<String>) -> (u32, Policy) {
@@ -28,6 +30,17 @@ pub(crate) fn read(object: &Object, groups: &mut Groups<'_>, problems: &mut Vec<
         Kind::NetworkPolicy => (0, reader.network_policy()),
         Kind::ClusterNetworkPolicy => reader.cluster_network_policy(),
     }
+}
+
+/// Returns a `NetworkPolicy` that isolates the same pods in the same directions, and allows nothing.
+pub(crate) fn without_rules(object: &Object) -> Object {
+    let spec = &object.spec;
+    let types = match (spec["policyTypes"].get(0), spec["egress"].get(0)) {
+        (None, Some(_)) => &json!(["Ingress", "Egress"]),
+        _ => &spec["policyTypes"],
+    };
+    let spec = json!({"podSelector": spec["podSelector"], "policyTypes": types});
+    Object { kind: object.kind, namespace: object.namespace.clone(), name: object.name.clone(), spec }
 }
 
 /// The spec of a `NetworkPolicy`. Its parts are read one by one.
@@ -83,15 +96,17 @@ enum PortNumber {
     Name(String),
 }
 
-/// The spec of a `ClusterNetworkPolicy`.
+/// The spec of a `ClusterNetworkPolicy`. Its parts are read one by one, so that a strange one does not hide the rules that deny.
 #[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
 struct ClusterPolicy {
-    tier: String,
-    priority: u32,
+    tier: Value,
+    priority: Value,
     subject: Value,
-    ingress: Option<Vec<Value>>,
-    egress: Option<Vec<Value>>,
+    ingress: Value,
+    egress: Value,
+    #[serde(flatten)]
+    unknown: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -163,7 +178,9 @@ impl Reader<'_, '_> {
     }
 
     fn problem(&mut self, text: String) {
-        self.problems.push(format!("policy {}: {text}", self.name));
+        if self.problems.len() < PROBLEMS {
+            self.problems.push(format!("policy {}: {text}", self.name));
+        }
     }
 
     fn network_policy(&mut self) -> Policy {
@@ -184,7 +201,7 @@ impl Reader<'_, '_> {
         let egress = closed || named("Egress") || spec.policy_types.is_empty() && has_egress;
         let mut rules = |direction, rules: &Option<Vec<Value>>| -> Vec<Rule> {
             let rules = (1..).zip(rules.iter().flatten());
-            rules.filter_map(|(at, rule)| self.network_rule(direction, at, rule)).collect()
+            rules.filter_map(|(at, rule)| self.network_rule(direction, at, rule, selects)).collect()
         };
         Policy {
             tier: Tier::Network,
@@ -195,7 +212,7 @@ impl Reader<'_, '_> {
         }
     }
 
-    fn network_rule(&mut self, direction: Direction, at: u32, value: &Value) -> Option<Rule> {
+    fn network_rule(&mut self, direction: Direction, at: u32, value: &Value, selects: usize) -> Option<Rule> {
         let part = &place(direction, at);
         let rule: NetworkRule = self.part(part, value)?;
         let (others, strange) = match direction {
@@ -211,8 +228,15 @@ impl Reader<'_, '_> {
             others.iter().for_each(|peer| self.network_peer(part, peer, &mut peers));
             peers
         });
+        let servers = match (direction, &peers) {
+            (Direction::Ingress, _) => Some(selects),
+            (Direction::Egress, Some(Peers { groups, blocks })) if groups.len() == 1 && blocks.is_empty() => {
+                groups.first().copied()
+            }
+            (Direction::Egress, _) => None,
+        };
         let ports = (!rule.ports.is_empty())
-            .then(|| rule.ports.iter().flat_map(|port| self.network_port(part, port)).collect());
+            .then(|| rule.ports.iter().flat_map(|port| self.network_port(part, port, servers)).collect());
         Some(Rule { action: Action::Accept, peers, ports })
     }
 
@@ -238,7 +262,7 @@ impl Reader<'_, '_> {
         }
     }
 
-    fn network_port(&mut self, part: &str, value: &Value) -> Vec<Ports> {
+    fn network_port(&mut self, part: &str, value: &Value, servers: Option<usize>) -> Vec<Ports> {
         let Some(port) = self.part::<NetworkPort>(part, value) else { return Vec::new() };
         let protocol = port.protocol.unwrap_or(Protocol::Tcp);
         let range = |first, last| vec![Ports { protocol, first, last, at: None }];
@@ -247,7 +271,7 @@ impl Reader<'_, '_> {
             (Some(PortNumber::Number(first)), last) if last.is_none_or(|last| first <= last) => {
                 range(first, last.unwrap_or(first))
             }
-            (Some(PortNumber::Name(name)), None) => self.named_port(&name, Some(protocol)),
+            (Some(PortNumber::Name(name)), None) => self.named_port(&name, Some(protocol), servers),
             (_, Some(last)) => {
                 self.problem(format!("{part}: endPort {last} needs a port with a number that is not larger"));
                 Vec::new()
@@ -256,28 +280,41 @@ impl Reader<'_, '_> {
         }
     }
 
-    fn named_port(&mut self, name: &str, protocol: Option<Protocol>) -> Vec<Ports> {
-        let found = self.groups.named_port(name, protocol).into_iter();
+    fn named_port(&mut self, name: &str, protocol: Option<Protocol>, servers: Option<usize>) -> Vec<Ports> {
+        let found = self.groups.named_port(name, protocol, servers).into_iter();
         found.map(|(protocol, port, at)| Ports { protocol, first: port, last: port, at: Some(at) }).collect()
     }
 
     fn cluster_network_policy(&mut self) -> (u32, Policy) {
         let spec: ClusterPolicy = self.part("spec", &self.object.spec).unwrap_or_default();
+        spec.unknown.keys().for_each(|field| self.problem(format!("spec: unknown field `{field}`")));
         let tier = if spec.tier == "Baseline" { Tier::Baseline } else { Tier::Admin };
+        let known_tier = spec.tier == "Baseline" || spec.tier == "Admin";
+        if !known_tier {
+            self.problem(format!("tier: unknown tier {}", spec.tier));
+        }
+        let priority = self.part::<Option<u32>>("priority", &spec.priority);
         let subject = self.part::<ClusterPeer>("subject", &spec.subject);
         let subject = subject.and_then(|subject| self.selected_pods(&subject));
         let all = Selector::default();
         let selects = subject.unwrap_or_else(|| self.groups.pods(&Within::Selected(&all), &all));
-        let mut rules = |direction, rules: &Option<Vec<Value>>| -> Option<Vec<Rule>> {
+        let understood = spec.unknown.is_empty() && known_tier && priority.is_some() && subject.is_some();
+        let mut rules = |direction, rules: &Value| -> Option<Vec<Rule>> {
+            let Some(rules) = self.part::<Option<Vec<Value>>>("rules", rules) else {
+                return Some(vec![Rule { action: Action::Deny, peers: None, ports: None }]);
+            };
             let read = |(at, rule)| self.cluster_rule(direction, at, rule);
             let mut rules: Vec<Rule> = (1..).zip(rules.iter().flatten()).map(read).collect();
-            // Nobody knows whom it is about. It may forbid too much, but must not allow too much.
-            rules.retain(|rule| subject.is_some() || rule.action == Action::Deny);
+            // A policy that is not understood may forbid too much, but must not allow too much.
+            rules.retain(|rule| understood || rule.action == Action::Deny);
             (!rules.is_empty()).then_some(rules)
         };
         let ingress = rules(Direction::Ingress, &spec.ingress);
         let egress = rules(Direction::Egress, &spec.egress);
-        (spec.priority, Policy { name: self.name.clone(), tier, selects, ingress, egress })
+        (
+            priority.flatten().unwrap_or_default(),
+            Policy { name: self.name.clone(), tier, selects, ingress, egress },
+        )
     }
 
     /// The group of the pods that are meant; `None` if something else is.
@@ -336,7 +373,7 @@ impl Reader<'_, '_> {
             ClusterPorts::Tcp(to) => (Protocol::Tcp, &to.destination_port),
             ClusterPorts::Udp(to) => (Protocol::Udp, &to.destination_port),
             ClusterPorts::Sctp(to) => (Protocol::Sctp, &to.destination_port),
-            ClusterPorts::DestinationNamedPort(name) => return self.named_port(name, None),
+            ClusterPorts::DestinationNamedPort(name) => return self.named_port(name, None, None),
         };
         let (first, last) = match numbers {
             Numbers::Number(port) => (*port, *port),

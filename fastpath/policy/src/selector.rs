@@ -42,6 +42,12 @@ pub(crate) fn or_nothing<'de, D: Deserializer<'de>, T: Default + Deserialize<'de
 }
 
 impl Selector {
+    /// How many comparisons [`Self::selects`] makes at most; never zero.
+    pub(crate) fn comparisons(&self) -> usize {
+        let expressions: usize = self.match_expressions.iter().map(|one| 1 + one.values.len()).sum();
+        (self.match_labels.len() + expressions).max(1)
+    }
+
     /// Whether it selects something with these labels.
     pub(crate) fn selects(&self, labels: &Labels) -> bool {
         let is =

@@ -181,3 +181,42 @@ fn a_rule_is_described_as_people_would_say_it() {
         ["pods pod=a of namespace x, 10.0.0.0/8 except 10.1.0.0/16: UDP 53, SCTP, TCP 1-9", "anybody",]
     );
 }
+
+#[test]
+fn a_cluster_policy_with_a_strange_part_still_denies_and_accepts_nothing() {
+    let rules = ["Accept", "Deny"].map(|action| json!({"action": action, "from": [{"namespaces": {}}]}));
+    for (field, value) in
+        [("newer", json!(1)), ("priority", json!("high")), ("tier", json!("Newer")), ("ingress", json!({}))]
+    {
+        let mut spec =
+            json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": rules});
+        spec[field] = value;
+        let policies = objects(&[(Kind::ClusterNetworkPolicy, "all", spec)]).resolve();
+        assert_eq!(ask(&policies, 1, 2, 80), "denied by all (ingress)", "{field}");
+        assert_eq!(policies.problems.len(), 1);
+    }
+}
+
+#[test]
+fn a_policy_that_is_too_large_only_isolates_and_its_neighbours_stay() {
+    let selector = json!({"matchLabels": {"pod": "a"}});
+    let policies = objects(&[
+        (Kind::NetworkPolicy, "big", json!({"podSelector": selector, "egress": vec![json!({}); 30_000]})),
+        (Kind::NetworkPolicy, "small", json!({"podSelector": selector, "ingress": [{}]})),
+    ])
+    .resolve();
+    assert!(policies.is_sound() && policies.too_large[0].contains("x/big"));
+    assert_eq!([ask(&policies, 1, 3, 80), ask(&policies, 2, 1, 80)], ["denied by x/big (egress)", "yes"]);
+}
+
+#[test]
+fn named_ports_of_another_namespace_cost_a_policy_nothing() {
+    let mut objects =
+        objects(&[(Kind::NetworkPolicy, "web", json!({"ingress": [{"ports": [{"port": "http"}]}]}))]);
+    objects.pods[3].ports = (1..30_000)
+        .map(|port| NamedPort { name: "http".to_owned(), protocol: Protocol::Tcp, port })
+        .collect();
+    let mut policies = objects.resolve();
+    policies.fit_into_kernel(&[0, 3]);
+    assert_eq!(ask(&policies, 3, 1, 8001), "yes");
+}

@@ -1,4 +1,4 @@
-//! The chains that judge the connections of containers, and the sets of addresses that they use.
+//! The chains that judge the connections of containers.
 //!
 //! Containers with the same policies share their chains, so there are as many as there are different sets of policies on this
 //! host. Each set of policies needs one for every direction, address family and [`Way`], because a rule finds the two ends of a
@@ -15,14 +15,23 @@
 //!
 //! `return` leads back to where the other end of the connection is judged. A chain is named after its content, so it never
 //! changes: other rules are another chain. What changes often are the members of groups, which are elements of sets.
+//!
+//! Containers with many rules do not get a copy for each set of policies, because that would multiply rules and containers. All
+//! such containers of a namespace share one chain, in which each rule first asks whether its policy selects the container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 
-use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set};
-use weft_policy::{Action, Direction, Policies, Policy, Ports, Tier, ranges};
+use weft_nftables::{Chain, Expression, Header, Key, Rule};
+use weft_policy::{Action, Direction, Policies, Policy, Tier};
 
+use super::Member;
+use super::conditions::Conditions;
+use super::packets::is_family;
+
+/// A container with more rules than this in the kernel shares a chain with the others of its namespace.
+const COPIED_RULES: usize = 8;
 /// How long the names in a comment may be together. The kernel keeps at most 256 bytes.
 const COMMENT_LIMIT: usize = 120;
 
@@ -83,14 +92,26 @@ impl Ip {
         Expression::Payload { header: Header::Network, offset, length }
     }
 
-    /// Holds when both ends are the same container.
-    fn itself(self) -> Vec<Expression> {
+    /// Takes the destination address beside another address; the two are one key.
+    pub(super) fn with_destination(self) -> Expression {
         let header = Header::Network;
-        let beside = match self {
+        match self {
             Self::V4 => Expression::BesideAddress { header, offset: 16, length: 4 },
             Self::V6 => Expression::Beside { header, offset: 24, length: 16 },
-        };
-        vec![self.address(End::Client, Way::To), beside, Expression::In(self.itself_set())]
+        }
+    }
+
+    /// The key of sets of two addresses.
+    pub(super) fn pair(self) -> Key {
+        if self == Self::V4 { Key::Ipv4Pair } else { Key::Ipv6Pair }
+    }
+
+    /// The rule by which a container always reaches itself.
+    fn itself(self) -> Rule {
+        let source = self.address(End::Client, Way::To);
+        let expressions =
+            vec![source, self.with_destination(), Expression::In(self.itself_set()), Expression::Return];
+        Rule { expressions, comment: "itself".to_owned() }
     }
 
     /// The set of the addresses of isolated containers, each as a pair with itself.
@@ -110,115 +131,180 @@ impl Way {
     }
 }
 
+/// The positions of some policies, in order.
+type Selection = Vec<usize>;
+
+/// The containers that share a chain: their addresses, by the policies that select them.
+type Sharing = BTreeMap<Selection, BTreeSet<IpAddr>>;
+
 /// The chains and sets that are needed.
 pub(super) struct Chains<'a> {
     policies: &'a Policies,
-    /// Whether any endpoint has an IPv6 address.
-    ipv6: bool,
-    /// The name of the chain for each set of policies, without family and way.
-    known: BTreeMap<(Direction, Vec<usize>), Option<String>>,
+    /// The name of the chain for some policies of one tier and the chain after them, without family and way.
+    known: BTreeMap<(Direction, Selection, Option<String>), String>,
     pub(super) chains: BTreeMap<String, Chain>,
-    pub(super) sets: BTreeMap<String, Set>,
+    pub(super) conditions: Conditions<'a>,
 }
 
 impl<'a> Chains<'a> {
     pub(super) fn new(policies: &'a Policies) -> Self {
-        let ipv6 = policies.endpoints.iter().any(|endpoint| endpoint.addresses.iter().any(IpAddr::is_ipv6));
-        Self { policies, ipv6, known: BTreeMap::new(), chains: BTreeMap::new(), sets: BTreeMap::new() }
-    }
-
-    /// The chains that judge connections to a container and from it; `None`: all are allowed.
-    pub(super) fn of(&mut self, endpoints: Option<&[u32]>) -> [Option<String>; 2] {
-        let Some(endpoints) = endpoints else {
-            let chain = self.chain("unknown", |_, _| vec![drop("its policies are not known yet".to_owned())]);
-            return [Some(chain.clone()), Some(chain)];
-        };
-        Direction::ALL.map(|direction| self.judge(endpoints, direction))
-    }
-
-    /// The chain with all policies that say something about this container.
-    fn judge(&mut self, endpoints: &[u32], direction: Direction) -> Option<String> {
-        let policies = self.policies;
-        let key = (direction, policies.about(endpoints, direction).map(|(at, _)| at).collect::<Vec<usize>>());
-        if key.1.is_empty() {
-            return None;
+        Self {
+            policies,
+            known: BTreeMap::new(),
+            chains: BTreeMap::new(),
+            conditions: Conditions::new(policies),
         }
-        if let Some(known) = self.known.get(&key) {
-            return known.clone();
-        }
-        let about: Vec<&Policy> = key.1.iter().filter_map(|at| policies.policies.get(*at)).collect();
-        let chain = self.tiers(direction, &about);
-        self.known.insert(key, chain.clone());
-        chain
     }
 
-    /// Chains for the tiers of these policies. Returns the first one.
-    fn tiers(&mut self, direction: Direction, about: &[&Policy]) -> Option<String> {
-        let of =
-            |tier| -> Vec<&Policy> { about.iter().copied().filter(|policy| policy.tier == tier).collect() };
-        let (admin, network, baseline) = (of(Tier::Admin), of(Tier::Network), of(Tier::Baseline));
-        let isolates = !network.is_empty();
-        let last = if isolates { network } else { baseline };
-        let last = (!last.is_empty()).then(|| self.tier(direction, &last, None, isolates));
-        if admin.is_empty() { last } else { Some(self.tier(direction, &admin, last, false)) }
-    }
-
-    /// A chain for the policies of one tier. What no rule decides goes on in the `next` chain, or is dropped if `isolates`.
-    fn tier(
-        &mut self,
-        direction: Direction,
-        about: &[&Policy],
-        next: Option<String>,
-        isolates: bool,
-    ) -> String {
-        let name = match direction {
-            Direction::Ingress => "ingress",
-            Direction::Egress => "egress",
-        };
-        for policy in about {
-            policy.rules(direction).into_iter().flatten().for_each(|rule| self.sets_of(rule));
-        }
-        let (policies, ipv6) = (self.policies, self.ipv6);
-        let rules = |ip: Ip, way: Way| {
-            let writer = Writer { policies, direction, ip, way, with_groups: ip == Ip::V4 || ipv6 };
-            let pass = || match &next {
-                Some(next) => Expression::Goto(full_name(next, ip, way)),
-                None => Expression::Return,
-            };
-            let itself = [ip.itself(), vec![Expression::Return]].concat();
-            let mut rules = vec![Rule { expressions: itself, comment: "itself".to_owned() }];
-            for policy in about {
-                for rule in policy.rules(direction).into_iter().flatten() {
-                    let (comment, end) = match rule.action {
-                        Action::Accept => (policy.name.clone(), vec![Expression::Return]),
-                        Action::Deny => (
-                            format!("denied by {}", policy.name),
-                            vec![Expression::Counter, Expression::Drop],
-                        ),
-                        Action::Pass => (policy.name.clone(), vec![pass()]),
-                    };
-                    let comment = shortened(comment);
-                    rules.extend(writer.conditions(rule).into_iter().map(|conditions| Rule {
-                        expressions: [conditions, end.clone()].concat(),
-                        comment: comment.clone(),
-                    }));
-                }
+    /// For each container, the chain that judges its connections in one direction; `None`: all are allowed.
+    pub(super) fn of(&mut self, members: &[&Member], direction: Direction) -> Vec<Option<String>> {
+        let tiers: Vec<_> = members.iter().map(|member| self.tiers(member, direction)).collect();
+        let mut namespaces = BTreeMap::<BTreeSet<&str>, Sharing>::new();
+        for (member, tiers) in members.iter().zip(&tiers) {
+            let Some([_, network, _]) = tiers else { continue };
+            let rules = self.each(network).flat_map(|policy| policy.rules(direction).unwrap_or_default());
+            if rules.take(COPIED_RULES + 1).map(weft_policy::Rule::look_ups).sum::<usize>() > COPIED_RULES {
+                let sharing =
+                    namespaces.entry(self.each(network).map(Policy::namespace).collect()).or_default();
+                sharing.entry(network.clone()).or_default().extend(&member.addresses);
             }
-            if isolates {
-                let names: Vec<&str> = about.iter().map(|policy| policy.name.as_str()).collect();
-                rules.push(drop(shortened(format!("isolated by {}", names.join(", ")))));
+        }
+        for sharing in namespaces.into_values().filter(|sharing| sharing.len() > 1) {
+            let chain = self.shared(direction, &sharing);
+            self.known.extend(sharing.into_keys().map(|network| ((direction, network, None), chain.clone())));
+        }
+        let first = |tiers: Option<[Selection; 3]>| {
+            let Some([admin, network, baseline]) = tiers else {
+                return Some(
+                    self.chain("unknown", |_, _, _| vec![drop("its policies are not known yet".to_owned())]),
+                );
+            };
+            let last = self.tier(direction, if network.is_empty() { baseline } else { network }, None);
+            self.tier(direction, admin, last)
+        };
+        tiers.into_iter().map(first).collect()
+    }
+
+    /// The policies of each tier that say something about a container; `None` if they are not known.
+    fn tiers(&self, member: &Member, direction: Direction) -> Option<[Selection; 3]> {
+        let about: Vec<_> = self.policies.about(member.endpoints.as_ref()?, direction).collect();
+        let of = |tier| about.iter().filter(|(_, policy)| policy.tier == tier).map(|(at, _)| *at).collect();
+        Some([Tier::Admin, Tier::Network, Tier::Baseline].map(of))
+    }
+
+    fn each<'s>(&self, selection: &'s [usize]) -> impl Iterator<Item = &'a Policy> + use<'a, 's> {
+        let policies = self.policies;
+        selection.iter().filter_map(|at| policies.policies.get(*at))
+    }
+
+    /// The chain for some policies of one tier. What no rule decides goes on in the `next` chain; the tier `Network` drops it.
+    fn tier(&mut self, direction: Direction, selection: Selection, next: Option<String>) -> Option<String> {
+        let Some(first) = self.each(&selection).next() else { return next };
+        let key = (direction, selection, next);
+        if let Some(known) = self.known.get(&key) {
+            return Some(known.clone());
+        }
+        let (_, selection, next) = &key;
+        let chain = self.chain(word(direction), |this, ip, way| {
+            let pass =
+                next.as_ref().map_or(Expression::Return, |next| Expression::Goto(full_name(next, ip, way)));
+            let mut rules = vec![ip.itself()];
+            for policy in this.each(selection) {
+                rules.extend(this.rules(policy, direction, (ip, way), &pass));
+            }
+            if first.tier == Tier::Network {
+                rules.push(this.isolated_by(selection));
             } else if next.is_some() {
-                rules.push(Rule { expressions: vec![pass()], comment: "the next tier".to_owned() });
+                rules.push(Rule { expressions: vec![pass], comment: "the next tier".to_owned() });
             }
             rules
-        };
-        self.chain(name, rules)
+        });
+        self.known.insert(key, chain.clone());
+        Some(chain)
+    }
+
+    /// One chain for containers with different policies of the tier `Network`. It has the rules of each policy once.
+    fn shared(&mut self, direction: Direction, sharing: &Sharing) -> String {
+        let all: BTreeSet<usize> = sharing.keys().flatten().copied().collect();
+        let own = if direction == Direction::Ingress { End::Server } else { End::Client };
+        self.chain(word(direction), |this, ip, way| {
+            let only_for = |this: &mut Self, addresses: Vec<&IpAddr>, mut rules: Vec<Rule>| {
+                let set = this.conditions.addresses(
+                    &format!("selected-{}", hash(&addresses)),
+                    ip,
+                    addresses.into_iter(),
+                );
+                for rule in &mut rules {
+                    rule.expressions =
+                        [&[ip.address(own, way), Expression::In(set.clone())], &rule.expressions[..]]
+                            .concat();
+                }
+                rules
+            };
+            let mut rules = vec![ip.itself()];
+            for at in &all {
+                let allowed =
+                    this.rules(&this.policies.policies[*at], direction, (ip, way), &Expression::Return);
+                if !allowed.is_empty() {
+                    let selected =
+                        sharing.iter().filter(|(selection, _)| selection.binary_search(at).is_ok());
+                    rules.extend(only_for(
+                        this,
+                        selected.flat_map(|(_, addresses)| addresses).collect(),
+                        allowed,
+                    ));
+                }
+            }
+            for (selection, addresses) in sharing {
+                let dropped = vec![this.isolated_by(selection)];
+                rules.extend(only_for(this, addresses.iter().collect(), dropped));
+            }
+            rules
+        })
+    }
+
+    /// The rules of a policy for packets of one family that go one way. `pass` leads to the next tier.
+    fn rules(
+        &mut self,
+        policy: &Policy,
+        direction: Direction,
+        (ip, way): (Ip, Way),
+        pass: &Expression,
+    ) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for rule in policy.rules(direction).unwrap_or_default() {
+            let (comment, end) = match rule.action {
+                Action::Accept => (policy.name.clone(), vec![Expression::Return]),
+                Action::Deny => {
+                    (format!("denied by {}", policy.name), vec![Expression::Counter, Expression::Drop])
+                }
+                Action::Pass => (policy.name.clone(), vec![pass.clone()]),
+            };
+            let comment = shortened(comment);
+            rules.extend(self.conditions.of(rule, direction, ip, way).into_iter().map(|conditions| Rule {
+                expressions: [conditions, end.clone()].concat(),
+                comment: comment.clone(),
+            }));
+        }
+        rules
+    }
+
+    /// The rule that drops what none of these policies has accepted.
+    fn isolated_by(&self, selection: &[usize]) -> Rule {
+        let names: Vec<&str> =
+            self.each(selection).take(COMMENT_LIMIT).map(|policy| policy.name.as_str()).collect();
+        drop(shortened(format!("isolated by {}", names.join(", "))))
     }
 
     /// Adds a chain for each family and way, and returns the name that they have in common.
-    fn chain(&mut self, name: &str, rules: impl Fn(Ip, Way) -> Vec<Rule>) -> String {
+    fn chain(&mut self, name: &str, rules: impl Fn(&mut Self, Ip, Way) -> Vec<Rule>) -> String {
         let kinds = || Ip::ALL.into_iter().flat_map(|ip| Way::ALL.map(|way| (ip, way)));
-        let chains: Vec<Vec<Rule>> = kinds().map(|(ip, way)| rules(ip, way)).collect();
+        // Without the family in each rule, `nft` would list addresses in a form that it cannot read again.
+        let with_family =
+            |ip, rule: Rule| Rule { expressions: [is_family(ip), rule.expressions].concat(), ..rule };
+        let of_kind =
+            |(ip, way)| rules(self, ip, way).into_iter().map(|rule| with_family(ip, rule)).collect();
+        let chains: Vec<Vec<Rule>> = kinds().map(of_kind).collect();
         let mut name = format!("{name}-{}", hash(&chains));
         let taken = |name: &str| {
             let mut all = kinds().zip(&chains);
@@ -234,92 +320,12 @@ impl<'a> Chains<'a> {
         }
         name
     }
-
-    /// Adds the sets that a rule uses.
-    fn sets_of(&mut self, rule: &weft_policy::Rule) {
-        let at = rule.ports.iter().flatten().filter_map(|ports| ports.at);
-        for group in rule.peers.iter().flat_map(|peers| peers.groups.iter().copied()).chain(at) {
-            let Some(found) = self.policies.groups.get(group) else { continue };
-            for ip in Ip::ALL.into_iter().filter(|ip| *ip == Ip::V4 || self.ipv6) {
-                self.sets.entry(group_set(&found.name, ip)).or_insert_with(|| {
-                    let members = found.members.iter().filter_map(|at| usize::try_from(*at).ok());
-                    let endpoints = members.filter_map(|at| self.policies.endpoints.get(at));
-                    let addresses = endpoints
-                        .flat_map(|endpoint| &endpoint.addresses)
-                        .filter(|address| ip.is_of(address));
-                    Set::new(ip.key(), addresses.copied().map(Element::Address).collect())
-                });
-            }
-        }
-        for ip in Ip::ALL {
-            if let Some((name, set)) = rule.peers.as_ref().and_then(|peers| block_set(&peers.blocks, ip)) {
-                self.sets.insert(name, set);
-            }
-        }
-    }
 }
 
-/// Writes rules for packets of one family that go one way.
-struct Writer<'a> {
-    policies: &'a Policies,
-    direction: Direction,
-    ip: Ip,
-    way: Way,
-    /// Whether groups can have members of this family.
-    with_groups: bool,
-}
-
-impl Writer<'_> {
-    /// The conditions of a rule: it fits when one of these lists holds.
-    fn conditions(&self, rule: &weft_policy::Rule) -> Vec<Vec<Expression>> {
-        let other = match self.direction {
-            Direction::Ingress => End::Client,
-            Direction::Egress => End::Server,
-        };
-        let peers = match &rule.peers {
-            None => vec![Vec::new()],
-            Some(peers) => {
-                let groups = peers.groups.iter().filter_map(|group| self.group(*group));
-                let blocks = block_set(&peers.blocks, self.ip).map(|(name, _)| name);
-                groups
-                    .chain(blocks)
-                    .map(|set| vec![self.ip.address(other, self.way), Expression::In(set)])
-                    .collect()
-            }
-        };
-        let ports = match &rule.ports {
-            None => vec![Vec::new()],
-            Some(ports) => ports.iter().filter_map(|ports| self.port(ports)).collect(),
-        };
-        peers.iter().flat_map(|peer| ports.iter().map(|port| [peer.clone(), port.clone()].concat())).collect()
-    }
-
-    /// The set of a group; `None` if it cannot have members of this family.
-    fn group(&self, group: usize) -> Option<String> {
-        self.policies
-            .groups
-            .get(group)
-            .filter(|_| self.with_groups)
-            .map(|group| group_set(&group.name, self.ip))
-    }
-
-    /// Holds for these ports of the server.
-    fn port(&self, ports: &Ports) -> Option<Vec<Expression>> {
-        let mut conditions = Vec::new();
-        if let Some(at) = ports.at {
-            conditions.extend([self.ip.address(End::Server, self.way), Expression::In(self.group(at)?)]);
-        }
-        conditions.extend([Expression::Meta(Meta::Protocol), Expression::Is(vec![ports.protocol.number()])]);
-        if (ports.first, ports.last) != (0, u16::MAX) {
-            let offset = if self.way == Way::To { 2 } else { 0 };
-            conditions.push(Expression::Payload { header: Header::Transport, offset, length: 2 });
-            let [first, last] = [ports.first, ports.last].map(|port| port.to_be_bytes().to_vec());
-            conditions.extend(match first == last {
-                true => vec![Expression::Is(first)],
-                false => vec![Expression::AtLeast(first), Expression::AtMost(last)],
-            });
-        }
-        Some(conditions)
+fn word(direction: Direction) -> &'static str {
+    match direction {
+        Direction::Ingress => "ingress",
+        Direction::Egress => "egress",
     }
 }
 
@@ -328,19 +334,7 @@ pub(super) fn full_name(name: &str, ip: Ip, way: Way) -> String {
     format!("{name}-{}-{}", ip.number(), way.word())
 }
 
-/// The name of the set with the addresses of a group. Groups are known by their selectors.
-fn group_set(name: &str, ip: Ip) -> String {
-    format!("group-{}-{}", hash(&name), ip.number())
-}
-
-/// The set of these address blocks, and its name; `None` if there are none of this family.
-fn block_set(blocks: &BTreeSet<weft_policy::Block>, ip: Ip) -> Option<(String, Set)> {
-    let ranges = ranges(blocks.iter(), ip == Ip::V4);
-    (!ranges.is_empty())
-        .then(|| (format!("blocks-{}-{}", hash(&ranges), ip.number()), Set::ranges(ip.key(), &ranges)))
-}
-
-fn hash(value: &impl Hash) -> String {
+pub(super) fn hash(value: &impl Hash) -> String {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     format!("{:016x}", hasher.finish())
@@ -356,6 +350,7 @@ fn shortened(mut comment: String) -> String {
         let end = (0..=COMMENT_LIMIT).rev().find(|at| comment.is_char_boundary(*at)).unwrap_or_default();
         comment.truncate(end);
         comment.push('…');
+        comment.shrink_to_fit();
     }
     comment
 }

@@ -18,15 +18,19 @@
 //! }
 //! chain judge {
 //!   iifname != <bridge> oifname != <bridge> accept
-//!   icmp ct state related accept                      errors about connections
-//!   icmpv6 ct state related,untracked accept          the same, and neighbour discovery
-//!   ct state new meta l4proto @young tcp flags & syn == 0 tcp sport 0-32767 tcp dport 32768-65535 ct label set 127
-//!   ct direction reply    ct label & 127 == 0 goto back
-//!   ct direction original ct label & 127 != 0 goto back
+//!   icmpv6 ct state untracked accept                  neighbour discovery
+//!   icmp ct state related goto error-4                errors about connections (and the same for IPv6)
+//!   ct state new tcp flags & (syn|ack) != syn ct label set 127
+//!   ct state new meta l4proto @young sport 0-32767 dport 32768-65535 ct label set 127
+//!   ct label 127 goto doubt                           the rules of both chains below
+//!   ct direction reply goto ends-back
+//!   goto ends-to
+//! }
+//! chain ends-to {
 //!   ip saddr vmap @egress-4-to
 //!   ip daddr vmap @ingress-4-to
 //! }
-//! chain back {
+//! chain ends-back {
 //!   ip daddr vmap @egress-4-back
 //!   ip saddr vmap @ingress-4-back
 //! }
@@ -36,8 +40,8 @@
 //! forbids, and nothing else has to be told. An answer is judged by the question that it answers: may its receiver have this
 //! connection to its sender? The two look-ups cost the same with one policy and with a thousand.
 //!
-//! **What was allowed** gets the version as its mark, and its other packets pass with the first rule. Each change has a version of its
-//! own, so the old marks say nothing after it. Marks that others give to connections stay.
+//! **What was allowed** gets the version as its mark, and its other packets pass with the first rule. Each change and each repair has a
+//! version of its own, so the old marks say nothing after it. Marks that others give to connections stay.
 //!
 //! **A change can come while a packet is judged.** The kernel then goes on with the rules of before, but finds the elements of now. So the
 //! packet can be allowed by a mixture of both. The mark that it gets is the old one, which is worth nothing any more, and the last rule
@@ -46,10 +50,13 @@
 //! **Services.** This hook comes after destinations were translated and before sources are, in both directions. So a packet shows
 //! the containers that talk to each other, and not the address of a service.
 //!
-//! **Old connections.** Where nobody else tracks connections, the kernel begins with it when this table is written, and takes the
-//! sender of the next packet for the one who has begun the connection. For TCP the ports show when that is wrong: clients use
-//! ports from 32768 on. Such a connection gets a label, and is judged the other way round. This is done only in the first seconds
-//! of the table (`@young`), because later it would let packets through that answer nothing.
+//! **Connections in doubt.** If the kernel has not seen a connection begin, it takes the sender of the next packet for the client.
+//! Ports prove nothing, because a client chooses its own. So such a connection gets a label, and must be allowed whichever end
+//! has begun it. Only a container that policies allow to be reached at a port below 32768 is believed to be the server. UDP
+//! shows no beginning: there, what looks like an answer is in doubt, and only in the first seconds of the table (`@young`).
+//!
+//! **ICMP errors** pass if they come from the other end of their connection or through this host, or say that a packet was too big,
+//! which any router on the way may do. Others are judged like a ping.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,28 +64,31 @@ use weft_nftables::{Base, Chain, Element, Expression, Header, Key, Meta, Rule, S
 
 use super::Isolated;
 use super::chains::{Chains, End, Ip, Way, full_name};
+use super::conditions::port;
 use crate::names::BridgeName;
 
 /// `NF_INET_FORWARD` and `NF_IP_PRI_FILTER`.
 const FORWARD: u32 = 2;
 const PRIORITY: i32 = 0;
-/// `IPPROTO_ICMP`, `IPPROTO_TCP` and `IPPROTO_ICMPV6`.
+/// `IPPROTO_ICMP`, `IPPROTO_TCP`, `IPPROTO_UDP` and `IPPROTO_ICMPV6`.
 const ICMP: u8 = 1;
 const TCP: u8 = 6;
+const UDP: u8 = 17;
 const ICMPV6: u8 = 58;
-/// `NFPROTO_IPV4` and `NFPROTO_IPV6`.
-const FAMILIES: [u8; 2] = [2, 10];
-/// The flag "SYN" in the fourteenth byte of a TCP header.
+/// The flags "SYN" and "ACK" in the fourteenth byte of a TCP header.
 const SYN: u8 = 2;
+const ACK: u8 = 16;
+/// For how many pairs of addresses ICMP errors are recognised in one second.
+const ERRORS: u32 = 65_535;
 /// The first port that clients use (`net.ipv4.ip_local_port_range`).
 const CLIENT_PORTS: u16 = 32_768;
 /// How many seconds connections are looked for that are older than the table.
 const YOUNG: u64 = 10;
-/// The label of connections that were begun by the receiver of the first packet that was seen.
-const TURNED: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x80];
+/// The label of connections of which nobody knows who has begun them.
+const IN_DOUBT: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x80];
 const FORWARD_CHAIN: &str = "forward";
 const JUDGE: &str = "judge";
-const BACK: &str = "back";
+const DOUBT: &str = "doubt";
 const CURRENT: &str = "current";
 /// Our marks have these first four bits, by which they are told from those of others.
 const OUR_MARKS: u32 = 0x7000_0000;
@@ -91,12 +101,30 @@ pub(super) fn table(
     judges: Chains<'_>,
     version: u64,
 ) -> Table {
-    let Chains { mut chains, mut sets, .. } = judges;
-    let [to, back] = Way::ALL.map(look_up);
-    let judge = [entrance(bridge), vec![old_connection()], turn().into(), to].concat();
-    chains.insert(JUDGE.to_owned(), Chain { base: None, rules: judge });
-    chains.insert(BACK.to_owned(), Chain { base: None, rules: back });
+    let Chains { mut chains, mut conditions, .. } = judges;
+    let mut add = |name: &str, rules| chains.insert(name.to_owned(), Chain { base: None, rules });
+    add(JUDGE, judge(bridge));
+    let mut doubt = Vec::new();
+    for way in Way::ALL {
+        add(&ends(way), [look_up(End::Client, way), look_up(End::Server, way)].concat());
+        let servers = Ip::ALL.map(|ip| {
+            let guarded = isolated.iter().filter(|one| one.ingress.is_some() && one.egress.is_some());
+            is_server(
+                ip,
+                way,
+                conditions.addresses("both-ways", ip, guarded.flat_map(|one| &one.member.addresses)),
+            )
+        });
+        let as_client = format!("{DOUBT}-{}", way.word());
+        add(&as_client, [servers, look_up(End::Client, way)].concat());
+        doubt.extend(look_up(End::Server, way));
+        doubt.push(rule("egress", vec![Expression::Jump(as_client)]));
+    }
+    add(DOUBT, doubt);
+    let mut sets = conditions.sets;
     for ip in Ip::ALL {
+        add(&errors_name(ip), errors(bridge, ip));
+        sets.insert(errors_name(ip), Set::dynamic(ip.pair(), 1, ERRORS));
         for way in Way::ALL {
             for (end, name) in [(End::Client, "egress"), (End::Server, "ingress")] {
                 sets.insert(full_name(name, ip, way), map(isolated, end, ip, way));
@@ -105,8 +133,14 @@ pub(super) fn table(
         sets.insert(ip.itself_set(), itself(isolated, ip));
     }
     let young =
-        Set { elements: BTreeSet::from([Element::Protocol(TCP)]), ..Set::dynamic(Key::Protocol, YOUNG, 1) };
+        Set { elements: BTreeSet::from([Element::Protocol(UDP)]), ..Set::dynamic(Key::Protocol, YOUNG, 1) };
     sets.insert("young".to_owned(), young);
+    with_version(Table { flags: 0, chains, sets }, bridge, version)
+}
+
+/// Adds or replaces the parts of the table that depend on the version.
+pub(super) fn with_version(table: Table, bridge: &BridgeName, version: u64) -> Table {
+    let Table { mut chains, mut sets, .. } = table;
     let base =
         Base { kind: "filter".to_owned(), hook: FORWARD, device: None, priority: PRIORITY, accepts: true };
     let mark = OUR_MARKS | u32::try_from(version & u64::from(!OUR_MARKS_MASK)).expect("28 bits");
@@ -116,12 +150,23 @@ pub(super) fn table(
     Table { flags: 0, chains, sets }
 }
 
+/// Whether a table marks connections with this version.
+pub(super) fn has_version(table: &Table, bridge: &BridgeName, version: u64) -> bool {
+    let wanted = with_version(Table::default(), bridge, version);
+    table.chains.get(FORWARD_CHAIN) == wanted.chains.get(FORWARD_CHAIN)
+        && table.sets.get(CURRENT) == wanted.sets.get(CURRENT)
+}
+
 /// Whether both tables judge connections in the same way, whatever their versions.
 pub(super) fn judge_alike(one: &Table, other: &Table) -> bool {
-    fn judging<T>(parts: &BTreeMap<String, T>) -> impl Iterator<Item = (&String, &T)> {
-        parts.iter().filter(|(name, _)| ![FORWARD_CHAIN, CURRENT].contains(&name.as_str()))
+    fn chains(table: &Table) -> impl Iterator<Item = impl PartialEq> {
+        table.chains.iter().filter(|(name, _)| *name != FORWARD_CHAIN)
     }
-    judging(&one.chains).eq(judging(&other.chains)) && judging(&one.sets).eq(judging(&other.sets))
+    fn sets(table: &Table) -> impl Iterator<Item = impl PartialEq> {
+        let sets = table.sets.iter().filter(|(name, _)| *name != CURRENT);
+        sets.map(|(name, set)| (name, set.kind(), (!set.is_dynamic()).then_some(&set.elements)))
+    }
+    one.flags == other.flags && chains(one).eq(chains(other)) && sets(one).eq(sets(other))
 }
 
 /// The rules of the chain `forward`. Only connections between containers get a mark: others may be routed by it.
@@ -149,10 +194,8 @@ fn marking(bridge: &BridgeName, mark: u32) -> Vec<Rule> {
 
 /// Compares the interfaces by which a packet comes and goes with the bridge.
 fn interfaces(bridge: &BridgeName, judge: impl Fn(Vec<u8>) -> Expression) -> Vec<Expression> {
-    let mut name = bridge.as_str().as_bytes().to_vec();
-    name.resize(16, 0);
     let both = [Meta::InterfaceIn, Meta::InterfaceOut];
-    both.map(|interface| [Expression::Meta(interface), judge(name.clone())]).concat()
+    both.map(|interface| [Expression::Meta(interface), judge(padded(bridge))]).concat()
 }
 
 /// From each address of a container to its chain.
@@ -181,59 +224,122 @@ fn itself(isolated: &[Isolated<'_>], ip: Ip) -> Set {
         (Ip::V6, std::net::IpAddr::V6(six)) => Some(Element::Ipv6Pair(*six, *six)),
         _ => None,
     };
-    let key = if ip == Ip::V4 { Key::Ipv4Pair } else { Key::Ipv6Pair };
-    Set::new(key, addresses.filter_map(pair).collect())
+    Set::new(ip.pair(), addresses.filter_map(pair).collect())
 }
 
-/// The rules for what is not judged.
-fn entrance(bridge: &BridgeName) -> Vec<Rule> {
-    let elsewhere = interfaces(bridge, Expression::IsNot);
-    let messages = |protocol, states| [is_protocol(protocol), is_state(states)].concat();
-    vec![
-        rule("another network", [elsewhere, vec![Expression::Accept]].concat()),
-        rule("about a connection", [messages(ICMP, state::RELATED), vec![Expression::Accept]].concat()),
+/// The name of the bridge as the kernel compares it.
+fn padded(bridge: &BridgeName) -> Vec<u8> {
+    let mut name = bridge.as_str().as_bytes().to_vec();
+    name.resize(16, 0);
+    name
+}
+
+/// The rules of the chain `judge`, which find out what kind of packet this is.
+fn judge(bridge: &BridgeName) -> Vec<Rule> {
+    let accept = || vec![Expression::Accept];
+    let goto = |chain: &str| vec![Expression::Goto(chain.to_owned())];
+    let error = |protocol, ip| {
         rule(
-            "about a connection or a neighbour",
-            [messages(ICMPV6, state::RELATED | state::UNTRACKED), vec![Expression::Accept]].concat(),
-        ),
+            "about a connection",
+            [is_protocol(protocol), is_state(state::RELATED), goto(&errors_name(ip))].concat(),
+        )
+    };
+    let label = || vec![Expression::Value(IN_DOUBT.to_vec()), Expression::Track(Tracked::Labels)];
+    let no_beginning = vec![field(13, 1), Expression::Masked(vec![SYN | ACK]), Expression::IsNot(vec![SYN])];
+    let young = vec![Expression::Meta(Meta::Protocol), Expression::In("young".to_owned())];
+    let labelled = vec![
+        Expression::Tracked(Tracked::Labels),
+        Expression::Masked(IN_DOUBT.to_vec()),
+        Expression::IsNot(vec![0; 16]),
+    ];
+    let answer = vec![Expression::Tracked(Tracked::Direction), Expression::Is(vec![1])];
+    vec![
+        rule("another network", [interfaces(bridge, Expression::IsNot), accept()].concat()),
+        rule("about a neighbour", [is_protocol(ICMPV6), is_state(state::UNTRACKED), accept()].concat()),
+        error(ICMP, Ip::V4),
+        error(ICMPV6, Ip::V6),
+        rule("an older connection", [is_state(state::NEW), is_protocol(TCP), no_beginning, label()].concat()),
+        rule("an older flow", [is_state(state::NEW), young, ports_are_reversed(Way::To), label()].concat()),
+        rule("either end may have begun", [labelled, goto(DOUBT)].concat()),
+        rule("an answer", [answer, goto(&ends(Way::Back))].concat()),
+        rule("to the server", goto(&ends(Way::To))),
     ]
 }
 
-/// Labels a connection that is older than the table, if the first packet that is seen comes from its server.
-fn old_connection() -> Rule {
-    let field = |offset, length| Expression::Payload { header: Header::Transport, offset, length };
-    let conditions = [
-        is_state(state::NEW),
-        vec![Expression::Meta(Meta::Protocol), Expression::In("young".to_owned())],
-        vec![field(13, 1), Expression::Masked(vec![SYN]), Expression::Is(vec![0])],
-        vec![field(0, 2), Expression::AtMost((CLIENT_PORTS - 1).to_be_bytes().to_vec())],
-        vec![field(2, 2), Expression::AtLeast(CLIENT_PORTS.to_be_bytes().to_vec())],
-        vec![Expression::Value(TURNED.to_vec()), Expression::Track(Tracked::Labels)],
+/// Holds if the supposed client has the port of a server, and the supposed server that of a client.
+fn ports_are_reversed(way: Way) -> Vec<Expression> {
+    let [below, first] = [CLIENT_PORTS - 1, CLIENT_PORTS].map(|port| port.to_be_bytes().to_vec());
+    vec![
+        port(End::Client, way),
+        Expression::AtMost(below),
+        port(End::Server, way),
+        Expression::AtLeast(first),
+    ]
+}
+
+/// Does not judge a container as a client if it looks like the server, and policies judge it as one (it is in the set).
+fn is_server(ip: Ip, way: Way, set: String) -> Rule {
+    let guarded = vec![ip.address(End::Client, way), Expression::In(set), Expression::Return];
+    rule("it is the server", [is_family(ip), ports_are_reversed(way), guarded].concat())
+}
+
+/// The name of the chain for ICMP errors, and of its set.
+fn errors_name(ip: Ip) -> String {
+    format!("error-{}", ip.number())
+}
+
+/// The rules for ICMP errors. The kernel cannot compare two addresses, so one is put into a set, and the other is looked up.
+/// No error returns from here, because its connection would then be marked as allowed.
+fn errors(bridge: &BridgeName, ip: Ip) -> Vec<Rule> {
+    // The type and the code of "too big" (RFC 792, RFC 4443).
+    let too_big = if ip == Ip::V4 { vec![3, 4] } else { vec![2, 0] };
+    let sender = vec![
+        ip.address(End::Client, Way::To),
+        ip.with_destination(),
+        Expression::In(errors_name(ip)),
+        Expression::Accept,
     ];
-    rule("the answer to an older connection", conditions.concat())
-}
-
-/// Sends answers to their own chain.
-fn turn() -> [Rule; 2] {
-    let goto = |answer: u8, label: Expression| {
-        let direction = vec![Expression::Tracked(Tracked::Direction), Expression::Is(vec![answer])];
-        let labels = vec![Expression::Tracked(Tracked::Labels), Expression::Masked(TURNED.to_vec()), label];
-        rule("an answer", [direction, labels, vec![Expression::Goto(BACK.to_owned())]].concat())
+    let other_end = |reply: bool| {
+        let direction = vec![Expression::Tracked(Tracked::Direction), Expression::Is(vec![u8::from(reply)])];
+        let source = Expression::TrackedSource { reply, ipv6: ip == Ip::V6 };
+        let remember = vec![source, ip.with_destination(), Expression::Remember(errors_name(ip))];
+        rule("the other end", [direction, is_family(ip), remember].concat())
     };
-    [goto(1, Expression::Is(vec![0; 16])), goto(0, Expression::IsNot(vec![0; 16]))]
+    vec![
+        rule(
+            "through this host",
+            vec![Expression::Meta(Meta::InterfaceIn), Expression::IsNot(padded(bridge)), Expression::Accept],
+        ),
+        rule("too big", vec![field(0, 2), Expression::Is(too_big), Expression::Accept]),
+        other_end(false),
+        other_end(true),
+        rule("from the other end", [is_family(ip), sender].concat()),
+        rule("from somebody else", vec![Expression::Jump(ends(Way::To))]),
+        rule("allowed", vec![Expression::Accept]),
+    ]
 }
 
-/// Finds the chains for both ends of a connection.
-fn look_up(way: Way) -> Vec<Rule> {
-    let mut rules = Vec::new();
-    for (ip, family) in Ip::ALL.into_iter().zip(FAMILIES) {
-        for (end, name) in [(End::Client, "egress"), (End::Server, "ingress")] {
-            let family = [Expression::Meta(Meta::Family), Expression::Is(vec![family])];
-            let chain = [ip.address(end, way), Expression::ChainOf(full_name(name, ip, way))];
-            rules.push(rule(name, [family, chain].concat()));
-        }
-    }
-    rules
+/// The name of the chain that judges both ends of a connection.
+fn ends(way: Way) -> String {
+    format!("ends-{}", way.word())
+}
+
+/// Finds the chain for one end of a connection.
+fn look_up(end: End, way: Way) -> [Rule; 2] {
+    let name = if end == End::Client { "egress" } else { "ingress" };
+    Ip::ALL.map(|ip| {
+        let chain = vec![ip.address(end, way), Expression::ChainOf(full_name(name, ip, way))];
+        rule(name, [is_family(ip), chain].concat())
+    })
+}
+
+fn field(offset: u32, length: u32) -> Expression {
+    Expression::Payload { header: Header::Transport, offset, length }
+}
+
+/// Compares with `NFPROTO_IPV4` or `NFPROTO_IPV6`.
+pub(super) fn is_family(ip: Ip) -> Vec<Expression> {
+    vec![Expression::Meta(Meta::Family), Expression::Is(vec![if ip == Ip::V4 { 2 } else { 10 }])]
 }
 
 fn is_protocol(protocol: u8) -> Vec<Expression> {

@@ -103,3 +103,14 @@ fn a_container_whose_policies_are_not_known_yet_is_cut_off() {
     let new = |endpoints| Isolation::new(&BridgeName::default(), &Policies::default(), &member(endpoints), 1);
     assert!(new(Some(Vec::new())).is_empty() && new(None).isolates("wv9"));
 }
+
+#[test]
+fn rules_are_not_copied_for_each_container_with_other_policies() {
+    let rules: Vec<Value> = (1..=200).map(|port| json!({"ports": [{"port": port}]})).collect();
+    let own = (1..=50).map(|at| ("own", isolate(&format!("c{at}"), "none")));
+    let mut objects = objects(50, &own.chain([("all", json!({"ingress": rules}))]).collect::<Vec<_>>());
+    objects.pods.iter_mut().for_each(|pod| pod.labels = labels([("name", pod.name.clone())]));
+    let isolation = isolation(&objects, &(1..=50).collect::<Vec<_>>());
+    let rules = isolation.tables().unwrap()[0].chains.values().flat_map(|chain| &chain.rules);
+    assert_eq!(rules.filter(|rule| rule.comment == "all").count(), 4 * 200, "once for each family and way");
+}

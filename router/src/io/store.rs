@@ -11,12 +11,15 @@
 //! pods            what Kubernetes calls the pods, with the same header
 //! policies        network policies, with the same header
 //! state.damaged   a `state` that was found damaged, kept for inspection
+//! *.tried         counts the starts that have failed with a file (see `store/part.rs`)
+//! *.left-out      a file with which two starts have failed, kept for inspection
 //! ```
 //!
 //! The state is a file written as a whole and not a database, because it has far less than a megabyte, a write takes
 //! a millisecond, and anybody can copy it. [`Store::save`] writes and syncs `state.new`, renames `state` to
 //! `state.previous` and `state.new` to `state`, and syncs the directory. So there is always one complete generation.
 
+mod part;
 mod seal;
 mod writer;
 
@@ -28,6 +31,7 @@ use std::{
 };
 
 use super::directory::CreatedDirectories;
+pub use part::{Attempt, Part};
 pub use seal::Flaw;
 use seal::{seal, unseal};
 pub use writer::Writer;
@@ -60,28 +64,6 @@ const FILES: [&str; 14] = [
     "policies.new",
 ];
 
-/// A file that may be lost, so it is written without an fsync.
-#[derive(Clone, Copy, Debug)]
-pub enum Expendable {
-    /// The records of the other peers.
-    Directory,
-    /// The names of the containers.
-    Names,
-    /// The names of the pods.
-    Pods,
-}
-
-impl Expendable {
-    /// The file, and the one that is written first and then renamed.
-    fn names(self) -> [&'static str; 2] {
-        match self {
-            Self::Directory => ["directory", "directory.new"],
-            Self::Names => ["names", "names.new"],
-            Self::Pods => ["pods", "pods.new"],
-        }
-    }
-}
-
 /// Why the state directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
@@ -93,7 +75,7 @@ pub enum StoreError {
         /// The pid in the lock file, or `?`.
         pid: String,
     },
-    /// The identity key is damaged. It is not replaced, because this host would then be another peer.
+    /// The identity key is damaged. Without it, this host is another peer.
     #[error("{} is damaged ({flaw}): restore it, or remove it to start as a new peer", path.display())]
     Identity {
         /// The file.
@@ -174,7 +156,7 @@ impl Store {
     /// `System`; the previous state is still there.
     pub fn save(&self, bytes: &[u8]) -> Result<(), StoreError> {
         let [current, previous, new] = [CURRENT, PREVIOUS, NEW].map(|name| self.dir.join(name));
-        write_durably(&new, &seal(bytes))?;
+        write(&new, &seal(bytes), true)?;
         match fs::rename(&current, &previous) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             other => other.map_err(system("rename", &current))?,
@@ -183,16 +165,16 @@ impl Store {
         sync_directory(&self.dir)
     }
 
-    /// Writes the network policies. When this returns, they survive a crash of the host.
-    ///
-    /// # Errors
-    ///
-    /// `System`; the previous policies are still there.
-    pub fn save_policies(&self, bytes: &[u8]) -> Result<(), StoreError> {
-        let [path, new] = [POLICIES, "policies.new"].map(|name| self.dir.join(name));
-        write_durably(&new, &seal(bytes))?;
+    /// Writes one of the parts that have only one generation.
+    fn save_part(&self, part: Part, bytes: &[u8]) -> Result<(), StoreError> {
+        let [path, new] = ["", ".new"].map(|ending| self.path(part, ending));
+        write(&new, &seal(bytes), part.is_synced())?;
         fs::rename(&new, &path).map_err(system("rename", &new))?;
-        sync_directory(&self.dir)
+        if part.is_synced() { sync_directory(&self.dir) } else { Ok(()) }
+    }
+
+    fn path(&self, part: Part, ending: &str) -> PathBuf {
+        self.dir.join(format!("{}{ending}", part.name()))
     }
 
     /// Returns the network policies; `None` if there are none.
@@ -208,21 +190,9 @@ impl Store {
     }
 
     /// Returns the content of a file that may be lost; empty if it cannot be read.
-    pub fn expendable(&self, which: Expendable) -> Vec<u8> {
-        let file = read(&self.dir.join(which.names()[0])).ok().flatten();
+    pub fn expendable(&self, part: Part) -> Vec<u8> {
+        let file = read(&self.path(part, "")).ok().flatten();
         file.and_then(|file| unseal(&file).map(<[u8]>::to_vec).ok()).unwrap_or_default()
-    }
-
-    /// Writes a file that may be lost.
-    ///
-    /// # Errors
-    ///
-    /// `System`; the previous file is still there.
-    pub fn save_expendable(&self, which: Expendable, bytes: &[u8]) -> Result<(), StoreError> {
-        let [path, new] = which.names().map(|name| self.dir.join(name));
-        let written = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new);
-        written.and_then(|mut file| file.write_all(&seal(bytes))).map_err(system("write", &new))?;
-        fs::rename(&new, &path).map_err(system("rename", &new))
     }
 
     /// Reads the identity key, if there is one.
@@ -248,10 +218,7 @@ impl Store {
     ///
     /// `System`.
     pub fn save_identity(&self, key: &[u8; 32]) -> Result<(), StoreError> {
-        let [path, new] = [IDENTITY, "identity.new"].map(|name| self.dir.join(name));
-        write_durably(&new, &seal(key))?;
-        fs::rename(&new, &path).map_err(system("rename", &new))?;
-        sync_directory(&self.dir)
+        self.save_part(Part::Identity, key)
     }
 
     /// Undoes the changes of a launch that has failed: restores the state and removes new files.
@@ -284,6 +251,10 @@ impl Store {
     pub fn erase(self) -> Result<(), StoreError> {
         for name in FILES.into_iter().chain([LOCK]) {
             remove(&self.dir.join(name))?;
+        }
+        for part in Part::ALL {
+            remove(&self.path(part, part::TRIED))?;
+            remove(&self.path(part, part::LEFT_OUT))?;
         }
         // This may fail: the directory may be a mount point or contain other files.
         let _ = fs::remove_dir(&self.dir);
@@ -420,12 +391,12 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
     }
 }
 
-/// Writes a private file and syncs it to disk.
-fn write_durably(path: &Path, bytes: &[u8]) -> Result<(), StoreError> {
+/// Writes a private file, and waits until it is on the disk if `sync` is set.
+fn write(path: &Path, bytes: &[u8], sync: bool) -> Result<(), StoreError> {
     let write = || {
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         file.write_all(bytes)?;
-        file.sync_all()
+        if sync { file.sync_all() } else { Ok(()) }
     };
     write().map_err(system("write", path))
 }

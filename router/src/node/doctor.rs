@@ -38,6 +38,14 @@ impl Node {
                 "make room in the state directory; the log has the error",
             ));
         }
+        lines.extend(self.left_out.iter().map(|file| {
+            let text = format!("{} was left out, because two starts failed with it", file.display());
+            DoctorLine::warning(
+                "state",
+                text,
+                "check with `weft status` that all containers and peers are there",
+            )
+        }));
         lines.extend(self.name_server_line());
         lines.extend(self.wishes.doctor());
         lines.extend(self.traffic.doctor(self.wishes.check(Part::Policies)));

@@ -15,6 +15,7 @@ mod question;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -39,7 +40,9 @@ pub(super) struct Traffic {
     /// The next version of what the kernel must enforce.
     version: u64,
     given: Given,
-    /// Whether they differ from those on disk.
+    /// The file with the policies of the last run, if they were left out and no others have been given since.
+    left_out: Option<PathBuf>,
+    /// Whether they have changed since they were handed over for writing.
     unsaved: bool,
     /// All policies with the addresses of all containers, and what the kernel must enforce of them.
     policies: Arc<Policies>,
@@ -101,9 +104,15 @@ impl Traffic {
         Ok(())
     }
 
+    /// Goes on without the policies of the last run. The kernel keeps the rules that it has until others are given.
+    pub(super) fn leave_out(&mut self, file: PathBuf) {
+        self.left_out = Some(file);
+        self.isolation = Arc::new(Isolation::as_found());
+    }
+
     /// Returns the policies for the next start, if they have changed since the last call.
     pub(super) fn save(&mut self) -> Option<Vec<u8>> {
-        let changed = std::mem::take(&mut self.unsaved);
+        let changed = std::mem::take(&mut self.unsaved) && self.left_out.is_none();
         changed.then(|| {
             serde_json::to_vec(&self.given).expect("policies have no maps with other keys than texts")
         })
@@ -145,7 +154,9 @@ impl Traffic {
         if !policies.is_sound() {
             return Err(ApiError::usage("the policies refer to groups that they do not have"));
         }
-        Ok(self.give(Given { cluster: Some(policies), ..self.given.clone() }))
+        let differs = self.given.cluster.as_ref() != Some(&policies);
+        self.given.cluster = Some(policies);
+        Ok(self.note_given(differs))
     }
 
     /// Takes the policies of this host. Returns whether they are others, and what is remarkable about them.
@@ -159,7 +170,7 @@ impl Traffic {
             return Err(ApiError::failed(text));
         }
         let resolved = self.host_objects(&host, here).resolve();
-        if let Some(problem) = resolved.problems.first() {
+        if let Some(problem) = resolved.problems.first().or(resolved.too_large.first()) {
             return Err(ApiError::failed(problem.clone()));
         }
         let selects = |policy: &weft_policy::Policy| {
@@ -173,13 +184,16 @@ impl Traffic {
                 "to select a container of a group or Compose project, write name: NAME.GROUP".to_owned(),
             );
         }
-        Ok((self.give(Given { host, ..self.given.clone() }), lines))
+        let differs = self.given.host != host;
+        self.given.host = host;
+        Ok((self.note_given(differs), lines))
     }
 
-    fn give(&mut self, given: Given) -> bool {
-        let changed = given != self.given;
+    /// Notes that policies were given; returns whether disk and kernel must hear of them.
+    fn note_given(&mut self, differs: bool) -> bool {
+        let changed = self.left_out.take().is_some() || differs;
         if changed {
-            (self.given, self.unsaved, self.changed) = (given, true, true);
+            (self.unsaved, self.changed) = (true, true);
         }
         changed
     }
@@ -209,7 +223,10 @@ impl Traffic {
     /// Finds out what the kernel must enforce for these containers.
     pub(super) fn update(&mut self, bridge: &BridgeName, here: &[Local]) {
         self.changed = false;
-        let (policies, members) = self.members(here);
+        let (mut policies, members) = self.members(here);
+        let endpoints: Vec<u32> =
+            members.values().flat_map(|one| one.endpoints.iter().flatten()).copied().collect();
+        policies.fit_into_kernel(&endpoints);
         let isolation = Isolation::new(bridge, &policies, &members, self.version);
         self.policies = Arc::new(policies);
         self.unknown = self.unknown_pods(here);
@@ -265,9 +282,23 @@ impl Traffic {
         policies.policies.iter().map(view).collect()
     }
 
+    /// Says where the policies in force do not do what they say.
+    pub(super) fn caveats(&self) -> Vec<String> {
+        self.policies.too_large.clone()
+    }
+
     /// Checks that policies are in force and understood; `result` is what the kernel task has said about them.
     pub(super) fn doctor(&self, result: Option<Result<(), String>>) -> Vec<DoctorLine> {
         let Self { given, policies, isolation, unknown, .. } = self;
+        if let Some(file) = &self.left_out {
+            let text = format!(
+                "{} was left out, because two starts failed with it: rules that the kernel still has stay, but new containers are not isolated",
+                file.display()
+            );
+            let advice =
+                "run `weft policy apply` again; in Kubernetes, the policies come back within a minute";
+            return vec![DoctorLine::error("policies", text, advice)];
+        }
         if given.is_empty() {
             return Vec::new();
         }
@@ -286,6 +317,13 @@ impl Traffic {
         lines.extend(policies.problems.iter().map(|problem| {
             let advice = "correct the policy, or update Weft; what is not understood allows nothing";
             DoctorLine::warning("policies", problem.clone(), advice)
+        }));
+        lines.extend(policies.too_large.iter().map(|text| {
+            DoctorLine::warning(
+                "policies",
+                text.clone(),
+                "use fewer rules, selectors and ports; docs/policy.md has the limits",
+            )
         }));
         lines.extend(unknown.iter().map(|pod| {
             let advice = "look whether weft-kube runs on this node, and at its log";

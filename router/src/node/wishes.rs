@@ -114,7 +114,12 @@ impl Wishes {
     }
 
     /// Takes over an outcome and logs its new problems. Returns the answers to the calls that have waited for it.
-    pub(super) fn applied(&mut self, outcome: Outcome) -> Vec<(CallId, Result<Response, ApiError>)> {
+    /// Those that have brought policies also hear the `caveats`.
+    pub(super) fn applied(
+        &mut self,
+        outcome: Outcome,
+        caveats: impl Fn() -> Vec<String>,
+    ) -> Vec<(CallId, Result<Response, ApiError>)> {
         for (part, problem) in outcome.problems.iter().filter(|(_, problem)| !self.knows(problem)) {
             tracing::warn!(part = part.name(), advice = problem.advice, "{}", problem.what);
         }
@@ -122,7 +127,7 @@ impl Wishes {
         for (_, call, pending) in self.waiting.extract_if(.., |(wish, ..)| *wish <= outcome.applied) {
             let answer = match (pending, outcome.problems.check(Part::Policies)) {
                 (Pending::Answer(answer), _) => answer,
-                (Pending::Policies(lines), Ok(())) => Ok(Response::Done(lines)),
+                (Pending::Policies(lines), Ok(())) => Ok(Response::Done([lines, caveats()].concat())),
                 (Pending::Policies(_), Err(error)) => {
                     Err(ApiError::failed(format!("the policies are kept, but not in force: {error}")))
                 }

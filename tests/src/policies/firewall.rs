@@ -162,12 +162,17 @@ fn element<'a>(table: &'a Table, set: &str, taken: &[u8; 32]) -> Option<&'a Elem
         Element::Mark(number) => taken.starts_with(&number.to_ne_bytes()),
         Element::Ipv4Pair(one, other) => taken.starts_with(&[one.octets(), other.octets()].concat()),
         Element::Ipv6Pair(one, other) => taken.starts_with(&[one.octets(), other.octets()].concat()),
-        Element::Bound(..) => false,
+        Element::Bound(..) | Element::PortBound(..) => false,
         other => panic!("policies do not use {other:?}"),
     };
     // Of a set of ranges, the last bound that is not above the address says whether that is inside.
-    let below = |element: &&Element| matches!(element, Element::Bound(address, _) if *octets(*address) <= taken[..octets(*address).len()]);
-    let bound =
-        set.elements.iter().rfind(below).filter(|bound| matches!(bound, Element::Bound(_, Bound::Begin)));
+    let below = |element: &&Element| match element {
+        Element::Bound(address, _) => *octets(*address) <= taken[..octets(*address).len()],
+        Element::PortBound(port, _) => port.to_be_bytes()[..] <= taken[..2],
+        _ => false,
+    };
+    let bound = set.elements.iter().rfind(below).filter(|bound| {
+        matches!(bound, Element::Bound(_, Bound::Begin) | Element::PortBound(_, Bound::Begin))
+    });
     set.elements.iter().find(is).or(bound)
 }

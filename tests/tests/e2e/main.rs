@@ -34,6 +34,8 @@ mod partition;
 mod policy;
 mod policy_changes;
 mod policy_file;
+mod policy_gaps;
+mod policy_limits;
 mod reach;
 mod remove;
 mod repair;

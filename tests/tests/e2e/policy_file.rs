@@ -14,7 +14,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const PORT: u16 = 80;
 
 /// Only `front` may reach `web`, at port 80.
-const WEB: &str = "apiVersion: networking.k8s.io/v1
+pub(super) const WEB: &str = "apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: web}
 spec:
@@ -25,14 +25,14 @@ spec:
 ";
 
 /// Writes a policy file and applies it.
-fn apply(fabric: &Fabric, host: &Host, policies: &str) -> Result<String> {
+pub(super) fn apply(fabric: &Fabric, host: &Host, policies: &str) -> Result<String> {
     let file = fabric.home().join(format!("{}.yaml", host.name()));
     std::fs::write(&file, policies)?;
     host.expect(&["policy", "apply", &file.display().to_string()])
 }
 
 /// Two hosts: `web` on one, `front` and `other` on the other.
-fn two_hosts(fabric: &Fabric) -> Result<(Vec<Host>, [Container; 3])> {
+pub(super) fn two_hosts(fabric: &Fabric) -> Result<(Vec<Host>, [Container; 3])> {
     let mut hosts = fabric.hosts(2)?;
     host::mesh(&mut hosts, &[])?;
     let attached = |(at, name): (usize, &str)| -> Result<Container> {

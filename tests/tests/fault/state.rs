@@ -20,7 +20,7 @@ fn nothing_is_acknowledged(host: &Host, container: &Container) -> Result<()> {
     let used = host.status()?["ipam"]["used"].clone();
     let attached = host.weft(&["attach", container.netns().name()])?;
     ensure!(attached.code != 0, "attached without a disk: {}", attached.stdout);
-    ensure!(attached.stderr.contains("state.new"), "the refusal does not name the file: {}", attached.stderr);
+    ensure!(attached.stderr.contains(".new: "), "the refusal does not name the file: {}", attached.stderr);
     ensure!(container.netns().ip("link show dev eth0").is_err(), "an interface came of a refused attach");
     let now = host.status()?["ipam"]["used"].clone();
     ensure!(now == used, "{used} addresses in use before a refused attach, {now} after it");

@@ -2,25 +2,39 @@
 //!
 //! There is one write at a time. The next one contains all changes made meanwhile, so calls that arrive together
 //! share a write. `node/durability.rs` holds back what depends on it.
+//!
+//! A part that could not be written is kept and tried again with every write. No write succeeds until all parts are written.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::thread::{self, JoinHandle};
 
 use tokio::sync::mpsc;
 
-use super::{Expendable, Store, StoreError};
+use super::{Part, Store, StoreError};
 
 /// The error after the thread has panicked. No state can be written any more.
 const GONE: &str = "the thread that writes the state has ended";
 
 /// A request to the thread.
 #[derive(Debug)]
-enum Order {
-    /// Write the state, and before it the policies if they have changed, and report the result.
-    State(Vec<u8>, Option<Vec<u8>>),
-    /// Write a file that may be lost, without a report.
-    Expendable(Expendable, Vec<u8>),
+struct Order {
+    /// The parts that have changed. They are written first.
+    parts: Parts,
+    /// The state. Only an order that has one is answered.
+    state: Option<Vec<u8>>,
+}
+
+type Parts = BTreeMap<Part, Vec<u8>>;
+
+/// Writes these parts, and removes each from the list when it is written.
+fn save_parts(store: &Store, unwritten: &mut Parts) -> Result<(), StoreError> {
+    while let Some(part) = unwritten.first_entry() {
+        store.save_part(*part.key(), part.get())?;
+        part.remove();
+    }
+    Ok(())
 }
 
 /// Writes to a [`Store`] on a thread of its own.
@@ -31,8 +45,8 @@ pub struct Writer {
     results: mpsc::Receiver<Result<(), StoreError>>,
     /// Whether a write is in progress.
     writing: bool,
-    /// The policies that the next write contains.
-    policies: Option<Vec<u8>>,
+    /// The parts that the next write contains.
+    parts: Parts,
     thread: Option<JoinHandle<Store>>,
 }
 
@@ -42,28 +56,23 @@ impl Writer {
     /// # Errors
     /// The error of the operating system.
     pub fn spawn(store: Store) -> io::Result<Self> {
-        // There is never more than one snapshot in the queue. What may be lost is left out when there is no room.
+        // There is never more than one snapshot in the queue. Parts wait for the next write when there is no room.
         let (orders, inbox) = sync_channel::<Order>(4);
         let (outbox, results) = mpsc::channel(1);
         let thread = thread::Builder::new().name("weft-store".to_owned()).spawn(move || {
-            while let Ok(order) = inbox.recv() {
-                match order {
-                    Order::State(snapshot, policies) => {
-                        let policies = policies.map_or(Ok(()), |policies| store.save_policies(&policies));
-                        if outbox.blocking_send(policies.and_then(|()| store.save(&snapshot))).is_err() {
-                            break;
-                        }
-                    }
-                    Order::Expendable(which, bytes) => {
-                        if let Err(error) = store.save_expendable(which, &bytes) {
-                            tracing::debug!(%error, "a file that may be lost is not written");
-                        }
-                    }
+            let mut unwritten = Parts::new();
+            while let Ok(Order { parts, state }) = inbox.recv() {
+                unwritten.extend(parts);
+                let saved = save_parts(&store, &mut unwritten);
+                if let Some(state) = state
+                    && outbox.blocking_send(saved.and_then(|()| store.save(&state))).is_err()
+                {
+                    break;
                 }
             }
             store
         })?;
-        Ok(Self { orders: Some(orders), results, writing: false, policies: None, thread: Some(thread) })
+        Ok(Self { orders: Some(orders), results, writing: false, parts: Parts::new(), thread: Some(thread) })
     }
 
     /// Starts to write the state. [`Self::written`] returns the result.
@@ -71,19 +80,23 @@ impl Writer {
         self.writing = true;
         if let Some(orders) = &self.orders {
             // If the thread has ended, `written` returns an error.
-            let _ = orders.send(Order::State(snapshot, self.policies.take()));
+            let _ = orders.send(Order { parts: std::mem::take(&mut self.parts), state: Some(snapshot) });
         }
     }
 
-    /// Has the next write contain these network policies.
-    pub fn add_policies(&mut self, policies: Vec<u8>) {
-        self.policies = Some(policies);
+    /// Has the next write contain this part, if it has changed.
+    pub fn add(&mut self, part: Part, changed: Option<Vec<u8>>) {
+        self.parts.extend(changed.map(|bytes| (part, bytes)));
     }
 
-    /// Starts to write a file that may be lost, unless too much is still waiting.
-    pub fn write_expendable(&self, which: Expendable, bytes: Vec<u8>) {
-        if let Some(orders) = &self.orders {
-            let _ = orders.try_send(Order::Expendable(which, bytes));
+    /// Starts to write a part without the state. Nobody hears the result.
+    pub fn write_part(&mut self, part: Part, bytes: Vec<u8>) {
+        self.parts.insert(part, bytes);
+        let order = Order { parts: std::mem::take(&mut self.parts), state: None };
+        if let Some(Err(TrySendError::Full(order))) =
+            self.orders.as_ref().map(|orders| orders.try_send(order))
+        {
+            self.parts = order.parts;
         }
     }
 
@@ -155,7 +168,7 @@ mod tests {
         let (store, _) = Store::open(dir.path()).unwrap();
         assert_eq!(store.policies().unwrap(), None);
         let mut writer = Writer::spawn(store).unwrap();
-        writer.add_policies(b"who".to_vec());
+        writer.add(Part::Policies, Some(b"who".to_vec()));
         writer.write(b"state".to_vec());
         writer.written().await.unwrap();
         drop(writer);
@@ -179,6 +192,26 @@ mod tests {
         std::fs::remove_dir(dir.path().join("state.new")).unwrap();
         writer.write(b"kept".to_vec());
         writer.written().await.unwrap();
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn no_write_succeeds_until_a_part_that_failed_is_written() {
+        for part in [Part::Policies, Part::Names, Part::Pods, Part::Directory] {
+            let dir = Directory::new();
+            let (store, _) = Store::open(dir.path()).unwrap();
+            let [path, obstacle] = ["", ".new"].map(|ending| store.path(part, ending));
+            let mut writer = Writer::spawn(store).unwrap();
+            std::fs::create_dir(&obstacle).unwrap();
+            writer.add(part, Some(b"given once".to_vec()));
+            for _ in 0..2 {
+                writer.write(b"state".to_vec());
+                assert!(writer.written().await.unwrap_err().contains(part.name()));
+            }
+            std::fs::remove_dir(&obstacle).unwrap();
+            writer.write(b"state".to_vec());
+            writer.written().await.unwrap();
+            assert!(std::fs::read(path).unwrap().ends_with(b"given once"));
+        }
     }
 
     #[tokio::test(flavor = "current_thread")]

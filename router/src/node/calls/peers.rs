@@ -191,6 +191,7 @@ impl Node {
         let who = format!("{} ({peer})", self.network.nickname(peer));
         self.network.mesh.take_statement(statement, now).map_err(ApiError::failed)?;
         tracing::info!(%peer, admits, "the operator has decided about a router");
+        self.durability.change(); // The answer waits until the decision is on disk.
         self.follow_operator();
         if !admits && peer != self.settings.me && self.addresses.owners().any(|owner| owner == peer) {
             self.take_over_addresses(peer, now);

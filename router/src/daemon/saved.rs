@@ -1,0 +1,55 @@
+//! Makes the control half from what the last run has saved. A part with which two starts have failed is left out.
+
+use anyhow::Context as _;
+use weft_gossip::Identity;
+
+use super::settings::{identity, log_start, next_state, node_config};
+use crate::config::Config;
+use crate::io::store::{Attempt, Loaded, Part, Store};
+use crate::io::{clock, host};
+use crate::node::{KernelConfig, Node};
+
+/// Returns the control half, its identity, and the attempt to start with the policies, which lasts until the kernel has them.
+pub(super) fn restore(
+    config: &Config,
+    kernel: KernelConfig,
+    listen: std::net::IpAddr,
+    store: &Store,
+    loaded: &Loaded,
+) -> anyhow::Result<(Node, Identity, Attempt)> {
+    let mut left_out = Vec::new();
+
+    let attempt = Attempt::begin(store, Part::Identity)?;
+    let identity = identity(store)?;
+    left_out.extend(attempt.succeeded()?);
+
+    let attempt = Attempt::begin(store, Part::State)?;
+    let nothing = Loaded { bytes: None, note: None };
+    let state = next_state(config, if attempt.left_out.is_some() { &nothing } else { loaded })?;
+    left_out.extend(attempt.succeeded()?);
+    let mut node_config = node_config(config, identity.clone(), &state, kernel)?;
+    // This comes before any contact with a peer, so that an incarnation is never used twice.
+    store.save(&state.encode()).context("the state directory cannot be written")?;
+    log_start(config, &node_config, &state);
+
+    let attempt = Attempt::begin(store, Part::Directory)?;
+    node_config.mesh.directory = store.expendable(Part::Directory);
+    let mut node = Node::new(node_config, state, clock::now());
+    node.find_own_addresses(|peer| host::address_towards(peer, listen), clock::now());
+    left_out.extend(attempt.succeeded()?);
+
+    let attempt = Attempt::begin(store, Part::Pods)?;
+    node.load_pod_names(&store.expendable(Part::Pods));
+    left_out.extend(attempt.succeeded()?);
+
+    let attempt = Attempt::begin(store, Part::Names)?;
+    node.load_names(&store.expendable(Part::Names), clock::now());
+    left_out.extend(attempt.succeeded()?);
+
+    let attempt = Attempt::begin(store, Part::Policies)?;
+    if let Some(policies) = store.policies()? {
+        node.load_policies(&policies, clock::now()).context("the saved network policies cannot be used")?;
+    }
+    node.started_without(left_out, attempt.left_out.clone());
+    Ok((node, identity, attempt))
+}

@@ -1,0 +1,93 @@
+//! The parts of what a router saves, and how one that keeps it from starting is left out.
+//!
+//! A router that runs out of memory cannot write down why. So it counts an attempt *before* it uses a part, and removes the count
+//! when that has worked. The count is the length of the file `PART.tried`, which needs no room on a full disk.
+
+use std::fs::{self, OpenOptions};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+
+use super::{Store, StoreError, remove, system};
+
+/// After this many failed starts in a row, the part at which they failed is left out.
+const ATTEMPTS: u64 = 2;
+/// The endings of the file that counts attempts, and of a part that was left out.
+pub(super) const TRIED: &str = ".tried";
+pub(super) const LEFT_OUT: &str = ".left-out";
+
+/// A file in the state directory. Parts that have changed together are written in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Part {
+    /// The secret key of this peer.
+    Identity,
+    /// The network policies.
+    Policies,
+    /// The names of the containers, by which policies select them.
+    Names,
+    /// The names of the pods.
+    Pods,
+    /// The records of the other peers.
+    Directory,
+    /// Addresses and containers.
+    State,
+}
+
+impl Part {
+    pub(super) const ALL: [Self; 6] =
+        [Self::Identity, Self::Policies, Self::Names, Self::Pods, Self::Directory, Self::State];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Identity => "identity",
+            Self::Policies => "policies",
+            Self::Names => "names",
+            Self::Pods => "pods",
+            Self::Directory => "directory",
+            Self::State => "state",
+        }
+    }
+
+    /// Whether it must survive a crash of the host. Names end with their containers then, and peers send their records again.
+    pub(super) fn is_synced(self) -> bool {
+        matches!(self, Self::Identity | Self::Policies | Self::State)
+    }
+}
+
+/// An attempt to start with a part. It counts as failed until [`Self::succeeded`] is called.
+#[derive(Debug)]
+#[must_use]
+pub struct Attempt {
+    counter: PathBuf,
+    /// Where the part is kept, if it was left out and nothing has taken its place yet.
+    pub left_out: Option<PathBuf>,
+}
+
+impl Attempt {
+    /// Counts an attempt to start with this part, or moves the part aside if too many have failed.
+    ///
+    /// # Errors
+    /// `System`, when the state directory cannot be written.
+    pub fn begin(store: &Store, part: Part) -> Result<Self, StoreError> {
+        let [path, counter, aside] = ["", TRIED, LEFT_OUT].map(|ending| store.path(part, ending));
+        let failed = fs::metadata(&counter).map_or(0, |file| file.len());
+        if path.exists() && failed >= ATTEMPTS {
+            fs::rename(&path, &aside).map_err(system("rename", &path))?;
+        } else if path.exists() {
+            let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&counter);
+            file.and_then(|file| file.set_len(failed + 1)).map_err(system("write", &counter))?;
+        }
+        Ok(Self { counter, left_out: (aside.exists() && !path.exists()).then_some(aside) })
+    }
+
+    /// Records that the part does not hinder a start. Returns [`Self::left_out`].
+    ///
+    /// # Errors
+    /// `System`.
+    pub fn succeeded(self) -> Result<Option<PathBuf>, StoreError> {
+        remove(&self.counter)?;
+        if let Some(file) = &self.left_out {
+            tracing::error!(file = %file.display(), "a saved file is left out, because two starts failed with it");
+        }
+        Ok(self.left_out)
+    }
+}
