@@ -18,6 +18,8 @@ share=$tree/usr/share
 
 install -D -s -t "$tree/usr/bin" "$programs/weft" "$programs/weft-net" "$programs/weft-docker"
 install -D -m 644 -t "$tree/lib/systemd/system" "$here/weft.service" "$here/weft-docker.service"
+install -D -m 644 -t "$tree/lib/systemd/network" "$here/05-weft.network" "$here/05-weft.link"
+install -D -m 644 -t "$tree/usr/lib/NetworkManager/conf.d" "$here/05-weft.conf"
 install -D -m 644 -t "$tree/etc/weft" "$here/weft.toml"
 mkdir -p "$share/man/man1" "$share/bash-completion/completions" "$share/zsh/vendor-completions" \
   "$share/fish/vendor_completions.d" "$share/doc/weft"

@@ -51,6 +51,29 @@ if [ "$for_tests" ] && ! command -v promtool >/dev/null && command -v apt-get >/
   rm -r "$folder"
 fi
 
+# Firewalls and network managers would take over this machine if they were installed. So they are only unpacked, with the
+# packages that they need. Tests lay that folder over /usr and /etc in namespaces of their own (src/system.rs).
+system=/opt/weft-tests/system
+if [ "$for_tests" ] && [ ! -d "$system" ] && command -v apt-get >/dev/null; then
+  wanted=(firewalld ufw network-manager systemd udev dbus-daemon)
+  echo "setup: unpacking into $system: ${wanted[*]}"
+  folder=$(mktemp -d)
+  (
+    cd "$folder"
+    "${as_root[@]}" apt-get update -qq
+    mapfile -t needed < <(apt-get install -s --no-install-recommends "${wanted[@]}" | awk '/^Inst/ { print $2 }')
+    apt-get download -qq -o APT::Sandbox::User="$(id -un)" "${wanted[@]}" "${needed[@]}"
+    mkdir -p tree/usr/{bin,sbin,lib}
+    ln -s usr/bin usr/sbin usr/lib tree/
+    for package in *.deb; do
+      dpkg-deb --fsys-tarfile "$package" | tar -x --keep-directory-symlink -C tree
+    done
+  )
+  "${as_root[@]}" mkdir -p "${system%/*}"
+  "${as_root[@]}" mv "$folder/tree" "$system"
+  rm -r "$folder"
+fi
+
 if ! command -v cargo >/dev/null; then
   echo "setup: no cargo: install Rust from https://rustup.rs" >&2
   exit 1
