@@ -58,6 +58,7 @@ spec:
             capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW]}
           volumeMounts:
             - {name: var-lib, mountPath: /host/var/lib}
+            - {name: dbus, mountPath: /run/dbus, readOnly: true}
         # What was written into the Node object, and the two folders of the host.
         - name: leave
           image: docker.io/local/weft:latest
@@ -79,6 +80,8 @@ spec:
           command: [/usr/local/bin/weft-kube, wait]
           securityContext: *unprivileged
       volumes:
+        - name: dbus
+          hostPath: {path: /run/dbus, type: DirectoryOrCreate}
         - name: cni-bin
           hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
         - name: usr-lib

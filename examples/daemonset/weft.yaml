@@ -152,12 +152,14 @@ spec:
             - {name: run, mountPath: /run/weft}
             - {name: state, mountPath: /var/lib/weft}
             - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
-        # Installs the CNI plugin and its configuration.
+        # Installs the CNI plugin and its configuration, and tells firewalld to trust the bridge.
         - name: plugin
           image: docker.io/local/weft:latest
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, cni, install, --stay]
           args: [--bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
+          envFrom:
+            - configMapRef: {name: weft}
           securityContext:
             privileged: false
             allowPrivilegeEscalation: false
@@ -173,7 +175,10 @@ spec:
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
             # The router finds a note here that this host will have pods.
             - {name: run, mountPath: /run/weft}
+            - {name: dbus, mountPath: /run/dbus, readOnly: true}
       volumes:
+        - name: dbus
+          hostPath: {path: /run/dbus, type: DirectoryOrCreate}
         - name: cni-bin
           hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
         - name: usr-lib

@@ -15,7 +15,9 @@ mod attach;
     reason = "newer kernels send more kinds; we read those that we know"
 )]
 mod batch;
+mod blocking;
 mod bpf;
+mod bridge_netfilter;
 mod direct;
 mod facts;
 mod firewall;
@@ -74,6 +76,7 @@ use batch::Batches;
 use kernel::Kernel;
 
 pub use addresses::{AddressChange, AddressMonitor};
+pub use blocking::OtherFirewalls;
 pub use direct::DirectPath;
 pub use firewall::{DropCounts, Firewall, ForwardChains, ForwardReport, check_bridge_netfilter};
 pub use monitor::{Monitor, News};

@@ -14,6 +14,7 @@
 //! isolation                       network policies: which connections containers may have
 //! surroundings                    what we rely on but did not make: settings, routes, room in the kernel's tables
 //! tables problem                  the list of all our nftables tables; what is not as needed, and what helps
+//! blocking                        which chains of other programs drop our packets
 //! support error container         what a host can do, what went wrong, what an attachment asks for
 //! io                              netlink, ioctl and /proc/sys: read, change, attach, watch
 //! ```
@@ -21,6 +22,7 @@
 //! The nftables tables of `filter`, `direct`, `policy` and `isolation` are written by the crate `weft-nftables`.
 
 pub mod actual;
+pub mod blocking;
 pub mod change;
 pub mod container;
 pub mod desired;
@@ -43,6 +45,7 @@ mod tables;
 pub mod vxlan;
 
 pub use actual::Actual;
+pub use blocking::NeededTraffic;
 pub use change::Change;
 pub use container::{Attached, ContainerLink, DefaultRoute, StandingLink};
 pub use desired::{ContainerPort, Desired, PROBE_ADDRESS, Sleeve, sources};
@@ -52,7 +55,8 @@ pub use filter::{Filter, FilterChange, FilterState, plan_filter};
 pub use forwarding::{Entry, Forwarding, UplinkPort};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, ForwardChains, ForwardReport,
-    Monitor, News, ProbeEvent, ProbeSocket, Report, Surroundings, Teardown, check_bridge_netfilter,
+    Monitor, News, OtherFirewalls, ProbeEvent, ProbeSocket, Report, Surroundings, Teardown,
+    check_bridge_netfilter,
 };
 pub use isolation::{Isolation, Member};
 pub use mac::MacAddr;

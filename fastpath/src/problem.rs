@@ -23,8 +23,10 @@ pub enum Part {
     Policies,
     /// Address translation between containers and the outside.
     Translation,
-    /// The chains of other programs that our packets must pass.
+    /// Our rules in the FORWARD chains of iptables.
     OtherFirewalls,
+    /// The chains of other programs that our packets must pass.
+    OtherChains,
     /// Settings of the host and of its interfaces, such as forwarding, and room in the kernel's tables.
     Settings,
     /// The route of the bridge, and routes of others that compete with it.
@@ -42,7 +44,11 @@ impl Part {
             Self::Fastpath => "fastpath",
             Self::Direct => "direct",
             Self::Policies => "policies",
-            Self::SourceFilter | Self::PortRules | Self::Translation | Self::OtherFirewalls => "firewall",
+            Self::SourceFilter
+            | Self::PortRules
+            | Self::Translation
+            | Self::OtherFirewalls
+            | Self::OtherChains => "firewall",
             Self::Settings => "settings",
             Self::Routes => "routes",
         }
@@ -50,7 +56,10 @@ impl Part {
 
     /// Whether Weft makes this part itself, so that another attempt may succeed without anybody's help.
     pub fn is_ours(self) -> bool {
-        !matches!(self, Self::OtherFirewalls | Self::Settings | Self::Routes | Self::OtherAddresses)
+        !matches!(
+            self,
+            Self::OtherFirewalls | Self::OtherChains | Self::Settings | Self::Routes | Self::OtherAddresses
+        )
     }
 }
 

@@ -201,7 +201,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
             let response = context.call(&Request::Plan)?;
             context.show(response)
         }
-        args::Command::Doctor { plan: false, places } => doctor::run(&mut context, &places),
+        args::Command::Doctor { plan: false, outside, places } => doctor::run(&mut context, &places, outside),
         args::Command::ConnectivityTest(test) => connectivity::run(&mut context, test),
         args::Command::Reset { force, places } => reset::run(&mut context, force, &places),
         args::Command::Secret(args::SecretCommand::Generate) => secret::generate(&mut context),

@@ -36,11 +36,12 @@ use crate::io::call::Call;
 use crate::io::capture::CaptureKind;
 use crate::io::dataplane::{DataplaneConfig, DataplaneHandle};
 use crate::io::dns::NameServer;
+use crate::io::firewall_watch::FirewallWatch;
 use crate::io::host::Places;
 use crate::io::kernel::{self, Answer, Job};
 use crate::io::probe::Prober;
 use crate::io::store::{self, Loaded, Store, Writer};
-use crate::io::{clock, dataplane, journal, signals};
+use crate::io::{clock, dataplane, firewalld, journal, signals};
 use crate::node::{
     CallId, Changed, DesiredKernel, Inspection, KernelConfig, KernelReport, Node, Outcome, Output,
 };
@@ -64,10 +65,14 @@ const DIRECTORY_INTERVAL: Duration = Duration::from_secs(30);
 pub fn run(config: Config) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
+        let bridge = config.bridge.clone();
         let mut daemon = Daemon::start(config).await?;
         tell_service_manager(NotifyState::Ready);
         daemon.serve().await;
         tell_service_manager(NotifyState::Stopping);
+        if daemon.leaving {
+            firewalld::withdraw(bridge.as_str());
+        }
         daemon.end().await;
         Ok(())
     })
@@ -147,7 +152,9 @@ impl Daemon {
         };
         let store = Writer::spawn(store).context("cannot start the thread that writes the state")?;
         let name_server = name_server(&config).context("cannot start the name server")?;
-        let (jobs, answers) = kernel::spawn(fastpath, desired, places);
+        let firewalls = FirewallWatch::spawn(&config, &desired).context("cannot watch other firewalls")?;
+        firewalld::keep_trusted(config.bridge.to_string()).context("cannot follow firewalld")?;
+        let (jobs, answers) = kernel::spawn(fastpath, desired, places, firewalls);
         let (servers, calls) = servers.serve();
         Ok(Self {
             node,
@@ -523,6 +530,7 @@ pub fn offline_reset(state_dir: &Path, bridge: &InterfaceName) -> anyhow::Result
     if store::erase(state_dir)? {
         lines.push(format!("removed the state in {}", state_dir.display()));
     }
+    firewalld::withdraw(bridge.as_str());
     let torn_down = runtime.block_on(async { anyhow::Ok(Fastpath::new(bridge)?.teardown().await) })?;
     lines.extend(torn_down.removed.iter().map(|object| format!("removed {object}")));
     let errors: Vec<String> = torn_down.errors.iter().map(ToString::to_string).collect();

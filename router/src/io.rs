@@ -12,6 +12,8 @@ pub mod clock;
 pub mod dataplane;
 mod directory;
 pub mod dns;
+pub mod firewall_watch;
+pub mod firewalld;
 pub mod host;
 pub mod http;
 pub mod journal;
@@ -27,6 +29,7 @@ mod sys;
 pub mod tap;
 #[cfg(test)]
 pub(crate) mod testing;
+pub mod trial;
 pub mod udp;
 pub mod visitor;
 pub mod vnet;

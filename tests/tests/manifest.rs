@@ -57,7 +57,7 @@ fn the_api_server_is_asked_for_nodes_and_for_what_policies_need() -> Result<()> 
             .map(|container| &container["name"])
             .collect()
     };
-    ensure!(with("api") == ["kube"] && with("secret") == ["weft"]);
+    ensure!(with("api") == ["kube"] && with("secret") == ["weft"] && with("dbus") == ["plugin"]);
     Ok(())
 }
 

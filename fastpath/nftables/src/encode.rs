@@ -25,7 +25,7 @@ pub(crate) const INTERFACE: usize = 16;
 /// `NLM_F_REQUEST`, `NLM_F_ACK`, `NLM_F_CREATE` and `NLM_F_APPEND`.
 pub(crate) const REQUEST: u16 = 0x1;
 pub(crate) const ACK: u16 = 0x4;
-const CREATE: u16 = 0x400;
+pub(crate) const CREATE: u16 = 0x400;
 const APPEND: u16 = 0x800;
 
 /// A transaction to be sent.
@@ -58,7 +58,13 @@ impl<'a> Batch<'a> {
         self.writer.message(&head, |_| {});
     }
 
-    fn message(&mut self, label: String, kind: u16, flags: u16, fill: impl FnOnce(&mut Attributes<'_>)) {
+    pub(crate) fn message(
+        &mut self,
+        label: String,
+        kind: u16,
+        flags: u16,
+        fill: impl FnOnce(&mut Attributes<'_>),
+    ) {
         self.labels.push(label);
         let (kind, flags) = (SUBSYSTEM << 8 | kind, flags | REQUEST);
         let family = family(self.place.family);
@@ -90,7 +96,7 @@ impl<'a> Batch<'a> {
         }
     }
 
-    fn add_table(&mut self, table: &Table) {
+    pub(crate) fn add_table(&mut self, table: &Table) {
         let Place { name, what, .. } = self.place;
         self.message("table".to_owned(), NFT_MSG_NEWTABLE, CREATE, |message| {
             message.text(NFTA_TABLE_NAME, name);
@@ -99,7 +105,7 @@ impl<'a> Batch<'a> {
         });
     }
 
-    fn delete_table(&mut self) {
+    pub(crate) fn delete_table(&mut self) {
         let name = &self.place.name;
         self.message("table".to_owned(), NFT_MSG_DELTABLE, 0, |message| message.text(NFTA_TABLE_NAME, name));
     }
@@ -182,7 +188,7 @@ impl<'a> Batch<'a> {
         });
     }
 
-    fn chain(&mut self, name: &str, chain: &Chain) {
+    pub(crate) fn chain(&mut self, name: &str, chain: &Chain) {
         let table = &self.place.name;
         self.message(format!("chain {name}"), NFT_MSG_NEWCHAIN, CREATE, |message| {
             message.text(NFTA_CHAIN_TABLE, table);

@@ -21,6 +21,8 @@
 //! table change       the language: tables, chains, rules, sets, and the steps from one table to another
 //! connection         one table of ours in the kernel
 //! chain              a chain that belongs to somebody else, in which we keep single marked rules
+//! trace              what the chains of others do with a packet
+//! module             has the kernel load br_netfilter
 //! encode decode      the language as netlink messages
 //! wire number socket netlink messages as bytes, the kernel's numbers, and the socket
 //! ```
@@ -37,15 +39,18 @@ mod decode;
 mod encode;
 mod error;
 mod io;
+mod module;
 mod number;
 mod plan;
 mod table;
+pub mod trace;
 mod wire;
 
 pub use chain::{ForeignChain, FoundChain};
 pub use change::TableChange;
 pub use connection::{Connection, NEWS_GROUPS, OwnTransactions};
 pub use error::Error;
+pub use module::request_bridge_netfilter;
 pub use table::{
     Base, Bound, Chain, Count, Element, Expression, Family, Header, Key, Limit, Meta, Place, Rule, Set,
     Table, TableState, Tracked, state,

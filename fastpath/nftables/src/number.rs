@@ -94,6 +94,10 @@ pub(crate) const NFTA_BITWISE_OP: u16 = 6;
 pub(crate) const NFTA_CMP_SREG: u16 = 1;
 pub(crate) const NFTA_CMP_OP: u16 = 2;
 pub(crate) const NFTA_CMP_DATA: u16 = 3;
+pub(crate) const NFTA_RANGE_SREG: u16 = 1;
+pub(crate) const NFTA_RANGE_OP: u16 = 2;
+pub(crate) const NFTA_RANGE_FROM_DATA: u16 = 3;
+pub(crate) const NFTA_RANGE_TO_DATA: u16 = 4;
 pub(crate) const NFTA_LOOKUP_SET: u16 = 1;
 pub(crate) const NFTA_LOOKUP_SREG: u16 = 2;
 pub(crate) const NFTA_LOOKUP_DREG: u16 = 3;
@@ -134,8 +138,10 @@ pub(crate) const NFT_REG_2: u32 = 2;
 pub(crate) const NFT_REG32_01: u32 = 9;
 /// The third 4 bytes of register 2.
 pub(crate) const NFT_REG32_06: u32 = 14;
+pub(crate) const NFT_FIB_RESULT_OIF: u32 = 1;
 pub(crate) const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 pub(crate) const NFTA_FIB_F_SADDR: u32 = 1;
+pub(crate) const NFTA_FIB_F_IIF: u32 = 8;
 /// `RTN_LOCAL` of `linux/rtnetlink.h`.
 pub(crate) const RTN_LOCAL: u32 = 2;
 pub(crate) const NFT_CMP_EQ: u32 = 0;
@@ -179,6 +185,8 @@ pub(crate) const NFT_SET_MAP: u32 = 0x8;
 pub(crate) const NFT_SET_TIMEOUT: u32 = 0x10;
 pub(crate) const NFT_SET_EVAL: u32 = 0x20;
 pub(crate) const NFT_SET_ELEM_INTERVAL_END: u32 = 1;
+pub(crate) const NFT_SET_ELEM_CATCHALL: u32 = 2;
+pub(crate) const NFT_TABLE_F_DORMANT: u32 = 1;
 
 /// `linux/netfilter/xt_conntrack.h`: the match of iptables, and its bits for states.
 pub(crate) const CONNTRACK: &str = "conntrack";
@@ -187,6 +195,8 @@ pub(crate) const CONNTRACK_LENGTH: usize = 168;
 pub(crate) const CONNTRACK_USED: usize = 162;
 pub(crate) const XT_CONNTRACK_STATE: u16 = 1;
 pub(crate) const XT_CONNTRACK_ESTABLISHED_OR_RELATED: u16 = 1 << 1 | 1 << 2;
+/// `linux/netfilter/xt_physdev.h`.
+pub(crate) const XT_PHYSDEV_OP_BRIDGED: u8 = 4;
 
 /// Numbers of the `nft` program, not of the kernel: the types of elements, and how comments and byte orders are written into
 /// the data that the kernel stores for it without reading it.

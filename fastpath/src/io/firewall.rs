@@ -3,7 +3,6 @@
 mod forward;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use weft_nftables::{Connection, OwnTransactions, Place, TableChange, TableState};
 
@@ -16,9 +15,6 @@ use crate::problem::Part;
 use crate::tables::{OwnTable, tables};
 
 pub use forward::{ForwardChains, ForwardReport};
-
-/// The settings of `br_netfilter`, which exist while it is loaded.
-const BRIDGE_NETFILTER: &str = "/proc/sys/net/bridge";
 
 /// How many packets were dropped, by chain and reason.
 pub type DropCounts = BTreeMap<(String, String), u64>;
@@ -110,9 +106,9 @@ impl Firewall {
 /// Checks that a bridge can pass packets to the host's firewall, which network policies need.
 ///
 /// # Errors
-/// Refused, with what to do, when the kernel module for that is not loaded.
+/// Refused, with what to do, when the kernel module for that is missing and cannot be loaded.
 pub fn check_bridge_netfilter() -> Result<(), Error> {
-    if Path::new(BRIDGE_NETFILTER).exists() {
+    if super::bridge_netfilter::load() {
         return Ok(());
     }
     let cause = "the kernel shows packets between containers to no firewall, because its module br_netfilter is not loaded: \

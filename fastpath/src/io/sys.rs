@@ -1,4 +1,4 @@
-//! The system calls that have no safe wrapper: five ioctls, two socket options, binding a packet socket, and taking over a
+//! The system calls that have no safe wrapper: five ioctls, socket options, binding a packet socket, and taking over a
 //! descriptor.
 
 use std::ffi::c_int;
@@ -94,6 +94,21 @@ pub(super) fn set_features(
         words[block + 1] |= if on { bit } else { 0 };
     }
     ethtool(socket, device, &mut words)
+}
+
+/// Reads a socket option for which the buffer holds the question, and then the answer.
+pub(super) fn query_option(
+    socket: BorrowedFd<'_>,
+    level: c_int,
+    name: c_int,
+    buffer: &mut [u8],
+) -> io::Result<()> {
+    let mut length = libc::socklen_t::try_from(buffer.len()).map_err(io::Error::other)?;
+    // SAFETY: both pointers outlive the call, and the kernel touches at most `length` bytes of the buffer.
+    let status = unsafe {
+        libc::getsockopt(socket.as_raw_fd(), level, name, buffer.as_mut_ptr().cast(), &raw mut length)
+    };
+    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 fn halves(mask: u64) -> [u32; 2] {

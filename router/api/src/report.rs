@@ -75,6 +75,8 @@ pub struct Counter {
 pub enum Severity {
     /// Everything is fine.
     Info,
+    /// It could not be tried, so nothing is known about it.
+    Skipped,
     /// It works, but less well than it could.
     Warning,
     /// Something does not work.
@@ -86,7 +88,7 @@ pub enum Severity {
 pub struct DoctorLine {
     /// What was checked, in a word or two.
     pub check: String,
-    /// Whether it works; `weft doctor` exits with 1 if anything does not.
+    /// False if it was found not to work; `weft doctor` then exits with 1.
     pub ok: bool,
     /// How serious the result is.
     pub severity: Severity,
@@ -110,6 +112,11 @@ impl DoctorLine {
             advice: None,
             peers: Vec::new(),
         }
+    }
+
+    /// A check that could not be made; the message says why.
+    pub fn skipped(check: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { severity: Severity::Skipped, ..Self::fine(check, message) }
     }
 
     /// A check that found something that works, but not as well as it could.

@@ -77,6 +77,9 @@ pub(super) enum Command {
         /// Print what the router would change in the kernel
         #[arg(long)]
         plan: bool,
+        /// Ping this address to try the way to the outside [default: the gateway of this host]
+        #[arg(long, value_name = "ADDRESS")]
+        outside: Option<std::net::Ipv4Addr>,
         #[command(flatten)]
         places: Places,
     },
@@ -309,6 +312,9 @@ pub(super) struct CniInstall {
     /// Do not end before SIGTERM or SIGINT, as the container of a DaemonSet must
     #[arg(long)]
     pub stay: bool,
+    /// With --stay: the bridge that firewalld is told to trust
+    #[arg(long, value_name = "NAME", env = "WEFT_BRIDGE", default_value = "weft")]
+    pub bridge: InterfaceName,
 }
 
 /// The directories that container runtimes read.

@@ -24,7 +24,10 @@ use super::{
     args::{CniCommand, CniInstall, CniPlaces},
     error::CliError,
 };
-use crate::{exit_code::ExitCode, io::signals};
+use crate::{
+    exit_code::ExitCode,
+    io::{firewalld, signals},
+};
 use conflist::{Conflist, FILE};
 
 /// The file name of the plugin.
@@ -39,11 +42,15 @@ const CONFIGURATION_LIMIT: u64 = 1 << 20;
 
 pub(super) fn run(context: &mut Context<'_>, command: CniCommand) -> Result<ExitCode, CliError> {
     let (lines, stay) = match command {
-        CniCommand::Install(arguments) => (install(&arguments, &context.socket)?, arguments.stay),
-        CniCommand::Uninstall(places) => (uninstall(&places, &context.socket)?, false),
+        CniCommand::Install(arguments) => {
+            (install(&arguments, &context.socket)?, arguments.stay.then_some(arguments.bridge))
+        }
+        CniCommand::Uninstall(places) => (uninstall(&places, &context.socket)?, None),
     };
     let code = context.show(Response::Done(lines))?;
-    if stay {
+    if let Some(bridge) = stay {
+        // Whoever has the host's D-Bus can do anything there. So in a DaemonSet the router, which faces the network, does not get it.
+        firewalld::keep_trusted(bridge.to_string()).context("cannot start a thread")?;
         signals::wait().context("cannot handle signals")?;
     }
     Ok(code)

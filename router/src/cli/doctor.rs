@@ -1,6 +1,9 @@
-//! `weft doctor`: the router checks the host and the paths to its peers. Without a router, the client checks the host.
+//! `weft doctor`: the router checks the host and the paths to its peers, and the client sends packets. Without a router, the
+//! client checks the host.
 
-use std::{fs, io::ErrorKind, path::Path};
+mod packets;
+
+use std::{fs, io::ErrorKind, net::Ipv4Addr, path::Path};
 
 use weft_api::{ApiError, DoctorLine, ErrorCode, Request, Response, Severity};
 
@@ -17,9 +20,20 @@ use crate::{
     io::{host, store},
 };
 
-pub(super) fn run(context: &mut Context<'_>, places: &Places) -> Result<ExitCode, CliError> {
-    let lines = match context.client.call(&Request::Doctor) {
-        Ok(Response::Doctor(lines)) => lines,
+pub(super) fn run(
+    context: &mut Context<'_>,
+    places: &Places,
+    outside: Option<Ipv4Addr>,
+) -> Result<ExitCode, CliError> {
+    let lines = match context.client.call(&Request::Status) {
+        Ok(Response::Status(status)) => {
+            // Packets come first: while they get no answer, the router finds a rule that was added just now.
+            let tried = packets::lines(&context.client, &status, outside);
+            let Response::Doctor(lines) = context.call(&Request::Doctor)? else {
+                return Err(CliError::Unexpected);
+            };
+            [lines, tried].concat()
+        }
         Ok(_) => return Err(CliError::Unexpected),
         Err(error) if error.code == ErrorCode::NoRouter => without_router(&error, &context.socket, places)?,
         Err(error) => return Err(error.into()),
@@ -40,6 +54,7 @@ fn text(lines: &[DoctorLine]) -> String {
         let verdict = match (line.ok, line.severity) {
             (false, _) | (true, Severity::Error) => "wrong",
             (true, Severity::Warning) => "warning",
+            (true, Severity::Skipped) => "skipped",
             (true, Severity::Info) => "ok",
         };
         table.row([verdict.to_owned(), line.check.clone(), line.message.clone()]);

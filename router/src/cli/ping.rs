@@ -130,7 +130,8 @@ fn container(context: &Context<'_>, address: IpAddr, count: u32) -> Result<Summa
         summary.is_elsewhere = true;
         (summary.carrier, summary.path) = (peer.carrier, peer.path.iter().map(nickname).collect());
     }
-    let round_trips = visitor::visit(&context.client, || ask(address, count))?;
+    let id = format!("ping-{}", std::process::id());
+    let round_trips = visitor::visit(&context.client, &id, Vec::new(), |_| ask(address, count))?;
     Ok(summary.with(count, &round_trips.context("cannot send ICMP")?))
 }
 

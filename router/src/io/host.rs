@@ -82,6 +82,18 @@ pub fn address_towards(peer: IpAddr, listen: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
+/// Returns the gateway of the default route for IPv4.
+#[must_use]
+pub fn gateway() -> Option<Ipv4Addr> {
+    let routes = std::fs::read_to_string("/proc/thread-self/net/route").ok()?;
+    routes.lines().find_map(|line| {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        let [_interface, "00000000", gateway, ..] = columns[..] else { return None };
+        let gateway = u32::from_str_radix(gateway, 16).ok().filter(|gateway| *gateway != 0)?;
+        Some(gateway.to_ne_bytes().into())
+    })
+}
+
 /// Checks a port that should be free; `bound` is the result of binding it.
 fn free(protocol: &str, number: u16, bound: io::Result<()>) -> DoctorLine {
     match bound {
@@ -123,7 +135,7 @@ fn held(protocol: &str, number: u16, bound: io::Result<()>) -> DoctorLine {
 #[must_use]
 pub fn mtu_line(containers: u32, most: u32) -> DoctorLine {
     if containers <= most {
-        let text = format!("{containers} bytes in containers; {most} fit on the way to the peers");
+        let text = format!("{containers} bytes in containers; this host's links allow {most}");
         return DoctorLine::fine("mtu", text);
     }
     DoctorLine::error(

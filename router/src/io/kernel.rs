@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep_until};
 use weft_api::{ApiError, Descriptors, Response};
 use weft_fastpath::{AddressChange, ContainerLink, DropCounts, Fastpath, Part, PortId};
 
+use super::firewall_watch::{Finding, FirewallWatch};
 use super::host::Places;
 use crate::node::{CallId, Changed, DesiredKernel, Inspection, KernelReport, Outcome, Wish};
 pub use apply::apply;
@@ -73,6 +74,7 @@ pub fn spawn(
     fastpath: Fastpath,
     desired: DesiredKernel,
     places: Places,
+    firewalls: FirewallWatch,
 ) -> (mpsc::UnboundedSender<Job>, mpsc::Receiver<Answer>) {
     let (jobs, inbox) = mpsc::unbounded_channel();
     let (outbox, answers) = mpsc::channel(ANSWERS);
@@ -82,6 +84,7 @@ pub fn spawn(
         desired,
         places,
         watch: Watch::default(),
+        firewalls,
         outbox,
         outcome: Outcome::default(),
         converge_at: now,
@@ -99,6 +102,7 @@ struct Task {
     desired: DesiredKernel,
     places: Places,
     watch: Watch,
+    firewalls: FirewallWatch,
     outbox: mpsc::Sender<Answer>,
     /// What was reported last.
     outcome: Outcome,
@@ -151,6 +155,13 @@ impl Task {
                 change = self.watch.changed() => match change {
                     Change::News(all) => all.into_iter().for_each(|news| self.desired.note(news, &mut changed)),
                     Change::Address(change) => self.report_address(change).await,
+                },
+                Some(finding) = self.firewalls.next(&self.desired) => match finding {
+                    Finding::Suspected => changed.other_firewalls = true,
+                    Finding::Confirmed(problems) => {
+                        self.outcome.problems.set(Part::OtherChains, problems);
+                        self.report(KernelReport::Applied(self.outcome.clone())).await;
+                    }
                 },
                 () = sleep_until(self.converge_at) => {
                     // A host may have a million routes, and news of them is reliable.

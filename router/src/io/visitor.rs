@@ -3,10 +3,10 @@
 
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr, SocketAddrV4},
     os::fd::{AsRawFd, OwnedFd},
-    process, thread,
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Ipv4Header};
@@ -21,9 +21,9 @@ use nix::{
         time::{TimeVal, TimeValLike},
     },
 };
-use weft_api::{ApiError, Attach, Client, Namespace, Request};
+use weft_api::{ApiError, Attach, Client, Namespace, Request, Response};
 
-use super::clock;
+use super::{clock, trial};
 
 /// How long the router may take to give it an address.
 const ATTACH_TIMEOUT_MS: u64 = 5_000;
@@ -31,13 +31,18 @@ const ATTACH_TIMEOUT_MS: u64 = 5_000;
 /// What an echo request carries: as much as that of `ping`.
 const PAYLOAD: [u8; 56] = [0x77; 56];
 
-/// Connects a new namespace, runs `work` in it, and disconnects it. If this process is killed, the router finds out that
+/// Connects a new namespace, runs `work` in it with its addresses, and disconnects it. If this process is killed, the router finds out that
 /// the namespace is gone.
 ///
 /// # Errors
 /// What the router or the kernel refused.
-pub fn visit<T: Send>(client: &Client, work: impl FnOnce() -> T + Send) -> Result<T, ApiError> {
-    let id = format!("ping-{}", process::id());
+pub fn visit<T: Send>(
+    client: &Client,
+    id: &str,
+    names: Vec<String>,
+    work: impl FnOnce(&[IpAddr]) -> T + Send,
+) -> Result<T, ApiError> {
+    let id = id.to_owned();
     let inside = || {
         let failed = |error: io::Error| ApiError::failed(format!("cannot make a network namespace: {error}"));
         unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
@@ -46,17 +51,20 @@ pub fn visit<T: Send>(client: &Client, work: impl FnOnce() -> T + Send) -> Resul
             id: Some(id.clone()),
             addresses: Vec::new(),
             ifname: "eth0".to_owned(),
-            default_route: false,
+            default_route: true,
             unlocked: false,
             netns: id.clone(),
             netns_inode: namespace.inode(),
             timeout_ms: ATTACH_TIMEOUT_MS,
-            names: Vec::new(),
+            names,
         });
         let descriptors = namespace.into_descriptors()?;
-        client.call_with(&request, &descriptors)?;
+        let Response::Addresses(addresses) = client.call_with(&request, &descriptors)? else {
+            return Err(ApiError::failed("the router has named no address"));
+        };
         drop(descriptors);
-        let result = work();
+        let addresses = addresses.iter().filter_map(|text| text.split('/').next()?.parse().ok());
+        let result = work(&addresses.collect::<Vec<_>>());
         client.call(&Request::Detach { id: Some(id.clone()), netns: id.clone(), netns_inode: None })?;
         Ok(result)
     };
@@ -91,28 +99,60 @@ impl Pinger {
     /// What the kernel says.
     pub fn ping(&mut self, to: Ipv4Addr, timeout: Duration) -> io::Result<Option<Duration>> {
         self.sequence = self.sequence.wrapping_add(1);
-        let echo = IcmpEchoHeader { id: self.id, seq: self.sequence };
-        let header = Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &PAYLOAD);
-        let to = SockaddrIn::from(SocketAddrV4::new(to, 0));
         let sent = clock::now();
+        self.send(to)?;
+        Ok(self.receive(&[to], sent + timeout)?.map(|_| clock::now().saturating_duration_since(sent)))
+    }
+
+    /// Asks all these addresses again and again, for two seconds at most; returns the first that answers.
+    ///
+    /// # Errors
+    /// What the kernel says.
+    pub fn first_to_answer(&mut self, addresses: &[Ipv4Addr]) -> io::Result<Option<Ipv4Addr>> {
+        // All requests have the same number, so a late answer counts too.
+        self.sequence = self.sequence.wrapping_add(1);
+        for _ in 0..trial::ATTEMPTS {
+            addresses.iter().try_for_each(|to| self.send(*to))?;
+            if let Some(address) = self.receive(addresses, clock::now() + trial::INTERVAL)? {
+                return Ok(Some(address));
+            }
+        }
+        Ok(None)
+    }
+
+    fn echo(&self) -> IcmpEchoHeader {
+        IcmpEchoHeader { id: self.id, seq: self.sequence }
+    }
+
+    fn send(&self, to: Ipv4Addr) -> io::Result<()> {
+        let header = Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(self.echo()), &PAYLOAD);
         let request = [&header.to_bytes()[..], &PAYLOAD].concat();
+        let to = SockaddrIn::from(SocketAddrV4::new(to, 0));
         match sendto(self.socket.as_raw_fd(), &request, &to, MsgFlags::empty()) {
-            Err(Errno::EHOSTUNREACH) => return Ok(None), // Nobody has answered an ARP request of ours before.
-            result => result?,
-        };
+            // A request that finds no neighbour, has no route or is dropped by a firewall just gets no answer.
+            Ok(_) | Err(Errno::EHOSTUNREACH | Errno::ENETUNREACH | Errno::EPERM) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
+    /// Waits for an answer from one of these addresses.
+    fn receive(&self, from: &[Ipv4Addr], deadline: Instant) -> io::Result<Option<Ipv4Addr>> {
         let mut packet = [0; 1500];
         loop {
-            let passed = clock::now().saturating_duration_since(sent);
-            let Some(left) = timeout.checked_sub(passed).filter(|left| left.as_micros() > 0) else {
+            let left = deadline.saturating_duration_since(clock::now()).as_micros();
+            if left == 0 {
                 return Ok(None);
-            };
-            let left = TimeVal::microseconds(i64::try_from(left.as_micros()).unwrap_or(i64::MAX));
+            }
+            let left = TimeVal::microseconds(i64::try_from(left).unwrap_or(i64::MAX));
             setsockopt(&self.socket, sockopt::ReceiveTimeout, &left)?;
             match recv(self.socket.as_raw_fd(), &mut packet, MsgFlags::empty()) {
-                Ok(length) if answers(packet.get(..length).unwrap_or_default(), echo) => {
-                    return Ok(Some(clock::now().saturating_duration_since(sent)));
+                Ok(length) => {
+                    let sender = replier(packet.get(..length).unwrap_or_default(), self.echo());
+                    if sender.is_some_and(|sender| from.contains(&sender)) {
+                        return Ok(sender);
+                    }
                 }
-                Ok(_) | Err(Errno::EINTR) => {}
+                Err(Errno::EINTR) => {}
                 Err(Errno::EAGAIN | Errno::EHOSTUNREACH) => return Ok(None),
                 Err(errno) => return Err(errno.into()),
             }
@@ -120,9 +160,9 @@ impl Pinger {
     }
 }
 
-/// Whether an IPv4 packet is the reply to this echo request.
-fn answers(packet: &[u8], request: IcmpEchoHeader) -> bool {
-    let Ok((_, message)) = Ipv4Header::from_slice(packet) else { return false };
-    let Ok((header, _)) = Icmpv4Header::from_slice(message) else { return false };
-    header.icmp_type == Icmpv4Type::EchoReply(request)
+/// Returns the sender of an IPv4 packet, if it is a reply to this echo request.
+fn replier(packet: &[u8], request: IcmpEchoHeader) -> Option<Ipv4Addr> {
+    let (ip, message) = Ipv4Header::from_slice(packet).ok()?;
+    let (header, _) = Icmpv4Header::from_slice(message).ok()?;
+    (header.icmp_type == Icmpv4Type::EchoReply(request)).then_some(ip.source.into())
 }

@@ -71,15 +71,12 @@ impl Node {
     }
 
     fn name_server_line(&self) -> Option<DoctorLine> {
-        let at = weft_api::DNS_ADDRESS;
-        Some(match self.name_server.as_ref()? {
-            Ok(()) => DoctorLine::fine("names", format!("containers can ask {at} for names")),
-            Err(error) => DoctorLine::warning(
-                "names",
-                format!("containers cannot ask for names: {error}"),
-                "if another program uses port 53 of all addresses, give it fewer; or launch the router with --no-dns",
-            ),
-        })
+        let error = self.name_server.as_ref()?.as_ref().err()?;
+        Some(DoctorLine::warning(
+            "names",
+            format!("containers cannot ask for names: {error}"),
+            "if another program uses port 53 of all addresses, give it fewer; or launch the router with --no-dns",
+        ))
     }
 
     fn ipam_line(&self) -> DoctorLine {

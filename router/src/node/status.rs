@@ -57,7 +57,11 @@ impl Node {
             warnings: self.warnings(),
             bridge: self.settings.kernel.bridge.to_string(),
             dns: self.answers_names().then(|| weft_api::DNS_ADDRESS.to_string()),
-            problems: self.doctor(now).into_iter().filter(|line| line.severity != Severity::Info).collect(),
+            problems: self
+                .doctor(now)
+                .into_iter()
+                .filter(|line| line.severity >= Severity::Warning)
+                .collect(),
         }
     }
 

@@ -309,6 +309,9 @@ impl Traffic {
                 format!("{all} network policies are not in force: {error}"),
                 "until this is repaired, containers that they isolate are not attached; the router keeps trying",
             ),
+            None if here > 0 => {
+                DoctorLine::skipped("policies", format!("{all} network policies are being written"))
+            }
             Some(Ok(())) | None => DoctorLine::fine(
                 "policies",
                 format!("{all} network policies; {here} containers here are isolated"),

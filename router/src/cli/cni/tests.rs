@@ -17,7 +17,10 @@ impl Bench {
         fs::write(&from, "program").unwrap();
         let places =
             CniPlaces { bin_dir: dir.path().join("opt/bin"), conf_dir: dir.path().join("etc/net.d") };
-        Self { install: CniInstall { from: Some(from), places, stay: false }, dir }
+        Self {
+            install: CniInstall { from: Some(from), places, stay: false, bridge: "weft".parse().unwrap() },
+            dir,
+        }
     }
 
     fn install(&self) -> Vec<String> {

@@ -86,7 +86,9 @@ impl Network {
             };
             let line = match severity {
                 Severity::Error => DoctorLine::error("peer", text, advice),
-                Severity::Warning | Severity::Info => DoctorLine::warning("peer", text, advice),
+                Severity::Warning | Severity::Skipped | Severity::Info => {
+                    DoctorLine::warning("peer", text, advice)
+                }
             };
             line.about(peers)
         }));

@@ -1,0 +1,46 @@
+//! Has the kernel load `br_netfilter`, without the right to load modules and without `modprobe` in our file system.
+//!
+//! The `physdev` match of iptables needs that module, so the kernel loads it when it checks the first such rule. The rule is made in a
+//! table that the same transaction deletes, so no packet ever meets it.
+
+use crate::encode::{self, Batch, CREATE};
+use crate::error::Error;
+use crate::io::socket::Socket;
+use crate::number::*;
+use crate::table::{Chain, Family, Place, Table};
+use crate::wire::Attributes;
+
+const CHAIN: &str = "unused";
+
+/// Asks for `br_netfilter`. The caller must look whether it has come.
+///
+/// # Errors
+/// When this kernel has no nf_tables, `nft_compat` or `xt_physdev`.
+pub fn request_bridge_netfilter() -> Result<(), Error> {
+    let place = Place { family: Family::Ipv4, name: "weft_module".to_owned(), what: "request for a module" };
+    let socket = Socket::open(encode::family(place.family));
+    let socket = socket.map_err(|error| Error::new(&place, "", "open netlink for", &error))?;
+    let mut batch = Batch::new(&place);
+    batch.add_table(&Table::default());
+    batch.chain(CHAIN, &Chain::default());
+    batch.message("rule".to_owned(), NFT_MSG_NEWRULE, CREATE, |rule| {
+        rule.text(NFTA_RULE_TABLE, &place.name);
+        rule.text(NFTA_RULE_CHAIN, CHAIN);
+        rule.nest(NFTA_RULE_EXPRESSIONS, |list| list.nest(NFTA_LIST_ELEM, is_bridged));
+    });
+    batch.delete_table();
+    socket.transact(batch).map_err(|refusal| Error::new(&place, &refusal.label, "write", &refusal.error))
+}
+
+/// Writes `-m physdev --physdev-is-bridged`.
+fn is_bridged(expression: &mut Attributes<'_>) {
+    // struct xt_physdev_info: four interface names, what is inverted, and what is asked.
+    let mut info = [0; 72];
+    info[65] = XT_PHYSDEV_OP_BRIDGED;
+    expression.text(NFTA_EXPR_NAME, "match");
+    expression.nest(NFTA_EXPR_DATA, |data| {
+        data.text(NFTA_MATCH_NAME, "physdev");
+        data.number(NFTA_MATCH_REV, 0);
+        data.put(NFTA_MATCH_INFO, &info);
+    });
+}

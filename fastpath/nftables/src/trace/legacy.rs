@@ -1,0 +1,164 @@
+//! Reads a table of iptables-legacy as the kernel hands it out (`linux/netfilter_ipv4/ip_tables.h`, and the same for IPv6).
+//!
+//! A table is one list of entries, and a jump names the position of an entry. A built-in chain ends with its policy. Any other begins
+//! with an entry that has its name in an `ERROR` target.
+
+use std::collections::BTreeMap;
+
+use super::extensions::{self, u16_at, u32_at};
+use super::packet::{Bytes, name_of};
+use super::{Action, BaseChain, Effect, Hook, Packet};
+use crate::table::Family;
+use crate::wire::until_zero;
+
+const BUILT_IN: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"];
+/// The length of what a match or a target begins with: its length, its name and its revision.
+const EXTENSION_HEADER: usize = 32;
+/// The verdicts of the target without a name.
+const DROP: i32 = -1;
+const RETURN: i32 = -5;
+
+/// Where the parts of an entry are, in bytes.
+#[derive(Debug, PartialEq, Eq)]
+struct Layout {
+    address_length: usize,
+    flags: usize,
+    target_offset: usize,
+    matches: usize,
+    goto_flag: u8,
+}
+
+const IPV4: Layout = Layout { address_length: 4, flags: 82, target_offset: 88, matches: 112, goto_flag: 2 };
+const IPV6: Layout =
+    Layout { address_length: 16, flags: 131, target_offset: 140, matches: 168, goto_flag: 4 };
+/// The length of the counters, which come before the matches.
+const COUNTERS: usize = 16;
+
+/// A table of iptables-legacy, without its counters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LegacyTable {
+    layout: &'static Layout,
+    pub(super) bases: Vec<BaseChain>,
+    pub(super) chains: BTreeMap<String, Vec<Vec<u8>>>,
+    /// The chain that begins at a position.
+    starts: BTreeMap<usize, String>,
+}
+
+impl LegacyTable {
+    /// Reads a `struct ipt_getinfo` and the entries that belong to it; `None` if they make no sense.
+    pub fn parse(family: Family, info: &[u8], entries: &[u8]) -> Option<Self> {
+        let layout = if family == Family::Ipv6 { &IPV6 } else { &IPV4 };
+        let mut table = Self { layout, bases: Vec::new(), chains: BTreeMap::new(), starts: BTreeMap::new() };
+        let (name, hooks) = (until_zero(info), u32_at(info, 32)?);
+        let position = |at| usize::try_from(u32_at(info, at)?).ok();
+        for number in (0..BUILT_IN.len()).filter(|number| hooks >> number & 1 == 1) {
+            let (start, policy) = (position(36 + 4 * number)?, position(56 + 4 * number)?);
+            let (_, verdict) = table.target(entries.get(policy..)?)?;
+            table.starts.insert(start, BUILT_IN[number].to_owned());
+            table.bases.push(BaseChain {
+                hook: Hook::ALL[number],
+                priority: if name == "filter" { libc::NF_IP_PRI_FILTER } else { libc::NF_IP_PRI_MANGLE },
+                family,
+                table: name.clone(),
+                name: BUILT_IN[number].to_owned(),
+                legacy: true,
+                accepts: u32_at(verdict, 0)?.cast_signed() != DROP,
+            });
+        }
+        let mut at = 0;
+        while at < entries.len() {
+            let next = at + usize::from(u16_at(entries, at + layout.target_offset + 2)?);
+            let mut entry = entries.get(at..next)?.to_vec();
+            entry.get_mut(layout.matches - COUNTERS..layout.matches)?.fill(0);
+            let (target, data) = table.target(&entry)?;
+            if target == "ERROR" {
+                table.starts.insert(next, until_zero(data));
+            } else {
+                let (_, chain) = table.starts.range(..=at).next_back()?;
+                table.chains.entry(chain.clone()).or_default().push(entry);
+            }
+            at = next;
+        }
+        Some(table)
+    }
+
+    /// The name and the settings of an entry's target.
+    fn target<'a>(&self, entry: &'a [u8]) -> Option<(String, &'a [u8])> {
+        let target = entry.get(usize::from(u16_at(entry, self.layout.target_offset)?)..)?;
+        Some((until_zero(target.get(2..)?), target.get(EXTENSION_HEADER..)?))
+    }
+
+    /// Returns what an entry does with a packet; `None` if it does not apply.
+    pub(super) fn effect(&self, entry: &[u8], packet: &Packet) -> Option<Effect> {
+        let mut effect = Effect::default();
+        self.conditions(entry, packet)?.into_iter().all(|condition| effect.passes(condition)).then_some(())?;
+        let (target, data) = self.target(entry)?;
+        if !target.is_empty() {
+            extensions::target(&target, &mut effect);
+            return Some(effect);
+        }
+        effect.action = Some(match u32_at(data, 0)?.cast_signed() {
+            DROP => Action::Drop,
+            RETURN => Action::Return,
+            ..0 => Action::Accept,
+            position => {
+                // A rule without a target "jumps" to the next one, where no chain begins.
+                let chain = self.starts.get(&usize::try_from(position).ok()?)?.clone();
+                let is_goto = entry.get(self.layout.flags)? & self.layout.goto_flag != 0;
+                if is_goto { Action::Goto(chain) } else { Action::Jump(chain) }
+            }
+        });
+        Some(effect)
+    }
+
+    fn conditions(&self, entry: &[u8], packet: &Packet) -> Option<Vec<Option<bool>>> {
+        let Layout { address_length, flags, target_offset, matches, .. } = *self.layout;
+        let [flags, inverted] = *entry.get(flags..)?.first_chunk()?;
+        let names = 4 * address_length;
+        let protocol = u16_at(entry, names + 4 * libc::IFNAMSIZ)?;
+        // Each with the bit that inverts it.
+        let built_in = [
+            (equals(entry, names, &name_of(packet.input.as_ref())), 0x01),
+            (equals(entry, names + libc::IFNAMSIZ, &name_of(packet.output.as_ref())), 0x02),
+            (equals(entry, 0, &packet.address(packet.source)), 0x08),
+            (equals(entry, address_length, &packet.address(packet.destination)), 0x10),
+            (Some(packet.ipv6 || flags & 1 == 0), 0x20), // only for fragments
+            (Some(protocol == 0 || protocol == packet.transport as u16), 0x40),
+        ];
+        let mut conditions = built_in.map(|(holds, bit)| Some(holds? != (inverted & bit != 0))).to_vec();
+        let mut rest = entry.get(matches..usize::from(u16_at(entry, target_offset)?))?;
+        while let Some(length) = u16_at(rest, 0) {
+            let ([_, _, name @ .., revision], info) =
+                rest.split_off(..usize::from(length))?.split_first_chunk::<EXTENSION_HEADER>()?;
+            conditions.push(extensions::matches(&until_zero(name), (*revision).into(), info, packet));
+        }
+        Some(conditions)
+    }
+}
+
+/// Compares a field of an entry, whose mask is the next field but one.
+fn equals(entry: &[u8], at: usize, found: &Bytes) -> Option<bool> {
+    let wanted = entry.get(at..)?.iter().zip(entry.get(at + 2 * found.len()..)?);
+    for (found, (wanted, mask)) in found.iter().zip(wanted) {
+        if *mask != 0 && ((*found)? ^ wanted) & mask != 0 {
+            return Some(false);
+        }
+    }
+    Some(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn no_bytes_panic_or_go_on_for_ever(entries in vec(prop_oneof![Just(0), any::<u8>()], 0..600)) {
+            let mut info = [0; 84];
+            info[32] = 2;
+            let _ = LegacyTable::parse(Family::Ipv4, &info, &entries);
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! An imagined packet: what rules can ask about it.
+
+use std::net::IpAddr;
+
+/// Bytes of which some may be unknown.
+pub(super) type Bytes = Vec<Option<u8>>;
+
+pub(super) fn known(bytes: &[u8]) -> Bytes {
+    bytes.iter().copied().map(Some).collect()
+}
+
+/// The places at which chains see packets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Hook {
+    /// Everything that arrives.
+    Prerouting,
+    /// What is for this host.
+    Input,
+    /// What is passed on.
+    Forward,
+    /// What this host sends.
+    Output,
+    /// Everything that leaves.
+    Postrouting,
+}
+
+impl Hook {
+    /// In the order of the kernel's numbers.
+    pub(super) const ALL: [Self; 5] =
+        [Self::Prerouting, Self::Input, Self::Forward, Self::Output, Self::Postrouting];
+}
+
+/// A protocol with ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Transport {
+    /// TCP.
+    Tcp = 6,
+    /// UDP.
+    Udp = 17,
+}
+
+/// A network interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Interface {
+    /// Its name.
+    pub name: String,
+    /// Its index.
+    pub index: u32,
+    /// Its link group, if known.
+    pub group: Option<u32>,
+}
+
+/// The first packet of a connection, or the reply to it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Packet {
+    /// Whether it is IPv6.
+    pub ipv6: bool,
+    /// Its source address, if known.
+    pub source: Option<IpAddr>,
+    /// Its destination address, if known.
+    pub destination: Option<IpAddr>,
+    /// Its protocol.
+    pub transport: Transport,
+    /// Its source port and its destination port.
+    pub ports: [u16; 2],
+    /// Where it arrives; `None` if this host sends it.
+    pub input: Option<Interface>,
+    /// Where it leaves; `None` if it is for this host.
+    pub output: Option<Interface>,
+    /// The bridge whose ports those are, for tables of the family `bridge`; `None` for the tables of IP.
+    pub bridge: Option<String>,
+    /// Whether it is the reply.
+    pub is_reply: bool,
+    /// Whether the host's route to the source leads to where the packet arrives.
+    pub has_route_back: bool,
+    /// Whether a rule may have given it a mark.
+    pub marked: bool,
+}
+
+impl Packet {
+    /// Returns the reply to this packet.
+    #[must_use]
+    pub fn reply(&self) -> Self {
+        Self {
+            source: self.destination,
+            destination: self.source,
+            ports: [self.ports[1], self.ports[0]],
+            input: self.output.clone(),
+            output: self.input.clone(),
+            is_reply: true,
+            ..self.clone()
+        }
+    }
+
+    /// The bit of `ct state`: established or new.
+    pub(super) fn state(&self) -> u32 {
+        if self.is_reply { 2 } else { 8 }
+    }
+
+    /// SYN, and ACK in the reply.
+    pub(super) fn tcp_flags(&self) -> u8 {
+        if self.is_reply { 0x12 } else { 0x02 }
+    }
+
+    pub(super) fn ether_type(&self) -> [u8; 2] {
+        if self.ipv6 { [0x86, 0xdd] } else { [0x08, 0x00] }
+    }
+
+    /// What the routing table says of the source and of the destination.
+    pub(super) fn address_types(&self) -> [u8; 2] {
+        [&self.input, &self.output]
+            .map(|side| if side.is_some() { libc::RTN_UNICAST } else { libc::RTN_LOCAL })
+    }
+
+    pub(super) fn address(&self, address: Option<IpAddr>) -> Bytes {
+        match address {
+            Some(IpAddr::V4(address)) => known(&address.octets()),
+            Some(IpAddr::V6(address)) => known(&address.octets()),
+            None => vec![None; if self.ipv6 { 16 } else { 4 }],
+        }
+    }
+
+    pub(super) fn link_header(&self) -> Bytes {
+        [vec![None; 12], known(&self.ether_type())].concat()
+    }
+
+    pub(super) fn network_header(&self) -> Bytes {
+        let (before_addresses, protocol) = if self.ipv6 { (8, 6) } else { (12, 9) };
+        let mut start = vec![None; before_addresses];
+        start[protocol] = Some(self.transport as u8);
+        [start, self.address(self.source), self.address(self.destination)].concat()
+    }
+
+    pub(super) fn transport_header(&self) -> Bytes {
+        let flags = (self.transport == Transport::Tcp).then(|| self.tcp_flags());
+        [known(self.ports.map(u16::to_be_bytes).as_flattened()), vec![None; 9], vec![flags]].concat()
+    }
+}
+
+/// The name of an interface as the kernel compares it; empty without an interface.
+pub(super) fn name_of(interface: Option<&Interface>) -> Bytes {
+    padded(interface.map_or("", |interface| &interface.name))
+}
+
+pub(super) fn padded(name: &str) -> Bytes {
+    let mut bytes = known(name.as_bytes());
+    bytes.resize(libc::IFNAMSIZ, Some(0));
+    bytes
+}

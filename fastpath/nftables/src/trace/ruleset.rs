@@ -1,0 +1,173 @@
+//! The filter chains of a host.
+//!
+//! kube-proxy may have a hundred thousand rules, and a list of blocked addresses as many elements. So a chain is only read when a
+//! packet gets there, and the kernel is asked for single elements of sets.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use super::expressions::{self, Found};
+use super::{BaseChain, Dropped, Effect, Hook, LegacyTable, Packet, Walk};
+use crate::io::socket::Socket;
+use crate::number::*;
+use crate::table::Family;
+use crate::wire::{Attributes, attribute, number, text};
+use crate::{decode, encode};
+
+/// The rules of a chain, each as the kernel describes it.
+type Rules = Arc<Vec<Vec<u8>>>;
+
+/// The filter chains of nftables and iptables-legacy in the namespace of the calling thread.
+pub struct Ruleset {
+    sockets: BTreeMap<Family, Socket>,
+    legacy: Vec<LegacyTable>,
+    /// In the order in which packets meet them.
+    bases: Vec<BaseChain>,
+    /// The chains that were read, by family, table and name.
+    chains: BTreeMap<(Family, String, String), Rules>,
+}
+
+impl Ruleset {
+    /// Returns a number that changes with every change to nftables; `None` if this kernel has no nf_tables.
+    pub fn generation() -> Option<u32> {
+        decode::generation(&Socket::open(NFPROTO_INET).ok()?.get(NFT_MSG_GETGEN, |_| {}).ok()?)
+    }
+
+    /// Finds the base chains in these legacy tables, and in the tables of nftables whose names are `wanted`.
+    ///
+    /// # Errors
+    /// When the kernel refuses; `Interrupted` when somebody changes the rules meanwhile.
+    pub fn read(legacy: Vec<LegacyTable>, wanted: impl Fn(&str) -> bool) -> io::Result<Self> {
+        let mut bases: Vec<BaseChain> = legacy.iter().flat_map(|table| table.bases.clone()).collect();
+        let mut sockets = BTreeMap::new();
+        if Self::generation().is_some() {
+            for family in [Family::Inet, Family::Ipv4, Family::Ipv6, Family::Bridge] {
+                let socket = Socket::open(encode::family(family))?;
+                let mut tables = Vec::new();
+                socket.list(
+                    NFT_MSG_GETTABLE,
+                    |_| {},
+                    |table| {
+                        let is_active = decode::table(table) & NFT_TABLE_F_DORMANT == 0;
+                        tables.extend(text(table, NFTA_TABLE_NAME).filter(|name| is_active && wanted(name)));
+                    },
+                )?;
+                if !tables.is_empty() {
+                    socket.list(
+                        NFT_MSG_GETCHAIN,
+                        |_| {},
+                        |chain| bases.extend(base(family, &tables, chain)),
+                    )?;
+                    sockets.insert(family, socket);
+                }
+            }
+        }
+        bases.sort();
+        Ok(Self { sockets, legacy, bases, chains: BTreeMap::new() })
+    }
+
+    /// Whether there is no base chain.
+    pub fn is_empty(&self) -> bool {
+        self.bases.is_empty()
+    }
+
+    /// Returns every base chain at these hooks that drops the packet, also those that it would only reach if the first let it pass.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn trace(&mut self, packet: &Packet, hooks: &[Hook]) -> io::Result<Vec<Dropped>> {
+        let families: &[Family] = match (&packet.bridge, packet.ipv6) {
+            (Some(_), _) => &[Family::Bridge],
+            (None, false) => &[Family::Inet, Family::Ipv4],
+            (None, true) => &[Family::Inet, Family::Ipv6],
+        };
+        let mut bases = self.bases.clone();
+        bases.retain(|base| hooks.contains(&base.hook) && families.contains(&base.family));
+        let (mut packet, mut drops) = (packet.clone(), Vec::new());
+        for base in &bases {
+            drops.extend(Walk { rules: self, base, packet: &mut packet, outcomes: BTreeMap::new() }.run()?);
+        }
+        Ok(drops)
+    }
+
+    fn legacy_table(&self, base: &BaseChain) -> Option<&LegacyTable> {
+        self.legacy.iter().find(|table| table.bases.contains(base))
+    }
+
+    /// Returns the rules of a chain in the table of `base`.
+    pub(super) fn chain(&mut self, base: &BaseChain, name: &str) -> io::Result<Rules> {
+        if let Some(table) = self.legacy_table(base) {
+            return Ok(Arc::new(table.chains.get(name).cloned().unwrap_or_default()));
+        }
+        let key = (base.family, base.table.clone(), name.to_owned());
+        if let Some(rules) = self.chains.get(&key) {
+            return Ok(Arc::clone(rules));
+        }
+        let ask = |ask: &mut Attributes<'_>| {
+            ask.text(NFTA_RULE_TABLE, &base.table);
+            ask.text(NFTA_RULE_CHAIN, name);
+        };
+        let mut rules = Vec::new();
+        let socket = self.sockets.get(&base.family).ok_or(io::ErrorKind::NotConnected)?;
+        socket.list(NFT_MSG_GETRULE, ask, |rule| {
+            rules.extend(attribute(rule, NFTA_RULE_EXPRESSIONS).map(<[u8]>::to_vec));
+        })?;
+        Ok(Arc::clone(self.chains.entry(key).or_insert(Arc::new(rules))))
+    }
+
+    /// Returns what a rule in the table of `base` does with a packet.
+    pub(super) fn effect(&self, base: &BaseChain, rule: &[u8], packet: &Packet) -> Effect {
+        match self.legacy_table(base) {
+            Some(table) => table.effect(rule, packet).unwrap_or_default(),
+            None => expressions::effect(rule, packet, &|set, key| {
+                self.look_up(base, set, key).unwrap_or(Found::Unknown)
+            }),
+        }
+    }
+
+    fn look_up(&self, base: &BaseChain, set: &str, key: &[Option<u8>]) -> Option<Found> {
+        let socket = self.sockets.get(&base.family)?;
+        let about = socket.get(NFT_MSG_GETSET, |ask| {
+            ask.text(NFTA_SET_TABLE, &base.table);
+            ask.text(NFTA_SET_NAME, set);
+        });
+        let length = usize::try_from(number(&about.ok()?, NFTA_SET_KEY_LEN)?).ok()?;
+        let key: Vec<u8> = key.get(..length)?.iter().copied().collect::<Option<_>>()?;
+        let get = |which: &dyn Fn(&mut Attributes<'_>)| {
+            socket.get(NFT_MSG_GETSETELEM, |ask| {
+                ask.text(NFTA_SET_ELEM_LIST_TABLE, &base.table);
+                ask.text(NFTA_SET_ELEM_LIST_SET, set);
+                ask.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| list.nest(NFTA_LIST_ELEM, which));
+            })
+        };
+        let answer = match get(&|element| element.nest(NFTA_SET_ELEM_KEY, |it| it.put(NFTA_DATA_VALUE, &key)))
+        {
+            Ok(answer) => Ok(answer),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                get(&|element| element.number(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_CATCHALL))
+            }
+            Err(_) => return None,
+        };
+        let Ok(answer) = answer else { return Some(Found::Nothing) };
+        let element = attribute(attribute(&answer, NFTA_SET_ELEM_LIST_ELEMENTS)?, NFTA_LIST_ELEM)?;
+        Some(Found::Element(attribute(element, NFTA_SET_ELEM_DATA).unwrap_or_default().to_vec()))
+    }
+}
+
+/// Reads a base chain of one of these tables, unless it translates addresses.
+fn base(family: Family, tables: &[String], message: &[u8]) -> Option<BaseChain> {
+    let table = text(message, NFTA_CHAIN_TABLE).filter(|table| tables.contains(table))?;
+    let (name, chain) = decode::chain(message, &table)?;
+    let base = chain.base.filter(|base| base.kind != "nat")?;
+    let hook = *Hook::ALL.get(usize::try_from(base.hook).ok()?)?;
+    Some(BaseChain {
+        hook,
+        priority: base.priority,
+        family,
+        table,
+        name,
+        legacy: false,
+        accepts: base.accepts,
+    })
+}

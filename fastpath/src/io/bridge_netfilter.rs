@@ -1,0 +1,29 @@
+//! Loads the module `br_netfilter`, without which network policies see no packets between containers.
+
+use std::path::Path;
+use std::sync::Once;
+
+/// The settings of the module, which exist while it is loaded.
+const SETTINGS: &str = "/proc/sys/net/bridge";
+
+/// Loads the module if it is missing; returns whether it is there.
+pub(super) fn load() -> bool {
+    // The kernel honours only the first request.
+    static REQUEST: Once = Once::new();
+    if !Path::new(SETTINGS).exists() {
+        REQUEST.call_once(request);
+    }
+    Path::new(SETTINGS).exists()
+}
+
+fn request() {
+    if let Err(error) = weft_nftables::request_bridge_netfilter() {
+        return tracing::warn!(%error, "cannot have the kernel load br_netfilter");
+    }
+    tracing::info!("asked the kernel to load br_netfilter");
+    // The module would show the packets of all bridges to the firewall, which may cut off the virtual machines on another one. Our
+    // bridge has a switch of its own. In a pod the settings are read-only, and Kubernetes wants them on anyway.
+    for tables in ["iptables", "ip6tables", "arptables"] {
+        let _ = std::fs::write(format!("{SETTINGS}/bridge-nf-call-{tables}"), "0");
+    }
+}

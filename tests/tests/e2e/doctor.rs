@@ -1,0 +1,110 @@
+//! `weft doctor` says "ok" only of paths that its packets have taken.
+//!
+//! ```text
+//!  c1 ── host1 ──┬── host2 ── c2
+//!             gateway (the outside)
+//! ```
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use weft_tests::process::Process;
+use weft_tests::{Fabric, Host, deadline, host, kernel, scenario, traffic};
+
+const SOON: Duration = Duration::from_secs(20);
+const CHECKS: [&str; 5] = ["to host", "to container", "to peers", "to outside", "names"];
+
+/// Expects these severities, in the order of [`CHECKS`].
+fn expect(host: &Host, wanted: [&str; 5]) -> Result<()> {
+    let outcome = host.weft(&["doctor", "-o", "json"])?;
+    let lines: Vec<Value> = serde_json::from_str(&outcome.stdout)?;
+    let found = CHECKS.map(|check| lines.iter().find(|line| line["check"] == check)?["severity"].as_str());
+    ensure!(found == wanted.map(Some), "{found:?}, not {wanted:?}: {}", outcome.stdout);
+    ensure!(outcome.code == i32::from(wanted.contains(&"error")), "{}", outcome.stdout);
+    Ok(())
+}
+
+fn with_cluster(body: impl FnOnce(&Fabric, &[Host]) -> Result<()>) -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        let gateway = fabric.host("gateway")?;
+        hosts[0].netns().ip(&format!("route add default via {}", gateway.address()))?;
+        host::mesh(&mut hosts, &[])?;
+        hosts[0].expect(&["expose"])?;
+        let containers = host::attach_each(fabric, &hosts)?;
+        traffic::wait_reaches(containers[0].netns(), containers[1].address(), SOON)?;
+        traffic::wait_reaches(containers[0].netns(), gateway.address(), SOON)?;
+        body(fabric, &hosts)
+    })
+}
+
+/// Drops packets by a condition that nobody can judge without sending them.
+fn drop_at(host: &Host, hook: &str, condition: &str) -> Result<()> {
+    let chain = format!("type filter hook {hook} priority 0; {condition} meta length > 0 drop;");
+    let rules = format!("add table ip t\ndelete table ip t\ntable ip t {{\n chain c {{ {chain} }}\n}}\n");
+    kernel::nft(host.netns(), &rules).map(drop)
+}
+
+#[test]
+fn each_broken_path_is_found_and_no_other() -> Result<()> {
+    with_cluster(|_, hosts| {
+        expect(&hosts[0], ["info"; 5])?;
+        expect(&hosts[1], ["skipped", "info", "info", "skipped", "info"])?;
+        for (hook, condition, wanted) in [
+            ("input", "iifname weft", ["error", "info", "info", "info", "error"]),
+            ("forward", "ip protocol tcp", ["info", "error", "info", "info", "info"]),
+            ("forward", "ip protocol icmp", ["info", "info", "warning", "error", "info"]),
+            ("postrouting", "oifname eth0 ip protocol icmp", ["info", "info", "info", "skipped", "info"]),
+        ] {
+            drop_at(&hosts[0], hook, condition)?;
+            expect(&hosts[0], wanted)?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn what_a_policy_forbids_is_neither_ok_nor_wrong() -> Result<()> {
+    with_cluster(|fabric, hosts| {
+        let file = fabric.home().join("policy.yaml");
+        let policy = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: closed}\n\
+                      spec: {podSelector: {}, policyTypes: [Ingress, Egress]}\n";
+        std::fs::write(&file, policy)?;
+        hosts[0].expect(&["policy", "apply", &file.to_string_lossy()])?;
+        expect(&hosts[0], ["info", "skipped", "skipped", "skipped", "info"])
+    })
+}
+
+#[test]
+fn a_doctor_that_is_killed_leaves_nothing() -> Result<()> {
+    with_cluster(|fabric, hosts| {
+        let host = &hosts[0];
+        let look = || -> Result<_> {
+            let status = host.status()?;
+            Ok((kernel::links(host.netns())?, status["attachments"].clone(), status["ipam"]["used"].clone()))
+        };
+        let before = look()?;
+        drop_at(host, "forward", "")?;
+        let mut doctor = Command::new(host::binary()?);
+        doctor.arg("doctor").env("WEFT_SOCKET", host.socket());
+        let mut doctor = Process::start(host.netns(), doctor, &fabric.home().join("doctor.log"))?;
+        host.wait_status("has the doctor's containers", SOON, |status| !status["attachments"][2].is_null())?;
+        doctor.kill();
+        deadline::until_true("all is as before", SOON, || Ok(look()? == before)).map(drop)
+    })
+}
+
+#[test]
+fn a_doctor_founds_no_cluster() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(1)?;
+        hosts[0].launch(&[])?;
+        hosts[0].wait_ready()?;
+        let said = hosts[0].expect(&["doctor"])?;
+        ensure!(said.contains("skipped  packets") && !said.contains(" names "), "{said}");
+        ensure!(hosts[0].status()?["ipam"]["owners"][0].is_null());
+        Ok(())
+    })
+}
