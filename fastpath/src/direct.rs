@@ -47,6 +47,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
+use weft_nftables::words::take;
 use weft_nftables::{Base, Chain, Element, Expression, Family, Header, Key, Place, Rule, Set, Table};
 
 use crate::filter::table_name;
@@ -168,7 +169,7 @@ impl Direct {
         let next = vec![
             take(Header::Network, DESTINATION, 4),
             Expression::BesideAddress { header: Header::Link, offset: TO, length: 6 },
-            Expression::MacOf(NEXT.to_owned()),
+            Expression::ValueOf(NEXT.to_owned()),
             write(Header::Link, TO, 6),
         ];
         let from = put(Header::Link, FROM, &own.octets());
@@ -240,10 +241,6 @@ pub(crate) fn neighbours(table: &Table) -> BTreeSet<MacAddr> {
 
 fn rule<const N: usize>(comment: &str, parts: [Vec<Expression>; N]) -> Rule {
     Rule { expressions: parts.concat(), comment: comment.to_owned() }
-}
-
-fn take(header: Header, offset: u32, length: u32) -> Expression {
-    Expression::Payload { header, offset, length }
 }
 
 fn write(header: Header, offset: u32, length: u32) -> Expression {

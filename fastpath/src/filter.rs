@@ -4,7 +4,8 @@
 //! only from the addresses of peers that offer fastpath, and only from source ports that an ordinary process cannot use.
 //! Whatever comes from a container may not go to a port of the mesh, on this host or through it on another; otherwise a
 //! container could inject frames through the masquerade of its host. What somebody else behind this host sends to the
-//! VXLAN port of another host (such as a Docker container whose packets get this host's address) is dropped, too.
+//! VXLAN port of another host (such as a Docker container whose packets get this host's address) is dropped, too. So is
+//! everything between containers and the host's loopback addresses.
 //!
 //! The filter is one nftables table, drawn in `filter/rules.rs`. What it drops stays dropped, whatever iptables, Docker
 //! or kube-proxy say; what it accepts still has to pass all of their rules.
@@ -15,18 +16,20 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::{IpNet, Ipv4Net};
 use weft_nftables::{Count, Family, Place, Table, TableState};
 
 use crate::names::BridgeName;
 
 mod rules;
 
-pub(crate) use rules::octets;
-
 /// The filter is changed like any table.
 pub use weft_nftables::TableChange as FilterChange;
+
+/// The loopback addresses of IPv4.
+pub(crate) const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 
 /// What the filter is called in messages.
 const WHAT: &str = "source filter";
@@ -45,7 +48,7 @@ pub struct FilterState {
 pub struct Dropped {
     /// VXLAN that did not come from the VXLAN device of a peer, or that was sent to another address than ours.
     pub vxlan: Count,
-    /// What containers, or others behind this host, sent to a port of the mesh.
+    /// What containers, or others behind this host, sent to a port of the mesh or to a loopback address.
     pub mesh: Count,
 }
 

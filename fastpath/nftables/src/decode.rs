@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::encode::{
     INTERFACE, MILLISECONDS, established_or_related, key, meta_key, payload_base, tracked_key,
 };
+use crate::nat::{self, NatMap, Translation};
 use crate::number::*;
 use crate::table::{
     Base, Bound, Chain, Count, Element, Expression, Header, Key, Limit, Meta, Rule, Set, Tracked,
@@ -65,7 +66,8 @@ pub(crate) fn set(message: &[u8], table: &str) -> Option<(String, Set)> {
     let is = |candidate: &Key| {
         key(*candidate).is_some_and(|(kind, length, _)| found == (Some(kind), Some(length)))
     };
-    let key = known.into_iter().find(is).unwrap_or(Key::Other);
+    let key =
+        NatMap::decode(message).map(Key::Nat).or_else(|| known.into_iter().find(is)).unwrap_or(Key::Other);
     let flags = number(message, NFTA_SET_FLAGS).unwrap_or_default();
     let timeout = long(message, NFTA_SET_TIMEOUT).unwrap_or_default() / MILLISECONDS;
     let size = attribute(message, NFTA_SET_DESC).and_then(|desc| number(desc, NFTA_SET_DESC_SIZE));
@@ -83,6 +85,8 @@ pub(crate) fn elements(message: &[u8], key: Key, flags: u32) -> impl Iterator<It
             NFT_SET_MAP if key == Key::Ipv4Mac => {
                 next_mac(found, bytes).unwrap_or_else(|| Element::Other(bytes.to_vec()))
             }
+            NFT_SET_MAP if matches!(key, Key::Nat(_)) => Translation::decode(found, bytes)
+                .map_or_else(|| Element::Other(bytes.to_vec()), Element::Translation),
             NFT_SET_MAP => chain_of(found, bytes).unwrap_or_else(|| Element::Other(bytes.to_vec())),
             _ => bound(found, bytes).unwrap_or_else(|| Element::Other(bytes.to_vec())),
         })
@@ -139,12 +143,12 @@ fn element(bytes: &[u8], key: Key) -> Element {
             let (mac, address) = (*rest.first_chunk()?, *rest.last_chunk::<4>()?);
             Some(Element::InterfaceMacIpv4(name, mac, address.into()))
         }),
-        Key::Ipv4Mac | Key::Other => None,
+        Key::Ipv4Mac | Key::Nat(_) | Key::Other => None,
     };
     known.unwrap_or_else(|| Element::Other(bytes.to_vec()))
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => bytes.try_into().ok().map(|octets: [u8; 4]| IpAddr::V4(Ipv4Addr::from(octets))),
         16 => bytes.try_into().ok().map(|octets: [u8; 16]| IpAddr::V6(Ipv6Addr::from(octets))),
@@ -160,7 +164,8 @@ fn expression(part: &[u8]) -> Expression {
         "payload" => payload(data).or_else(|| write(data)),
         "fwd" => (number(data, NFTA_FWD_SREG_DEV) == Some(NFT_REG_1) && attributes(data).count() == 1)
             .then_some(Expression::SendBy),
-        "fib" => source_kind(data),
+        "fib" => address_kind(data),
+        "nat" => nat::decode(data),
         "ct" => tracked(data).or_else(|| tracked_source(data)),
         "bitwise" => mask(data),
         "cmp" => comparison(data),
@@ -213,14 +218,19 @@ fn payload(data: &[u8]) -> Option<Expression> {
         NFT_REG_1 => Some(Expression::Payload { header, offset, length }),
         NFT_REG_2 => Some(Expression::Beside { header, offset, length }),
         NFT_REG32_01 => Some(Expression::BesideAddress { header, offset, length }),
+        NFT_REG32_02 => Some(Expression::BesidePort { header, offset, length }),
         NFT_REG32_06 => Some(Expression::BesideMac { header, offset, length }),
         _ => None,
     }
 }
 
-fn source_kind(data: &[u8]) -> Option<Expression> {
+fn address_kind(data: &[u8]) -> Option<Expression> {
     let found = (number(data, NFTA_FIB_DREG)?, number(data, NFTA_FIB_RESULT)?, number(data, NFTA_FIB_FLAGS)?);
-    (found == (NFT_REG_1, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_SADDR)).then_some(Expression::SourceKind)
+    match found {
+        (NFT_REG_1, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_SADDR) => Some(Expression::SourceKind),
+        (NFT_REG_1, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR) => Some(Expression::DestinationKind),
+        _ => None,
+    }
 }
 
 /// Reads a fact about the connection, or that it is written. The message has a direction only for other facts.
@@ -291,7 +301,7 @@ fn lookup(data: &[u8]) -> Option<Expression> {
         (NFT_REG_1, None, 0) => Some(Expression::In(set)),
         (NFT_REG_1, None, NFT_LOOKUP_F_INV) => Some(Expression::NotIn(set)),
         (NFT_REG_1, Some(NFT_REG_VERDICT), 0) => Some(Expression::ChainOf(set)),
-        (NFT_REG_1, Some(NFT_REG_1), 0) => Some(Expression::MacOf(set)),
+        (NFT_REG_1, Some(NFT_REG_1), 0) => Some(Expression::ValueOf(set)),
         _ => None,
     }
 }

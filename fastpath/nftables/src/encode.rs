@@ -5,15 +5,16 @@
 //! a label, so that an error can say what was refused.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use crate::change::TableChange;
+use crate::nat;
 use crate::number::*;
 use crate::table::{
     Base, Bound, Chain, Element, Expression, Family, Header, Key, Limit, Meta, Place, Rule, Set, Table,
     Tracked,
 };
 use crate::wire::{Attributes, Head, Writer};
+use crate::words::octets;
 
 /// How many elements one message holds. An attribute has at most 64 KiB, and an element takes up to 100 bytes.
 const CHUNK: usize = 500;
@@ -170,7 +171,11 @@ impl<'a> Batch<'a> {
             message.number(NFTA_SET_KEY_TYPE, kind);
             message.number(NFTA_SET_KEY_LEN, length);
             if set.flags & NFT_SET_MAP != 0 {
-                if set.key == Key::Ipv4Mac {
+                if let Key::Nat(map) = set.key {
+                    let (kind, length) = map.value();
+                    message.number(NFTA_SET_DATA_TYPE, kind);
+                    message.number(NFTA_SET_DATA_LEN, length);
+                } else if set.key == Key::Ipv4Mac {
                     message.number(NFTA_SET_DATA_TYPE, TYPE_ETHER);
                     message.number(NFTA_SET_DATA_LEN, 6);
                 } else {
@@ -269,6 +274,9 @@ fn member(into: &mut Attributes<'_>, element: &Element) {
             });
         });
     }
+    if let Element::Translation(translation) = element {
+        into.nest(NFTA_SET_ELEM_DATA, |data| data.put(NFTA_DATA_VALUE, &translation.value()));
+    }
     if let Element::NextMac(_, _, next) = element {
         into.nest(NFTA_SET_ELEM_DATA, |data| data.put(NFTA_DATA_VALUE, next));
     }
@@ -299,11 +307,14 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
         Expression::BesideAddress { header, offset, length } => {
             named(into, "payload", &|data| payload(data, NFT_REG32_01, *header, *offset, *length));
         }
-        Expression::SourceKind => named(into, "fib", &|data| {
-            data.number(NFTA_FIB_DREG, NFT_REG_1);
-            data.number(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE);
-            data.number(NFTA_FIB_FLAGS, NFTA_FIB_F_SADDR);
-        }),
+        Expression::BesidePort { header, offset, length } => {
+            named(into, "payload", &|data| payload(data, NFT_REG32_02, *header, *offset, *length));
+        }
+        Expression::SourceKind => named(into, "fib", &|data| address_kind(data, NFTA_FIB_F_SADDR)),
+        Expression::DestinationKind => named(into, "fib", &|data| address_kind(data, NFTA_FIB_F_DADDR)),
+        Expression::Dnat { version, with_port } => {
+            named(into, "nat", &|data| nat::encode(data, *version, *with_port))
+        }
         Expression::Tracked(fact) => named(into, "ct", &|data| {
             data.number(NFTA_CT_DREG, NFT_REG_1);
             data.number(NFTA_CT_KEY, tracked_key(*fact));
@@ -332,7 +343,7 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             lookup(data, map, 0);
             data.number(NFTA_LOOKUP_DREG, NFT_REG_VERDICT);
         }),
-        Expression::MacOf(map) => named(into, "lookup", &|data| {
+        Expression::ValueOf(map) => named(into, "lookup", &|data| {
             lookup(data, map, 0);
             data.number(NFTA_LOOKUP_DREG, NFT_REG_1);
         }),
@@ -376,6 +387,12 @@ fn part_of(data: &mut Attributes<'_>, header: Header, offset: u32, length: u32) 
     data.number(NFTA_PAYLOAD_BASE, payload_base(header));
     data.number(NFTA_PAYLOAD_OFFSET, offset);
     data.number(NFTA_PAYLOAD_LEN, length);
+}
+
+fn address_kind(data: &mut Attributes<'_>, which: u32) {
+    data.number(NFTA_FIB_DREG, NFT_REG_1);
+    data.number(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE);
+    data.number(NFTA_FIB_FLAGS, which);
 }
 
 fn bitwise(data: &mut Attributes<'_>, mask: &[u8]) {
@@ -486,12 +503,13 @@ pub(crate) fn key(key: Key) -> Option<(u32, u32, u32)> {
             (pair(pair(TYPE_INTERFACE, TYPE_ETHER), TYPE_IPV4), 16 + 8 + 4, BYTEORDER_INVALID)
         }
         Key::InterfaceIpv6 => (pair(TYPE_INTERFACE, TYPE_IPV6), 16 + 16, BYTEORDER_INVALID),
+        Key::Nat(map) => map.key(),
         Key::Other => return None,
     })
 }
 
 /// The type of two values together. The first can be such a type itself.
-fn pair(first: u32, second: u32) -> u32 {
+pub(crate) fn pair(first: u32, second: u32) -> u32 {
     first << TYPE_BITS | second
 }
 
@@ -510,13 +528,6 @@ fn interface(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     bytes.resize(INTERFACE, 0);
     bytes
-}
-
-fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(four) => four.octets().to_vec(),
-        IpAddr::V6(six) => six.octets().to_vec(),
-    }
 }
 
 /// An element as the kernel compares it. Each part of a pair is padded to a multiple of 4 bytes.
@@ -538,6 +549,7 @@ fn bytes(element: &Element) -> Vec<u8> {
             [&interface(name)[..], &mac[..], &[0; 2], &address.octets()].concat()
         }
         Element::InterfaceAddress(name, address) => [interface(name), octets(*address)].concat(),
+        Element::Translation(translation) => translation.key(),
         Element::Other(bytes) => bytes.clone(),
     }
 }

@@ -19,6 +19,8 @@
 //!
 //! ```text
 //! table change       the language: tables, chains, rules, sets, and the steps from one table to another
+//! words nat          the small pieces that rules are made of, and destination NAT
+//! conntrack          the kernel's records of connections
 //! connection         one table of ours in the kernel
 //! chain              a chain that belongs to somebody else, in which we keep single marked rules
 //! trace              what the chains of others do with a packet
@@ -35,22 +37,27 @@
 mod chain;
 mod change;
 mod connection;
+mod conntrack;
 mod decode;
 mod encode;
 mod error;
 mod io;
 mod module;
+mod nat;
 mod number;
 mod plan;
 mod table;
 pub mod trace;
 mod wire;
+pub mod words;
 
 pub use chain::{ForeignChain, FoundChain};
 pub use change::TableChange;
 pub use connection::{Connection, NEWS_GROUPS, OwnTransactions};
+pub use conntrack::{Flow, delete_flows, others_translate};
 pub use error::Error;
 pub use module::request_bridge_netfilter;
+pub use nat::{NatMap, Translation};
 pub use table::{
     Base, Bound, Chain, Count, Element, Expression, Family, Header, Key, Limit, Meta, Place, Rule, Set,
     Table, TableState, Tracked, state,

@@ -114,6 +114,10 @@ pub(crate) const NFTA_LIMIT_BURST: u16 = 3;
 pub(crate) const NFTA_LIMIT_TYPE: u16 = 4;
 pub(crate) const NFTA_LIMIT_FLAGS: u16 = 5;
 pub(crate) const NFTA_MASQ_FLAGS: u16 = 1;
+pub(crate) const NFTA_NAT_TYPE: u16 = 1;
+pub(crate) const NFTA_NAT_FAMILY: u16 = 2;
+pub(crate) const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
+pub(crate) const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
 pub(crate) const NFTA_FWD_SREG_DEV: u16 = 1;
 pub(crate) const NFTA_CT_DREG: u16 = 1;
 pub(crate) const NFTA_CT_KEY: u16 = 2;
@@ -136,12 +140,16 @@ pub(crate) const NFT_REG_1: u32 = 1;
 pub(crate) const NFT_REG_2: u32 = 2;
 /// The second 4 bytes of register 1.
 pub(crate) const NFT_REG32_01: u32 = 9;
+/// The third 4 bytes of register 1.
+pub(crate) const NFT_REG32_02: u32 = 10;
 /// The third 4 bytes of register 2.
 pub(crate) const NFT_REG32_06: u32 = 14;
 pub(crate) const NFT_FIB_RESULT_OIF: u32 = 1;
 pub(crate) const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 pub(crate) const NFTA_FIB_F_SADDR: u32 = 1;
 pub(crate) const NFTA_FIB_F_IIF: u32 = 8;
+pub(crate) const NFTA_FIB_F_DADDR: u32 = 2;
+pub(crate) const NFT_NAT_DNAT: u32 = 1;
 /// `RTN_LOCAL` of `linux/rtnetlink.h`.
 pub(crate) const RTN_LOCAL: u32 = 2;
 pub(crate) const NFT_CMP_EQ: u32 = 0;

@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use crate::nat::{NatMap, Translation};
 use crate::number::{NFT_SET_EVAL, NFT_SET_INTERVAL, NFT_SET_MAP, NFT_SET_TIMEOUT, RTN_LOCAL};
+use crate::words::IpVersion;
 
 /// The family and name of a table, and what it is called in messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -176,6 +178,17 @@ pub enum Expression {
         /// How many.
         length: u32,
     },
+    /// Takes bytes of the packet beside a protocol and a port; the three are one key.
+    BesidePort {
+        /// From the start of which header.
+        header: Header,
+        /// The first byte.
+        offset: u32,
+        /// How many.
+        length: u32,
+    },
+    /// Takes the kind of the destination address; [`Expression::this_host`] is one.
+    DestinationKind,
     /// Takes the kind of the source address; [`Expression::this_host`] is one.
     SourceKind,
     /// Takes a fact about the connection of the packet.
@@ -207,8 +220,8 @@ pub enum Expression {
     NotIn(String),
     /// Continues in the chain that the map has for what was taken, and returns from there. Holds when there is one.
     ChainOf(String),
-    /// Takes the MAC address that the map has for what was taken. Holds when there is one.
-    MacOf(String),
+    /// Takes the value that the map has for what was taken. Holds when there is one.
+    ValueOf(String),
     /// Writes what was taken over bytes of the packet. No checksum is changed.
     Write {
         /// From the start of which header.
@@ -241,6 +254,13 @@ pub enum Expression {
     Return,
     /// Gives the packet the address of the interface by which it leaves, and a random port.
     Masquerade,
+    /// Makes the address that was taken the destination of the connection. No later chain can translate it again.
+    Dnat {
+        /// The version of the address.
+        version: IpVersion,
+        /// Whether a new port follows the address.
+        with_port: bool,
+    },
     /// Holds for packets of connections that were accepted before. Written as `iptables` writes it.
     Established,
     /// Something we never write.
@@ -427,6 +447,8 @@ pub enum Key {
     InterfaceMacIpv4,
     /// Interface names with an IPv6 address each.
     InterfaceIpv6,
+    /// Destinations, in a map that gives a new one for each.
+    Nat(NatMap),
     /// Something else.
     Other,
 }
@@ -464,6 +486,8 @@ pub enum Element {
     InterfaceAddress(String, IpAddr),
     /// An interface name and both addresses.
     InterfaceMacIpv4(String, [u8; 6], Ipv4Addr),
+    /// A destination, and the new one that a map has for it.
+    Translation(Translation),
     /// Bytes that are none of these.
     Other(Vec<u8>),
 }
@@ -501,6 +525,7 @@ impl fmt::Display for Element {
             Self::InterfaceMac(name, mac) => write!(f, "{name} with {}", colons(mac)),
             Self::InterfaceAddress(name, address) => write!(f, "{name} with {address}"),
             Self::InterfaceMacIpv4(name, _, address) => write!(f, "{name} with {address}"),
+            Self::Translation(translation) => translation.fmt(f),
             Self::Other(bytes) => write!(f, "{bytes:02x?}"),
         }
     }

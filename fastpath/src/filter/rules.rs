@@ -7,6 +7,11 @@
 //!   set sources4  { type ipv4_addr }        peers that offer fastpath
 //!   set sources6  { type ipv6_addr }
 //!
+//!   chain prerouting {
+//!     type filter hook prerouting priority -300; policy accept;
+//!     iifgroup <ours> ip daddr 127.0.0.0/8 counter drop
+//!     iifgroup <ours> ip saddr 127.0.0.0/8 counter drop
+//!   }
 //!   chain input {                           what is sent to this host
 //!     type filter hook input priority -300; policy accept;
 //!     udp dport 6784 goto vxlan
@@ -33,7 +38,10 @@
 //!
 //! (`nft` shows the source ports as `udp sport & 65024 == 512`.)
 //!
-//! Why these hooks and not `prerouting`: only after routing are fragments joined and destination addresses translated,
+//! Why loopback addresses: the kernel accepts them from the bridge once `route_localnet` is on, which published ports and
+//! kube-proxy need. They are checked in `prerouting`, before the replies to such connections get 127.0.0.1 back.
+//!
+//! Why ports are checked later: only after routing are fragments joined and destination addresses translated,
 //! so the port is the one that the socket will see. And connection tracking keeps a new entry only at the end of `input`,
 //! so a flood from forged addresses that is dropped at -300 leaves no trace there.
 //!
@@ -52,21 +60,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::{Base, Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table};
+use weft_nftables::words::{
+    Hook, IpVersion, accept, destination_port, drop, goto, inside, is, is_protocol, octets, within,
+};
+use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table};
 
-use super::Filter;
+use super::{Filter, LOOPBACK};
 use crate::names::GROUP;
 use crate::vxlan::SOURCE_PORTS;
 
-/// `NF_INET_LOCAL_IN` and `NF_INET_FORWARD`.
-const INPUT: u32 = 1;
-const FORWARD: u32 = 2;
 /// `NF_IP_PRI_RAW`: before everybody's ordinary filters.
 const PRIORITY: i32 = -300;
 
-/// `NFPROTO_IPV4` and `NFPROTO_IPV6`.
-const IPV4: u8 = 2;
-const IPV6: u8 = 10;
 /// `IPPROTO_TCP` and `IPPROTO_UDP`.
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -75,6 +80,7 @@ const MESH_TCP: &str = "mesh_tcp";
 const MESH_UDP: &str = "mesh_udp";
 const SOURCES4: &str = "sources4";
 const SOURCES6: &str = "sources6";
+const SOURCES: [(IpVersion, &str); 2] = [(IpVersion::V4, SOURCES4), (IpVersion::V6, SOURCES6)];
 /// The chain for packets to the VXLAN port.
 const VXLAN: &str = "vxlan";
 
@@ -89,7 +95,12 @@ const _: () = assert!(SOURCE_PORTS.0 & SOURCE_MASK == SOURCE_PORTS.0 && SOURCE_P
 
 /// The table of a filter.
 pub(super) fn table(filter: &Filter) -> Table {
-    let chains = [("input", input(filter)), ("forward", forward(filter)), (VXLAN, vxlan(filter))];
+    let chains = [
+        ("prerouting", prerouting()),
+        ("input", input(filter)),
+        ("forward", forward(filter)),
+        (VXLAN, vxlan(filter)),
+    ];
     let chains = chains.map(|(name, chain)| (name.to_owned(), chain));
     Table { flags: 0, chains: BTreeMap::from(chains), sets: sets(filter) }
 }
@@ -115,34 +126,46 @@ fn by_family(addresses: &BTreeSet<IpAddr>) -> [BTreeSet<Element>; 2] {
     [four, six].map(|some| some.into_iter().map(Element::Address).collect())
 }
 
+fn prerouting() -> Chain {
+    let rules = [IpVersion::V4.destination(), IpVersion::V4.source()].map(|address| {
+        let conditions = [from_ours(), IpVersion::V4.only(), inside(address, LOOPBACK)];
+        drop("no container uses a loopback address", conditions.concat())
+    });
+    Hook::Prerouting.filter(PRIORITY, rules.into())
+}
+
 fn input(filter: &Filter) -> Chain {
     let vxlan = filter.vxlan_port.map(|number| Rule {
-        expressions: [port(UDP), is(&number.to_be_bytes()), vec![Expression::Goto(VXLAN.to_owned())]]
-            .concat(),
+        expressions: [port(UDP, is(&number.to_be_bytes())), vec![goto(VXLAN)]].concat(),
         comment: "VXLAN".to_owned(),
     });
     let mesh = [
-        drop(NO_CONTAINER, [from_ours(), port(TCP), within(MESH_TCP)]),
-        drop(NO_CONTAINER, [from_ours(), port(UDP), within(MESH_UDP)]),
+        drop(NO_CONTAINER, [from_ours(), port(TCP, within(MESH_TCP))].concat()),
+        drop(NO_CONTAINER, [from_ours(), port(UDP, within(MESH_UDP))].concat()),
     ];
     let rules = vxlan.into_iter().chain(mesh).collect();
-    Chain { base: Some(base(INPUT)), rules }
+    Hook::Input.filter(PRIORITY, rules)
 }
 
 fn forward(filter: &Filter) -> Chain {
-    let to_ours = [vec![Expression::Meta(Meta::GroupOut)], is(&GROUP.to_ne_bytes())].concat();
+    let to_ours = vec![Expression::Meta(Meta::GroupOut), is(&GROUP.to_ne_bytes())];
     let mut rules = vec![accept("to a container", to_ours)];
     if let Some(number) = filter.vxlan_port {
-        let vxlan = || [port(UDP), is(&number.to_be_bytes()), source_port(), is(&SOURCE_BITS.to_be_bytes())];
-        for addresses in [Addresses::of_ipv4(SOURCES4), Addresses::of_ipv6(SOURCES6)] {
-            let stranger = [vxlan().concat(), addresses.unless_from()];
-            rules.push(drop("VXLAN from behind this host", stranger));
+        let vxlan =
+            [port(UDP, is(&number.to_be_bytes())), source_port(), vec![is(&SOURCE_BITS.to_be_bytes())]]
+                .concat();
+        for (version, sources) in SOURCES {
+            let stranger = vec![version.source(), Expression::NotIn(sources.to_owned())];
+            rules.push(drop(
+                "VXLAN from behind this host",
+                [vxlan.clone(), version.only(), stranger].concat(),
+            ));
         }
     }
     let why = "no container reaches the mesh of another host";
-    rules.push(drop(why, [from_ours(), port(TCP), within(MESH_TCP)]));
-    rules.push(drop(why, [from_ours(), port(UDP), within(MESH_UDP)]));
-    Chain { base: Some(base(FORWARD)), rules }
+    rules.push(drop(why, [from_ours(), port(TCP, within(MESH_TCP))].concat()));
+    rules.push(drop(why, [from_ours(), port(UDP, within(MESH_UDP))].concat()));
+    Hook::Forward.filter(PRIORITY, rules)
 }
 
 fn vxlan(filter: &Filter) -> Chain {
@@ -150,15 +173,22 @@ fn vxlan(filter: &Filter) -> Chain {
     let destination = destination.filter(|address| !address.is_unspecified());
     let other_port = Expression::IsNot(SOURCE_BITS.to_be_bytes().to_vec());
     let mut rules =
-        vec![drop(NO_CONTAINER, [from_ours()]), drop(STRANGER, [source_port(), vec![other_port]])];
-    // A destination of one family leaves no way in for the other.
-    if destination.is_none_or(|address| address.is_ipv4()) {
-        rules.push(accept("from a peer", Addresses::of_ipv4(SOURCES4).from(destination)));
+        vec![drop(NO_CONTAINER, from_ours()), drop(STRANGER, [source_port(), vec![other_port]].concat())];
+    for (version, sources) in SOURCES {
+        let to_us = match destination {
+            None => Vec::new(),
+            Some(address) if IpVersion::of(address) == version => {
+                vec![version.destination(), is(&octets(address))]
+            }
+            // A destination of one family leaves no way in for the other.
+            Some(_) => continue,
+        };
+        rules.push(accept(
+            "from a peer",
+            [version.only(), to_us, vec![version.source(), within(sources)]].concat(),
+        ));
     }
-    if destination.is_none_or(|address| address.is_ipv6()) {
-        rules.push(accept("from a peer", Addresses::of_ipv6(SOURCES6).from(destination)));
-    }
-    rules.push(drop::<0>(STRANGER, []));
+    rules.push(drop(STRANGER, Vec::new()));
     Chain { base: None, rules }
 }
 
@@ -168,92 +198,12 @@ fn source_port() -> Vec<Expression> {
     vec![taken, Expression::Masked(SOURCE_MASK.to_be_bytes().to_vec())]
 }
 
-/// A set of addresses, and where a header has such ones.
-struct Addresses {
-    set: &'static str,
-    family: u8,
-    source: u32,
-    target: u32,
-    length: u32,
-}
-
-impl Addresses {
-    fn of_ipv4(set: &'static str) -> Self {
-        Self { set, family: IPV4, source: 12, target: 16, length: 4 }
-    }
-
-    fn of_ipv6(set: &'static str) -> Self {
-        Self { set, family: IPV6, source: 8, target: 24, length: 16 }
-    }
-
-    /// Holds for packets of this family.
-    fn family(&self) -> Vec<Expression> {
-        vec![Expression::Meta(Meta::Family), Expression::Is(vec![self.family])]
-    }
-
-    fn network(&self, offset: u32) -> Expression {
-        Expression::Payload { header: Header::Network, offset, length: self.length }
-    }
-
-    /// Holds for packets from one of these addresses, and to the destination if there is one.
-    fn from(&self, destination: Option<IpAddr>) -> Vec<Expression> {
-        let mut expressions = self.family();
-        if let Some(address) = destination {
-            expressions.push(self.network(self.target));
-            expressions.extend(is(&octets(address)));
-        }
-        expressions.extend([self.network(self.source), Expression::In(self.set.to_owned())]);
-        expressions
-    }
-
-    /// Holds for packets of this family from any other address.
-    fn unless_from(&self) -> Vec<Expression> {
-        let source = [self.network(self.source), Expression::NotIn(self.set.to_owned())];
-        [self.family(), source.to_vec()].concat()
-    }
-}
-
-fn accept(why: &str, conditions: Vec<Expression>) -> Rule {
-    let expressions = [conditions, vec![Expression::Accept]].concat();
-    Rule { expressions, comment: why.to_owned() }
-}
-
-/// The bytes of an address as a packet has them.
-pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(four) => four.octets().to_vec(),
-        IpAddr::V6(six) => six.octets().to_vec(),
-    }
-}
-
-fn base(hook: u32) -> Base {
-    Base { kind: "filter".to_owned(), hook, device: None, priority: PRIORITY, accepts: true }
-}
-
+/// Holds for packets that come from an interface of ours.
 fn from_ours() -> Vec<Expression> {
-    [vec![Expression::Meta(Meta::GroupIn)], is(&GROUP.to_ne_bytes())].concat()
+    vec![Expression::Meta(Meta::GroupIn), is(&GROUP.to_ne_bytes())]
 }
 
-/// Takes the destination port of a protocol that has ports.
-fn port(protocol: u8) -> Vec<Expression> {
-    vec![
-        Expression::Meta(Meta::Protocol),
-        Expression::Is(vec![protocol]),
-        Expression::Payload { header: Header::Transport, offset: 2, length: 2 },
-    ]
-}
-
-fn is(bytes: &[u8]) -> Vec<Expression> {
-    vec![Expression::Is(bytes.to_vec())]
-}
-
-fn within(set: &str) -> Vec<Expression> {
-    vec![Expression::In(set.to_owned())]
-}
-
-/// A rule that counts and drops what all of this holds for.
-fn drop<const N: usize>(why: &str, conditions: [Vec<Expression>; N]) -> Rule {
-    let mut expressions = conditions.concat();
-    expressions.extend([Expression::Counter, Expression::Drop]);
-    Rule { expressions, comment: why.to_owned() }
+/// Holds for packets of this protocol whose destination port meets the condition.
+fn port(protocol: u8, condition: Expression) -> Vec<Expression> {
+    [is_protocol(protocol), vec![destination_port(), condition]].concat()
 }

@@ -34,10 +34,10 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
+use weft_nftables::words::{accept, drop, link, network};
 use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set};
 
-use super::lock::{ARP, ARP_FORM, network};
-use super::ports::{accept, drop, link};
+use super::lock::{ARP, ARP_FORM};
 use crate::forwarding::UplinkPort;
 use crate::names::BridgeName;
 use crate::vxlan::Underlay;

@@ -73,11 +73,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weft_nftables::words::{accept, drop, goto, is, link, network, rule, within};
 use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set};
 
 use crate::mac::MacAddr;
-
-use super::ports::{accept, drop, link, rule};
 
 /// Ethernet types.
 const IPV4: u16 = 0x0800;
@@ -268,20 +267,4 @@ fn transport(protocol: u8, offset: u32, bytes: &[u8]) -> Vec<Expression> {
 fn taken(protocol: u8, offset: u32, length: u32) -> Vec<Expression> {
     let payload = Expression::Payload { header: Header::Transport, offset, length };
     vec![Expression::Meta(Meta::Protocol), is(&[protocol]), payload]
-}
-
-pub(super) fn network(offset: u32, length: u32) -> Expression {
-    Expression::Payload { header: Header::Network, offset, length }
-}
-
-fn is(bytes: &[u8]) -> Expression {
-    Expression::Is(bytes.to_vec())
-}
-
-fn within(set: &str) -> Expression {
-    Expression::In(set.to_owned())
-}
-
-fn goto(chain: &str) -> Expression {
-    Expression::Goto(chain.to_owned())
 }

@@ -30,21 +30,17 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use weft_nftables::{Base, Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table, Tracked};
+use weft_nftables::words::{Hook, IpVersion, inside, outside, rule};
+use weft_nftables::{Element, Expression, Key, Meta, Set, Table, Tracked};
 
-use crate::filter::octets;
 use crate::names::BridgeName;
 
-/// `NF_INET_POST_ROUTING` and `NF_IP_PRI_NAT_SRC`.
-const POSTROUTING: u32 = 4;
+/// `NF_IP_PRI_NAT_SRC`.
 const SOURCE_NAT: i32 = 100;
 /// `IPS_DST_NAT`.
 const DESTINATION_TRANSLATED: u32 = 1 << 5;
 /// The set of the containers on this host.
 const HERE: &str = "here";
-/// Where the headers of IPv4 and of IPv6 have their addresses.
-const SOURCE: [u32; 2] = [12, 8];
-const DESTINATION: [u32; 2] = [16, 24];
 
 /// Which packets get the host's address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +67,7 @@ impl Masquerade {
 
     /// The masquerade as a table.
     pub fn table(&self, bridge: &BridgeName) -> Table {
+        let version = IpVersion::of(self.range.addr());
         let multicast = match self.range {
             IpNet::V4(_) => IpNet::new_assert(Ipv4Addr::new(224, 0, 0, 0).into(), 4),
             IpNet::V6(_) => IpNet::new_assert(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8),
@@ -78,9 +75,9 @@ impl Masquerade {
         // With the final zero, so that the whole name is compared.
         let name = [bridge.as_str().as_bytes(), &[0]].concat();
         let outward = [
-            within(SOURCE, self.range, true),
-            within(DESTINATION, self.range, false),
-            within(DESTINATION, multicast, false),
+            inside(version.source(), self.range),
+            outside(version.destination(), self.range),
+            outside(version.destination(), multicast),
             vec![
                 Expression::Meta(Meta::InterfaceOut),
                 Expression::IsNot(name.clone()),
@@ -88,8 +85,8 @@ impl Masquerade {
             ],
         ];
         let inward = [
-            within(SOURCE, self.range, false),
-            within(DESTINATION, self.range, true),
+            outside(version.source(), self.range),
+            inside(version.destination(), self.range),
             vec![Expression::Meta(Meta::InterfaceOut), Expression::Is(name)],
         ]
         .concat();
@@ -98,25 +95,17 @@ impl Masquerade {
             Expression::Tracked(Tracked::Status),
             Expression::Masked(DESTINATION_TRANSLATED.to_ne_bytes().to_vec()),
             Expression::IsNot(vec![0; 4]),
-            address(DESTINATION, self.range),
+            version.destination(),
             Expression::NotIn(HERE.to_owned()),
             Expression::Masquerade,
         ];
-        let rule = |expressions, comment: &str| Rule { expressions, comment: comment.to_owned() };
         let mut rules = Vec::new();
         if self.outward {
-            rules.push(rule(outward.concat(), "containers to the world"));
+            rules.push(rule("containers to the world", outward.concat()));
         }
-        rules.push(rule([inward.clone(), from_host].concat(), "this host to containers"));
-        rules.push(rule([inward, passed_on].concat(), "clients to containers of other hosts"));
-        let base = Base {
-            kind: "nat".to_owned(),
-            hook: POSTROUTING,
-            device: None,
-            priority: SOURCE_NAT,
-            accepts: true,
-        };
-        let chain = Chain { base: Some(base), rules };
+        rules.push(rule("this host to containers", [inward.clone(), from_host].concat()));
+        rules.push(rule("clients to containers of other hosts", [inward, passed_on].concat()));
+        let chain = Hook::Postrouting.nat(SOURCE_NAT, rules);
         let key = if self.range.addr().is_ipv4() { Key::Ipv4 } else { Key::Ipv6 };
         let here = Set::new(key, self.here.iter().copied().map(Element::Address).collect());
         Table {
@@ -125,20 +114,4 @@ impl Masquerade {
             ..Table::default()
         }
     }
-}
-
-/// Takes an address of the same family as a network.
-fn address([offset4, offset6]: [u32; 2], network: IpNet) -> Expression {
-    let (offset, length) = if network.addr().is_ipv4() { (offset4, 4) } else { (offset6, 16) };
-    Expression::Payload { header: Header::Network, offset, length }
-}
-
-/// Holds when an address is in a network, or when it is not.
-fn within(offsets: [u32; 2], network: IpNet, inside: bool) -> Vec<Expression> {
-    let first = octets(network.network());
-    vec![
-        address(offsets, network),
-        Expression::Masked(octets(network.netmask())),
-        if inside { Expression::Is(first) } else { Expression::IsNot(first) },
-    ]
 }

@@ -35,18 +35,15 @@
 //! no such limit for one port. Here the port has a stock of tokens: a new address takes one, and the stock is refilled in
 //! five minutes, which is also how long an address is remembered. So at no time are there more than twice as many.
 
-use weft_nftables::{Base, Chain, Expression, Header, Key, Limit, Meta, Rule, Set, Table};
+use weft_nftables::words::{Hook, accept, drop, link, rule};
+use weft_nftables::{Expression, Header, Key, Limit, Meta, Rule, Set, Table};
 
 use super::{LocalPorts, Policy};
 use super::{arp, lock, questions};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, GROUP};
 
-/// `NF_BR_PRE_ROUTING`, `NF_BR_LOCAL_IN`, `NF_BR_POST_ROUTING`, and `NF_BR_PRI_NAT_DST_BRIDGED`, which comes before all
-/// other priorities.
-const PREROUTING: u32 = 0;
-const INPUT: u32 = 1;
-const POSTROUTING: u32 = 4;
+/// `NF_BR_PRI_NAT_DST_BRIDGED`, which comes before all other priorities.
 const PRIORITY: i32 = -300;
 
 const FLOODING: &str = "flooding";
@@ -85,15 +82,10 @@ pub(super) fn table(bridge: &BridgeName, policy: &Policy) -> Table {
     }
     input.push(lock::reserved());
     let mut chains = lock::chains();
-    chains.insert("prerouting".to_owned(), Chain { base: Some(base(PREROUTING)), rules });
-    chains.insert("input".to_owned(), Chain { base: Some(base(INPUT)), rules: input });
-    chains
-        .insert("postrouting".to_owned(), Chain { base: Some(base(POSTROUTING)), rules: arp::rules(bridge) });
+    chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, rules));
+    chains.insert("input".to_owned(), Hook::Input.filter(PRIORITY, input));
+    chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, arp::rules(bridge)));
     Table { flags: 0, chains, sets }
-}
-
-fn base(hook: u32) -> Base {
-    Base { kind: "filter".to_owned(), hook, device: None, priority: PRIORITY, accepts: true }
 }
 
 /// What holds for every local port, locked or not.
@@ -128,22 +120,4 @@ fn senders(limits: &LocalPorts) -> [Rule; 3] {
         drop("too many addresses", above),
         rule("a new address", [sender(), vec![Expression::Remember(SENDERS.to_owned())]].concat()),
     ]
-}
-
-/// Takes bytes of the Ethernet header.
-pub(super) fn link(offset: u32, length: u32) -> Expression {
-    Expression::Payload { header: Header::Link, offset, length }
-}
-
-pub(super) fn rule(comment: &str, expressions: Vec<Expression>) -> Rule {
-    Rule { expressions, comment: comment.to_owned() }
-}
-
-pub(super) fn accept(why: &str, conditions: Vec<Expression>) -> Rule {
-    rule(why, [conditions, vec![Expression::Accept]].concat())
-}
-
-/// A rule that counts and drops frames.
-pub(super) fn drop(why: &str, conditions: Vec<Expression>) -> Rule {
-    rule(why, [conditions, vec![Expression::Counter, Expression::Drop]].concat())
 }

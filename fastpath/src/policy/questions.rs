@@ -14,10 +14,9 @@
 
 use std::net::Ipv4Addr;
 
+use weft_nftables::words::{drop, network};
 use weft_nftables::{Expression, Limit, Meta, Rule};
 
-use super::lock::network;
-use super::ports::drop;
 use crate::names::BridgeName;
 
 /// The name of the set.

@@ -87,6 +87,12 @@ const TABLE: &str = r#"table inet weft-weft {
 		iifgroup 2003134068 udp dport @mesh_udp counter packets 0 bytes 0 drop comment "no container reaches the mesh of another host"
 	}
 
+	chain prerouting {
+		type filter hook prerouting priority raw; policy accept;
+		iifgroup 2003134068 ip daddr 127.0.0.0/8 counter packets 0 bytes 0 drop comment "no container uses a loopback address"
+		iifgroup 2003134068 ip saddr 127.0.0.0/8 counter packets 0 bytes 0 drop comment "no container uses a loopback address"
+	}
+
 	chain input {
 		type filter hook input priority raw; policy accept;
 		udp dport 6784 goto vxlan comment "VXLAN"

@@ -31,6 +31,8 @@ const INTERRUPTED: u16 = 0x10;
 /// A connection to the netfilter of one namespace.
 pub(crate) struct Socket {
     descriptor: OwnedFd,
+    /// The part of netfilter that all requests go to.
+    subsystem: u16,
     /// The address family of all requests.
     family: u8,
     /// The number of the next message. Locked from a request to the end of its answer.
@@ -47,13 +49,18 @@ pub(crate) struct Refusal {
 impl Socket {
     /// Connects to the namespace of the calling thread, for requests about one family.
     pub(crate) fn open(family: u8) -> io::Result<Self> {
+        Self::open_subsystem(SUBSYSTEM, family)
+    }
+
+    /// Connects to another part of netfilter than nf_tables.
+    pub(crate) fn open_subsystem(subsystem: u16, family: u8) -> io::Result<Self> {
         let protocol = SockProtocol::NetlinkNetFilter;
         let descriptor = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
         connect(descriptor.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
         setsockopt(&descriptor, sockopt::ReceiveTimeout, &TimeVal::seconds(ANSWER_TIMEOUT))?;
         // This is not permitted in some containers. Large transactions then fail with their own message.
         let _ = setsockopt(&descriptor, sockopt::SndBufForce, &SEND_BUFFER);
-        Ok(Self { descriptor, family, turn: Mutex::new(1) })
+        Ok(Self { descriptor, subsystem, family, turn: Mutex::new(1) })
     }
 
     /// Requests one object and returns the attributes of the answer.
@@ -61,6 +68,11 @@ impl Socket {
         let mut found = None;
         self.ask(kind, ACK, fill, |answer| found = Some(answer.to_vec()))?;
         found.ok_or_else(|| io::Error::other("an answer without content"))
+    }
+
+    /// Sends a request that is only acknowledged.
+    pub(crate) fn command(&self, kind: u16, fill: impl FnOnce(&mut Attributes<'_>)) -> io::Result<()> {
+        self.ask(kind, ACK, fill, |_| {})
     }
 
     /// Requests a list and calls `each` with the attributes of every entry.
@@ -80,7 +92,7 @@ impl Socket {
         fill: impl FnOnce(&mut Attributes<'_>),
         mut each: impl FnMut(&[u8]),
     ) -> io::Result<()> {
-        let (kind, flags) = (SUBSYSTEM << 8 | kind, flags | REQUEST);
+        let (kind, flags) = (self.subsystem << 8 | kind, flags | REQUEST);
         let mut writer = Writer::default();
         writer.message(&Head { kind, flags, family: self.family, resource: 0 }, fill);
         let mut turn = self.turn();

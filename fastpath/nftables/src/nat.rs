@@ -1,0 +1,147 @@
+//! Destination NAT: maps from ports to new destinations, and the expression that translates.
+//!
+//! ```text
+//! key    protocol 1 + 3 | port 2 + 2 | address 4 or 16 (only in some maps)
+//! value  address 4 or 16 | port 2 + 2
+//! ```
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+
+use crate::decode::address;
+use crate::encode::pair;
+use crate::number::*;
+use crate::table::{Element, Expression, Header, Key, Meta, Set};
+use crate::wire::{Attributes, attribute, number};
+use crate::words::{IpVersion, octets};
+
+/// One element of a [`NatMap`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Translation {
+    /// The number of the IP protocol.
+    pub protocol: u8,
+    /// The destination port of the packet.
+    pub port: u16,
+    /// The destination address of the packet; `None` for every address.
+    pub address: Option<IpAddr>,
+    /// The new destination.
+    pub to: SocketAddr,
+}
+
+/// A kind of map from the destination of a packet to a new one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NatMap {
+    /// The version of all addresses in it.
+    pub version: IpVersion,
+    /// Whether the destination address is a part of the key.
+    pub by_address: bool,
+}
+
+impl NatMap {
+    /// All kinds, the more specific ones first.
+    pub const ALL: [Self; 4] = [
+        Self { version: IpVersion::V4, by_address: true },
+        Self { version: IpVersion::V6, by_address: true },
+        Self { version: IpVersion::V4, by_address: false },
+        Self { version: IpVersion::V6, by_address: false },
+    ];
+
+    /// Returns a map with those translations that are of its kind.
+    pub fn with(self, translations: impl Iterator<Item = Translation>) -> Set {
+        let fitting = translations.filter(|one| {
+            IpVersion::of(one.to.ip()) == self.version && one.address.is_some() == self.by_address
+        });
+        Set { flags: NFT_SET_MAP, ..Set::new(Key::Nat(self), fitting.map(Element::Translation).collect()) }
+    }
+
+    /// Translates a connection if the map with this name has its destination.
+    pub fn translate(self, name: &str) -> Vec<Expression> {
+        let Self { version, by_address } = self;
+        let mut parts = version.only();
+        parts.push(Expression::Meta(Meta::Protocol));
+        parts.push(Expression::BesideAddress { header: Header::Transport, offset: 2, length: 2 });
+        if by_address {
+            let (offset, length) = (version.destination_offset(), version.length());
+            parts.push(Expression::BesidePort { header: Header::Network, offset, length });
+        }
+        parts.extend([Expression::ValueOf(name.to_owned()), Expression::Dnat { version, with_port: true }]);
+        parts
+    }
+
+    fn address_type(self) -> u32 {
+        if self.version == IpVersion::V4 { TYPE_IPV4 } else { TYPE_IPV6 }
+    }
+
+    /// The type of its keys for the `nft` program, their length and their byte order.
+    pub(crate) fn key(self) -> (u32, u32, u32) {
+        let port = pair(TYPE_PROTOCOL, TYPE_PORT);
+        if self.by_address {
+            (pair(port, self.address_type()), 8 + self.version.length(), BYTEORDER_INVALID)
+        } else {
+            (port, 8, BYTEORDER_INVALID)
+        }
+    }
+
+    /// The type of its values for the `nft` program, and their length.
+    pub(crate) fn value(self) -> (u32, u32) {
+        (pair(self.address_type(), TYPE_PORT), self.version.length() + 4)
+    }
+
+    /// Reads the kind from a message about a set; `None` for other sets.
+    pub(crate) fn decode(message: &[u8]) -> Option<Self> {
+        let types = (number(message, NFTA_SET_KEY_TYPE)?, number(message, NFTA_SET_DATA_TYPE)?);
+        Self::ALL.into_iter().find(|map| types == (map.key().0, map.value().0))
+    }
+}
+
+impl Translation {
+    pub(crate) fn key(&self) -> Vec<u8> {
+        let address = self.address.map(octets).unwrap_or_default();
+        [&[self.protocol, 0, 0, 0][..], &self.port.to_be_bytes(), &[0; 2], &address].concat()
+    }
+
+    pub(crate) fn value(&self) -> Vec<u8> {
+        [&octets(self.to.ip())[..], &self.to.port().to_be_bytes(), &[0; 2]].concat()
+    }
+
+    pub(crate) fn decode(element: &[u8], key: &[u8]) -> Option<Self> {
+        let value = attribute(attribute(element, NFTA_SET_ELEM_DATA)?, NFTA_DATA_VALUE)?;
+        let (to, &[high, low, _, _]) = value.split_last_chunk()?;
+        let to = SocketAddr::new(address(to)?, u16::from_be_bytes([high, low]));
+        let (&[protocol, _, _, _, high, low, _, _], rest) = key.split_first_chunk()?;
+        Some(Self { protocol, port: u16::from_be_bytes([high, low]), address: address(rest), to })
+    }
+}
+
+impl fmt::Display for Translation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let at = self.address.map(|address| format!(" at {address}")).unwrap_or_default();
+        write!(f, "port {} of protocol {}{at} to {}", self.port, self.protocol, self.to)
+    }
+}
+
+/// The register that follows an address in register 1.
+fn port_register(version: IpVersion) -> u32 {
+    if version == IpVersion::V4 { NFT_REG32_01 } else { NFT_REG_2 }
+}
+
+/// Writes [`Expression::Dnat`].
+pub(crate) fn encode(data: &mut Attributes<'_>, version: IpVersion, with_port: bool) {
+    data.number(NFTA_NAT_TYPE, NFT_NAT_DNAT);
+    data.number(NFTA_NAT_FAMILY, version.family().into());
+    data.number(NFTA_NAT_REG_ADDR_MIN, NFT_REG_1);
+    if with_port {
+        data.number(NFTA_NAT_REG_PROTO_MIN, port_register(version));
+    }
+}
+
+/// Reads [`Expression::Dnat`].
+pub(crate) fn decode(data: &[u8]) -> Option<Expression> {
+    let family = number(data, NFTA_NAT_FAMILY)?;
+    let version = IpVersion::ALL.into_iter().find(|version| u32::from(version.family()) == family)?;
+    let port = number(data, NFTA_NAT_REG_PROTO_MIN);
+    let ours = number(data, NFTA_NAT_TYPE)? == NFT_NAT_DNAT
+        && number(data, NFTA_NAT_REG_ADDR_MIN)? == NFT_REG_1
+        && port.is_none_or(|register| register == port_register(version));
+    ours.then_some(Expression::Dnat { version, with_port: port.is_some() })
+}

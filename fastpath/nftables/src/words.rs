@@ -1,0 +1,160 @@
+//! The small pieces that rules are made of, for all tables.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use crate::number::{NFPROTO_IPV4, NFPROTO_IPV6};
+use crate::table::{Base, Chain, Expression, Header, Meta, Rule};
+
+/// Where a chain sees packets. IP and bridges use the same numbers (`enum nf_inet_hooks`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hook {
+    /// Packets that arrive, before they are routed.
+    Prerouting = 0,
+    /// Packets for this host.
+    Input = 1,
+    /// Packets that this host passes on.
+    Forward = 2,
+    /// Packets that this host sends.
+    Output = 3,
+    /// Packets that leave, after they were routed.
+    Postrouting = 4,
+}
+
+impl Hook {
+    /// Returns a chain that sees every packet here. Lower priorities come first.
+    pub fn filter(self, priority: i32, rules: Vec<Rule>) -> Chain {
+        self.chain("filter", priority, rules)
+    }
+
+    /// Returns a chain that translates addresses. It sees only the first packet of each connection.
+    pub fn nat(self, priority: i32, rules: Vec<Rule>) -> Chain {
+        self.chain("nat", priority, rules)
+    }
+
+    fn chain(self, kind: &str, priority: i32, rules: Vec<Rule>) -> Chain {
+        let base = Base { kind: kind.to_owned(), hook: self as u32, device: None, priority, accepts: true };
+        Chain { base: Some(base), rules }
+    }
+}
+
+/// A version of the Internet Protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum IpVersion {
+    /// IPv4.
+    V4,
+    /// IPv6.
+    V6,
+}
+
+impl IpVersion {
+    /// Both versions.
+    pub const ALL: [Self; 2] = [Self::V4, Self::V6];
+
+    /// Returns the version of an address.
+    pub fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::V4 } else { Self::V6 }
+    }
+
+    /// Holds for packets of this version. Only tables that see both versions need it.
+    pub fn only(self) -> Vec<Expression> {
+        vec![Expression::Meta(Meta::Family), is(&[self.family()])]
+    }
+
+    /// Takes the source address.
+    pub fn source(self) -> Expression {
+        network(self.destination_offset() - self.length(), self.length())
+    }
+
+    /// Takes the destination address.
+    pub fn destination(self) -> Expression {
+        network(self.destination_offset(), self.length())
+    }
+
+    pub(crate) fn family(self) -> u8 {
+        if self == Self::V4 { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
+    }
+
+    pub(crate) fn destination_offset(self) -> u32 {
+        if self == Self::V4 { 16 } else { 24 }
+    }
+
+    /// The length of an address in bytes.
+    pub(crate) fn length(self) -> u32 {
+        if self == Self::V4 { 4 } else { 16 }
+    }
+}
+
+/// Returns a rule with a comment.
+pub fn rule(comment: &str, expressions: Vec<Expression>) -> Rule {
+    Rule { expressions, comment: comment.to_owned() }
+}
+
+/// Returns a rule that accepts the packets for which all conditions hold.
+pub fn accept(why: &str, conditions: Vec<Expression>) -> Rule {
+    rule(why, [conditions, vec![Expression::Accept]].concat())
+}
+
+/// Returns a rule that counts and drops the packets for which all conditions hold.
+pub fn drop(why: &str, conditions: Vec<Expression>) -> Rule {
+    rule(why, [conditions, vec![Expression::Counter, Expression::Drop]].concat())
+}
+
+/// Continues in another chain and does not return.
+pub fn goto(chain: &str) -> Expression {
+    Expression::Goto(chain.to_owned())
+}
+
+/// Takes bytes of a header.
+pub fn take(header: Header, offset: u32, length: u32) -> Expression {
+    Expression::Payload { header, offset, length }
+}
+
+/// Takes bytes of the Ethernet header.
+pub fn link(offset: u32, length: u32) -> Expression {
+    take(Header::Link, offset, length)
+}
+
+/// Takes bytes of the IP header or of the ARP packet.
+pub fn network(offset: u32, length: u32) -> Expression {
+    take(Header::Network, offset, length)
+}
+
+/// Takes the destination port of TCP, UDP or SCTP.
+pub fn destination_port() -> Expression {
+    take(Header::Transport, 2, 2)
+}
+
+/// Holds for packets of the IP protocol with this number.
+pub fn is_protocol(number: u8) -> Vec<Expression> {
+    vec![Expression::Meta(Meta::Protocol), is(&[number])]
+}
+
+/// Holds when these bytes were taken.
+pub fn is(bytes: &[u8]) -> Expression {
+    Expression::Is(bytes.to_vec())
+}
+
+/// Holds when what was taken is in this set.
+pub fn within(set: &str) -> Expression {
+    Expression::In(set.to_owned())
+}
+
+/// Takes an address, and holds when it is in this network.
+pub fn inside(address: Expression, network: IpNet) -> Vec<Expression> {
+    vec![address, Expression::Masked(octets(network.netmask())), Expression::Is(octets(network.network()))]
+}
+
+/// Takes an address, and holds when it is not in this network.
+pub fn outside(address: Expression, network: IpNet) -> Vec<Expression> {
+    vec![address, Expression::Masked(octets(network.netmask())), Expression::IsNot(octets(network.network()))]
+}
+
+/// Returns the bytes of an address as a packet has them.
+pub fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(four) => four.octets().to_vec(),
+        IpAddr::V6(six) => six.octets().to_vec(),
+    }
+}
