@@ -9,7 +9,7 @@ TESTED := --workspace --features weft-cni/faults
 # Tests on real hosts mostly wait, so more of them run at once than there are processors.
 THREADS ?= 10
 
-.PHONY: help build packages image demo demo-sites test tested unit e2e e2e-package e2e-kubernetes bench sim fuzz check audit reproducible setup setup-test setup-check
+.PHONY: help build packages image demo demo-sites test tested unit e2e e2e-package e2e-kubernetes e2e-admission bench sim fuzz check audit reproducible setup setup-test setup-check
 
 help: ## this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -58,6 +58,10 @@ e2e-package: tested ## the Debian package on a fresh Debian in a virtual machine
 e2e-kubernetes: tested ## the DaemonSet on a real cluster of three nodes, and Kubernetes' network tests; docs/kubernetes.md
 	@tests/kubernetes/build.sh
 	@tests/kubernetes/e2e.sh $(MODES)
+
+# Needs etcd, kube-apiserver and kubectl in the PATH, or micromamba, which installs them into the target folder.
+e2e-admission: tested ## what the token of weft-kube may change, on a real API server
+	@tests/kubernetes/admission.sh $(TARGET)
 
 # QUICK=1: a short run. ROUNDS=3. PEERS=none|apt|all: whom to compare with. ONLY=vxlan,vnet: some rows.
 # TCP_SECONDS=5: longer TCP runs.

@@ -20,7 +20,7 @@ automountServiceAccountToken: false
 ---
 # Only weft-kube asks the API server: which nodes there are, and which network policies with the pods and namespaces that they
 # select. Into its own node it writes the name of its peer, and that the network is available; both are covered by the right to
-# change a node's status.
+# change a node's status, which the admission policy at the end of this file limits.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -101,6 +101,13 @@ spec:
             - {name: WEFT_SITE, value: ""}
             # Pods ask the cluster's DNS.
             - {name: WEFT_NO_DNS, value: "true"}
+          # The scheduler keeps pods away that ask for one of these as a hostPort. Change them together with WEFT_PORT.
+          ports:
+            - {name: metrics, containerPort: 6782, hostPort: 6782, protocol: TCP}
+            - {name: mesh, containerPort: 6783, hostPort: 6783, protocol: TCP}
+            - {name: sleeve, containerPort: 6783, hostPort: 6783, protocol: UDP}
+            - {name: vxlan, containerPort: 6784, hostPort: 6784, protocol: UDP}
+            - {name: quic, containerPort: 6785, hostPort: 6785, protocol: UDP}
           securityContext:
             privileged: false
             allowPrivilegeEscalation: false
@@ -200,3 +207,48 @@ spec:
               - serviceAccountToken: {path: token}
               - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
               - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+---
+# The rest needs Kubernetes 1.30. An older cluster refuses these two objects, and Weft works without them.
+# A role cannot say "only its own node", and the right to change a node's status also covers its labels and addresses. With this
+# policy, a token that was stolen from one node changes only what weft-kube writes, and only on that node.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: weft
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [nodes, nodes/status]}
+  matchConditions:
+    - name: weft-kube
+      expression: request.userInfo.username == 'system:serviceaccount:weft:weft'
+  variables:
+    # Each comparison is made in both directions, to find what was added and what was removed.
+    - name: pairs
+      expression: "[[dyn(object), dyn(oldObject)], [dyn(oldObject), dyn(object)]]"
+  validations:
+    - message: weft-kube may change only the node on which its pod runs
+      expression: >-
+        request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([]) == [object.metadata.name]
+    - message: in the metadata of its node, weft-kube may change only the annotation weft.dev/peer
+      expression: >-
+        variables.pairs.all(pair,
+          pair[0].metadata.all(key,
+            key in ['annotations', 'managedFields'] || pair[0].metadata[?key] == pair[1].metadata[?key]) &&
+          pair[0].metadata.?annotations.orValue({}).all(key,
+            key == 'weft.dev/peer' || pair[0].metadata.annotations[?key] == pair[1].metadata.?annotations[?key]))
+    - message: in the status of its node, weft-kube may change only the condition NetworkUnavailable
+      expression: >-
+        variables.pairs.all(pair,
+          pair[0].status.all(key, key == 'conditions' || pair[0].status[?key] == pair[1].status[?key]) &&
+          pair[0].status.?conditions.orValue([]).all(condition,
+            condition.type == 'NetworkUnavailable' || condition in pair[1].status.?conditions.orValue([])))
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: weft
+spec:
+  policyName: weft
+  validationActions: [Deny]

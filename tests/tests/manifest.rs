@@ -164,7 +164,7 @@ fn helm_and_kustomize_render_the_manifest_where_they_are_installed() -> Result<(
         Ok(documents(yaml)?.iter().filter(|document| !document.is_null()).map(Value::to_string).collect())
     };
     let manifest = sorted(&text("weft.yaml")?)?;
-    let chart = ["template", "weft", "."];
+    let chart = ["template", "weft", ".", "--kube-version=1.30.0"];
     if let Some(rendered) = printed("helm", &chart)? {
         ensure!(sorted(&rendered)? == manifest, "helm renders\n{rendered}");
         let changed =
@@ -172,6 +172,8 @@ fn helm_and_kustomize_render_the_manifest_where_they_are_installed() -> Result<(
         let changed = printed("helm", &changed.concat())?.unwrap_or_default();
         let data = json!({"WEFT_MTU": "1400", "WEFT_RANGE": "10.32.0.0/12"});
         ensure!(find(&documents(&changed)?, "ConfigMap")?["data"] == data && !changed.contains("local/weft"));
+        let old = printed("helm", &["template", "weft", ".", "--kube-version=1.29.0"])?.unwrap_or_default();
+        ensure!(old.contains("kind: DaemonSet") && !old.contains("kind: ValidatingAdmissionPolicy"), "{old}");
     }
     for (program, arguments) in [("kustomize", ["build", "."]), ("kubectl", ["kustomize", "."])] {
         if let Some(rendered) = printed(program, &arguments)? {

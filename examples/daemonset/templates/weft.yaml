@@ -5,4 +5,7 @@
 {{- end -}}
 {{- $manifest := .Files.Get "weft.yaml" -}}
 {{- $manifest = regexReplaceAllLiteral "(?m)^data:\n(  .*\n)+" $manifest $settings -}}
+{{- if semverCompare "<1.30.0-0" .Capabilities.KubeVersion.Version -}}
+{{- $manifest = regexReplaceAllLiteral "(?s)---\n# The rest needs Kubernetes 1.30.*" $manifest "" -}}
+{{- end -}}
 {{ replace "docker.io/local/weft:latest" .Values.image $manifest }}

@@ -1,0 +1,101 @@
+#!/bin/bash
+# Shows on a real API server what the token of weft-kube may change. It needs no nodes, and runs in a network namespace of its own.
+#   admission.sh TARGET      the folder in which cargo builds
+set -euo pipefail
+here=$(dirname "$(realpath "$0")")
+target=$(realpath "$1")
+manifests=$here/../../examples/daemonset
+
+if [ $# = 1 ]; then
+  PATH=$PATH:$target/api-server/bin:/usr/sbin
+  if ! hash etcd kube-apiserver kubectl 2>/dev/null; then
+    hash micromamba 2>/dev/null || { echo "install etcd, kube-apiserver and kubectl, or micromamba" >&2; exit 1; }
+    micromamba create -q -y -p "$target/api-server" -c conda-forge etcd kubernetes-server kubernetes-client
+  fi
+  exec "$here/../as-root.sh" unshare --net env "PATH=$PATH" "$0" "$target" inside
+fi
+
+work=$(mktemp -d)
+trap '{ kill -KILL $(jobs -p) && wait; } 2>/dev/null; rm -rf "$work"' EXIT
+cd "$work"
+export KUBECONFIG=$work/admin.conf KUBECACHEDIR=$work/cache
+
+fail() { echo "FAILED: $*" >&2; exit 1; }
+
+# Repeats a command until it succeeds, for three minutes at most.
+eventually() {
+  local end=$((SECONDS + 180))
+  until "$@" >last 2>&1; do
+    ((SECONDS < end)) || fail "$*: $(tail -n 5 last server.log)"
+    sleep 1
+  done
+}
+
+# account NAME TOKEN
+account() {
+  cat >"$1.conf" <<END
+{"apiVersion": "v1", "kind": "Config", "current-context": "test",
+ "clusters": [{"name": "test", "cluster": {"server": "https://127.0.0.1:6443", "certificate-authority": "$work/apiserver.crt"}}],
+ "users": [{"name": "test", "user": {"token": "$2"}}],
+ "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}]}
+END
+}
+
+# These take: ACCOUNT NODE PATCH
+change() { kubectl --kubeconfig "$1.conf" patch node "$2" --subresource status --patch "$3" "${@:4}" 2>&1; }
+is_denied() { [[ $(change "$@" --dry-run=server) == *"weft-kube may change only"* ]]; }
+allowed() { change "$@" >last || fail "$*: $(cat last)"; echo "allowed  $*"; }
+denied() { is_denied "$@" || fail "$*: $(change "$@")"; echo "denied   $*"; }
+
+ip link set lo up
+openssl genrsa -out accounts.key 2048 2>/dev/null
+token=$(openssl rand -hex 16)
+echo "$token,admin,admin,system:masters" >tokens
+account admin "$token"
+etcd --data-dir etcd --unsafe-no-fsync >etcd.log 2>&1 &
+kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir . --bind-address 127.0.0.1 --advertise-address 192.0.2.1 \
+  --authorization-mode RBAC --token-auth-file tokens --service-cluster-ip-range 10.96.0.0/24 --service-account-issuer test \
+  --service-account-key-file accounts.key --service-account-signing-key-file accounts.key >server.log 2>&1 &
+eventually kubectl get --raw /readyz
+kube-apiserver --version
+
+kubectl apply -f "$manifests/weft.yaml"
+for node in own other; do
+  kubectl create -f - <<END
+{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "$node", "labels": {"zone": "a"}},
+ "status": {"conditions": [{"type": "Ready", "status": "True"}], "addresses": [{"type": "InternalIP", "address": "192.0.2.2"}]}}
+END
+done
+kubectl -n weft run weft --image weft --overrides '{"spec": {"nodeName": "own", "serviceAccountName": "weft"}}'
+account pod "$(kubectl -n weft create token weft --bound-object-kind Pod --bound-object-name weft)"
+account unbound "$(kubectl -n weft create token weft)"
+
+peer='{"metadata": {"annotations": {"weft.dev/peer": "a"}}}'
+available='{"status": {"conditions": [{"type": "NetworkUnavailable", "status": "False"}]}}'
+eventually is_denied pod other "$peer"
+allowed pod own "$peer"
+allowed pod own "$available"
+allowed admin own '{"metadata": {"annotations": {"note": "a"}}}'
+denied pod other "$peer"
+denied pod other "$available"
+denied unbound own "$peer"
+denied pod own '{"metadata": {"labels": {"weft.dev/site": "b"}}}'
+denied pod own '{"metadata": {"labels": null}}'
+denied pod own '{"metadata": {"annotations": {"note": "b"}}}'
+denied pod own '{"metadata": {"annotations": null}}'
+denied pod own '{"metadata": {"finalizers": ["example.com/stay"]}}'
+denied pod own '{"metadata": {"ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "x", "uid": "1"}]}}'
+denied pod own '{"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.9"}]}}'
+denied pod own '{"status": {"capacity": {"cpu": "999"}}}'
+denied pod own '{"status": {"conditions": [{"type": "Ready", "status": "False"}]}}'
+denied pod own '{"status": {"conditions": null}}'
+
+# The uninstaller works under the policy, and the policy is removed with the manifest.
+kubectl replace -f "$manifests/uninstall.yaml"
+KUBECONFIG=pod.conf "$target/debug/weft-kube" --node own leave
+left=$(kubectl get node own -o json)
+[[ $left != *weft.dev/peer* && $left != *NetworkUnavailable* ]] || fail "weft-kube has not cleaned its node: $left"
+kubectl delete --wait=false -f "$manifests/weft.yaml"
+left=$(kubectl get validatingadmissionpolicies,validatingadmissionpolicybindings -o name)
+[ -z "$left" ] || fail "not removed: $left"
+echo "the rights of weft-kube end at its own node"
