@@ -61,11 +61,35 @@ struct Arguments {
     cni: Option<RuntimeConfig>,
 }
 
-/// `runtimeConfig`: the capabilities `ips` and `mac`.
+/// `runtimeConfig`: the capabilities `ips`, `mac` and `portMappings`.
 #[derive(Debug, Deserialize)]
 struct RuntimeConfig {
     ips: Option<Vec<String>>,
     mac: Option<String>,
+    #[serde(rename = "portMappings")]
+    ports: Option<Vec<PortMapping>>,
+}
+
+/// A published port, which the router checks. containerd begins the names of the fields with capitals.
+#[derive(Debug, Deserialize)]
+struct PortMapping {
+    #[serde(rename = "hostPort", alias = "HostPort")]
+    host_port: i64,
+    #[serde(rename = "containerPort", alias = "ContainerPort")]
+    container_port: i64,
+    #[serde(default, alias = "Protocol")]
+    protocol: String,
+    #[serde(default, rename = "hostIP", alias = "HostIP", alias = "hostIp")]
+    host_ip: String,
+}
+
+impl PortMapping {
+    fn text(&self) -> String {
+        let Self { host_port, container_port, protocol, host_ip } = self;
+        let colon = if host_ip.is_empty() { "" } else { ":" };
+        let protocol = if protocol.is_empty() { "tcp" } else { protocol };
+        format!("{host_ip}{colon}{host_port}:{container_port}/{protocol}")
+    }
 }
 
 /// One attachment that is in use.
@@ -127,6 +151,15 @@ impl NetConf {
     pub(crate) fn mac(&self, argument: Option<&str>) -> Option<String> {
         let asked = self.asked().find_map(|asked| asked.mac.clone().filter(|mac| !mac.is_empty()));
         asked.or_else(|| argument.map(str::to_owned))
+    }
+
+    /// The ports to publish, as the router reads them. Only the runtime can ask for them: `args` may come from the pod's author.
+    pub(crate) fn published_ports(&self) -> Vec<String> {
+        self.runtime_config
+            .iter()
+            .flat_map(|config| config.ports.iter().flatten())
+            .map(PortMapping::text)
+            .collect()
     }
 
     fn asked(&self) -> impl Iterator<Item = &RuntimeConfig> {

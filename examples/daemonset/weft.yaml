@@ -229,17 +229,17 @@ spec:
       expression: "[[dyn(object), dyn(oldObject)], [dyn(oldObject), dyn(object)]]"
   validations:
     - message: weft-kube may change only the node on which its pod runs
-      expression: >-
+      expression: |-
         request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([]) == [object.metadata.name]
     - message: in the metadata of its node, weft-kube may change only the annotation weft.dev/peer
-      expression: >-
+      expression: |-
         variables.pairs.all(pair,
           pair[0].metadata.all(key,
             key in ['annotations', 'managedFields'] || pair[0].metadata[?key] == pair[1].metadata[?key]) &&
           pair[0].metadata.?annotations.orValue({}).all(key,
             key == 'weft.dev/peer' || pair[0].metadata.annotations[?key] == pair[1].metadata.?annotations[?key]))
     - message: in the status of its node, weft-kube may change only the condition NetworkUnavailable
-      expression: >-
+      expression: |-
         variables.pairs.all(pair,
           pair[0].status.all(key, key == 'conditions' || pair[0].status[?key] == pair[1].status[?key]) &&
           pair[0].status.?conditions.orValue([]).all(condition,

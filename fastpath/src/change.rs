@@ -225,6 +225,7 @@ impl Change {
             Self::Set { flag: Flag::Netfilter, .. } => "set the firewall for bridged packets of",
             Self::Set { flag: Flag::AddressGeneration, .. } => "set IPv6 address generation of",
             Self::Set { flag: Flag::RouterAdvertisements, .. } => "set IPv6 router advertisements of",
+            Self::Set { flag: Flag::RoutesLoopback, .. } => "set routing of loopback addresses of",
             Self::Set { flag: Flag::Deaf, .. } => "set ARP and reverse path filter of",
             Self::Set { flag: Flag::StrictSources, .. } => "set the reverse path filter of",
             Self::Set { flag: Flag::Offloads, .. } => "set transmit offloads of",

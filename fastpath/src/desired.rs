@@ -48,6 +48,9 @@ pub struct Desired {
     pub ranges: BTreeSet<IpNet>,
     /// Whether packets between containers pass the host's firewall.
     pub netfilter: bool,
+    /// The bridge carries connections to ports that are published at 127.0.0.1. False leaves the setting as it is, because the
+    /// plugin `portmap` may need it.
+    pub routes_loopback: bool,
     /// The port that leads to the router; None: there must be none.
     pub sleeve: Option<Sleeve>,
     /// The VXLAN devices; None: there must be none.
@@ -90,6 +93,7 @@ impl Desired {
             addresses: BTreeSet::new(),
             ranges: BTreeSet::new(),
             netfilter: false,
+            routes_loopback: false,
             sleeve: None,
             vxlan: None,
             remotes: BTreeMap::new(),
@@ -174,6 +178,7 @@ impl Desired {
             (Flag::RouterAdvertisements, false),
             (Flag::Up, true),
         ]);
+        flags.extend(self.routes_loopback.then_some((Flag::RoutesLoopback, true)));
         flags.extend(self.answers_without_route().then_some((Flag::StrictSources, false)));
         Link {
             mac: Some(self.mac),

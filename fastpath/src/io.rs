@@ -78,7 +78,7 @@ use kernel::Kernel;
 pub use addresses::{AddressChange, AddressMonitor};
 pub use blocking::OtherFirewalls;
 pub use direct::DirectPath;
-pub use firewall::{DropCounts, Firewall, ForwardChains, ForwardReport, check_bridge_netfilter};
+pub use firewall::{DropCounts, Firewall, Flows, ForwardChains, ForwardReport, check_bridge_netfilter};
 pub use monitor::{Monitor, News};
 pub use probe::{ProbeEvent, ProbeSocket};
 pub use surroundings::Surroundings;

@@ -11,6 +11,7 @@
 //! direct                          packets that need no tunnel
 //! filter                          who may send VXLAN to this host
 //! policy                          masquerade, rules for local ports, and the host's FORWARD chain
+//! nat                             published ports, and the ports of the router
 //! isolation                       network policies: which connections containers may have
 //! surroundings                    what we rely on but did not make: settings, routes, room in the kernel's tables
 //! tables problem                  the list of all our nftables tables; what is not as needed, and what helps
@@ -35,6 +36,7 @@ pub mod isolation;
 pub mod link;
 pub mod mac;
 pub mod names;
+pub mod nat;
 pub mod plan;
 pub mod policy;
 pub mod problem;
@@ -54,8 +56,8 @@ pub use error::Error;
 pub use filter::{Filter, FilterChange, FilterState, plan_filter};
 pub use forwarding::{Entry, Forwarding, UplinkPort};
 pub use io::{
-    AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, ForwardChains, ForwardReport,
-    Monitor, News, OtherFirewalls, ProbeEvent, ProbeSocket, Report, Surroundings, Teardown,
+    AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
+    ForwardReport, Monitor, News, OtherFirewalls, ProbeEvent, ProbeSocket, Report, Surroundings, Teardown,
     check_bridge_netfilter,
 };
 pub use isolation::{Isolation, Member};

@@ -111,6 +111,8 @@ pub enum Flag {
     Deaf,
     /// The host drops IPv4 packets from it whose sender it would not reach by it (`rp_filter`).
     StrictSources,
+    /// The host routes packets with loopback addresses by it (`route_localnet`).
+    RoutesLoopback,
     /// The device takes unfinished checksums and oversized segments. Off: the kernel finishes and splits every frame
     /// before it hands it to this device, wherever the frame came from.
     Offloads,
@@ -163,6 +165,7 @@ impl fmt::Display for Flag {
             Self::RouterAdvertisements => "IPv6 router advertisements",
             Self::Deaf => "ignoring the host's IPv4",
             Self::StrictSources => "strict reverse path filter",
+            Self::RoutesLoopback => "routing of loopback addresses",
             Self::Offloads => "transmit offloads",
             Self::Learning => "learning",
             Self::Flood => "flooding",

@@ -18,6 +18,7 @@ use weft_nftables::{Family, ForeignChain, Place, Table, TableChange};
 
 use crate::filter::table_name;
 use crate::names::BridgeName;
+use crate::nat::Nat;
 
 mod arp;
 mod forward;
@@ -43,6 +44,8 @@ pub struct Policy {
     pub masquerade: Option<Masquerade>,
     /// The same for IPv6.
     pub masquerade6: Option<Masquerade>,
+    /// Where connections to the ports of this host lead.
+    pub nat: Nat,
     /// Limits for every local port, and protection of the VXLAN devices; None: neither. This needs the kernel module
     /// `nft_limit`; where it is missing, the locks are refused with it, and can be had with None.
     pub local_ports: Option<LocalPorts>,

@@ -23,6 +23,8 @@ pub enum Part {
     Policies,
     /// Address translation between containers and the outside.
     Translation,
+    /// Published ports, and the protection of the router's own. No container that publishes a port is connected without them.
+    HostPorts,
     /// Our rules in the FORWARD chains of iptables.
     OtherFirewalls,
     /// The chains of other programs that our packets must pass.
@@ -42,6 +44,7 @@ impl Part {
             Self::Bridge | Self::OtherAddresses => "bridge",
             Self::Removal => "detach",
             Self::Fastpath => "fastpath",
+            Self::HostPorts => "ports",
             Self::Direct => "direct",
             Self::Policies => "policies",
             Self::SourceFilter

@@ -9,6 +9,7 @@ use weft_nftables::{Place, Table, TableChange};
 use crate::filter::{self, Filter};
 use crate::isolation::{Isolation, Which};
 use crate::names::BridgeName;
+use crate::nat;
 use crate::policy::{self, Policy};
 use crate::problem::Part;
 
@@ -22,6 +23,9 @@ pub struct OwnTable<'a> {
     /// Its family and name.
     pub place: Place,
     pub(crate) plan: Planner<'a>,
+    /// The table must exist only while another one translates destinations. It makes the kernel track all connections, and a
+    /// host without NAT should not pay for that.
+    pub(crate) only_beside_nat: bool,
 }
 
 /// Lists all tables of a bridge in the order in which they are written, also those that must not exist.
@@ -41,6 +45,10 @@ pub fn tables<'a>(
         table(Part::Translation, policy::masquerade6_place(bridge), |found| {
             policy.plan_masquerade6(bridge, found)
         }),
+        OwnTable {
+            only_beside_nat: policy.masquerade.is_none() && !policy.nat.publishes(),
+            ..table(Part::HostPorts, nat::place(bridge), |found| policy.nat.plan(found))
+        },
         table(Part::PortRules, policy::ports_place(bridge), |found| policy.plan_ports(bridge, found)),
     ]
 }
@@ -50,5 +58,5 @@ fn table<'a>(
     place: Place,
     plan: impl Fn(Option<&Table>) -> Vec<TableChange> + Send + 'a,
 ) -> OwnTable<'a> {
-    OwnTable { part, place, plan: Box::new(plan) }
+    OwnTable { part, place, plan: Box::new(plan), only_beside_nat: false }
 }

@@ -469,6 +469,8 @@ impl Parts {
             offloads: capture == CaptureKind::Vnet,
             sleeve: config.sleeve,
             dns: config.dns,
+            reserved: settings::reserved_ports(config),
+            host_boot: host::boot_id(),
         };
         let (mut node, identity, policies) =
             saved::restore(config, kernel, resources.listen.ip(), store, loaded)?;

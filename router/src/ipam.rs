@@ -25,6 +25,7 @@ pub mod cluster;
 pub mod consensus;
 pub mod contract;
 mod leases;
+mod released;
 mod requests;
 pub mod ring;
 pub mod space;

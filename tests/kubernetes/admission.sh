@@ -33,6 +33,7 @@ eventually() {
 
 # account NAME TOKEN
 account() {
+  echo "Authorization: Bearer $2" >"$1.header"
   cat >"$1.conf" <<END
 {"apiVersion": "v1", "kind": "Config", "current-context": "test",
  "clusters": [{"name": "test", "cluster": {"server": "https://127.0.0.1:6443", "certificate-authority": "$work/apiserver.crt"}}],
@@ -41,9 +42,12 @@ account() {
 END
 }
 
-# These take: ACCOUNT NODE PATCH
-change() { kubectl --kubeconfig "$1.conf" patch node "$2" --subresource status --patch "$3" "${@:4}" 2>&1; }
-is_denied() { [[ $(change "$@" --dry-run=server) == *"weft-kube may change only"* ]]; }
+# These take: ACCOUNT NODE PATCH. (kubectl would read the node first, which weft-kube may not.)
+change() {
+  curl -sS --fail-with-body --max-time 60 --noproxy '*' --cacert apiserver.crt -H "@$1.header" -X PATCH --data "$3" \
+    -H 'Content-Type: application/strategic-merge-patch+json' "https://127.0.0.1:6443/api/v1/nodes/$2/status?${4:-}" 2>&1
+}
+is_denied() { [[ $(change "$@" dryRun=All) == *"weft-kube may change only"* ]]; }
 allowed() { change "$@" >last || fail "$*: $(cat last)"; echo "allowed  $*"; }
 denied() { is_denied "$@" || fail "$*: $(change "$@")"; echo "denied   $*"; }
 

@@ -161,6 +161,7 @@ fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
         mtu: None,
         mac: Some(request.interface.mac.clone()),
         hairpin: true,
+        ports: Vec::new(),
         addresses: vec![request.interface.address.clone()],
         subnet: None,
         gateway: None,

@@ -72,6 +72,7 @@ fn request(call: &Call, conf: &NetConf) -> CniAdd {
         gateway: conf.ipam.gateway.clone(),
         routes: routes.map(|routes| routes.iter().map(cni_route).collect()),
         outward: conf.ip_masq.unwrap_or(true),
+        ports: conf.published_ports(),
         timeout_ms: ADDRESS_TIMEOUT_MS,
         pod: call.arguments.pod.clone(),
         names: call.arguments.container.as_deref().and_then(container_name).into_iter().collect(),

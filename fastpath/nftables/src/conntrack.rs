@@ -61,29 +61,69 @@ fn end(tuple: &[u8], [ipv4, ipv6, port]: [u16; 3]) -> Option<SocketAddr> {
     Some(SocketAddr::new(address, port.map_or(0, |bytes| u16::from_be_bytes(*bytes))))
 }
 
-/// Deletes the stale records in the namespace of the calling thread, and returns how many there were. It reads all records,
-/// so it can block for a long time on a busy host.
-///
-/// # Errors
-/// When the kernel lacks the module `nf_conntrack_netlink`, or refuses. Some records may have been deleted by then.
-pub fn delete_flows(is_stale: impl Fn(&Flow) -> bool) -> io::Result<usize> {
-    let open = |family| Socket::open_subsystem(NFNL_SUBSYS_CTNETLINK, family);
-    // With sockets of their own, records are deleted while the list is read, and need not be kept in memory.
-    let (ipv4, ipv6) = (open(IpVersion::V4.family())?, open(IpVersion::V6.family())?);
-    let (mut deleted, mut failure) = (0, None);
-    open(ALL_FAMILIES)?.list(
-        IPCTNL_MSG_CT_GET,
-        |_| {},
-        |record| {
-            let Some(flow) = Flow::decode(record).filter(&is_stale) else { return };
-            match delete(if flow.client.is_ipv4() { &ipv4 } else { &ipv6 }, record) {
-                Ok(()) => deleted += 1,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {} // It has just expired.
-                Err(error) => failure = Some(error),
-            }
-        },
-    )?;
-    failure.map_or(Ok(deleted), Err)
+/// The connection tracking of one namespace.
+pub struct Conntrack {
+    records: Socket,
+    /// These two delete records while the list is read, so that none has to be kept in memory.
+    ipv4: Socket,
+    ipv6: Socket,
+    chains: Socket,
+}
+
+impl Conntrack {
+    /// Connects to the namespace of the calling thread. That does not switch tracking on.
+    ///
+    /// # Errors
+    /// When the kernel has no netfilter netlink.
+    pub fn open() -> io::Result<Self> {
+        let open = |family| Socket::open_subsystem(NFNL_SUBSYS_CTNETLINK, family);
+        Ok(Self {
+            records: open(ALL_FAMILIES)?,
+            ipv4: open(IpVersion::V4.family())?,
+            ipv6: open(IpVersion::V6.family())?,
+            chains: Socket::open(ALL_FAMILIES)?,
+        })
+    }
+
+    /// Deletes the stale records, and returns how many there were. It reads all records,
+    /// so it can block for a long time on a busy host.
+    ///
+    /// # Errors
+    /// When the kernel lacks the module `nf_conntrack_netlink`, or refuses. Some records may have been deleted by then.
+    pub fn delete(&self, is_stale: impl Fn(&Flow) -> bool) -> io::Result<usize> {
+        let (mut deleted, mut failure) = (0, None);
+        self.records.list(
+            IPCTNL_MSG_CT_GET,
+            |_| {},
+            |record| {
+                let Some(flow) = Flow::decode(record).filter(&is_stale) else { return };
+                match delete(if flow.client.is_ipv4() { &self.ipv4 } else { &self.ipv6 }, record) {
+                    Ok(()) => deleted += 1,
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {} // It has just expired.
+                    Err(error) => failure = Some(error),
+                }
+            },
+        )?;
+        failure.map_or(Ok(deleted), Err)
+    }
+
+    /// Whether a table other than the named one has a chain that can translate destinations.
+    ///
+    /// # Errors
+    /// When the kernel has no nf_tables, or refuses, or the chains change while they are read.
+    pub fn others_translate(&self, own_table: &str) -> io::Result<bool> {
+        let mut found = false;
+        self.chains.list(
+            NFT_MSG_GETCHAIN,
+            |_| {},
+            |message| {
+                let table = text(message, NFTA_CHAIN_TABLE).filter(|table| table != own_table);
+                let base = table.and_then(|table| decode::chain(message, &table)?.1.base);
+                found |= base.is_some_and(|base| base.kind == "nat" && base.hook != Hook::Postrouting as u32);
+            },
+        )?;
+        Ok(found)
+    }
 }
 
 /// Deletes a record, which must have its original tuple: a request without one would delete all records.
@@ -95,22 +135,4 @@ fn delete(socket: &Socket, record: &[u8]) -> io::Result<()> {
             }
         }
     })
-}
-
-/// Whether a table other than the named one has a chain that can translate destinations, in the namespace of the calling thread.
-///
-/// # Errors
-/// When the kernel has no nf_tables, or refuses, or the chains change while they are read.
-pub fn others_translate(own_table: &str) -> io::Result<bool> {
-    let mut found = false;
-    Socket::open(ALL_FAMILIES)?.list(
-        NFT_MSG_GETCHAIN,
-        |_| {},
-        |message| {
-            let table = text(message, NFTA_CHAIN_TABLE).filter(|table| table != own_table);
-            let base = table.and_then(|table| decode::chain(message, &table)?.1.base);
-            found |= base.is_some_and(|base| base.kind == "nat" && base.hook != Hook::Postrouting as u32);
-        },
-    )?;
-    Ok(found)
 }

@@ -6,9 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::encode::{
-    INTERFACE, MILLISECONDS, established_or_related, key, meta_key, payload_base, tracked_key,
-};
+use crate::encode::{INTERFACE, MILLISECONDS, key, known_states, meta_key, payload_base, tracked_key};
 use crate::nat::{self, NatMap, Translation};
 use crate::number::*;
 use crate::table::{
@@ -273,12 +271,12 @@ fn masquerade(data: &[u8]) -> Option<Expression> {
     ours.then_some(Expression::Masquerade)
 }
 
-/// Reads what iptables calls `-m conntrack --ctstate RELATED,ESTABLISHED`. Kernels append padding.
+/// Reads what iptables calls `-m conntrack --ctstate RELATED,ESTABLISHED,DNAT`. Kernels append padding.
 fn established(data: &[u8]) -> Option<Expression> {
     let info = attribute(data, NFTA_MATCH_INFO)?;
     let ours = text(data, NFTA_MATCH_NAME)? == CONNTRACK
         && number(data, NFTA_MATCH_REV) == Some(CONNTRACK_REVISION)
-        && info.get(..CONNTRACK_USED) == established_or_related().get(..CONNTRACK_USED);
+        && info.get(..CONNTRACK_USED) == known_states().get(..CONNTRACK_USED);
     ours.then_some(Expression::Established)
 }
 

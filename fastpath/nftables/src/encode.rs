@@ -412,14 +412,14 @@ fn compare(data: &mut Attributes<'_>, operation: u32, value: &[u8]) {
 fn established(data: &mut Attributes<'_>) {
     data.text(NFTA_MATCH_NAME, CONNTRACK);
     data.number(NFTA_MATCH_REV, CONNTRACK_REVISION);
-    data.put(NFTA_MATCH_INFO, &established_or_related());
+    data.put(NFTA_MATCH_INFO, &known_states());
 }
 
-/// `struct xt_conntrack_mtinfo3` for "state ESTABLISHED or RELATED" and nothing else.
-pub(crate) fn established_or_related() -> [u8; CONNTRACK_LENGTH] {
+/// `struct xt_conntrack_mtinfo3` for "state ESTABLISHED, RELATED or DNAT" and nothing else.
+pub(crate) fn known_states() -> [u8; CONNTRACK_LENGTH] {
     let mut info = [0; CONNTRACK_LENGTH];
     info[146..148].copy_from_slice(&XT_CONNTRACK_STATE.to_ne_bytes());
-    info[150..152].copy_from_slice(&XT_CONNTRACK_ESTABLISHED_OR_RELATED.to_ne_bytes());
+    info[150..152].copy_from_slice(&XT_CONNTRACK_ESTABLISHED_RELATED_DNAT.to_ne_bytes());
     info
 }
 

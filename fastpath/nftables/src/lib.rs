@@ -54,7 +54,7 @@ pub mod words;
 pub use chain::{ForeignChain, FoundChain};
 pub use change::TableChange;
 pub use connection::{Connection, NEWS_GROUPS, OwnTransactions};
-pub use conntrack::{Flow, delete_flows, others_translate};
+pub use conntrack::{Conntrack, Flow};
 pub use error::Error;
 pub use module::request_bridge_netfilter;
 pub use nat::{NatMap, Translation};

@@ -202,7 +202,7 @@ pub(crate) const CONNTRACK_REVISION: u32 = 3;
 pub(crate) const CONNTRACK_LENGTH: usize = 168;
 pub(crate) const CONNTRACK_USED: usize = 162;
 pub(crate) const XT_CONNTRACK_STATE: u16 = 1;
-pub(crate) const XT_CONNTRACK_ESTABLISHED_OR_RELATED: u16 = 1 << 1 | 1 << 2;
+pub(crate) const XT_CONNTRACK_ESTABLISHED_RELATED_DNAT: u16 = 1 << 1 | 1 << 2 | 1 << 7;
 /// `linux/netfilter/xt_physdev.h`.
 pub(crate) const XT_PHYSDEV_OP_BRIDGED: u8 = 4;
 

@@ -261,7 +261,7 @@ pub enum Expression {
         /// Whether a new port follows the address.
         with_port: bool,
     },
-    /// Holds for packets of connections that were accepted before. Written as `iptables` writes it.
+    /// Holds for packets of connections that were accepted before, or whose destination was translated. Written as `iptables` writes it.
     Established,
     /// Something we never write.
     Other(String),

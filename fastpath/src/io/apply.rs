@@ -36,6 +36,8 @@ const LEARNED_LIMIT: u32 = 65_536;
 const INET_CONF: u16 = 1;
 /// `IPV4_DEVCONF_RP_FILTER`.
 pub(super) const RP_FILTER: u16 = 8;
+/// `IPV4_DEVCONF_ROUTE_LOCALNET`.
+const ROUTE_LOCALNET: u16 = 26;
 /// `IPV4_DEVCONF_ARP_NOTIFY`.
 pub(super) const ARP_NOTIFY: u16 = 22;
 
@@ -212,6 +214,9 @@ fn turn(name: &str, flag: Flag, on: bool) -> LinkMessage {
             named(name).arp(!on).append_extra_attribute(filter).build()
         }
         Flag::StrictSources => named(name).append_extra_attribute(devconf(RP_FILTER, u32::from(on))).build(),
+        Flag::RoutesLoopback => {
+            named(name).append_extra_attribute(devconf(ROUTE_LOCALNET, u32::from(on))).build()
+        }
         Flag::Learning => port().learning(on).build(),
         Flag::Flood => port().flood(on).mcast_flood(on).bcast_flood(on).build(),
         Flag::Isolated => port().isolated(on).build(),

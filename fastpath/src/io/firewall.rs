@@ -1,10 +1,11 @@
 //! Reads and writes our tables in the host's firewall. `tables.rs` lists them.
 
+mod flows;
 mod forward;
 
 use std::collections::BTreeMap;
 
-use weft_nftables::{Connection, OwnTransactions, Place, TableChange, TableState};
+use weft_nftables::{Connection, OwnTransactions, Place, Table, TableChange, TableState};
 
 use super::Teardown;
 use crate::error::Error;
@@ -14,6 +15,7 @@ use crate::policy::Policy;
 use crate::problem::Part;
 use crate::tables::{OwnTable, tables};
 
+pub use flows::Flows;
 pub use forward::{ForwardChains, ForwardReport};
 
 /// How many packets were dropped, by chain and reason.
@@ -24,6 +26,8 @@ pub struct Firewall {
     connections: Vec<(Part, Connection)>,
     /// Our rules in the host's FORWARD chains.
     pub forward: ForwardChains,
+    /// The kernel's records of connections.
+    pub flows: Flows,
 }
 
 impl Firewall {
@@ -33,7 +37,7 @@ impl Firewall {
             .into_iter()
             .map(|table| (table.part, Connection::open(table.place).sharing(&own)))
             .collect();
-        Self { connections, forward: ForwardChains::open(bridge) }
+        Self { connections, flows: Flows::open(), forward: ForwardChains::open(bridge) }
     }
 
     fn position(&self, place: &Place) -> Result<usize, Error> {
@@ -55,9 +59,10 @@ impl Firewall {
     /// # Errors
     /// As [`Self::observe`], unless the table is not wanted.
     pub fn plan(&self, table: &OwnTable<'_>) -> Result<Vec<TableChange>, Error> {
+        let plan = self.planner(table);
         match self.observe(&table.place) {
-            Ok(state) => Ok((table.plan)(state.table.as_ref())),
-            Err(_) if (table.plan)(None).is_empty() => Ok(Vec::new()),
+            Ok(state) => Ok(plan(state.table.as_ref())),
+            Err(_) if plan(None).is_empty() => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }
@@ -70,8 +75,19 @@ impl Firewall {
     /// when somebody undoes our changes.
     pub fn converge(&mut self, table: &OwnTable<'_>) -> Result<Vec<TableChange>, Error> {
         let position = self.position(&table.place)?;
+        let plan = self.planner(table);
         let (_, connection) = &mut self.connections[position];
-        Ok(connection.converge(&table.plan)?)
+        let changes = connection.converge(plan)?;
+        if table.part == Part::HostPorts {
+            self.flows.table_changed(&changes);
+        }
+        Ok(changes)
+    }
+
+    /// Returns the function that plans a table, or plans its removal if this host does not need it.
+    fn planner<'a>(&self, table: &'a OwnTable<'a>) -> impl Fn(Option<&Table>) -> Vec<TableChange> + use<'a> {
+        let is_needed = !table.only_beside_nat || self.flows.others_translate(&table.place.name);
+        move |found| if is_needed { (table.plan)(found) } else { Table::plan(None, found, table.place.what) }
     }
 
     /// Returns how many packets the tables of a part have dropped. A chain that is written again begins at zero.

@@ -154,7 +154,7 @@ mod tests {
     fn what_iptables_lists_is_read_and_ours_are_known_by_their_mark() {
         let shown = "-P FORWARD DROP\n\
             -A FORWARD -i weft -m comment --comment \"weft/weft\" -j ACCEPT\n\
-            -A FORWARD -o weft -m conntrack --ctstate RELATED,ESTABLISHED -m comment --comment weft/weft -j ACCEPT\n\
+            -A FORWARD -o weft -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -m comment --comment weft/weft -j ACCEPT\n\
             -A FORWARD -m comment --comment \"weft/weft\" -j ACCEPT\n\
             -A FORWARD -m comment --comment \"weft/other\" -j ACCEPT\n\
             -A FORWARD -i weft -j ACCEPT\n\

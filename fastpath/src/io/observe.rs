@@ -300,6 +300,8 @@ fn read_families(link: &mut Link, message: &LinkMessage, families: &[AfSpecUnspe
                     AfSpecInet::DevConf(conf) => conf.rp_filter == 1,
                     _ => false,
                 });
+                let routes_loopback = |option: &AfSpecInet| matches!(option, AfSpecInet::DevConf(conf) if conf.route_localnet != 0);
+                link.flags.insert(Flag::RoutesLoopback, options.iter().any(routes_loopback));
                 let silent = message.header.flags.contains(LinkFlags::Noarp);
                 link.flags.extend([(Flag::Deaf, strict && silent), (Flag::StrictSources, strict)]);
             }

@@ -5,8 +5,8 @@
 //! the bridge), and the replies to that (out by the bridge). So there are these rules:
 //!
 //! ```text
-//! -i <bridge> -j ACCEPT                                             the first two
-//! -o <bridge> -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT  the replies
+//! -i <bridge> -j ACCEPT                                                  the first two
+//! -o <bridge> -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT  the replies, and published ports
 //! ```
 //!
 //! A plain `-o <bridge>` would open every port of every container to everybody who can route to this host.
@@ -60,7 +60,7 @@ impl fmt::Display for Backend {
 pub enum Accept {
     /// What comes from the bridge.
     FromBridge,
-    /// What goes to the bridge and belongs to a connection that was let through.
+    /// What goes to the bridge and belongs to a connection that was let through, or to a published port.
     Replies,
 }
 
@@ -165,7 +165,7 @@ impl Accept {
         let words = match self {
             Self::FromBridge => vec!["-i", bridge.as_str()],
             Self::Replies => {
-                vec!["-o", bridge.as_str(), "-m", "conntrack", "--ctstate", "RELATED,ESTABLISHED"]
+                vec!["-o", bridge.as_str(), "-m", "conntrack", "--ctstate", "RELATED,ESTABLISHED,DNAT"]
             }
         };
         let end = ["-m", "comment", "--comment", &mark, "-j", "ACCEPT"];

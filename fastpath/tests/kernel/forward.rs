@@ -45,7 +45,7 @@ fn ours() -> Vec<String> {
     let end = "-m comment --comment weft/weft -j ACCEPT";
     vec![
         format!("-A FORWARD -i weft {end}"),
-        format!("-A FORWARD -o weft -m conntrack --ctstate RELATED,ESTABLISHED {end}"),
+        format!("-A FORWARD -o weft -m conntrack --ctstate RELATED,ESTABLISHED,DNAT {end}"),
     ]
 }
 

@@ -44,6 +44,9 @@ pub struct CniAdd {
     pub routes: Option<Vec<CniRoute>>,
     /// Whether the pod's traffic to other networks gets the source address of the host (masquerading).
     pub outward: bool,
+    /// The ports that the pod publishes on its host, each as `[ADDRESS:]HOST_PORT:CONTAINER_PORT/PROTOCOL`.
+    #[serde(default)]
+    pub ports: Vec<String>,
     /// How long to wait for an address.
     pub timeout_ms: u64,
     /// What Kubernetes calls the pod, for the status. Older plugins do not say it.

@@ -6,7 +6,7 @@ use super::{
     Context,
     args::{Attach, Detach},
     error::CliError,
-    resolver::Resolver,
+    resolver::{self, Resolver},
 };
 use crate::exit_code::ExitCode;
 
@@ -43,6 +43,7 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
             ));
         }
     }
+    resolver::remove_orphans();
     context.show(response)
 }
 
@@ -114,6 +115,7 @@ pub(super) fn detach(context: &mut Context<'_>, mut arguments: Detach) -> Result
     {
         resolver.remove();
     }
+    resolver::remove_orphans();
     context.show(response)
 }
 

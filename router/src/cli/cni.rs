@@ -74,7 +74,7 @@ fn install(arguments: &CniInstall, socket: &Path) -> anyhow::Result<Vec<String>>
     }
     let socket = std::path::absolute(socket).context("invalid socket path")?;
     let there = |plugin: &str| [bin_dir].into_iter().chain(&debian).any(|bin| bin.join(plugin).is_file());
-    let wanted = Conflist::new(&socket, there("portmap"), there("bandwidth")).text();
+    let wanted = Conflist::new(&socket, there("bandwidth")).text();
     let path = conf_dir.join(FILE);
     let shown = path.display();
     lines.push(match read_existing(&path).with_context(|| format!("cannot read {shown}"))? {

@@ -1,13 +1,19 @@
 //! The resolver setting of a named network namespace: `/etc/netns/NAME/resolv.conf`, which `ip netns exec NAME` puts in the
 //! place of `/etc/resolv.conf`. With it, programs in the namespace find other containers by name.
+//!
+//! `ip netns delete` leaves the file, and the router may not write to `/etc`. So each `weft attach` and `weft detach` removes
+//! the files of namespaces that are gone.
 
 use std::{
     fs::{self, OpenOptions},
     io::{self, ErrorKind, Write},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use weft_api::{DNS_ADDRESS, DNS_DOMAIN};
+
+use crate::io::host::boot_id;
 
 const NAMESPACES: &str = "/run/netns";
 const SETTINGS: &str = "/etc/netns";
@@ -16,11 +22,37 @@ const FILE: &str = "resolv.conf";
 /// The file of one namespace.
 pub(super) struct Resolver(PathBuf);
 
-/// What the file says. One with any other text belongs to somebody else and is never touched.
+/// What the file says before its [`Origin`]. One with any other text belongs to somebody else and is never touched.
 fn text() -> String {
     format!(
         "# Made by 'weft attach', removed by 'weft detach'.\nnameserver {DNS_ADDRESS}\nsearch {DNS_DOMAIN}\n"
     )
+}
+
+/// Where the name of a namespace was valid, in the last line of its file. Programs can share `/etc` without sharing `/run`, and
+/// must not take each other's namespaces for deleted.
+struct Origin {
+    boot: String,
+    /// The number of the file system that holds the names.
+    device: u64,
+}
+
+impl Origin {
+    fn here() -> Self {
+        Self {
+            boot: boot_id().unwrap_or_default(),
+            device: fs::metadata(NAMESPACES).map_or(0, |found| found.dev()),
+        }
+    }
+
+    fn line(&self) -> String {
+        format!("# Origin: {} {}\n", self.boot, self.device)
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        let (boot, device) = line.strip_prefix("# Origin: ")?.trim_end().split_once(' ')?;
+        Some(Self { boot: boot.to_owned(), device: device.parse().ok()? })
+    }
 }
 
 impl Resolver {
@@ -41,7 +73,7 @@ impl Resolver {
     pub(super) fn write(&self) -> Result<(), String> {
         let directory = self.0.parent().map_or(Ok(()), fs::create_dir_all);
         let made = directory.and_then(|()| OpenOptions::new().write(true).create_new(true).open(&self.0));
-        match made.and_then(|mut file| file.write_all(text().as_bytes())) {
+        match made.and_then(|mut file| file.write_all((text() + &Origin::here().line()).as_bytes())) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => {
                 Err(format!("cannot write {}: {error}", self.0.display()))
             }
@@ -49,9 +81,14 @@ impl Resolver {
         }
     }
 
+    /// Reads where the file was made; `None` if it is not ours.
+    fn origin(&self) -> Option<Origin> {
+        Origin::parse(fs::read_to_string(&self.0).ok()?.strip_prefix(&text())?)
+    }
+
     /// Removes the file if it is ours, and the directories that are empty then.
     pub(super) fn remove(&self) {
-        if fs::read(&self.0).is_ok_and(|found| found == text().as_bytes()) {
+        if self.origin().is_some() {
             let removed = || -> io::Result<()> {
                 fs::remove_file(&self.0)?;
                 self.0.ancestors().skip(1).take(2).try_for_each(fs::remove_dir)
@@ -68,9 +105,45 @@ pub(super) fn remove_all() {
     }
 }
 
+/// Removes the files of namespaces that were deleted without a `weft detach`, or by a reboot.
+pub(super) fn remove_orphans() {
+    remove_orphans_in(Path::new(SETTINGS), Path::new(NAMESPACES), &Origin::here());
+}
+
+fn remove_orphans_in(settings: &Path, namespaces: &Path, here: &Origin) {
+    for entry in fs::read_dir(settings).into_iter().flatten().flatten() {
+        let resolver = Resolver(entry.path().join(FILE));
+        if matches!(namespaces.join(entry.file_name()).try_exists(), Ok(false))
+            && resolver.origin().is_some_and(|made| made.boot != here.boot || made.device == here.device)
+        {
+            resolver.remove();
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_files_of_namespaces_that_are_surely_gone_are_orphans() {
+        let (settings, namespaces) =
+            (crate::io::testing::Directory::new(), crate::io::testing::Directory::new());
+        fs::write(namespaces.path().join("alive"), "").unwrap();
+        for (name, origin, stays) in [
+            ("alive", "now 1", true),
+            ("deleted", "now 1", false),
+            ("rebooted", "before 2", false),
+            ("unseen", "now 2", true),
+            ("edited", "now 1\noptions ndots:2", true),
+        ] {
+            let folder = settings.path().join(name);
+            fs::create_dir(&folder).unwrap();
+            fs::write(folder.join(FILE), format!("{}# Origin: {origin}\n", text())).unwrap();
+            remove_orphans_in(settings.path(), namespaces.path(), &Origin { boot: "now".into(), device: 1 });
+            assert_eq!(folder.exists(), stays, "{name}");
+        }
+    }
 
     #[test]
     fn only_our_own_text_is_removed() {

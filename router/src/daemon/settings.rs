@@ -7,6 +7,7 @@ use std::num::NonZero;
 use anyhow::Context as _;
 use ipnet::IpNet;
 use rand::TryRng as _;
+use weft_fastpath::nat::{HostPort, Protocol, Reserved};
 use weft_fastpath::{Direct, MacAddr};
 use weft_gossip::{BootId, Entropy, Identity, Incarnation, MeshConfig, PeerName, Psk, Target};
 
@@ -57,6 +58,25 @@ pub(super) fn name_server(config: &Config) -> std::io::Result<Option<NameServer>
     let range6 = config.range.and_then(|range| config.ipv6?.of(range)).map(IpNet::V6);
     let zone = || Zone::new(range.into_iter().chain(range6).collect());
     config.dns.then(|| NameServer::spawn(config.bridge.as_str().to_owned(), zone())).transpose()
+}
+
+/// Returns the ports that this router listens on.
+pub(super) fn reserved_ports(config: &Config) -> Reserved {
+    let address = config.listen.filter(|address| !address.is_unspecified());
+    let mesh_port = |protocol, port| HostPort { protocol, address, port };
+    let mut mesh = vec![mesh_port(Protocol::Tcp, config.ports.mesh)];
+    mesh.extend(config.sleeve.then_some(mesh_port(Protocol::Udp, config.ports.mesh)));
+    mesh.extend(config.fastpath.then_some(mesh_port(Protocol::Udp, config.ports.vxlan)));
+    mesh.extend(config.gateway.then_some(mesh_port(Protocol::Udp, config.ports.quic)));
+    let mut local = Vec::new();
+    if let Some(metrics) = config.metrics {
+        local.push(HostPort { protocol: Protocol::Tcp, address: Some(metrics.ip()), port: metrics.port() });
+    }
+    if config.dns {
+        let address = Some(weft_api::DNS_ADDRESS.into());
+        local.extend([Protocol::Tcp, Protocol::Udp].map(|protocol| HostPort { protocol, address, port: 53 }));
+    }
+    Reserved { mesh, local }
 }
 
 /// Returns the VXLAN settings.

@@ -72,6 +72,12 @@ impl Places {
     }
 }
 
+/// Returns the random name that the kernel has given this boot of the host.
+#[must_use]
+pub fn boot_id() -> Option<String> {
+    Some(std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
+}
+
 /// Returns the address that packets to a peer leave from, without sending any.
 #[must_use]
 pub fn address_towards(peer: IpAddr, listen: IpAddr) -> Option<IpAddr> {

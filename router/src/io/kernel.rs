@@ -214,6 +214,9 @@ impl Task {
             locked
                 .map_err(|error| format!("the container cannot be limited to its own addresses: {error}"))?;
         }
+        if self.desired.local.policy.nat.containers.get(&host_end).is_some_and(|own| !own.ports.is_empty()) {
+            self.outcome.problems.check(Part::HostPorts)?;
+        }
         let made = self.fastpath.attach(link, descriptors.netns.as_fd(), descriptors.netlink).await;
         made.map(drop).map_err(|error| error.to_string())
     }

@@ -49,9 +49,15 @@ impl Space {
 
     /// The lowest idle address of a subnet, never its first or last address.
     pub fn lowest_in(&self, subnet: Span) -> Option<u32> {
-        let interior = subnet.interior()?;
-        let run = self.idle.overlapping(RangeInclusive::from(interior)).next()?;
-        Some(interior.first().max(*run.start()))
+        self.usable_in(subnet).next()
+    }
+
+    /// The idle addresses of a subnet in ascending order, without its first and last address.
+    pub fn usable_in(&self, subnet: Span) -> impl Iterator<Item = u32> {
+        subnet.interior().into_iter().flat_map(|interior| {
+            let runs = self.idle.overlapping(RangeInclusive::from(interior));
+            runs.flat_map(move |run| interior.first().max(*run.start())..=interior.last().min(*run.end()))
+        })
     }
 
     /// The addresses to give to a peer that needs some in a subnet: a CIDR block with at most `most` addresses and at most

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::Response;
+use weft_fastpath::nat::Reserved;
 use weft_fastpath::{BridgeName, DefaultRoute, MacAddr};
 use weft_gossip::{Entropy, MeshConfig, PeerName, Psk};
 
@@ -54,6 +55,10 @@ pub struct KernelConfig {
     pub sleeve: bool,
     /// Whether the host has the address of the name server, and containers a route to it.
     pub dns: bool,
+    /// The ports of this router, which no container may publish.
+    pub reserved: Reserved,
+    /// Identifies this boot of the host; `None` if the kernel does not tell.
+    pub host_boot: Option<String>,
 }
 
 /// What does not change while the router runs, and what follows from that alone. All parts of [`Node`](super::Node) have it.

@@ -12,6 +12,7 @@
 mod desired;
 mod pod_names;
 mod pods;
+mod published;
 mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -146,6 +147,7 @@ impl Containers {
             unknown_links: None,
             outputs: VecDeque::new(),
         };
+        containers.end_leases_of_last_boot();
         containers.reclaim_all(now);
         containers
     }
@@ -206,10 +208,15 @@ impl Containers {
         policies_known: bool,
         now: Instant,
     ) {
-        let AttachRequest { key, netns, wiring, addresses, timeout, names, options } = request;
+        let AttachRequest { key, netns, wiring, addresses, timeout, names, mut options } = request;
         if self.attaching.values().any(|other| other.key == key) {
             let text = format!("{} is being attached by another call", key.id);
             return self.reply(call, Err(ApiError::not_now(text)));
+        }
+        if let Some(options) = &mut options
+            && let Err(error) = self.claim_ports(&key, options)
+        {
+            return self.reply(call, Err(error));
         }
         let attaching = Attaching {
             key,

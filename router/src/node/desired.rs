@@ -121,6 +121,7 @@ impl DesiredKernel {
         changed.links |= bridge(&before.links) != bridge(&after.links);
         changed.links |= before.isolation.is_empty() != after.isolation.is_empty();
         changed.settings |= Needs::of(&before.links, &before.policy) != self.needs();
+        changed.links |= before.policy.nat.uses_loopback() != after.policy.nat.uses_loopback();
         let down = after.links.ports.iter().filter(|(_, port)| !port.up);
         changed.down.extend(down.map(|(id, _)| id.clone()));
     }
@@ -197,7 +198,16 @@ impl DesiredKernel {
         let remotes = self.remotes.iter().map(|(peer, remote)| (RemoteId(peer.as_u64()), remote.clone()));
         let inherited = self.inherited.clone();
         let netfilter = !self.local.isolation.is_empty();
-        Desired { vxlan, remotes: remotes.collect(), inherited, netfilter, ..self.local.links.clone() }
+        // Only the source filter keeps containers away from the loopback addresses then.
+        let routes_loopback = guarded && self.local.policy.nat.uses_loopback();
+        Desired {
+            vxlan,
+            routes_loopback,
+            remotes: remotes.collect(),
+            inherited,
+            netfilter,
+            ..self.local.links.clone()
+        }
     }
 
     /// Returns the rules for packets without a tunnel.

@@ -33,7 +33,7 @@ pub struct State {
 }
 
 /// The first bytes of the state, by which another format is recognised.
-const FORMAT: &[u8; 8] = b"weft-st2";
+const FORMAT: &[u8; 8] = b"weft-st3";
 
 /// Why the state cannot be read.
 #[derive(Debug, thiserror::Error)]

@@ -107,6 +107,8 @@ impl Bench {
                 offloads: true,
                 sleeve: true,
                 dns: true,
+                reserved: weft_fastpath::nat::Reserved::default(),
+                host_boot: None,
             },
             version: "test".into(),
             described: BTreeMap::new(),

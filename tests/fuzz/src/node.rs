@@ -70,6 +70,8 @@ fn config() -> NodeConfig {
             offloads: true,
             sleeve: true,
             dns: true,
+            reserved: weft_fastpath::nat::Reserved::default(),
+            host_boot: None,
         },
         version: "fuzzed".into(),
         described: BTreeMap::new(),

@@ -188,6 +188,8 @@ fn node_config(
             offloads: true,
             sleeve: launch.sleeve,
             dns: true,
+            reserved: weft_fastpath::nat::Reserved::default(),
+            host_boot: None,
         },
         version: "simulated".to_owned(),
         described: BTreeMap::new(),

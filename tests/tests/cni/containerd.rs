@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use weft_tests::cni::{Conflist, Holdings, binary, link, network};
+use weft_tests::cni::{Conflist, Holdings, binary, link, network_with};
 use weft_tests::containerd::{Containerd, Pod, PodSpec};
 use weft_tests::{Fabric, Host, deadline, host, scenario};
 
@@ -23,17 +23,13 @@ fn named(name: &str) -> PodSpec {
     PodSpec { name: name.to_owned(), ..PodSpec::default() }
 }
 
-/// A containerd on a host with a router, its pods connected by our plugin with portmap and bandwidth behind it.
+/// A containerd on a host with a router, its pods connected by our plugin with bandwidth behind it.
 fn node(fabric: &Fabric, host: &Host) -> Result<Containerd> {
     let containerd = Containerd::start(fabric, host.name(), host.netns())?;
     link(&containerd.plugins(), &binary()?)?;
-    let mut list = network(host, "1.0.0")?;
-    for plugin in [
-        json!({"type": "portmap", "capabilities": {"portMappings": true}, "snat": true}),
-        json!({"type": "bandwidth", "capabilities": {"bandwidth": true}}),
-    ] {
-        list.plugins.push(plugin.as_object().context("an object")?.clone());
-    }
+    let mut list = network_with(host, "1.0.0", json!({"capabilities": {"portMappings": true}}))?;
+    list.plugins
+        .push(serde_json::from_value(json!({"type": "bandwidth", "capabilities": {"bandwidth": true}}))?);
     containerd.set_network(&list)?;
     Ok(containerd)
 }

@@ -36,7 +36,7 @@ fn the_installed_list_suits_a_recent_runtime_with_and_without_the_plugins_of_deb
                 }
             }
             let list = install(fabric, &host)?;
-            ensure!(list.plugins.len() == if debian { 3 } else { 1 }, "{list:?}");
+            ensure!(list.plugins.len() == if debian { 2 } else { 1 }, "{list:?}");
             // Older versions have no STATUS, so the runtime takes the network for ready.
             if list.cni_version == "1.1.0" {
                 runtime.status(&list).with_context(|| format!("STATUS of {list:?}"))?;

@@ -8,6 +8,8 @@ mod dual_stack;
 mod faults;
 mod hostile;
 mod install;
+mod ports;
+mod reboot;
 mod runtime;
 mod service;
 mod storm;

@@ -19,8 +19,8 @@ const PROXY: &str = "Services are the work of kube-proxy: see that it runs on th
 const PORTS: &str = "kube-proxy opens these ports on every node: see that it runs there, and that no firewall between the \
                      nodes drops TCP 30000 to 32767.";
 
-const HOST_PORTS: &str = "The CNI plugin 'portmap' opens these ports: it must be in /opt/cni/bin on every node and in the \
-                          list in /etc/cni/net.d. 'weft cni install' adds it to the list if it is there.";
+const HOST_PORTS: &str = "The router opens these ports if the list in /etc/cni/net.d gives weft-net the capability \
+                          'portMappings', as 'weft cni install' does. Run 'weft doctor' on the node.";
 
 const NAMES: &str = "See that the pods of the name server run ('kubectl -n kube-system get pods -l k8s-app=kube-dns') and \
                      read their log. If services fail, too, begin with those.";

@@ -1,6 +1,6 @@
 //! The CNI configuration list for container runtimes.
 //!
-//! The text depends on three settings only. So a file is unchanged if it equals one of the few texts that this program
+//! The text depends on two settings only. So a file is unchanged if it equals one of the few texts that this program
 //! can write. A later version that writes another text must still recognise the old one.
 
 use std::path::Path;
@@ -17,57 +17,44 @@ const SOCKET: &str = "/run/weft/weft.sock";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Conflist {
     socket: String,
-    portmap: bool,
     bandwidth: bool,
 }
 
 impl Conflist {
-    /// The list for a router behind `socket`, with the plugins `portmap` and `bandwidth` if they are installed.
-    pub(super) fn new(socket: &Path, portmap: bool, bandwidth: bool) -> Self {
-        Self { socket: socket.display().to_string(), portmap, bandwidth }
+    /// The list for a router behind `socket`, with the plugin `bandwidth` if it is installed.
+    pub(super) fn new(socket: &Path, bandwidth: bool) -> Self {
+        Self { socket: socket.display().to_string(), bandwidth }
     }
 
     /// The text of the file. Runtimes use the highest version that is offered, for all plugins of the list. Ours supports
     /// 1.1.0, but the others of Debian 12 and 13 do not, and with a version that one plugin does not support, the network
     /// never becomes ready.
     pub(super) fn text(&self) -> String {
-        self.text_with(!self.portmap && !self.bandwidth)
-    }
-
-    fn text_with(&self, newest: bool) -> String {
         let mut net = json!({
             "type": "weft-net",
-            "capabilities": { "ips": true, "mac": true },
+            "capabilities": { "ips": true, "mac": true, "portMappings": true },
             "ipam": { "type": "weft-ipam" },
         });
         if self.socket != SOCKET {
             net["socket"] = Value::from(self.socket.clone());
         }
         let mut plugins = vec![net];
-        if self.portmap {
-            plugins.push(json!({ "type": "portmap", "capabilities": { "portMappings": true } }));
-        }
         if self.bandwidth {
             plugins.push(json!({ "type": "bandwidth", "capabilities": { "bandwidth": true } }));
         }
         let mut list = json!({ "cniVersion": "1.0.0", "name": "weft", "plugins": plugins });
-        if newest {
+        if !self.bandwidth {
             // Runtimes that do not support 1.1.0 read `cniVersion` only.
             list["cniVersions"] = json!(["1.0.0", "1.1.0"]);
         }
         format!("{list:#}\n")
     }
 
-    /// Whether this program could have written a text. Earlier versions always offered 1.1.0.
+    /// Whether this program could have written a text.
     pub(super) fn is_ours(text: &str) -> bool {
         let read: Value = serde_json::from_str(text).unwrap_or_default();
         let socket = read["plugins"][0]["socket"].as_str().unwrap_or(SOCKET);
-        [(false, false), (false, true), (true, false), (true, true)].into_iter().any(
-            |(portmap, bandwidth)| {
-                let list = Self::new(Path::new(socket), portmap, bandwidth);
-                [list.text(), list.text_with(true)].iter().any(|ours| ours == text)
-            },
-        )
+        [false, true].into_iter().any(|bandwidth| Self::new(Path::new(socket), bandwidth).text() == text)
     }
 }
 
@@ -78,12 +65,12 @@ mod tests {
     #[test]
     fn any_change_to_the_text_is_noticed() {
         for socket in [SOCKET, "/x/y.sock"] {
-            for (portmap, bandwidth) in [(false, false), (true, false), (true, true)] {
-                let list = Conflist::new(Path::new(socket), portmap, bandwidth);
+            for bandwidth in [false, true] {
+                let list = Conflist::new(Path::new(socket), bandwidth);
                 let text = list.text();
-                assert!(Conflist::is_ours(&text) && Conflist::is_ours(&list.text_with(true)), "{text}");
-                assert_eq!(text.contains("portmap"), portmap);
-                assert_eq!(text.contains("1.1.0"), !portmap, "not every portmap supports it");
+                assert!(Conflist::is_ours(&text), "{text}");
+                assert_eq!(text.contains("bandwidth"), bandwidth);
+                assert_eq!(text.contains("1.1.0"), !bandwidth, "not every bandwidth plugin supports it");
                 for changed in
                     [format!("{text} "), text.replace("weft-net", "weft-nett"), text[1..].to_owned()]
                 {

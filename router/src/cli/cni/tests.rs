@@ -77,11 +77,11 @@ fn an_installation_is_complete_readable_repeatable_and_goes_again() {
 fn other_plugins_are_in_the_chain_only_where_they_exist() {
     let bench = Bench::new();
     bench.install();
-    assert!(!fs::read_to_string(bench.conf()).unwrap().contains("portmap"));
-    fs::write(bench.bin("portmap"), "").unwrap();
+    assert!(!fs::read_to_string(bench.conf()).unwrap().contains("bandwidth"));
+    fs::write(bench.bin("bandwidth"), "").unwrap();
     let lines = bench.install();
     assert!(lines[2].starts_with("updated"), "{lines:?}");
-    assert!(fs::read_to_string(bench.conf()).unwrap().contains("portmap"));
+    assert!(fs::read_to_string(bench.conf()).unwrap().contains("bandwidth"));
 }
 
 #[test]
@@ -93,9 +93,9 @@ fn the_plugin_is_also_where_the_runtimes_of_debian_look_for_it() {
     assert!(!root.join("usr").exists(), "this is another distribution");
     let debian = root.join("usr/lib/cni");
     fs::create_dir_all(&debian).unwrap();
-    fs::write(debian.join("portmap"), "").unwrap();
+    fs::write(debian.join("bandwidth"), "").unwrap();
     bench.install();
-    assert!(fs::read_to_string(bench.conf()).unwrap().contains("portmap"));
+    assert!(fs::read_to_string(bench.conf()).unwrap().contains("bandwidth"));
     for name in ["weft-net", "weft-ipam"] {
         assert_eq!(fs::read_to_string(debian.join(name)).unwrap(), "program");
     }

@@ -26,6 +26,9 @@ pub async fn apply(
     let mut compare_links = changed.links;
     if changed.tables || changed.links {
         write_tables(fastpath, desired, &mut outcome.problems);
+        if let Err(error) = fastpath.firewall.flows.delete_stale(&desired.local.policy.nat).await {
+            tracing::warn!(%error, "connections may outlive their container");
+        }
         compare_links |= outcome.has_vxlan && outcome.problems.of(Part::SourceFilter).is_some();
     }
     // While the VXLAN device is missing, each attempt to make it also writes the entries.

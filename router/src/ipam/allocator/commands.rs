@@ -232,7 +232,7 @@ impl Allocator {
         if self.pause.is_some() {
             return Step::Wait(WaitingFor::Peer("the other owners of addresses after a restart".to_owned()));
         }
-        match self.pool.free.lowest_in(within) {
+        match self.pool.next_free(within) {
             Some(number) => {
                 let address = Ipv4Addr::from(number);
                 self.lease(id, address);

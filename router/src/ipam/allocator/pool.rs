@@ -14,6 +14,7 @@ use crate::ipam::{
     address::Span,
     cluster::{Cluster, Summary},
     leases::Leases,
+    released::Released,
     ring::{BadRing, Ring, Segment},
     space::Space,
 };
@@ -40,6 +41,7 @@ pub(in crate::ipam) struct Pool {
     pub(super) disputed: BTreeSet<u32>,
     /// Owned, not in use, and not in quarantine.
     pub(super) free: Space,
+    released: Released,
     quarantine: Vec<(Span, Instant)>,
 }
 
@@ -66,6 +68,7 @@ impl Pool {
             conflicts: BTreeMap::new(),
             disputed: BTreeSet::new(),
             free: Space::default(),
+            released: Released::default(),
             quarantine: Vec::new(),
         }
     }
@@ -128,6 +131,11 @@ impl Pool {
         }
     }
 
+    /// The free address of a subnet that is given out next.
+    pub(super) fn next_free(&self, subnet: Span) -> Option<u32> {
+        self.released.choose(&self.free, subnet)
+    }
+
     /// Notes that an id uses an address. Returns true if this is the first use of the ring that this peer knows of.
     pub(super) fn lease(&mut self, id: &str, address: Ipv4Addr) -> bool {
         self.leases.insert(id, address);
@@ -147,6 +155,7 @@ impl Pool {
             self.leases.remove(*address);
             let number = u32::from(*address);
             self.disputed.remove(&number);
+            self.released.push(number);
             if self.owns(number) && !self.is_quarantined(Span::single(number)) {
                 self.free.insert(Span::single(number));
             }

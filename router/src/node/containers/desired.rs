@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net};
+use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::{
     ContainerLink, ContainerPort, DefaultRoute, Desired, LocalPorts, Lock, Masquerade, Policy, Sleeve,
 };
@@ -75,6 +76,7 @@ impl Containers {
         Policy {
             masquerade,
             masquerade6,
+            nat: self.nat(),
             local_ports: Some(LocalPorts {
                 name_server: name_server.map(Ipv4Net::addr),
                 ..LocalPorts::default()
@@ -105,6 +107,15 @@ impl Containers {
         let range = self.settings.range.or(exposed.map(Ipv4Net::trunc));
         let range6 = range.and_then(|range| self.settings.ipv6?.of(range));
         (range.map(IpNet::V4).map(masquerade), range6.map(IpNet::V6).map(masquerade))
+    }
+
+    fn nat(&self) -> Nat {
+        let containers = self.connected().filter_map(|attachment| {
+            let ports = self.pods.links.get(&attachment.key).map(|pod| pod.ports.clone()).unwrap_or_default();
+            let target = NatTarget { addresses: self.all_addresses(attachment), ports };
+            Some((self.settings.host_end(&attachment.key)?, target))
+        });
+        Nat { reserved: self.settings.kernel.reserved.clone(), containers: containers.collect() }
     }
 
     /// Returns the addresses that a container may send from; `None` if it was attached with `--no-lock`, because it contains a

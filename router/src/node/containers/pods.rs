@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 use weft_api::{ApiError, CniAdd, CniAttached, CniLease, CniName, CniRoute, PodName, Response};
+use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{ContainerLink, DefaultRoute, MacAddr};
 
-use super::{AttachRequest, Containers, EXPOSE_ID, Output};
+use super::{AttachRequest, Containers, EXPOSE_ID, Output, published};
 use crate::config::Ipv6Addresses;
 use crate::ipam::Command;
 use crate::node::addresses::Purpose;
@@ -36,6 +37,8 @@ pub struct CniJournal {
     pub links: BTreeMap<LinkKey, CniLink>,
     /// The network of each lease, by the id of its addresses.
     pub leases: BTreeMap<String, String>,
+    /// The boot of the host during which the leases were given.
+    pub host_boot: Option<String>,
     /// Whether containers get a way to the outside, because a pod, `weft cni install` or `weft expose` has asked for it.
     pub outward: bool,
 }
@@ -49,6 +52,8 @@ pub struct CniLink {
     pub mtu: Option<u32>,
     /// Whether the bridge may send a frame back to the port that it came from.
     pub hairpin: bool,
+    /// The ports that it publishes on the host.
+    pub ports: Vec<PublishedPort>,
 }
 
 /// All options of a pod. Most are needed only while it is attached.
@@ -65,10 +70,10 @@ pub(in crate::node) struct PodOptions {
 }
 
 impl PodOptions {
-    /// Whether some route needs a gateway and none was given.
+    /// Whether the host needs an address on the bridge: for published ports, or for a route without a gateway.
     pub(super) fn needs_gateway(&self) -> bool {
         let open = |routes: &Vec<(Ipv4Net, Option<Ipv4Addr>)>| routes.iter().any(|(_, by)| by.is_none());
-        self.gateway.is_none() && self.routes.as_ref().is_none_or(open)
+        !self.link.ports.is_empty() || (self.gateway.is_none() && self.routes.as_ref().is_none_or(open))
     }
 
     /// Applies the options to the link of the pod.
@@ -110,6 +115,7 @@ impl AttachRequest {
             network: add.network,
             mtu: add.mtu.filter(|mtu| *mtu != kernel.mtu),
             hairpin: add.hairpin,
+            ports: published::parse(&add.ports, &kernel.reserved)?,
         };
         let group = add.pod.as_ref().map(|pod| pod.namespace.as_str());
         let names: Vec<String> = add.names.iter().map(|name| weft_api::full_name(name, group)).collect();
@@ -193,6 +199,18 @@ impl Containers {
             Err(error) if self.attaching.contains_key(&call) => self.refuse(call, error),
             Err(_) => {} // The call that prepares the host was answered already.
         }
+    }
+
+    /// Checks that no other container has one of the ports of a pod, or is being attached with it.
+    pub(super) fn claim_ports(&self, key: &LinkKey, options: &mut PodOptions) -> Result<(), ApiError> {
+        if options.link.ports.is_empty() {
+            return Ok(());
+        }
+        let waiting = self.attaching.values().filter_map(|one| Some((&one.key, &one.options.as_ref()?.link)));
+        let links: BTreeMap<&LinkKey, &CniLink> = self.pods.links.iter().chain(waiting).collect();
+        let ports = links.into_iter().map(|(key, link)| (key, link.ports.as_slice()));
+        options.link.ports = published::claim(key, &options.link.ports, ports)?;
+        Ok(())
     }
 
     /// Records the options of a pod.
@@ -302,6 +320,17 @@ impl Containers {
     pub(in crate::node) fn release_lease(&mut self, call: CallId, name: &CniName) {
         self.end_lease(&name.lease_id());
         self.reply(call, Ok(done()));
+    }
+
+    /// Ends all leases if the host has rebooted. Their containers are gone, but no runtime says so, and no link of ours shows it.
+    pub(super) fn end_leases_of_last_boot(&mut self) {
+        let Some(boot) = &self.settings.kernel.host_boot else { return };
+        if self.pods.host_boot.replace(boot.clone()).is_some_and(|last| last != *boot) {
+            for id in self.pods.leases.keys().cloned().collect::<Vec<_>>() {
+                tracing::info!(id, "the host has rebooted: the addresses of this container are released");
+                self.end_lease(&id);
+            }
+        }
     }
 
     fn end_lease(&mut self, id: &str) {

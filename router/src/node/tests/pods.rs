@@ -18,6 +18,7 @@ pub(super) fn add(container: &str) -> CniAdd {
         mtu: None,
         mac: None,
         hairpin: true,
+        ports: Vec::new(),
         addresses: Vec::new(),
         subnet: None,
         gateway: None,

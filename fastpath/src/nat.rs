@@ -1,0 +1,93 @@
+//! Destination NAT: the ports that containers publish on their host, and the ports of the router, which nobody may take.
+//!
+//! `nat/port.rs` has the types, `nat/rules.rs` the table, and `nat/stale.rs` finds the connections that contradict the table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use weft_nftables::{Family, Place, Table, TableChange, Translation};
+
+use crate::filter::table_name;
+use crate::names::BridgeName;
+
+mod port;
+mod rules;
+mod stale;
+
+pub use port::{HostPort, Protocol, PublishedPort};
+pub(crate) use stale::Stale;
+
+/// What the table is called in messages.
+const WHAT: &str = "host ports";
+
+/// Where connections to the ports of this host must lead.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Nat {
+    /// The ports of the router.
+    pub reserved: Reserved,
+    /// All containers of this host, by the host end of their link. When one is removed, its connections end.
+    pub containers: BTreeMap<String, NatTarget>,
+}
+
+/// The ports of the router. No address translation on this host may lead their connections elsewhere.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Reserved {
+    /// The ports of the mesh. They are also reserved in what this host sends to others.
+    pub mesh: Vec<HostPort>,
+    /// The ports that only this host and its containers use: names and metrics.
+    pub local: Vec<HostPort>,
+}
+
+/// A container that connections can lead to.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NatTarget {
+    /// Its addresses. Published ports lead to the lowest one of each IP version.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The ports that it publishes. No other container may publish one of them.
+    pub ports: Vec<PublishedPort>,
+}
+
+impl Nat {
+    /// Whether any container publishes a port.
+    pub fn publishes(&self) -> bool {
+        self.containers.values().any(|container| !container.ports.is_empty())
+    }
+
+    /// Whether a container publishes a port at a loopback address of the host.
+    pub fn uses_loopback(&self) -> bool {
+        self.translations()
+            .any(|one| one.to.is_ipv4() && one.address.is_none_or(|address| address.is_loopback()))
+    }
+
+    /// Returns the changes that turn the table in the kernel into the wanted one.
+    pub(crate) fn plan(&self, found: Option<&Table>) -> Vec<TableChange> {
+        let wanted = (*self != Self::default()).then(|| rules::table(self));
+        let count: usize = self.containers.values().map(|container| container.ports.len()).sum();
+        Table::plan(wanted.as_ref().zip(Some(format!("{count} published ports").as_str())), found, WHAT)
+    }
+
+    fn translations(&self) -> impl Iterator<Item = Translation> {
+        self.containers.values().flat_map(NatTarget::translations)
+    }
+}
+
+impl NatTarget {
+    fn translations(&self) -> impl Iterator<Item = Translation> {
+        let ipv4 = self.addresses.iter().find(|address| address.is_ipv4());
+        let ipv6 = self.addresses.iter().find(|address| address.is_ipv6());
+        ipv4.into_iter().chain(ipv6).flat_map(|own| {
+            let ports = self.ports.iter().filter(|port| port.host.has_version_of(*own));
+            ports.map(|PublishedPort { host, container }| Translation {
+                protocol: host.protocol as u8,
+                port: host.port,
+                address: host.single_address(),
+                to: SocketAddr::new(*own, *container),
+            })
+        })
+    }
+}
+
+/// Returns the family and the name of the table that belongs to this bridge.
+pub(crate) fn place(bridge: &BridgeName) -> Place {
+    Place { family: Family::Inet, name: format!("{}/ports", table_name(bridge)), what: WHAT }
+}

@@ -1,0 +1,152 @@
+//! The table for the ports of the host. Only the first packet of a connection passes its chains.
+//!
+//! ```text
+//! table inet weft-<bridge>/ports {                                (the rules for IPv6 are left out)
+//!   chain reserved-in {                                           prerouting, before all other NAT
+//!     tcp dport 6783 fib daddr type local dnat ip to ip daddr     and so on, for each port of the router
+//!   }
+//!   chain reserved-out { … }                                      output: the same, and mesh ports of other hosts
+//!   chain prerouting {
+//!     th dport != @ports accept
+//!     ip daddr 127.0.0.0/8 accept
+//!     iifgroup <ours> fib daddr type local ct label set 126
+//!     fib daddr type local goto published
+//!   }
+//!   chain output { th dport @ports fib daddr type local ct label set 126 goto published }
+//!   chain published {
+//!     ip6 daddr ::1 accept
+//!     dnat ip to meta l4proto . th dport . ip daddr map @one-address4
+//!     ip daddr 127.0.0.0/8 ip daddr != 127.0.0.1 accept
+//!     dnat ip to meta l4proto . th dport map @all-addresses4
+//!   }
+//!   chain postrouting { oifgroup <ours> ct label 126 masquerade fully-random }
+//! }
+//! ```
+//!
+//! **Reserved ports** are translated to themselves. The kernel translates a connection only once, so the rules of `portmap`,
+//! Docker or kube-proxy never see it.
+//!
+//! **Clients** keep their address, unless they are on the bridge or are the host itself. The container would answer those past
+//! the translation, or could not answer them at all (127.0.0.1), so they get the host's address. Network policies judge a
+//! connection between the two translations, and see its real client and server.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use weft_nftables::words::{
+    Hook, IpVersion, accept, destination_port, goto, inside, is, is_protocol, octets, rule, within,
+};
+use weft_nftables::{Chain, Element, Expression, Key, Meta, NatMap, Rule, Set, Table, Tracked};
+
+use super::{HostPort, Nat, Reserved};
+use crate::filter::LOOPBACK;
+use crate::names::GROUP;
+
+/// The lowest priority that the kernel allows a NAT chain.
+const FIRST: i32 = -199;
+/// Just after `NF_IP_PRI_NAT_DST`, so that a container cannot take the ports of services from kube-proxy.
+const AFTER_OTHERS: i32 = -99;
+/// `NF_IP_PRI_NAT_SRC`.
+const SOURCE_NAT: i32 = 100;
+/// The label of connections that get the host's address.
+const HAIRPIN: [u8; 16] = (1_u128 << 126).to_le_bytes();
+const PORTS: &str = "ports";
+const PUBLISHED: &str = "published";
+
+pub(super) fn table(nat: &Nat) -> Table {
+    let Reserved { mesh, local } = &nat.reserved;
+    let inward = mesh.iter().chain(local).flat_map(|port| reserve(*port, to_this_host()));
+    let to_peers = mesh.iter().flat_map(|port| reserve(HostPort { address: None, ..*port }, Vec::new()));
+    let outward = to_peers.chain(local.iter().flat_map(|port| reserve(*port, to_this_host())));
+    let mut chains = vec![
+        ("reserved-in", Hook::Prerouting.nat(FIRST, inward.collect())),
+        ("reserved-out", Hook::Output.nat(FIRST, outward.collect())),
+    ];
+    let mut sets = BTreeMap::new();
+    if nat.publishes() {
+        chains.extend([
+            ("prerouting", prerouting()),
+            ("output", output()),
+            (PUBLISHED, published()),
+            ("postrouting", postrouting()),
+        ]);
+        sets.extend(NatMap::ALL.map(|map| (name(map), map.with(nat.translations()))));
+        let ports = nat.translations().map(|translation| Element::Port(translation.port));
+        sets.insert(PORTS.to_owned(), Set::new(Key::Port, ports.collect()));
+    }
+    Table {
+        flags: 0,
+        chains: chains.into_iter().map(|(name, chain)| (name.to_owned(), chain)).collect(),
+        sets,
+    }
+}
+
+/// Returns the rules that keep the destination of connections to this port, if the condition holds.
+fn reserve(port: HostPort, condition: Vec<Expression>) -> impl Iterator<Item = Rule> {
+    let versions = port.address.map_or(IpVersion::ALL.into(), |address| vec![IpVersion::of(address)]);
+    versions.into_iter().map(move |version| {
+        let mut parts = [version.only(), is_protocol(port.protocol as u8)].concat();
+        parts.extend([destination_port(), is(&port.port.to_be_bytes())]);
+        if let Some(address) = port.single_address() {
+            parts.extend([version.destination(), is(&octets(address))]);
+        }
+        parts.extend_from_slice(&condition);
+        parts.extend([version.destination(), Expression::Dnat { version, with_port: false }]);
+        rule("a port of the router", parts)
+    })
+}
+
+fn prerouting() -> Chain {
+    let to_loopback = [IpVersion::V4.only(), inside(IpVersion::V4.destination(), LOOPBACK)];
+    let rules = vec![
+        accept("not published", vec![destination_port(), Expression::NotIn(PORTS.to_owned())]),
+        accept("only for the host itself", to_loopback.concat()),
+        rule("from a container", [is_ours(Meta::GroupIn), to_this_host(), set_label()].concat()),
+        rule("to this host", [to_this_host(), vec![goto(PUBLISHED)]].concat()),
+    ];
+    Hook::Prerouting.nat(AFTER_OTHERS, rules)
+}
+
+fn output() -> Chain {
+    let parts = [vec![destination_port(), within(PORTS)], to_this_host(), set_label(), vec![goto(PUBLISHED)]];
+    Hook::Output.nat(AFTER_OTHERS, vec![rule("from this host", parts.concat())])
+}
+
+fn published() -> Chain {
+    // No answer could return to ::1. A client that is refused there tries 127.0.0.1 at once.
+    let to_loopback = vec![IpVersion::V6.destination(), is(&Ipv6Addr::LOCALHOST.octets())];
+    let mut rules = vec![accept("cannot leave the host", [IpVersion::V6.only(), to_loopback].concat())];
+    let [one4, one6, all4, all6] = NatMap::ALL.map(|map| rule("to a container", map.translate(&name(map))));
+    // Whoever publishes port 53 must not take the place of the host's resolver at 127.0.0.53.
+    let not_first = vec![IpVersion::V4.destination(), Expression::IsNot(Ipv4Addr::LOCALHOST.octets().into())];
+    let other_loopback = [IpVersion::V4.only(), inside(IpVersion::V4.destination(), LOOPBACK), not_first];
+    rules.extend([one4, one6, accept("another loopback address", other_loopback.concat()), all4, all6]);
+    Chain { base: None, rules }
+}
+
+fn postrouting() -> Chain {
+    let has_label = vec![
+        Expression::Tracked(Tracked::Labels),
+        Expression::Masked(HAIRPIN.into()),
+        Expression::IsNot(vec![0; 16]),
+    ];
+    let parts = [is_ours(Meta::GroupOut), has_label, vec![Expression::Masquerade]];
+    Hook::Postrouting.nat(SOURCE_NAT, vec![rule("answers must pass this host", parts.concat())])
+}
+
+fn name(map: NatMap) -> String {
+    let addresses = if map.by_address { "one-address" } else { "all-addresses" };
+    format!("{addresses}{}", if map.version == IpVersion::V4 { 4 } else { 6 })
+}
+
+fn to_this_host() -> Vec<Expression> {
+    vec![Expression::DestinationKind, Expression::this_host()]
+}
+
+fn is_ours(group: Meta) -> Vec<Expression> {
+    vec![Expression::Meta(group), is(&GROUP.to_ne_bytes())]
+}
+
+fn set_label() -> Vec<Expression> {
+    vec![Expression::Value(HAIRPIN.into()), Expression::Track(Tracked::Labels)]
+}

@@ -1,0 +1,68 @@
+//! Which of the kernel's records of connections must be deleted after a change.
+//!
+//! A record decides for as long as its client keeps sending, whatever the rules say by then. Three kinds do harm:
+//!
+//! 1. Those of a container that has ended. The next container with its address would get their packets.
+//! 2. Those that began while a published port was closed. They would never reach the container.
+//! 3. Those that others led away from a port of the router while our table was missing.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weft_nftables::Flow;
+
+use super::{HostPort, Nat, Protocol, Reserved};
+
+/// Recognises stale records.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Stale {
+    /// The addresses of containers that have ended.
+    ended: BTreeSet<IpAddr>,
+    /// Protocol, port and address of the ports that may have been closed.
+    opened: BTreeSet<(u8, u16, Option<IpAddr>)>,
+    reserved: Reserved,
+}
+
+impl Stale {
+    /// Compares two states; `None` if no record can have become stale. `rewritten` says that the table lacked something.
+    pub(crate) fn between(before: &Nat, after: &Nat, rewritten: bool) -> Option<Self> {
+        let mut stale = Self::default();
+        for (name, container) in &before.containers {
+            let kept = after.containers.get(name).map(|now| &now.addresses);
+            let gone = |address: &&IpAddr| kept.is_none_or(|kept| !kept.contains(address));
+            stale.ended.extend(container.addresses.iter().filter(gone));
+        }
+        if rewritten {
+            // A TCP client that was refused begins a new connection, and one that the host has accepted may stay.
+            let opened = after.translations().filter(|one| one.protocol != Protocol::Tcp as u8);
+            stale.opened = opened.map(|one| (one.protocol, one.port, one.address)).collect();
+            stale.reserved = after.reserved.clone();
+        }
+        (stale != Self::default()).then_some(stale)
+    }
+
+    /// Whether [`Self::contains`] looks at the addresses of the host.
+    pub(crate) fn needs_host_addresses(&self) -> bool {
+        !self.opened.is_empty() || self.reserved != Reserved::default()
+    }
+
+    /// Whether this record is stale on a host with these addresses.
+    pub(crate) fn contains(&self, flow: &Flow, host: &BTreeSet<IpAddr>) -> bool {
+        if self.ended.contains(&flow.client.ip()) || self.ended.contains(&flow.server.ip()) {
+            return true;
+        }
+        let (address, port) = (flow.destination.ip(), flow.destination.port());
+        let to_host = address.is_loopback() || host.contains(&address);
+        if flow.server == flow.destination {
+            return to_host
+                && [None, Some(address)]
+                    .into_iter()
+                    .any(|at| self.opened.contains(&(flow.protocol, port, at)));
+        }
+        let Reserved { mesh, local } = &self.reserved;
+        let has_port = |own: &HostPort| (own.protocol as u8, own.port) == (flow.protocol, port);
+        let to_router = to_host && mesh.iter().chain(local).any(|own| has_port(own) && own.is_at(address));
+        let to_peer = host.contains(&flow.client.ip()) && mesh.iter().any(has_port);
+        to_router || to_peer
+    }
+}

@@ -1,0 +1,390 @@
+//! Published ports, and what nobody gets by publishing one.
+//!
+//! ```text
+//!   pods ── bridge "weft" ── host1 fd99::1 ── underlay ── fd99::9 outside
+//! ```
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+use serde_json::{Value, json};
+use weft_tests::cni::{Attachment, Conflist, Runtime, addresses, network, network_with, runtime};
+use weft_tests::deadline::until_true;
+use weft_tests::{Container, Fabric, Host, Netns, frames, scenario};
+
+const SOON: Duration = Duration::from_secs(20);
+/// How long a packet is waited for that must not arrive.
+const BRIEFLY: Duration = Duration::from_millis(300);
+
+/// A host with a router and a runtime, and another host without either.
+struct Node<'a> {
+    fabric: &'a Fabric,
+    host: Host,
+    outside: Host,
+    runtime: Runtime,
+    list: Conflist,
+}
+
+/// A pod that listens at TCP and UDP port 80.
+struct Pod {
+    container: Container,
+    attachment: Attachment,
+    tcp: TcpListener,
+    udp: UdpSocket,
+}
+
+impl<'a> Node<'a> {
+    fn new(fabric: &'a Fabric) -> Result<Self> {
+        let (mut host, outside) = (fabric.host("host1")?, fabric.host("outside")?);
+        shell(
+            host.netns(),
+            "ip addr add fd99::1/64 dev eth0 nodad; echo 1 >/proc/sys/net/ipv6/conf/all/forwarding",
+        )?;
+        outside.netns().ip("addr add fd99::9/64 dev eth0 nodad")?;
+        launch(&mut host)?;
+        let list =
+            network_with(&host, "1.0.0", json!({"capabilities": {"portMappings": true, "ips": true}}))?;
+        Ok(Self { fabric, runtime: runtime(fabric, &host)?, host, outside, list })
+    }
+
+    fn pod(&self, name: &str, ports: &[Value]) -> Result<Pod> {
+        self.pod_with(name, "portMappings", json!(ports))
+    }
+
+    fn pod_with(&self, name: &str, capability: &str, value: Value) -> Result<Pod> {
+        let mut container = self.fabric.container(name)?;
+        let (tcp, udp) =
+            container.netns().run(|| Ok((TcpListener::bind("[::]:80")?, UdpSocket::bind("[::]:80")?)))?;
+        tcp.set_nonblocking(true)?;
+        let attachment = Attachment::new(name, container.netns()).capability(capability, value);
+        let given = addresses(&self.runtime.add(&self.list, &attachment)?.result)?;
+        container.set_address(given[0].0.to_string().parse()?);
+        Ok(Pod { container, attachment, tcp, udp })
+    }
+
+    fn at(&self, port: u16) -> SocketAddr {
+        (self.host.address(), port).into()
+    }
+}
+
+impl Pod {
+    /// Connects, and returns the address that the pod sees.
+    fn client(&self, from: &Netns, to: SocketAddr) -> Result<IpAddr> {
+        let _stream = from
+            .run(|| Ok(TcpStream::connect_timeout(&to, SOON)?))
+            .with_context(|| format!("from {} to {to}", from.name()))?;
+        let (client, _) =
+            weft_tests::deadline::until("the pod accepts", SOON, || Ok(Some(self.tcp.accept()?.1)))?;
+        Ok(client.ip().to_canonical())
+    }
+}
+
+fn launch(host: &mut Host) -> Result<()> {
+    host.launch(&["--ipv6-prefix", "fd00:32::/96", "--metrics", "127.0.0.1:6782"])?;
+    host.wait_ready().map(drop)
+}
+
+fn port(protocol: &str, number: u16) -> Value {
+    port_at("", protocol, number)
+}
+
+fn port_at(address: &str, protocol: &str, number: u16) -> Value {
+    json!({"hostIP": address, "hostPort": number, "containerPort": 80, "protocol": protocol})
+}
+
+fn shell(netns: &Netns, script: &str) -> Result<()> {
+    netns.execute(Command::new("sh").args(["-ec", script]), "", SOON)?.success(script).map(drop)
+}
+
+fn connects(from: &Netns, to: SocketAddr) -> Result<bool> {
+    from.run(|| Ok(TcpStream::connect_timeout(&to, BRIEFLY).is_ok()))
+}
+
+fn udp(netns: &Netns, address: &str) -> Result<UdpSocket> {
+    netns.run(|| Ok(UdpSocket::bind(address)?))
+}
+
+/// Whether the server gets a datagram. It does not count those that were sent before.
+fn arrives(client: &UdpSocket, to: SocketAddr, server: &UdpSocket) -> Result<bool> {
+    let (sent, mut got) = (rand::random::<[u8; 8]>(), [0; 8]);
+    client.send_to(&sent, to)?;
+    server.set_read_timeout(Some(BRIEFLY))?;
+    while got != sent && server.recv(&mut got).is_ok() {}
+    Ok(got == sent)
+}
+
+#[test]
+fn a_port_is_open_to_everybody_when_add_answers_also_behind_a_chain_that_drops() -> Result<()> {
+    scenario(|fabric| {
+        let node = Node::new(fabric)?;
+        let (host, outside) = (node.host.netns(), node.outside.netns());
+        shell(host, "iptables -P FORWARD DROP; ip6tables -P FORWARD DROP")?;
+        let beside = node.pod("beside", &[])?;
+        let web = node.pod("web", &[port("tcp", 8080)])?;
+        web.client(host, "127.0.0.1:8080".parse()?)?;
+        ensure!(web.client(outside, node.at(8080))? == node.outside.address());
+        for bridged in [0, 1] {
+            shell(
+                host,
+                &format!(
+                    "for f in /proc/sys/net/bridge/*-ip*tables; do [ ! -e $f ] || echo {bridged} >$f; done"
+                ),
+            )?;
+            for from in [outside, host, beside.container.netns(), web.container.netns()] {
+                web.client(from, node.at(8080))?;
+                web.client(from, "[fd99::1]:8080".parse()?)?;
+            }
+        }
+        let direct = (web.container.address(), 80).into();
+        ensure!(web.client(beside.container.netns(), direct)? == beside.container.address());
+        outside.ip(&format!("route add 10.32.0.0/12 via {}", node.host.address()))?;
+        ensure!(!connects(outside, direct)?, "the chain lets in more than the published port");
+        ensure!(!connects(host, "127.0.0.53:8080".parse()?)?, "a pod can replace systemd-resolved");
+        let plan = node.host.expect(&["doctor", "--plan"])?;
+        ensure!(!plan.contains("host ports"), "the table is not read as it was written: {plan}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_port_at_one_address_is_closed_at_all_others() -> Result<()> {
+    scenario(|fabric| {
+        let node = Node::new(fabric)?;
+        let (host, outside) = (node.host.netns(), node.outside.netns());
+        let local = node.pod("local", &[port_at("127.0.0.1", "tcp", 81), port_at("127.0.0.1", "udp", 81)])?;
+        let six = node.pod("six", &[port_at("fd99::1", "tcp", 81), port_at("fd99::9", "tcp", 81)])?;
+        local.client(host, "127.0.0.1:81".parse()?)?;
+        six.client(outside, "[fd99::1]:81".parse()?)?;
+        ensure!(!connects(outside, node.at(81))?);
+        ensure!(!connects(host, "[fd99::9]:81".parse()?)?, "a pod has taken a port of another host");
+        let (to, from) = (frames::mac_of(host, "eth0")?, frames::mac_of(outside, "eth0")?);
+        let source = format!("{}:9", node.outside.address()).parse()?;
+        frames::send_frame(
+            outside,
+            "eth0",
+            &frames::datagram(to, from, source, "127.0.0.1:81".parse()?, b"x"),
+        )?;
+        local.udp.set_read_timeout(Some(BRIEFLY))?;
+        ensure!(local.udp.recv(&mut [0]).is_err(), "a neighbour reaches a port at 127.0.0.1");
+        Ok(())
+    })
+}
+
+#[test]
+fn ports_that_are_taken_or_too_many_are_refused() -> Result<()> {
+    scenario(|fabric| {
+        let node = Node::new(fabric)?;
+        let many = |count: u16| (0..count).map(|number| port("tcp", 10_000 + number)).collect::<Vec<_>>();
+        let first = node.pod("first", &many(2048))?;
+        for (ports, why) in [
+            (many(1), "published by first"),
+            (many(2049), "may have 2048"),
+            (vec![port("udp", 6784)], "the router uses it"),
+            (vec![port("icmp", 1)], "tcp, udp or sctp"),
+        ] {
+            let error = node.pod("second", &ports).err().context(why)?;
+            ensure!(format!("{error:#}").contains(why), "{error:#}");
+        }
+        first.client(node.outside.netns(), node.at(12_047)).map(drop)
+    })
+}
+
+#[test]
+fn a_client_that_keeps_sending_gets_through_after_reloads_and_restarts() -> Result<()> {
+    scenario(|fabric| {
+        let mut node = Node::new(fabric)?;
+        let web = node.pod("web", &[port("udp", 5353)])?;
+        let (to, client) = (node.at(5353), udp(node.outside.netns(), "0.0.0.0:0")?);
+        for reload in [
+            "nft flush ruleset",
+            "nft flush map inet weft-weft/ports all-addresses4",
+            "nft flush table inet weft-weft/ports",
+        ] {
+            shell(node.host.netns(), reload)?;
+            let client = udp(node.outside.netns(), "0.0.0.0:0")?;
+            until_true(reload, SOON, || arrives(&client, to, &web.udp))?;
+        }
+        node.host.kill()?;
+        shell(node.host.netns(), "nft delete table inet weft-weft/ports")?;
+        ensure!(!arrives(&client, to, &web.udp)?);
+        launch(&mut node.host)?;
+        until_true("the port is open again", SOON, || arrives(&client, to, &web.udp)).map(drop)
+    })
+}
+
+#[test]
+fn connections_end_with_their_container_and_go_to_the_next_that_publishes_the_port() -> Result<()> {
+    scenario(|fabric| {
+        let mut node = Node::new(fabric)?;
+        let client = udp(node.outside.netns(), "[::]:7")?;
+        for router_is_away in [false, true] {
+            let old = node.pod("old", &[port("udp", 5353)])?;
+            // The third way in is the answer to a connection that the pod has begun.
+            old.udp.send_to(b"x", (node.outside.address(), 7))?;
+            client.set_read_timeout(Some(SOON))?;
+            let ways = [node.at(5353), "[fd99::1]:5353".parse()?, client.recv_from(&mut [0])?.1];
+            for to in ways {
+                until_true(&format!("{to} leads to the pod"), SOON, || arrives(&client, to, &old.udp))?;
+            }
+            if router_is_away {
+                node.host.kill()?;
+            }
+            node.runtime.del(&node.list, &old.attachment)?;
+            if router_is_away {
+                launch(&mut node.host)?;
+                until_true("the pod is gone", SOON, || Ok(node.host.lookup("old")?.is_none()))?;
+            }
+            let stranger = node.pod_with("stranger", "ips", json!([old.container.address()]))?;
+            for to in ways {
+                ensure!(!arrives(&client, to, &stranger.udp)?, "{to} leads to a stranger");
+            }
+            node.runtime.del(&node.list, &stranger.attachment)?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn policies_judge_the_real_client_of_a_published_port() -> Result<()> {
+    scenario(|fabric| {
+        let node = Node::new(fabric)?;
+        let (web, beside) = (node.pod("web", &[port("tcp", 8080)])?, node.pod("beside", &[])?);
+        let (outside, inside) = (node.outside.netns(), beside.container.netns());
+        for (address, allowed, denied) in
+            [(node.outside.address(), outside, inside), (beside.container.address(), inside, outside)]
+        {
+            let rule =
+                json!({"from": [{"ipBlock": {"cidr": format!("{address}/32")}}], "ports": [{"port": 80}]});
+            let policy = json!({
+                "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "one"},
+                "spec": {"podSelector": {}, "ingress": [rule]},
+            });
+            let file = fabric.home().join("policy.yaml");
+            std::fs::write(&file, policy.to_string())?;
+            node.host.expect(&["policy", "apply", &file.to_string_lossy()])?;
+            web.client(allowed, node.at(8080))?;
+            ensure!(!connects(denied, node.at(8080))?, "{} gets in", denied.name());
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn the_plugin_portmap_still_works_but_takes_no_port_of_the_router() -> Result<()> {
+    scenario(|fabric| {
+        let mut node = Node::new(fabric)?;
+        node.list = network(&node.host, "1.0.0")?;
+        node.list.plugins.push(serde_json::from_value(
+            json!({"type": "portmap", "capabilities": {"portMappings": true}}),
+        )?);
+        let thief = node.pod("thief", &[53, 6782, 6783].map(|number| port("tcp", number)))?;
+        let user = node.pod("user", &[])?;
+        thief.client(node.outside.netns(), node.at(53))?;
+        thief.client(node.host.netns(), "127.0.0.1:53".parse()?)?;
+        for (from, to) in [
+            (node.outside.netns(), node.at(6783)),
+            (node.outside.netns(), "[fd99::1]:6783".parse()?),
+            (node.host.netns(), "127.0.0.1:6782".parse()?),
+            (user.container.netns(), (weft_api::DNS_ADDRESS, 53).into()),
+        ] {
+            until_true(&format!("{to} answers"), SOON, || connects(from, to))?;
+            ensure!(thief.tcp.accept().is_err(), "a pod has taken {to}");
+        }
+        Ok(())
+    })
+}
+
+/// The rules are those that kube-proxy writes for a service with the addresses of nodes as its `externalIPs`.
+#[test]
+fn connections_are_tracked_only_beside_other_nat_which_cannot_divert_the_mesh() -> Result<()> {
+    scenario(|fabric| {
+        let mut node = Node::new(fabric)?;
+        ensure!(connects(node.outside.netns(), node.at(6783))?);
+        shell(node.host.netns(), "! grep -sv '^0$' /proc/sys/net/netfilter/nf_conntrack_count")?;
+        let (ours, peer) = (udp(node.host.netns(), "0.0.0.0:0")?, udp(node.outside.netns(), "0.0.0.0:6783")?);
+        let to_peer = (node.outside.address(), 6783).into();
+        node.host.freeze()?;
+        for rule in ["PREROUTING -p tcp", "OUTPUT -p udp"] {
+            shell(
+                node.host.netns(),
+                &format!("iptables -t nat -A {rule} --dport 6783 -j DNAT --to-destination :9"),
+            )?;
+        }
+        ensure!(!arrives(&ours, to_peer, &peer)? && !connects(node.outside.netns(), node.at(6783))?);
+        node.host.thaw()?;
+        until_true("the peer is reached", SOON, || arrives(&ours, to_peer, &peer))?;
+        until_true("the router is reached", SOON, || connects(node.outside.netns(), node.at(6783))).map(drop)
+    })
+}
+
+#[test]
+fn no_container_sends_to_or_from_a_loopback_address_of_its_host() -> Result<()> {
+    scenario(|fabric| {
+        let node = Node::new(fabric)?;
+        let _web = node.pod("web", &[port("tcp", 8080)])?;
+        let mut evil = fabric.container("evil")?;
+        let own = node.host.attach_with(&mut evil, &["--no-lock"])?;
+        shell(node.host.netns(), "echo 1 >/proc/sys/net/ipv4/conf/all/accept_local")?;
+        let service = udp(node.host.netns(), "0.0.0.0:5000")?;
+        let (bridge, mac) =
+            (frames::mac_of(node.host.netns(), "weft")?, frames::mac_of(evil.netns(), "eth0")?);
+        let frame = |from: Ipv4Addr, to: Ipv4Addr, text: &str| {
+            frames::datagram(
+                bridge,
+                mac,
+                SocketAddrV4::new(from, 9),
+                SocketAddrV4::new(to, 5000),
+                text.as_bytes(),
+            )
+        };
+        let (host, resolver) = (node.host.address(), Ipv4Addr::new(127, 0, 0, 53));
+        let plain = frame(own, Ipv4Addr::LOCALHOST, "to 127.0.0.1");
+        let tagged = [&plain[..12], &[0x81, 0, 0, 0], &plain[12..]].concat();
+        for frame in [
+            plain,
+            tagged,
+            frame(own, resolver, "to 127.0.0.53"),
+            frame(resolver, host, "from 127.0.0.53"),
+            frame(own, host, "honest"),
+        ] {
+            frames::send_frame(evil.netns(), "eth0", &frame)?;
+        }
+        let mut first = [0; 16];
+        service.set_read_timeout(Some(SOON))?;
+        service.recv(&mut first)?;
+        ensure!(first.starts_with(b"honest"), "{}", String::from_utf8_lossy(&first));
+        Ok(())
+    })
+}
+
+/// Many kernels have no SCTP sockets, so the first packet of an association is sent and received as plain IP.
+#[test]
+fn an_sctp_port_is_published() -> Result<()> {
+    scenario(|fabric| {
+        let node = Node::new(fabric)?;
+        let web = node.pod("web", &[port("sctp", 99)])?;
+        shell(node.host.netns(), "echo 0 >/proc/sys/net/netfilter/nf_conntrack_checksum")?;
+        let raw = |netns: &Netns| {
+            netns.run(|| {
+                Ok(UdpSocket::from(socket(
+                    AddressFamily::Inet,
+                    SockType::Raw,
+                    SockFlag::SOCK_CLOEXEC,
+                    SockProtocol::Sctp,
+                )?))
+            })
+        };
+        let (client, server) = (raw(node.outside.netns())?, raw(web.container.netns())?);
+        let header = [0, 9, 0, 99, 0, 0, 0, 0, 0, 0, 0, 0];
+        let init = [1, 0, 0, 20, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1];
+        client.send_to(&[&header[..], &init].concat(), node.at(0))?;
+        let mut packet = [0; 24];
+        server.set_read_timeout(Some(SOON))?;
+        server.recv(&mut packet)?;
+        ensure!(packet.ends_with(&[0, 9, 0, 80]), "{packet:?}");
+        Ok(())
+    })
+}
