@@ -37,10 +37,11 @@ use crate::io::capture::CaptureKind;
 use crate::io::dataplane::{DataplaneConfig, DataplaneHandle};
 use crate::io::dns::NameServer;
 use crate::io::firewall_watch::FirewallWatch;
-use crate::io::host::Places;
+use crate::io::host::{self, Places};
 use crate::io::kernel::{self, Answer, Job};
 use crate::io::probe::Prober;
 use crate::io::store::{self, Loaded, Store, Writer};
+use crate::io::taken_ports::TakenPorts;
 use crate::io::{clock, dataplane, firewalld, journal, signals};
 use crate::node::{
     CallId, Changed, DesiredKernel, Inspection, KernelConfig, KernelReport, Node, Outcome, Output,
@@ -63,18 +64,32 @@ const DIRECTORY_INTERVAL: Duration = Duration::from_secs(30);
 /// # Errors
 /// When it cannot start. The message says why, and everything is as it was before.
 pub fn run(config: Config) -> anyhow::Result<()> {
+    while run_once(config.clone())? == Afterwards::StartAgain {}
+    Ok(())
+}
+
+/// What follows when the router has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Afterwards {
+    Exit,
+    StartAgain,
+}
+
+fn run_once(config: Config) -> anyhow::Result<Afterwards> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let bridge = config.bridge.clone();
         let mut daemon = Daemon::start(config).await?;
         tell_service_manager(NotifyState::Ready);
-        daemon.serve().await;
-        tell_service_manager(NotifyState::Stopping);
+        let afterwards = daemon.serve().await;
+        if afterwards == Afterwards::Exit {
+            tell_service_manager(NotifyState::Stopping);
+        }
         if daemon.leaving {
             firewalld::withdraw(bridge.as_str());
         }
         daemon.end().await;
-        Ok(())
+        Ok(afterwards)
     })
 }
 
@@ -92,6 +107,7 @@ struct Daemon {
     /// Released together with the state.
     claim: Option<BridgeClaim>,
     transport: Transport,
+    taken: TakenPorts,
     data: Option<DataplaneHandle>,
     events: mpsc::Receiver<Event>,
     jobs: mpsc::UnboundedSender<Job>,
@@ -141,7 +157,7 @@ impl Daemon {
             }
         };
         let Parts { node, desired, prober, data, events } = parts;
-        let HostResources { claim, fastpath, transport, servers, listen: _, mtu, kernel_was_clean: _ } =
+        let HostResources { claim, fastpath, transport, servers, listen: _, taken, mtu, kernel_was_clean: _ } =
             resources;
         let places = Places {
             listen: config.listen,
@@ -149,6 +165,7 @@ impl Daemon {
             sleeve: config.sleeve,
             fastpath: config.fastpath,
             gateway: config.gateway,
+            taken,
         };
         let store = Writer::spawn(store).context("cannot start the thread that writes the state")?;
         let name_server = name_server(&config).context("cannot start the name server")?;
@@ -161,6 +178,7 @@ impl Daemon {
             store: Some(store),
             claim: Some(claim),
             transport,
+            taken,
             data,
             events,
             jobs,
@@ -180,7 +198,8 @@ impl Daemon {
         })
     }
 
-    async fn serve(&mut self) {
+    async fn serve(&mut self) -> Afterwards {
+        let mut port_freed = std::pin::pin!(self.taken.freed());
         while !self.done {
             self.handle_timers();
             self.execute();
@@ -207,9 +226,15 @@ impl Daemon {
                 Some(call) = self.calls.recv() => self.handle_calls(call),
                 probe = self.prober.recv() => self.node.handle_probe(probe, clock::now()),
                 state = name_server_state(&mut self.name_server) => self.node.handle_name_server(state),
+                () = &mut port_freed, if !self.leaving => {
+                    tracing::info!("a port of the router is free again: starting anew to use it");
+                    self.save_directory();
+                    return Afterwards::StartAgain;
+                }
                 () = clock::sleep_until(Some(deadline)) => {}
             }
         }
+        Afterwards::Exit
     }
 
     /// Handles expired timers before anything else, so that a busy router still checks in time whether peers are
@@ -472,8 +497,7 @@ impl Parts {
             reserved: settings::reserved_ports(config),
             host_boot: host::boot_id(),
         };
-        let (mut node, identity, policies) =
-            saved::restore(config, kernel, resources.listen.ip(), store, loaded)?;
+        let (mut node, identity, policies) = saved::restore(config, kernel, resources.listen, store, loaded)?;
         let (me, noise_key) = (identity.name(), *identity.noise_key());
         let mut desired = DesiredKernel {
             tunnel: tunnel(config, me),

@@ -26,6 +26,7 @@ pub mod socket;
 pub mod store;
 #[expect(unsafe_code, reason = "socket options and mapped structures; nothing else in this crate is unsafe")]
 mod sys;
+pub mod taken_ports;
 pub mod tap;
 #[cfg(test)]
 pub(crate) mod testing;

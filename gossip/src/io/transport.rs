@@ -92,7 +92,7 @@ enum Writer {
 /// Owns the listeners and all connections of one router.
 pub struct Transport {
     local: SocketAddr,
-    _accepting: Task,
+    accepting: Task,
     reports: Receiver<Report>,
     reporter: Sender<Report>,
     connections: BTreeMap<ConnectionId, Connection>,
@@ -124,7 +124,7 @@ impl Transport {
         let accepting = Task(tokio::spawn(tcp::accept(listener, reporter.clone())));
         Ok(Self {
             local,
-            _accepting: accepting,
+            accepting,
             reports,
             reporter,
             connections: BTreeMap::new(),
@@ -132,6 +132,11 @@ impl Transport {
             closing: Arc::new(()),
             quic,
         })
+    }
+
+    /// Closes the TCP listener. Dials and open connections go on.
+    pub fn stop_listening(&self) {
+        self.accepting.0.abort();
     }
 
     /// The address the TCP listener is bound to.

@@ -79,7 +79,15 @@ fn without_router(error: &ApiError, socket: &Path, places: &Places) -> Result<Ve
         state(&places.state_dir),
     ];
     lines.extend(
-        host::Places { listen: None, ports, sleeve: true, fastpath: false, gateway: false }.free_lines(),
+        host::Places {
+            listen: None,
+            ports,
+            sleeve: true,
+            fastpath: false,
+            gateway: false,
+            taken: Default::default(),
+        }
+        .free_lines(),
     );
     lines.push(host::clock_line());
     Ok(lines)

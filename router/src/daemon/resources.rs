@@ -18,6 +18,7 @@ use crate::io::bridge::BridgeClaim;
 use crate::io::call::Call;
 use crate::io::http::{Api, MetricsServer};
 use crate::io::store::{self, Condition, StoreError};
+use crate::io::taken_ports::TakenPorts;
 use crate::io::udp::Sockets;
 
 /// The capacity of the queue of calls. The servers limit their connections, so it is rarely used.
@@ -29,7 +30,9 @@ pub(super) struct HostResources {
     pub(super) fastpath: Fastpath,
     pub(super) transport: Transport,
     pub(super) servers: LocalServers,
+    /// The address of sleeve, with a spare port if its own is taken.
     pub(super) listen: SocketAddr,
+    pub(super) taken: TakenPorts,
     /// The containers' MTU.
     pub(super) mtu: u32,
     /// Whether the kernel contained nothing of ours before the launch.
@@ -39,24 +42,40 @@ pub(super) struct HostResources {
 impl HostResources {
     /// Acquires everything, or returns why the router cannot run here.
     pub(super) async fn acquire(config: &Config) -> anyhow::Result<Self> {
-        if let Condition::InUse(pid) = store::inspect(&config.state_dir)? {
-            return Err(StoreError::InUse { dir: config.state_dir.clone(), pid }.into());
-        }
-        let servers = LocalServers::bind(config).await?;
+        let taken = match store::inspect(&config.state_dir)? {
+            Condition::InUse(pid) => {
+                return Err(StoreError::InUse { dir: config.state_dir.clone(), pid }.into());
+            }
+            Condition::Empty => TakenPorts::default(),
+            Condition::Sound | Condition::Damaged(_) => TakenPorts::find(config),
+        };
+        let servers = LocalServers::bind(config, taken).await?;
         let claim = BridgeClaim::take(config.bridge.as_str())?;
         let bridge: BridgeName = config.bridge.as_str().parse()?;
         let fastpath = Fastpath::new(bridge.clone())?;
         refuse_overlap(&fastpath, config).await?;
         let mtu = container_mtu(&fastpath, config).await?;
         let kernel_was_clean = fastpath.observe().await?.ours(&bridge).is_empty();
-        let listen =
+        let mut listen =
             SocketAddr::new(config.listen.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), config.ports.mesh);
-        let transport = listen_on(listen, config.gateway.then_some(config.ports.quic)).await?;
+        let spare = SocketAddr::new(listen.ip(), 0);
+        let quic = config.gateway.then_some(if taken.quic.is_some() { 0 } else { config.ports.quic });
+        let transport = listen_on(if taken.mesh.is_some() { spare } else { listen }, quic).await?;
+        if taken.mesh.is_some() {
+            // No filter would keep containers away from a spare port.
+            transport.stop_listening();
+        }
+        if taken.sleeve.is_some() {
+            listen.set_port(Sockets::bind(spare)?.port()?);
+        }
+        for (what, advice) in taken.problems() {
+            tracing::warn!("{what}: {advice}");
+        }
         if config.sleeve {
             // This only checks that the port is free. The data half binds it when the bridge exists.
             Sockets::bind(listen).map(drop).with_context(|| format!("UDP {listen} cannot be bound"))?;
         }
-        Ok(Self { claim, fastpath, transport, servers, listen, mtu, kernel_was_clean })
+        Ok(Self { claim, fastpath, transport, servers, listen, taken, mtu, kernel_was_clean })
     }
 
     /// Removes what a failed launch has made in the kernel, unless an earlier router had left it there.
@@ -78,10 +97,10 @@ pub(super) struct LocalServers {
 }
 
 impl LocalServers {
-    async fn bind(config: &Config) -> anyhow::Result<Self> {
+    async fn bind(config: &Config, taken: TakenPorts) -> anyhow::Result<Self> {
         let api = Api::bind(&config.socket)?;
         let attach = AttachSocket::bind(&config.socket)?;
-        let metrics = match config.metrics {
+        let metrics = match config.metrics.filter(|_| taken.metrics.is_none()) {
             Some(address) => Some(MetricsServer::bind(address, config.bridge.as_str().parse()?).await?),
             None => None,
         };

@@ -13,7 +13,7 @@ use crate::node::{KernelConfig, Node};
 pub(super) fn restore(
     config: &Config,
     kernel: KernelConfig,
-    listen: std::net::IpAddr,
+    listen: std::net::SocketAddr,
     store: &Store,
     loaded: &Loaded,
 ) -> anyhow::Result<(Node, Identity, Attempt)> {
@@ -33,9 +33,10 @@ pub(super) fn restore(
     log_start(config, &node_config, &state);
 
     let attempt = Attempt::begin(store, Part::Directory)?;
+    node_config.carriers.sleeve = config.sleeve.then_some(listen.port());
     node_config.mesh.directory = store.expendable(Part::Directory);
     let mut node = Node::new(node_config, state, clock::now());
-    node.find_own_addresses(|peer| host::address_towards(peer, listen), clock::now());
+    node.find_own_addresses(|peer| host::address_towards(peer, listen.ip()), clock::now());
     left_out.extend(attempt.succeeded()?);
 
     let attempt = Attempt::begin(store, Part::Pods)?;

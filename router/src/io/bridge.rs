@@ -1,7 +1,8 @@
 //! Makes sure that a bridge has only one router, even if a second one has another state directory and socket.
 //!
 //! The claim is an abstract unix socket. Its name belongs to the network namespace, as the bridge does. It leaves no
-//! file behind, and the kernel releases it however the process ends.
+//! file behind, and the kernel releases it however the process ends. But any user can take such a name, so only a
+//! holder that runs as root or as our own user counts as a router.
 
 use std::{
     io,
@@ -13,7 +14,8 @@ use std::{
 };
 
 use nix::sys::socket::{
-    AddressFamily, SockFlag, SockType, UnixAddr, connect, getsockopt, socket, sockopt::PeerCredentials,
+    AddressFamily, SockFlag, SockType, UnixAddr, UnixCredentials, connect, getsockopt, socket,
+    sockopt::PeerCredentials,
 };
 
 /// Why a bridge cannot be claimed.
@@ -40,8 +42,8 @@ pub enum BridgeError {
 /// The claim of this process on a bridge. It is released when dropped.
 #[derive(Debug)]
 pub struct BridgeClaim {
-    /// This never accepts a connection. Others connect only to learn our pid.
-    _name: UnixListener,
+    /// This never accepts a connection. Others connect only to learn our pid. `None` if a stranger has the name.
+    _name: Option<UnixListener>,
 }
 
 impl BridgeClaim {
@@ -55,9 +57,18 @@ impl BridgeClaim {
         let listening =
             SocketAddr::from_abstract_name(&name).and_then(|address| UnixListener::bind_addr(&address));
         match listening {
-            Ok(listener) => Ok(Self { _name: listener }),
+            Ok(listener) => Ok(Self { _name: Some(listener) }),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                let pid = holder(&name).map_or_else(|| "?".to_owned(), |pid| pid.to_string());
+                let is_router =
+                    |holder: &UnixCredentials| [0, UnixCredentials::new().uid()].contains(&holder.uid());
+                let Some(router) = holder(&name).filter(is_router) else {
+                    tracing::warn!(
+                        "another program has the socket @{name}, so a second router on this bridge would not be noticed"
+                    );
+                    return Ok(Self { _name: None });
+                };
+                // The pid is 0 if that router is in another pid namespace.
+                let pid = if router.pid() > 0 { router.pid().to_string() } else { "?".to_owned() };
                 Err(BridgeError::InUse { bridge: bridge.to_owned(), pid })
             }
             Err(reason) => Err(BridgeError::System { bridge: bridge.to_owned(), reason }),
@@ -65,14 +76,12 @@ impl BridgeClaim {
     }
 }
 
-/// Returns the pid of the process that listens there; `None` if it has ended, its queue is full, or it is in another
-/// pid namespace.
-fn holder(name: &str) -> Option<i32> {
+/// Returns who listens there; `None` if nobody does, or if its queue is full.
+fn holder(name: &str) -> Option<UnixCredentials> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let probe = socket(AddressFamily::Unix, SockType::Stream, flags, None).ok()?;
     connect(probe.as_raw_fd(), &UnixAddr::new_abstract(name.as_bytes()).ok()?).ok()?;
-    let pid = getsockopt(&probe, PeerCredentials).ok()?.pid();
-    (pid > 0).then_some(pid)
+    getsockopt(&probe, PeerCredentials).ok()
 }
 
 #[cfg(test)]

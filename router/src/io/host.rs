@@ -8,6 +8,7 @@ use std::{
 
 use weft_api::DoctorLine;
 
+use super::taken_ports::TakenPorts;
 use crate::config::Ports;
 
 /// The first second of 2024. A clock before that was never set.
@@ -29,6 +30,8 @@ pub struct Places {
     pub fastpath: bool,
     /// Whether this is a gateway, which uses the QUIC port.
     pub gateway: bool,
+    /// The ports that the router has to do without.
+    pub taken: TakenPorts,
 }
 
 impl Places {
@@ -44,6 +47,9 @@ impl Places {
     /// Checks the ports of the running router.
     #[must_use]
     pub fn held_lines(&self) -> Vec<DoctorLine> {
+        if self.taken != TakenPorts::default() {
+            return self.taken.lines();
+        }
         let Ports { mesh, vxlan, quic } = self.ports;
         let mut lines = vec![held("TCP", mesh, self.tcp(mesh))];
         if self.sleeve {
@@ -185,7 +191,14 @@ mod tests {
         let port = socket.local_addr().unwrap().port();
         let ports = Ports { mesh: port, vxlan: port, quic: port };
         let listen = Some(Ipv4Addr::LOCALHOST.into());
-        let places = Places { listen, ports, sleeve: true, fastpath: true, gateway: true };
+        let places = Places {
+            listen,
+            ports,
+            sleeve: true,
+            fastpath: true,
+            gateway: true,
+            taken: TakenPorts::default(),
+        };
         let taken = places.udp(port);
         assert_eq!(held("UDP", port, taken).message, format!("UDP {port} is used by this router"));
         let line = free("UDP", port, places.udp(port));

@@ -49,4 +49,5 @@ mod service;
 mod sites;
 mod split;
 mod status;
+mod taken_ports;
 mod terminal;

@@ -1,0 +1,45 @@
+//! While a router restarts, any user of its host can take what it listens on.
+
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsRawFd as _;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, bind, socket};
+use weft_tests::deadline::until_true;
+use weft_tests::traffic::wait_reaches;
+use weft_tests::{host, scenario};
+
+const SOON: Duration = Duration::from_secs(30);
+const ARGUMENTS: [&str; 4] = ["--no-fastpath", "--gateway", "--metrics", "127.0.0.1:6782"];
+
+#[test]
+fn a_router_serves_containers_without_its_ports_and_takes_them_back() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        host::mesh(&mut hosts, &ARGUMENTS)?;
+        let (mut near, mut far) = (fabric.container("near")?, fabric.container("far")?);
+        hosts[1].attach(&mut far)?;
+        hosts[0].terminate()?;
+        let taken = hosts[0].netns().run(|| {
+            let claim = socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
+            bind(claim.as_raw_fd(), &UnixAddr::new_abstract(b"weft-bridge-weft")?)?;
+            let tcp = [TcpListener::bind("0.0.0.0:6783")?, TcpListener::bind("127.0.0.1:6782")?];
+            Ok((claim, tcp, UdpSocket::bind("0.0.0.0:6783")?, UdpSocket::bind("0.0.0.0:6785")?))
+        })?;
+        hosts[0].launch(&ARGUMENTS)?;
+        host::settle(&mut hosts)?;
+        hosts[0].attach(&mut near)?;
+        wait_reaches(near.netns(), far.address(), SOON)?;
+        let doctor = hosts[0].weft(&["doctor"])?.stdout;
+        ensure!(doctor.matches("another program has").count() == 4, "{doctor}");
+
+        drop(taken);
+        let mesh = (hosts[0].address(), 6783).into();
+        until_true("the router listens", SOON, || {
+            hosts[1].netns().run(|| Ok(TcpStream::connect_timeout(&mesh, SOON).is_ok()))
+        })?;
+        host::settle(&mut hosts)?;
+        wait_reaches(far.netns(), near.address(), SOON).map(drop)
+    })
+}
