@@ -40,7 +40,8 @@ impl Needs {
             ranges: links.ranges.clone(),
             addresses: links.addresses.clone(),
             answers_without_route: links.answers_without_route(),
-            forwards: policy.masquerade.as_ref().is_some_and(|masquerade| masquerade.outward),
+            forwards: policy.nat.publishes()
+                || policy.masquerade.as_ref().is_some_and(|masquerade| masquerade.outward),
             forwards6: policy.masquerade6.as_ref().is_some_and(|masquerade| masquerade.outward),
         }
     }
