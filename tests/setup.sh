@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs what building needs and is not there yet, and says so. Debian and its like; elsewhere it names what is missing.
-# `setup.sh test` adds what the tests need, `setup.sh check` the tools of `make check`.
+# `setup.sh test` adds what the tests need, `setup.sh check` the tools of `make check`, `setup.sh kernels` the virtual machine.
 set -euo pipefail
 for_tests=
 [ "${1:-}" != test ] || for_tests=yes
@@ -14,8 +14,11 @@ if [ "$for_tests" ]; then
   # Pods: a real runtime, the reference plugins beside ours (portmap calls iptables), and an image from busybox.
   package_of+=(
     [containerd]=containerd [runc]=runc [jq]=jq [busybox]=busybox-static [iptables]=iptables [prlimit]=util-linux
-    [dockerd]=docker.io [docker-compose]=docker-compose
+    [ethtool]=ethtool [dockerd]=docker.io [docker-compose]=docker-compose
   )
+fi
+if [ "${1:-}" = kernels ]; then
+  package_of+=([qemu-system-x86_64]=qemu-system-x86 [busybox]=busybox-static [depmod]=kmod [xz]=xz-utils)
 fi
 missing=()
 for tool in "${!package_of[@]}"; do

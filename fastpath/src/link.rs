@@ -113,7 +113,7 @@ pub enum Flag {
     StrictSources,
     /// The host routes packets with loopback addresses by it (`route_localnet`).
     RoutesLoopback,
-    /// The device takes unfinished checksums and oversized segments. Off: the kernel finishes and splits every frame
+    /// The device takes unfinished checksums and oversized TCP segments. Off: the kernel finishes and splits every frame
     /// before it hands it to this device, wherever the frame came from.
     Offloads,
     /// Bridge port: the bridge learns from arriving frames which addresses are behind it.

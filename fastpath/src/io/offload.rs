@@ -9,6 +9,18 @@ use std::os::fd::BorrowedFd;
 
 use super::sys;
 
+/// The offloads that "on" means: those that a virtio-net header describes on every supported kernel. The receiving host may
+/// have an older kernel than this one. The kernel finishes all other frames before the router sees them, because
+/// - the header has no form for UDP segments before Linux 6.2, and none for SCTP: such a frame cannot be read;
+/// - it describes TCP inside a tunnel as plain TCP, and SCTP's CRC as an Internet checksum: the receiver would spoil the frame.
+const DESCRIBED: [&str; 5] = [
+    "tx-checksum-ip-generic",
+    "tx-tcp-segmentation",
+    "tx-tcp6-segmentation",
+    "tx-tcp-ecn-segmentation",
+    "tx-tcp-mangleid-segmentation",
+];
+
 /// Whether a feature lets unfinished or oversized frames through.
 fn is_offload(name: &str) -> bool {
     name.starts_with("tx-checksum-")
@@ -16,35 +28,26 @@ fn is_offload(name: &str) -> bool {
         || name.starts_with("tx-") && name.ends_with("-segmentation")
 }
 
-/// Reads whether all offloads that the device has are on, or all off; None if only some are on or it cannot be read.
+/// The offloads that a device can switch, by number, and whether each must be on.
+fn wanted(names: &[String], features: &sys::Features, on: bool) -> Vec<(usize, bool)> {
+    let offloads =
+        names.iter().enumerate().filter(|(at, name)| is_offload(name) && features.available.get(*at));
+    offloads.map(|(at, name)| (at, on && DESCRIBED.contains(&name.as_str()))).collect()
+}
+
+/// Reads whether exactly the [`DESCRIBED`] offloads are on, or none; None for any other choice, or if it cannot be read.
 pub(super) fn read(socket: BorrowedFd<'_>, device: &str) -> Option<bool> {
     let names = sys::feature_names(socket, device).ok()?;
     let features = sys::features(socket, device, names.len()).ok()?;
-    let offloads = |bits: &sys::FeatureBits| {
-        let of_ours = names.iter().enumerate().filter(|(_, name)| is_offload(name)).map(|(at, _)| at);
-        of_ours.filter(|at| bits.get(*at)).collect::<Vec<_>>()
-    };
-    let (available, requested) = (offloads(&features.available), offloads(&features.requested));
-    if offloads(&features.active).is_empty() {
-        Some(false)
-    } else if available.iter().all(|at| requested.contains(at)) {
-        Some(true)
-    } else {
-        None
-    }
+    let is_right = |(at, on)| if on { features.requested.get(at) } else { !features.active.get(at) };
+    [false, true].into_iter().find(|on| wanted(&names, &features, *on).into_iter().all(is_right))
 }
 
-/// Switches all offloads that the device has on or off.
+/// Switches the [`DESCRIBED`] offloads on or off, and all others off.
 pub(super) fn write(socket: BorrowedFd<'_>, device: &str, on: bool) -> io::Result<()> {
     let names = sys::feature_names(socket, device)?;
     let features = sys::features(socket, device, names.len())?;
-    let chosen: Vec<usize> = names
-        .iter()
-        .enumerate()
-        .filter(|(at, name)| is_offload(name) && features.available.get(*at))
-        .map(|(at, _)| at)
-        .collect();
-    sys::set_features(socket, device, names.len(), &chosen, on)
+    sys::set_features(socket, device, names.len(), &wanted(&names, &features, on))
 }
 
 #[cfg(test)]

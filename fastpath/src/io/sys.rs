@@ -81,14 +81,13 @@ pub(super) fn set_features(
     socket: BorrowedFd<'_>,
     device: &str,
     count: usize,
-    chosen: &[usize],
-    on: bool,
+    chosen: &[(usize, bool)],
 ) -> io::Result<()> {
     // struct ethtool_sfeatures: cmd, size, { valid, requested }[size]
     let blocks = count.div_ceil(32);
     let mut words = vec![SET_FEATURES, u32::try_from(blocks).map_err(io::Error::other)?];
     words.resize(2 + 2 * blocks, 0);
-    for feature in chosen.iter().filter(|feature| **feature < count) {
+    for &(feature, on) in chosen.iter().filter(|(feature, _)| *feature < count) {
         let (block, bit) = (2 + 2 * (feature / 32), 1 << (feature % 32));
         words[block] |= bit;
         words[block + 1] |= if on { bit } else { 0 };

@@ -37,7 +37,7 @@ pub trait Capture: Send {
     /// Reads what waits, at most `BATCH` frames, and hands it over. Returns whether there may be more.
     ///
     /// # Errors
-    /// When the interface is gone; the capture is of no further use then.
+    /// When the interface is gone; the capture is of no further use then. No frame causes an error, whatever is in it.
     fn receive(&mut self, take: Take<'_>) -> io::Result<bool>;
 
     /// Sends a frame out of the interface, into the bridge.

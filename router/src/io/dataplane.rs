@@ -105,6 +105,9 @@ struct Machine {
     /// When the first thread wakes up by itself. `None`: not before something happens. If something has to be done earlier, whoever
     /// finds out wakes it.
     wakes_at: Option<Instant>,
+    /// Why a thread has lost its capture. The kernel still gives that thread its share of the flows, so the first thread opens
+    /// all captures again.
+    capture_lost: Option<io::Error>,
 }
 
 impl Shared {
@@ -201,7 +204,7 @@ pub fn spawn(config: DataplaneConfig, events: mpsc::Sender<Event>) -> io::Result
     let (data, counters) = (Dataplane::new(&setup, now()), ShellCounters::default());
     let eventfd = |_| EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC);
     let shared = Arc::new(Shared {
-        machine: Mutex::new(Machine { data, counters, wakes_at: None }),
+        machine: Mutex::new(Machine { data, counters, wakes_at: None, capture_lost: None }),
         tunnels: Tunnels::default(),
         waiting: AtomicUsize::new(0),
         tunnel_full: AtomicU64::new(0),

@@ -69,6 +69,11 @@ impl VnetCapture {
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                // The header cannot describe this frame, and the kernel has dropped it. An empty frame takes its place, so
+                // that it is counted as malformed.
+                Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
+                    self.frames.push((start..start, VnetHeader::default()));
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -80,7 +85,7 @@ impl VnetCapture {
 fn read_frame(socket: &OwnedFd, room: &mut [u8]) -> io::Result<(usize, VnetHeader)> {
     let read = sys::receive(socket, &mut room[..LONGEST - VLAN_TAG])?;
     let Some(header) = room[..read.length].first_chunk() else {
-        return Err(io::ErrorKind::InvalidData.into());
+        return Err(io::Error::from_raw_os_error(libc::EINVAL));
     };
     let (mut vnet, mut end) = (VnetHeader::from_kernel(*header), read.length);
     if let Some((protocol, tag)) = read.vlan.filter(|_| end >= VNET_HEADER + VLAN_AT) {
@@ -90,10 +95,10 @@ fn read_frame(socket: &OwnedFd, room: &mut [u8]) -> io::Result<(usize, VnetHeade
         room[at + 2..at + 4].copy_from_slice(&tag.to_be_bytes());
         end += VLAN_TAG;
         if vnet.flags & NEEDS_CHECKSUM != 0 {
-            vnet.checksum_start += 4;
+            vnet.checksum_start = vnet.checksum_start.saturating_add(4);
         }
         if vnet.segmentation != 0 {
-            vnet.header_length += 4;
+            vnet.header_length = vnet.header_length.saturating_add(4);
         }
     }
     Ok((end, vnet))

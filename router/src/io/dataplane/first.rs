@@ -86,14 +86,13 @@ impl FirstThread {
                     return tracing::error!(%error, "the data half cannot wait for its sockets any more");
                 }
             };
-            if ready.capture_lost {
-                self.lose_captures(&io::Error::from_raw_os_error(libc::ENETDOWN));
-            }
             if ready.wake {
                 self.take_commands();
                 self.take_arrived();
             }
-            if let Err(error) = self.worker.traffic(ready) {
+            self.worker.traffic(ready);
+            let lost = self.worker.access.shared.machine().capture_lost.take();
+            if let Some(error) = lost {
                 self.lose_captures(&error);
             }
             self.worker.access.turn().with(|data, now| {
@@ -236,9 +235,12 @@ impl FirstThread {
     pub(super) fn open_captures(&mut self) -> io::Result<()> {
         let DataplaneConfig { interface, mtu, .. } = &self.config;
         let mut captures = self.kind.open(interface, *mtu, 1 + self.others.len())?.into_iter();
-        (self.worker.capture, self.frames) = (captures.next(), false);
+        let own = captures.next();
+        // What can fail comes first: either every thread gets a capture, or none.
+        let sockets = captures.as_slice().iter().map(|capture| capture.fd().try_clone_to_owned());
+        self.sockets = sockets.collect::<io::Result<_>>()?;
+        (self.worker.capture, self.frames) = (own, false);
         for (other, capture) in self.others.iter().zip(captures) {
-            self.sockets.push(capture.fd().try_clone_to_owned()?);
             // A thread that has ended takes the others with it.
             let _ = other.send(capture);
         }

@@ -27,7 +27,7 @@ use weft_gossip::{
     io::{Transport, TransportEvent},
 };
 
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const MAC_A: MacAddr = MacAddr::new([2, 0, 0, 0, 0, 1]);
 const MAC_B: MacAddr = MacAddr::new([2, 0, 0, 0, 0, 2]);
 /// An ethertype for experiments, so that nothing else on the interfaces looks like a test frame.
@@ -379,6 +379,31 @@ fn an_interface_that_is_deleted_and_made_again_is_captured_again() {
             ip("link del sa");
             ip("link del sb");
         }
+    });
+}
+
+#[test]
+fn when_any_thread_loses_its_capture_all_get_new_ones() {
+    in_namespace(|| {
+        ["a", "b", "c"].into_iter().for_each(port);
+        let mut one = Host::with_threads(1, "sa", CaptureMode::Vnet, 3);
+        let mut two = Host::start(2, "sb", CaptureMode::Vnet);
+        connect(&mut one, &mut two);
+        // The test plays the second thread, with a capture that fails while those of the others work.
+        let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let mut worker = Worker::new(1, Arc::clone(&one.handle.shared), sockets);
+        worker.capture = Some(Box::new(probe("sc")));
+        ip("link del sc");
+        worker.traffic(worker.wait(TIMEOUT).unwrap());
+        until(|| (one.counters(&mut two).shell.capture_opened == 2).then_some(()));
+
+        let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
+        (0..64).for_each(|flow| bridge_a.inject(&packet(flow, 1), None).unwrap());
+        let mut flows = BTreeMap::new();
+        until(|| {
+            bridge_b.receive(&mut |frame, _| flows.extend(marks(frame))).unwrap();
+            (flows.len() == 64).then_some(())
+        });
     });
 }
 

@@ -55,7 +55,7 @@ pub(super) struct Turn<'a> {
 pub(super) struct Ready {
     capture: bool,
     /// The interface of the capture is gone.
-    pub(super) capture_lost: bool,
+    capture_lost: bool,
     /// Another thread wants something.
     pub(super) wake: bool,
     sockets: [bool; 2],
@@ -116,16 +116,19 @@ impl Worker {
                     return tracing::error!(%error, "a data thread cannot wait for its sockets any more");
                 }
             };
-            if ready.capture_lost {
-                self.capture = None;
-            }
-            if ready.wake {
-                self.capture = captures.try_iter().last().or(self.capture.take());
-            }
-            if self.traffic(ready).is_err() {
-                self.capture = None;
+            match captures.try_iter().last() {
+                // `ready` is about the capture that is replaced.
+                Some(capture) => self.capture = Some(capture),
+                None => self.traffic(ready),
             }
         }
+    }
+
+    /// Closes this thread's capture, and tells the first thread.
+    fn lose_capture(&mut self, error: io::Error) {
+        self.capture = None;
+        self.access.shared.machine().capture_lost = Some(error);
+        self.access.shared.wake();
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -163,10 +166,10 @@ impl Worker {
     }
 
     /// Reads in turn from the sockets and the capture that are ready, until they are empty, but at most [`ROUNDS`] times.
-    ///
-    /// # Errors
-    /// When the interface of the capture is gone.
-    pub(super) fn traffic(&mut self, mut ready: Ready) -> io::Result<()> {
+    pub(super) fn traffic(&mut self, mut ready: Ready) {
+        if ready.capture_lost {
+            self.lose_capture(io::Error::from_raw_os_error(libc::ENETDOWN));
+        }
         for _ in 0..ROUNDS {
             let Self { access, sockets, .. } = self;
             let mut counters = ShellCounters::default();
@@ -186,13 +189,15 @@ impl Worker {
                 });
                 drop(turn);
                 self.carry_out(ShellCounters::default());
-                ready.capture = more?;
+                ready.capture = more.unwrap_or_else(|error| {
+                    self.lose_capture(error);
+                    false
+                });
             }
             if !ready.capture && ready.sockets == [false; 2] {
                 break;
             }
         }
-        Ok(())
     }
 
     /// Does what the data half wants done, and tells it what went wrong. `counters` is what was counted before.

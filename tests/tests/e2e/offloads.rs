@@ -1,0 +1,193 @@
+//! Containers leave checksums and segmentation to their network card, for many protocols. All of them must cross sleeve.
+//!
+//! Some kernels are built without GRE, IPIP, Geneve or SCTP; what a kernel lacks is left out. `make e2e-kernel` sets
+//! `WEFT_ALL_PROTOCOLS`, and then nothing may be left out.
+
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::socket::{setsockopt, sockopt};
+use socket2::{Domain, Protocol, Socket, Type};
+use weft_tests::counters::Counters;
+use weft_tests::host::{attach_each, mesh, wait_all_on};
+use weft_tests::traffic::{pattern, wait_reaches};
+use weft_tests::{Container, Host, Netns, scenario};
+
+const LIMIT: Duration = Duration::from_secs(30);
+/// The bytes of each datagram in a large piece of UDP.
+const SEGMENT: u16 = 1200;
+
+/// Plays `body` with a container on each of two encrypting hosts. No router may lose its capture.
+fn on_sleeve(body: impl FnOnce(&mut [Host], &Container, &Container) -> Result<()>) -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        for host in &mut hosts {
+            host.set_secret("a secret of some length");
+            host.set_capture("vnet");
+        }
+        mesh(&mut hosts, &[])?;
+        let containers = attach_each(fabric, &hosts)?;
+        wait_all_on(&hosts, "sleeve")?;
+        wait_reaches(containers[0].netns(), containers[1].address(), LIMIT)?;
+        let lost = |host: &Host| anyhow::Ok(host.log()?.matches("the capture interface is gone").count());
+        let before = lost(&hosts[0])? + lost(&hosts[1])?;
+        body(&mut hosts, &containers[0], &containers[1])?;
+        ensure!(lost(&hosts[0])? + lost(&hosts[1])? == before, "a router has lost its capture");
+        Ok(())
+    })
+}
+
+/// Whether the kernel has a protocol, judged by an attempt to use it.
+fn is_supported<T>(attempt: Result<T>) -> Result<bool> {
+    if std::env::var_os("WEFT_ALL_PROTOCOLS").is_some() { attempt.map(|_| true) } else { Ok(attempt.is_ok()) }
+}
+
+fn ethtool(netns: &Netns, words: &str) -> Result<()> {
+    let outcome = netns.execute(Command::new("ethtool").args(words.split(' ')), "", LIMIT)?;
+    ensure!(outcome.code == 0, "ethtool {words}: {outcome:?}");
+    Ok(())
+}
+
+/// Sends four megabytes over a connection. The sender's router must be able to use every frame, and the receiver's kernel too.
+fn stream(hosts: &[Host], [from, to]: [&Container; 2], address: IpAddr, protocol: Protocol) -> Result<()> {
+    let address = SocketAddr::new(address, 0);
+    let open = || {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(protocol))?;
+        socket.set_read_timeout(Some(LIMIT))?;
+        socket.set_write_timeout(Some(LIMIT))?;
+        Ok(socket)
+    };
+    let (listener, sender) = (to.netns().run(open)?, from.netns().run(open)?);
+    listener.bind(&address.into())?;
+    listener.listen(1)?;
+    sender.connect_timeout(&listener.local_addr()?, LIMIT).context("connect")?;
+    let (mut receiver, _) = TcpListener::from(listener).accept()?;
+    receiver.set_read_timeout(Some(LIMIT))?;
+    let before = hosts.iter().map(Counters::of).collect::<Result<Vec<_>>>()?;
+    let (sent, mut sender) = (pattern(4 << 20), TcpStream::from(sender));
+    let mut arrived = vec![0; sent.len()];
+    let message = if protocol == Protocol::TCP { sent.len() } else { 32 << 10 };
+    std::thread::scope(|scope| {
+        scope.spawn(|| sent.chunks(message).try_for_each(|chunk| sender.write_all(chunk)));
+        receiver.read_exact(&mut arrived).context("the stream stands still")
+    })?;
+    ensure!(arrived == sent, "other bytes have arrived");
+    for (host, before) in hosts.iter().zip(&before) {
+        let mut counted = Counters::of(host)?.since(before);
+        counted.retain(|name, _| {
+            ["malformed", "oversized", "inject-failed"].iter().any(|why| name.contains(why))
+        });
+        ensure!(counted.is_empty(), "{} has dropped frames: {counted:?}", host.name());
+    }
+    Ok(())
+}
+
+/// A socket that hands UDP to its kernel in large pieces (`UDP_SEGMENT`), and the socket that it sends to.
+fn udp_pair(from: &Container, to: &Container, address: IpAddr) -> Result<(UdpSocket, UdpSocket)> {
+    let receiver = to.netns().run(|| Ok(UdpSocket::bind((address, 0))?))?;
+    receiver.set_read_timeout(Some(LIMIT))?;
+    let sender = from.netns().run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+    setsockopt(&sender, sockopt::UdpGsoSegment, &SEGMENT.into())?;
+    sender.connect(receiver.local_addr()?)?;
+    Ok((sender, receiver))
+}
+
+fn udp_in_large_pieces(from: &Container, to: &Container, address: IpAddr) -> Result<()> {
+    let (sender, receiver) = udp_pair(from, to, address)?;
+    let (piece, mut buffer) = (pattern(12_345), [0; 2000]);
+    for _ in 0..20 {
+        sender.send(&piece)?;
+        for datagram in piece.chunks(SEGMENT.into()) {
+            let length = receiver.recv(&mut buffer).context("a datagram is missing")?;
+            ensure!(buffer[..length] == *datagram, "another datagram has arrived");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn udp_and_sctp_in_large_pieces_arrive() -> Result<()> {
+    on_sleeve(|hosts, from, to| {
+        udp_in_large_pieces(from, to, to.address().into())?;
+        let sctp = Protocol::from(libc::IPPROTO_SCTP);
+        if is_supported(Socket::new(Domain::IPV4, Type::STREAM, Some(sctp)).context("SCTP"))? {
+            stream(hosts, [from, to], to.address().into(), sctp).context("SCTP")?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn tcp_and_udp_flow_in_tunnels_between_containers() -> Result<()> {
+    let tunnels = [
+        "vxlan id 7 dstport 4789 udpcsum",
+        "vxlan id 8 dstport 8472 noudpcsum",
+        "geneve id 9",
+        "gre csum",
+        "ipip",
+    ];
+    on_sleeve(|hosts, from, to| {
+        for (number, tunnel) in (0..).zip(tunnels) {
+            let inner = |end| IpAddr::from([192, 168, number, end]);
+            let make = |here: &Container, there: &Container, end| {
+                let remote = there.address();
+                here.netns()
+                    .ip(&format!("link add inner{number} up mtu 1300 type {tunnel} remote {remote}"))?;
+                here.netns().ip(&format!("addr add {}/24 dev inner{number}", inner(end)))
+            };
+            // Weft itself needs VXLAN, so that is never left out.
+            if is_supported(make(from, to, 1))? || tunnel.starts_with("vxlan") {
+                make(to, from, 2)?;
+                stream(hosts, [from, to], inner(2), Protocol::TCP).context(tunnel)?;
+                udp_in_large_pieces(from, to, inner(2)).context(tunnel)?;
+            }
+        }
+        Ok(())
+    })
+}
+
+/// With BIG TCP, a segment may be longer than 64 KiB.
+#[test]
+fn big_tcp_flows() -> Result<()> {
+    on_sleeve(|hosts, from, to| {
+        for (end, (host, container)) in (1..).zip(hosts.iter().zip([from, to])) {
+            host.expect(&["attach", "--no-lock", container.netns().name()])?;
+            container
+                .netns()
+                .run(|| Ok(std::fs::write("/proc/sys/net/ipv6/conf/eth0/disable_ipv6", "0")?))?;
+            container.netns().ip(&format!("addr add fd00:7::{end}/64 dev eth0 nodad"))?;
+        }
+        from.netns().ip("link set eth0 gso_max_size 185000")?;
+        stream(hosts, [from, to], "fd00:7::2".parse()?, Protocol::TCP)
+    })
+}
+
+/// Guides for VPN gateways tell people to switch this on for all interfaces.
+#[test]
+fn packets_that_the_host_has_joined_into_lists_arrive() -> Result<()> {
+    on_sleeve(|hosts, from, to| {
+        let links = weft_tests::kernel::links(hosts[0].netns())?;
+        let port = links.keys().find(|name| name.starts_with("wv")).context("no port")?;
+        ethtool(hosts[0].netns(), &format!("-K {port} gro on rx-gro-list on rx-udp-gro-forwarding on"))?;
+        ethtool(from.netns(), "-K eth0 tso off tx-udp-segmentation off")?;
+        udp_in_large_pieces(from, to, to.address().into())?;
+        stream(hosts, [from, to], to.address().into(), Protocol::TCP)
+    })
+}
+
+/// Linux before 6.2 cannot hand these frames to the router.
+#[test]
+fn an_offload_that_somebody_switches_on_ends_no_capture() -> Result<()> {
+    on_sleeve(|hosts, from, to| {
+        let (sender, _receiver) = udp_pair(from, to, to.address().into())?;
+        // A router that runs would switch it off again.
+        hosts[0].freeze()?;
+        ethtool(hosts[0].netns(), "-K weft-sl tx-udp-segmentation on")?;
+        (0..10).try_for_each(|_| sender.send(&[0; 12_000]).map(drop))?;
+        hosts[0].thaw()?;
+        wait_reaches(from.netns(), to.address(), LIMIT).map(drop)
+    })
+}
