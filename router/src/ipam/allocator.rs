@@ -212,6 +212,11 @@ impl Allocator {
         self.election.own_targets = count;
     }
 
+    /// Sets the incarnation for the next messages, which the mesh may have raised since the start.
+    pub fn set_incarnation(&mut self, incarnation: u64) {
+        self.incarnation = incarnation;
+    }
+
     /// The cluster has an operator. These peers have left it, were removed, or were expelled. From now on, nobody else can give
     /// away the addresses of a peer that is not one of them.
     pub fn set_departed(&mut self, departed: BTreeSet<PeerName>) {

@@ -149,6 +149,7 @@ impl Addresses {
         self.follow_operator(&network.mesh);
         if let Some(allocator) = &mut self.allocator {
             allocator.set_own_targets(network.own_targets());
+            allocator.set_incarnation(network.mesh.incarnation().0);
             let knowledge = network.mesh.peers().map(|peer| {
                 let knowledge = PeerKnowledge {
                     nickname: peer.record.nickname.clone(),

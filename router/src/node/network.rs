@@ -140,6 +140,7 @@ impl Network {
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         self.mesh.handle_timeout(now);
         self.carriers.handle_timeout(now);
+        self.handshakes.set_incarnation(self.mesh.incarnation());
         self.handshakes.handle_timeout(now);
     }
 

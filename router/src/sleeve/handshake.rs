@@ -156,6 +156,12 @@ impl Handshakes {
         }
     }
 
+    /// Sets the incarnation for the next initiations. The mesh raises it when peers remember a higher one, for example after the
+    /// state was restored from a snapshot. Peers would refuse initiations with the old one as repetitions.
+    pub fn set_incarnation(&mut self, incarnation: Incarnation) {
+        self.config.incarnation = incarnation;
+    }
+
     /// Stops trying to reach a peer. What was accepted from it is remembered, so nothing recorded can be used later.
     pub fn forget(&mut self, peer: PeerName) {
         self.attempts.remove(&peer);
