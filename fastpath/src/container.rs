@@ -34,6 +34,9 @@ pub struct ContainerLink {
     pub routes: Vec<(IpNet, Option<IpAddr>)>,
     /// Whether a frame may leave the bridge by the port it came in.
     pub hairpin: bool,
+    /// Whether it is locked to one IPv4 address and to the MAC address that follows from it. Such a lock can be restored
+    /// without the router's state.
+    pub plain_lock: bool,
 }
 
 /// The container's default route for IPv4.
@@ -79,9 +82,17 @@ pub struct StandingLink {
     pub mtu: u32,
     /// The container's first IPv4 address, as it was when the link was made.
     pub address: Option<Ipv4Addr>,
+    /// Whether it was attached with [`ContainerLink::plain_lock`].
+    pub plain_lock: bool,
 }
 
 impl ContainerLink {
+    /// The Ethernet address of the host end; None if the container has no IPv4 address.
+    pub fn host_mac(&self) -> Option<MacAddr> {
+        let IpAddr::V4(address) = self.addresses.first()?.addr() else { return None };
+        Some(MacAddr::facing(address, self.plain_lock))
+    }
+
     /// Checks what can be checked without the kernel, and returns the id of the port.
     ///
     /// # Errors

@@ -352,6 +352,7 @@ impl Fastpath {
                 carrier: seen.carrier,
                 mtu: link.mtu,
                 address: link.mac.and_then(MacAddr::faced),
+                plain_lock: link.mac.is_some_and(MacAddr::faces_plain_lock),
             })
         };
         observed.actual.links.iter().filter_map(standing).collect()

@@ -37,6 +37,9 @@ impl MacAddr {
     /// How the addresses of all VXLAN devices begin.
     pub(crate) const VXLAN_PREFIX: [u8; 2] = [0x06, 0x77];
 
+    /// How the addresses begin that Weft gives to containers.
+    pub(crate) const CONTAINER_PREFIX: [u8; 2] = [0x0a, 0x58];
+
     /// Makes an address from its six octets.
     pub const fn new(octets: [u8; 6]) -> Self {
         Self(octets)
@@ -45,20 +48,26 @@ impl MacAddr {
     /// The address of the container that has this IPv4 address: `0a:58` and its four octets.
     pub const fn from_ip(address: Ipv4Addr) -> Self {
         let [a, b, c, d] = address.octets();
-        Self([0x0a, 0x58, a, b, c, d])
+        Self([Self::CONTAINER_PREFIX[0], Self::CONTAINER_PREFIX[1], a, b, c, d])
     }
 
-    /// The address of the host end of the link of the container with this IPv4 address: `02:58` and its four octets.
-    /// Nobody sends to it. A router that has lost its state reads the container's address from it.
-    pub const fn facing(address: Ipv4Addr) -> Self {
+    /// The address of the host end of the link of the container with this IPv4 address: `02:58` and its four octets, or `02:59`
+    /// if it has no [plain lock](crate::ContainerLink::plain_lock). Nobody sends to it. A router that has lost its state reads both
+    /// facts from it.
+    pub const fn facing(address: Ipv4Addr, plain_lock: bool) -> Self {
         let [a, b, c, d] = address.octets();
-        Self([0x02, 0x58, a, b, c, d])
+        Self([0x02, if plain_lock { 0x58 } else { 0x59 }, a, b, c, d])
+    }
+
+    /// Whether [`MacAddr::facing`] made it for a container with a plain lock.
+    pub const fn faces_plain_lock(self) -> bool {
+        matches!(self.0, [0x02, 0x58, ..])
     }
 
     /// The IPv4 address in an address made by [`MacAddr::facing`].
     pub const fn faced(self) -> Option<Ipv4Addr> {
         match self.0 {
-            [0x02, 0x58, a, b, c, d] => Some(Ipv4Addr::new(a, b, c, d)),
+            [0x02, 0x58 | 0x59, a, b, c, d] => Some(Ipv4Addr::new(a, b, c, d)),
             _ => None,
         }
     }

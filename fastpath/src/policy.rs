@@ -17,10 +17,12 @@ use std::net::Ipv4Addr;
 use weft_nftables::{Family, ForeignChain, Place, Table, TableChange};
 
 use crate::filter::table_name;
+use crate::mac::MacAddr;
 use crate::names::BridgeName;
 use crate::nat::Nat;
 
 mod arp;
+mod delivery;
 mod forward;
 mod lock;
 mod masquerade;
@@ -51,6 +53,8 @@ pub struct Policy {
     pub local_ports: Option<LocalPorts>,
     /// What may come in from single containers, by host end. Other ports may send from any address.
     pub locks: BTreeMap<String, Lock>,
+    /// The MAC addresses of the containers without a lock, by host end.
+    pub unlocked: BTreeMap<String, MacAddr>,
     /// The IPv4 addresses behind this bridge on this host. An ARP request for one of them does not leave by an uplink.
     pub local_addresses: BTreeSet<Ipv4Addr>,
     /// The host's FORWARD chain accepts what our bridge forwards.

@@ -313,7 +313,7 @@ fn dynamic(data: &[u8]) -> Option<Expression> {
             .iter()
             .all(|kind| attribute(data, *kind).is_none());
     match (operation, attribute(data, NFTA_DYNSET_EXPR)) {
-        (NFT_DYNSET_OP_ADD, None) if plain => Some(Expression::Remember(set)),
+        (NFT_DYNSET_OP_UPDATE, None) if plain => Some(Expression::Remember(set)),
         (NFT_DYNSET_OP_UPDATE, Some(inner)) if plain => Some(Expression::Above(set, above(inner)?)),
         _ => None,
     }

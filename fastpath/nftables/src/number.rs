@@ -164,7 +164,6 @@ pub(crate) const NFT_CT_LABELS: u32 = 13;
 pub(crate) const NFT_CT_SRC_IP: u32 = 19;
 pub(crate) const NFT_CT_SRC_IP6: u32 = 21;
 pub(crate) const NFT_LOOKUP_F_INV: u32 = 1;
-pub(crate) const NFT_DYNSET_OP_ADD: u32 = 0;
 pub(crate) const NFT_DYNSET_OP_UPDATE: u32 = 1;
 pub(crate) const NFT_LIMIT_PKTS: u32 = 0;
 pub(crate) const NFT_LIMIT_F_INV: u32 = 1;

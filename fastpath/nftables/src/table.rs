@@ -234,7 +234,7 @@ pub enum Expression {
     /// Holds when packets with the key that was taken come more often than this. The kernel keeps a counter for each key
     /// in the set, which must be dynamic.
     Above(String, Limit),
-    /// Puts the key that was taken into the set, which must be dynamic.
+    /// Puts the key that was taken into the set, which must be dynamic. If it is there already, its timeout starts again.
     Remember(String),
     /// Counts the packet.
     Counter,

@@ -14,12 +14,10 @@
 //! existed before is never removed because of a failure. What was changed on its host end is changed back.
 
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use std::time::Duration;
 
-use ipnet::IpNet;
 use netlink_packet_route::link::LinkAttribute;
 use nix::sys::stat::fstat;
 use rtnetlink::LinkUnspec;
@@ -34,7 +32,6 @@ use crate::container::{Attached, ContainerLink};
 use crate::desired::ContainerPort;
 use crate::error::Error;
 use crate::link::{Kind, Link};
-use crate::mac::MacAddr;
 use crate::names::BridgeName;
 use crate::plan;
 
@@ -59,6 +56,7 @@ pub(super) async fn attach(
 
     let host_end = bridge.host_end(&port);
     let wanted = ContainerPort { mtu: link.mtu, up: true, hairpin: link.hairpin }.link(bridge, &port);
+    let wanted = Link { mac: link.host_mac(), ..wanted };
     let observed = observe::pair(kernel, bridge, &host_end).await?;
     bridge_stands(&observed, bridge)?;
     plan::check(&host_end, &wanted, &observed.actual)?;
@@ -149,9 +147,7 @@ async fn make(
     // If the router crashes now, the bridge tells whose link it is: the alias can only be written afterwards.
     near.attributes
         .extend(observed.seen.get(bridge.as_str()).map(|seen| LinkAttribute::Controller(seen.index)));
-    if let Some(IpAddr::V4(address)) = link.addresses.first().map(IpNet::addr) {
-        near.attributes.push(LinkAttribute::Address(MacAddr::facing(address).octets().to_vec()));
-    }
+    near.attributes.extend(link.host_mac().map(|mac| LinkAttribute::Address(mac.octets().to_vec())));
     // Noted before the request, so that it is undone even if the call is dropped while the kernel works.
     undo.done.push(Change::CreatePair { link: host_end.to_owned(), peer: link.ifname.clone() });
     let object = format!("container link {} and {} inside", host_end, link.ifname);

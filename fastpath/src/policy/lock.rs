@@ -96,8 +96,8 @@ pub(super) const ARP_FORM: [u8; 6] = [0, 1, 8, 0, 6, 4];
 /// Why neighbour discovery is dropped.
 const FORGED_NEIGHBOUR: &str = "neighbour discovery in another's name";
 
-const PORTS: &str = "ports";
-const MACS: &str = "macs";
+pub(super) const PORTS: &str = "ports";
+pub(super) const MACS: &str = "macs";
 const ADDRESSES4: &str = "addresses4";
 const ADDRESSES6: &str = "addresses6";
 

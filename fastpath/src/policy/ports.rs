@@ -5,7 +5,7 @@
 //!   set flooding   { type ifname; flags dynamic,timeout }                 ports that send broadcasts
 //!   set newcomers  { type ifname; flags dynamic,timeout }                 ports from which new addresses come
 //!   set senders    { type ifname . ether_addr; flags dynamic,timeout }    addresses that frames came from
-//!   (and the sets of `lock`, `arp` and `questions`)
+//!   (and the sets of `lock`, `arp`, `delivery` and `questions`)
 //!
 //!   chain prerouting {
 //!     type filter hook prerouting priority -300; policy accept;
@@ -18,9 +18,10 @@
 //!     (two rules for locked ports, see `lock`)
 //!     iifname . ether saddr @senders accept
 //!     update @newcomers { iifname limit rate over 26/minute burst 128 packets } counter drop
-//!     add @senders { iifname . ether saddr }
+//!     update @senders { iifname . ether saddr }
+//!     (one rule of `delivery`)
 //!   }
-//!   (and the chains of the locks, and the chain `postrouting`, see `arp`)
+//!   (and the chains of the locks, and the chain `postrouting`, see `delivery` and `arp`)
 //! }
 //! ```
 //!
@@ -39,7 +40,7 @@ use weft_nftables::words::{Hook, accept, drop, link, rule};
 use weft_nftables::{Expression, Header, Key, Limit, Meta, Rule, Set, Table};
 
 use super::{LocalPorts, Policy};
-use super::{arp, lock, questions};
+use super::{arp, delivery, lock, questions};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, GROUP};
 
@@ -69,6 +70,7 @@ pub(super) fn table(bridge: &BridgeName, policy: &Policy) -> Table {
     let mut sets = lock::sets(&policy.locks);
     sets.insert(arp::LOCAL.to_owned(), arp::set(&policy.local_addresses));
     let mut input = Vec::new();
+    sets.extend(delivery::sets(&policy.unlocked));
     if let Some(limits) = limits {
         rules.extend(senders(limits));
         let ports = |timeout| Set::dynamic(Key::Interface, timeout, PORTS_LIMIT);
@@ -81,10 +83,13 @@ pub(super) fn table(bridge: &BridgeName, policy: &Policy) -> Table {
         }
     }
     input.push(lock::reserved());
+    rules.push(delivery::remember_sender());
     let mut chains = lock::chains();
+    chains.extend([delivery::chain()]);
+    let leaving = [vec![delivery::entrance(bridge)], arp::rules(bridge)].concat();
     chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, rules));
     chains.insert("input".to_owned(), Hook::Input.filter(PRIORITY, input));
-    chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, arp::rules(bridge)));
+    chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, leaving));
     Table { flags: 0, chains, sets }
 }
 

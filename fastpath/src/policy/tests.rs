@@ -22,6 +22,7 @@ fn wish() -> Policy {
         nat: Nat::default(),
         local_ports: None,
         locks: BTreeMap::from([("wv01".to_owned(), lock(1))]),
+        unlocked: BTreeMap::new(),
         local_addresses: BTreeSet::new(),
         forward: true,
         forward6: true,

@@ -138,6 +138,7 @@ pub(crate) fn link(id: &str, last: u8) -> ContainerLink {
         mtu: MTU,
         routes: Vec::new(),
         hairpin: true,
+        plain_lock: true,
     }
 }
 

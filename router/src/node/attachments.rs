@@ -101,6 +101,14 @@ pub struct Attachment {
     pub conflicts: Vec<Ipv4Addr>,
 }
 
+impl Attachment {
+    /// Whether it is locked to one IPv4 address and to the MAC address that follows from it.
+    pub(super) fn has_plain_lock(&self) -> bool {
+        self.wiring.locked
+            && matches!(self.addresses[..], [only] if self.mac == MacAddr::from_ip(only.addr()))
+    }
+}
+
 /// The addresses of the host itself on the bridge (`weft expose`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exposure {

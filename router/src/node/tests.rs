@@ -310,6 +310,7 @@ fn standing(id: &str, carrier: bool, address: Option<Ipv4Addr>) -> StandingLink 
         carrier,
         mtu: 1450,
         address,
+        plain_lock: true,
     }
 }
 

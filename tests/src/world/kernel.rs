@@ -164,7 +164,7 @@ impl Kernel {
         desired.ports.insert(id, ContainerPort { mtu: link.mtu, up: true, hairpin: link.hairpin });
         let made = desired.links().into_iter().find(|(name, _)| *name == port);
         let (_, mut made) = made.ok_or("the port is not among the wanted interfaces")?;
-        made.mac = if let IpAddr::V4(address) = address { Some(MacAddr::facing(address)) } else { None };
+        made.mac = link.host_mac();
         self.actual.links.insert(port.clone(), made);
         self.ends.insert(container, ContainerEnd { port, address, is_up: false });
         Ok(())
@@ -223,6 +223,7 @@ impl Kernel {
                 carrier: end.is_up,
                 mtu: link.mtu,
                 address: link.mac.and_then(MacAddr::faced),
+                plain_lock: link.mac.is_some_and(MacAddr::faces_plain_lock),
             })
         };
         self.ends.iter().filter_map(standing).collect()

@@ -87,7 +87,7 @@ fn mesh(fabric: &Fabric, third: Third) -> Result<Mesh> {
 const KINDS: [(&str, [u8; 6]); 3] = [
     ("broadcast", BROADCAST),
     ("multicast", [0x01, 0x00, 0x5e, 0x01, 0x02, 0x03]),
-    ("unknown unicast", [0x0a, 0x58, 0xde, 0xad, 0xbe, 0xef]),
+    ("unknown unicast", [0x02, 0x00, 0xde, 0xad, 0xbe, 0xef]),
 ];
 
 fn floods_once(third: Third) -> Result<()> {

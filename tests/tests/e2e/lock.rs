@@ -87,3 +87,31 @@ fn a_container_that_cannot_be_locked_is_not_attached() -> Result<()> {
         host.attach(&mut container).map(drop)
     })
 }
+
+#[test]
+fn a_router_that_has_lost_its_state_locks_the_containers_that_were_locked() -> Result<()> {
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        host.launch(&[])?;
+        host.wait_ready()?;
+        let (mut locked, mut free) = (fabric.container("locked")?, fabric.container("free")?);
+        // For both, the last attachment counts.
+        host.attach_with(&mut locked, &["--no-lock"])?;
+        host.attach(&mut locked)?;
+        host.attach(&mut free)?;
+        host.attach_with(&mut free, &["--no-lock"])?;
+        host.kill()?;
+        std::fs::remove_dir_all(host.state_dir())?;
+        weft_tests::kernel::nft(host.netns(), "flush ruleset\n")?;
+        host.launch(&[])?;
+        host.wait_ready()?;
+        deadline::until_true("it is locked again", 15 * SECOND, || {
+            lie(&locked, &free)?;
+            Ok(caught(&host)? > 0)
+        })?;
+        wait_reaches(free.netns(), locked.address(), 15 * SECOND)?;
+        let before = caught(&host)?;
+        lie(&free, &locked)?;
+        deadline::throughout("the other has no lock", SECOND / 2, || Ok(caught(&host)? == before))
+    })
+}

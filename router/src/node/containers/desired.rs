@@ -34,6 +34,7 @@ impl Containers {
             mtu: settings.kernel.mtu,
             routes: settings.kernel.dns.then_some((NAME_SERVER.into(), None)).into_iter().collect(),
             hairpin: true,
+            plain_lock: attachment.has_plain_lock(),
         };
         if let Some(options) = pod {
             options.apply(&mut link, self.host_address(), settings);
@@ -69,6 +70,7 @@ impl Containers {
         let locks = self.iter().filter_map(|attachment| {
             Some((settings.host_end(&attachment.key)?, self.lock(&attachment.key)?))
         });
+        let unlocked = self.iter().filter(|attachment| self.lock(&attachment.key).is_none());
         let addresses = self.connected().flat_map(|attachment| &attachment.addresses);
         let exposed = self.exposed.iter().flat_map(|exposed| &exposed.addresses);
         let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
@@ -82,6 +84,7 @@ impl Containers {
                 ..LocalPorts::default()
             }),
             locks: locks.collect(),
+            unlocked: unlocked.filter_map(|a| Some((settings.host_end(&a.key)?, a.mac))).collect(),
             local_addresses: addresses.chain(exposed).chain(name_server).map(Ipv4Net::addr).collect(),
             forward: true,
             forward6: settings.ipv6.is_some(),

@@ -245,7 +245,7 @@ impl Containers {
             bridge: self.settings.kernel.bridge.to_string(),
             bridge_mac: self.settings.bridge_mac().to_string(),
             host_interface,
-            host_mac: MacAddr::facing(first.addr()).to_string(),
+            host_mac: MacAddr::facing(first.addr(), attachment.has_plain_lock()).to_string(),
             mac: attachment.mac.to_string(),
             mtu: link.mtu,
             addresses: link.addresses.iter().map(ToString::to_string).collect(),

@@ -68,16 +68,22 @@ impl Containers {
                 continue;
             };
             tracing::warn!(id = key.id, %address, "running container was not in the state: claiming its address");
+            if !link.plain_lock {
+                tracing::warn!(
+                    id = key.id,
+                    "it may have other addresses, so it has no lock until it is attached again"
+                );
+            }
             self.attachments.insert(Attachment {
                 key: key.clone(),
                 netns: String::new(),
                 mac: MacAddr::from_ip(address),
                 addresses: self.settings.with_length(&[address]),
-                wiring: Wiring { default_route: true, locked: false }, // what it was before is not known any more
+                wiring: Wiring { default_route: true, locked: link.plain_lock },
                 stage: Stage::Wired,
                 conflicts: Vec::new(),
             });
-            self.outputs.push_back(Output::Changed);
+            self.outputs.extend([Output::Changed, Output::Converge]);
             self.reclaim(key, address, now);
         }
     }

@@ -1,0 +1,137 @@
+//! A frame whose destination the bridges do not know reaches the container that has the address, and no other.
+//!
+//! ```text
+//!   sender ── host1 ────── host2 ── target       Each host also has two listeners, one of them without a lock.
+//! ```
+
+use std::net::SocketAddrV4;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use weft_tests::frames::{self, BROADCAST};
+use weft_tests::host::{mesh, wait_all_on};
+use weft_tests::sniff::Sniffer;
+use weft_tests::traffic::{Copies, wait_reaches};
+use weft_tests::{Container, Fabric, Host, deadline, scenario};
+
+const LIMIT: Duration = Duration::from_secs(15);
+const SECRET: &[u8] = b"for the target only";
+const PORT: u16 = 9000;
+
+struct Stage {
+    hosts: Vec<Host>,
+    sender: Container,
+    target: Container,
+    listeners: Vec<Container>,
+}
+
+impl Stage {
+    fn new(fabric: &Fabric, carrier: &str, target: &[&str]) -> Result<Self> {
+        let mut hosts = fabric.hosts(2)?;
+        mesh(&mut hosts, if carrier == "sleeve" { &["--no-fastpath"] } else { &[] })?;
+        let attach = |host: &Host, name: &str, flags: &[&str]| -> Result<Container> {
+            let mut container = fabric.container(&format!("{name}-{}", host.name()))?;
+            host.attach_with(&mut container, flags)?;
+            Ok(container)
+        };
+        let (sender, target) = (attach(&hosts[0], "sender", &[])?, attach(&hosts[1], "target", target)?);
+        let mut listeners = Vec::new();
+        for host in &hosts {
+            listeners.extend([attach(host, "free", &["--no-lock"])?, attach(host, "locked", &[])?]);
+        }
+        wait_all_on(&hosts, carrier)?;
+        wait_reaches(sender.netns(), target.address(), LIMIT)?;
+        Ok(Self { hosts, sender, target, listeners })
+    }
+
+    /// Sends datagrams to a container by way of this MAC address, until one arrives.
+    fn deliver(&self, mac: [u8; 6], to: &Container, payload: &[u8]) -> Result<()> {
+        let copies = Copies::start(to, PORT, None)?;
+        deadline::until_true(&format!("{} gets a datagram", to.name()), LIMIT, || {
+            self.send(mac, to, payload)?;
+            Ok(copies.of(payload) > 0)
+        })
+        .map(drop)
+    }
+
+    fn send(&self, mac: [u8; 6], to: &Container, payload: &[u8]) -> Result<()> {
+        let [from, to] = [&self.sender, to].map(|container| SocketAddrV4::new(container.address(), PORT));
+        let own = frames::mac_of(self.sender.netns(), "eth0")?;
+        frames::send_frame(self.sender.netns(), "eth0", &frames::datagram(mac, own, from, to, payload))
+    }
+
+    /// Checks that no listener hears the secret that `speak` sends.
+    fn in_private(&self, speak: impl FnOnce() -> Result<()>) -> Result<()> {
+        let sniffers = self.listeners.iter().map(|listener| Sniffer::start(listener.netns(), SECRET));
+        let sniffers = sniffers.collect::<Result<Vec<_>>>()?;
+        speak()?;
+        for (listener, sniffer) in self.listeners.iter().zip(sniffers) {
+            // A broadcast takes the same way, so the secret would have arrived before it.
+            self.deliver(BROADCAST, listener, b"for everybody")?;
+            let heard = sniffer.finish()?.marked;
+            ensure!(heard == 0, "{} has read {heard} frames for another container", listener.name());
+        }
+        Ok(())
+    }
+
+    /// Leaves the bridges as they are when the routers have been away and the containers silent for five minutes.
+    fn forget_all_addresses(&mut self) -> Result<()> {
+        Host::kill_all(&mut self.hosts)?;
+        self.hosts
+            .iter()
+            .try_for_each(|host| host.netns().ip("link set weft type bridge fdb_flush").map(drop))
+    }
+}
+
+fn target_ends(fabric: &Fabric, carrier: &str) -> Result<()> {
+    let stage = Stage::new(fabric, carrier, &[])?;
+    let mac = frames::mac_of(stage.target.netns(), "eth0")?;
+    stage.in_private(|| {
+        stage.deliver(mac, &stage.target, SECRET)?;
+        stage.target.netns().ip("link delete eth0")?;
+        deadline::until_true("the sender's host has forgotten the target", LIMIT, || {
+            let neighbours =
+                stage.hosts[0].netns().ip(&format!("neigh show to {}", stage.target.address()))?;
+            stage.send(mac, &stage.target, SECRET)?;
+            Ok(neighbours.trim().is_empty())
+        })?;
+        stage.send(mac, &stage.target, SECRET)
+    })
+}
+
+#[test]
+fn nobody_reads_frames_for_a_container_that_has_ended_on_sleeve() -> Result<()> {
+    scenario(|fabric| target_ends(fabric, "sleeve"))
+}
+
+#[test]
+fn nobody_reads_frames_for_a_container_that_has_ended_on_fastpath() -> Result<()> {
+    scenario(|fabric| target_ends(fabric, "fastpath"))
+}
+
+#[test]
+fn a_silent_container_alone_gets_its_frames_when_the_routers_are_away_for_long() -> Result<()> {
+    scenario(|fabric| {
+        let mut stage = Stage::new(fabric, "fastpath", &[])?;
+        let mac = frames::mac_of(stage.target.netns(), "eth0")?;
+        stage.forget_all_addresses()?;
+        stage.in_private(|| stage.deliver(mac, &stage.target, SECRET))
+    })
+}
+
+#[test]
+fn a_container_without_a_lock_gets_the_frames_for_addresses_that_it_takes_over() -> Result<()> {
+    const OF_WEFT: &str = "0a:58:0a:2f:00:07";
+    const OF_VRRP: &str = "00:00:5e:00:01:07";
+    scenario(|fabric| {
+        let mut stage = Stage::new(fabric, "fastpath", &["--no-lock"])?;
+        stage.target.netns().ip(&format!("link set eth0 address {OF_WEFT}"))?;
+        wait_reaches(stage.target.netns(), stage.sender.address(), LIMIT)?;
+        stage.forget_all_addresses()?;
+        stage.in_private(|| stage.deliver(frames::mac(OF_WEFT)?, &stage.target, SECRET))?;
+        // It never sends from this address.
+        stage.target.netns().ip("link set eth0 arp off")?;
+        stage.target.netns().ip(&format!("link set eth0 address {OF_VRRP}"))?;
+        stage.deliver(frames::mac(OF_VRRP)?, &stage.target, b"for a silent machine")
+    })
+}
