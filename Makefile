@@ -9,7 +9,7 @@ TESTED := --workspace --features weft-cni/faults
 # Tests on real hosts mostly wait, so more of them run at once than there are processors.
 THREADS ?= 10
 
-.PHONY: help build packages image demo demo-sites test tested unit e2e e2e-package e2e-kubernetes e2e-admission bench sim fuzz check audit reproducible setup setup-test setup-check
+.PHONY: help build packages image demo demo-sites test tested unit e2e e2e-kernel e2e-package e2e-kubernetes e2e-admission bench sim fuzz check audit reproducible setup setup-test setup-check
 
 help: ## this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -48,6 +48,11 @@ unit: setup-test ## unit and property tests of pure machines
 e2e: tested ## the programs on real hosts: network namespaces joined by a real underlay
 	RUST_LIB_BACKTRACE=0 $(AS_ROOT) test $(TESTED) --test e2e --test fault --test cni --no-fail-fast -- \
 	  --test-threads=$(THREADS) $(ONLY)
+
+# DEBIAN=12: only this release. QUICK=1: only the part that CI runs.
+e2e-kernel: tested ## the important tests of real hosts on the kernels of Debian 12 and 13, in a virtual machine
+	@tests/setup.sh kernels
+	@tests/kernels/e2e.sh $(DEBIAN)
 
 # BEFORE=weft.deb: upgrades from an earlier build, and not from this one.
 e2e-package: tested ## the Debian package on a fresh Debian in a virtual machine

@@ -1,0 +1,33 @@
+#!/bin/bash
+# e2e.sh [12] [13]: runs the tests that `tests.txt` names on the kernels of these Debian releases; by default on both.
+#   QUICK=1    only the tests that are marked `quick`
+set -euo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+cd "$here/../.."
+[ $# -gt 0 ] || set -- 12 13
+# Debian's kernels have every protocol that a test may ask for.
+export WEFT_ALL_PROTOCOLS=1 RUST_LIB_BACKTRACE=0
+
+declare -A path_of filters_of
+while read -r program filter mark; do
+  [ -z "${QUICK:-}" ] || [ "$mark" = quick ] || continue
+  if [ -z "${path_of[$program]:-}" ]; then
+    path_of[$program]=$("${CARGO:-cargo}" test --quiet --workspace --features weft-cni/faults --test "$program" --no-run \
+      --message-format json-render-diagnostics | sed -n "s|.*\"executable\":\"\([^\"]*/deps/$program-[0-9a-f]*\)\".*|\1|p")
+  fi
+  if [ -z "$("${path_of[$program]}" --list --format terse "$filter")" ]; then
+    echo "e2e.sh: no test of $program has \`$filter\` in its name; correct tests.txt" >&2
+    exit 1
+  fi
+  filters_of[$program]+=" $filter"
+done < <(grep '^[a-z]' "$here/tests.txt")
+
+script='cd tests; uname -sr; code=0'
+for program in "${!filters_of[@]}"; do
+  script+="; ${path_of[$program]@Q} --test-threads=2 ${filters_of[$program]} || code=1"
+done
+code=0
+for release; do
+  "$here/run.sh" "$release" bash -c "$script; exit \$code" || code=1
+done
+exit $code

@@ -1,0 +1,56 @@
+#!/bin/bash
+# run.sh 12|13 COMMAND...: runs a command as root on the kernel of this Debian release, and exits with its code.
+#
+# The virtual machine needs no KVM and has no network card. It sees the files of this machine, and keeps what it writes in its own
+# memory. Its /run starts empty. The command gets the current folder, PATH, and
+# the variables WEFT_* and RUST_*.
+#   CLOCK=instructions   (default) One processor, whose clock advances by a nanosecond with each instruction, and in real time while idle. So the
+#                        guest is equally fast by its own clock, however slow or busy this machine is.
+#   CLOCK=real           Two processors and the real time.
+#   LIMIT=3600           After this many real seconds, the machine is stopped.
+set -euo pipefail
+PATH=$PATH:/usr/sbin:/sbin
+here=$(cd "$(dirname "$0")" && pwd)
+
+fail() {
+  echo "run.sh: $*" >&2
+  exit 125
+}
+
+[ $# -ge 2 ] || fail "usage: run.sh 12|13 COMMAND..."
+[ "$(uname -m)" = x86_64 ] || fail "the guest runs the programs of this machine, which must be x86-64"
+case ${CLOCK:-instructions} in
+  instructions) processors=(-accel tcg -icount shift=0 -rtc clock=vm -smp 1) ;;
+  real) processors=(-accel 'tcg,thread=multi' -smp 2) ;;
+  *) fail "CLOCK is \`instructions\` or \`real\`" ;;
+esac
+kernel=$("$here/fetch.sh" "$1")
+shift
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+# The first file system holds busybox, the modules that mount this machine's files, and the command.
+mkdir -p "$work/tree/modules"
+cp "$(command -v busybox)" "$here/init" "$work/tree/"
+modprobe --dirname "$kernel" --set-version "$(ls "$kernel/lib/modules")" --show-depends --all virtio_pci 9pnet_virtio 9p overlay |
+  awk '$1 == "insmod" && !seen[$2]++ { print 100 + NR, $2 }' |
+  while read -r order module; do xz -dcf "$module" >"$work/tree/modules/$order.ko"; done
+echo "$kernel/lib/modules" >"$work/tree/modules/folder"
+{
+  for name in PATH HOME "${!WEFT_@}" "${!RUST_@}"; do printf 'export %s=%q\n' "$name" "${!name}"; done
+  echo "cd ${PWD@Q} && ${*@Q}"
+} >"$work/tree/command"
+(cd "$work/tree" && find . | busybox cpio -o -H newc 2>/dev/null) >"$work/initrd"
+
+# The three serial ports carry the kernel's messages, the command's output, and its exit code.
+timeout --foreground "${LIMIT:-3600}" qemu-system-x86_64 "${processors[@]}" -cpu max,-la57 -m 3072 -nodefaults -display none -no-reboot \
+  -kernel "$kernel/vmlinuz" -initrd "$work/initrd" \
+  -append "console=ttyS0 quiet panic=-1 mitigations=off no_timer_check cryptomgr.notests init_on_alloc=0 norandmaps" \
+  -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
+  -serial "file:$work/console" -serial stdio -serial "file:$work/code" </dev/null | cat || true
+code=$(tr -dc 0-9 <"$work/code")
+if [ -z "$code" ]; then
+  tail -n 40 "$work/console" >&2
+  fail "the machine failed, or the command took more than ${LIMIT:-3600} s"
+fi
+exit "$code"
