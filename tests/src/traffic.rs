@@ -27,12 +27,14 @@ pub use transfer::{carry, pattern};
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, UdpSocket};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use nix::sys::socket::{setsockopt, sockopt};
 
 use crate::deadline;
 
@@ -69,6 +71,12 @@ impl<T> Drop for Background<T> {
             let _ = thread.join();
         }
     }
+}
+
+/// Gives a socket room for seconds of traffic, so that nothing is lost while its reader waits for a processor.
+fn enlarge_buffer(socket: &impl AsFd) {
+    // In a user namespace the limit cannot be passed; then the usual buffer must do.
+    let _ = setsockopt(socket, sockopt::RcvBufForce, &(8 << 20));
 }
 
 /// A UDP socket on a port of the calling thread's namespace. A program that is just being started beside us holds a copy of

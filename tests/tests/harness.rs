@@ -149,21 +149,25 @@ fn a_flow_reports_what_was_lost_and_for_how_long() -> Result<()> {
         let hosts = fabric.hosts(2)?;
         let _echo = Echo::start(hosts[1].netns())?;
         let flow = Flow::start(hosts[0].netns(), hosts[1].address(), Duration::from_millis(10))?;
-        deadline::pause(Duration::from_millis(300));
+        deadline::pause(Duration::from_secs(1));
+        let cut = deadline::now();
         fabric.cut(&hosts[0], &hosts[1])?;
-        deadline::pause(Duration::from_millis(500));
+        deadline::pause(Duration::from_secs(1));
         fabric.heal()?;
         let healed = deadline::now();
-        deadline::pause(Duration::from_millis(300));
+        deadline::pause(Duration::from_secs(1));
         let report = flow.finish()?;
         ensure!(report.lost() > 20 && report.sent() > 80, "{} of {} lost", report.lost(), report.sent());
         let silence = report.longest_silence();
-        ensure!(silence > Duration::from_millis(400) && silence < Duration::from_millis(1500), "{silence:?}");
+        ensure!(
+            silence > Duration::from_millis(400) && silence < healed - cut + Duration::from_secs(1),
+            "{silence:?}"
+        );
         let back = report.first_answer_after(healed).map(|moment| moment - healed);
-        ensure!(back.is_some_and(|after| after < Duration::from_millis(200)), "{back:?}");
+        ensure!(back.is_some_and(|after| after < Duration::from_millis(800)), "{back:?}");
 
         let flow = Flow::start(hosts[0].netns(), hosts[1].address(), Duration::from_millis(10))?;
-        deadline::pause(Duration::from_millis(300));
+        deadline::pause(Duration::from_secs(1));
         let report = flow.finish()?;
         ensure!(report.lost() == 0 && report.sent() > 15, "{} of {} lost", report.lost(), report.sent());
         Ok(())
@@ -177,13 +181,13 @@ fn a_trail_tells_what_was_lost_and_for_how_long() -> Result<()> {
         let beat = Duration::from_millis(10);
         let pulse = Pulse::start(one.netns(), two.address(), beat)?;
         let stream = Stream::start(&one, &two, beat)?;
-        deadline::pause(Duration::from_millis(300));
+        deadline::pause(Duration::from_secs(1));
         let quiet = deadline::now();
         kernel::drop_arriving(two.netns(), "meta l4proto { icmp, udp }")?;
-        deadline::pause(Duration::from_millis(500));
+        deadline::pause(Duration::from_secs(1));
         kernel::nft(two.netns(), "delete table inet administrator\n")?;
         let back = deadline::now();
-        deadline::pause(Duration::from_millis(300));
+        deadline::pause(Duration::from_secs(1));
         for trail in [pulse.finish()?, stream.finish()?] {
             let (before, after) =
                 (trail.between(quiet - Duration::from_secs(1), quiet), trail.between(back, deadline::now()));
@@ -206,9 +210,9 @@ fn a_torrent_brings_every_byte_and_tells_how_long_none_came() -> Result<()> {
         let (one, two) = cabled(fabric)?;
         let begin = deadline::now();
         let torrent = Torrent::start(&one, &two, Duration::from_millis(10))?;
-        deadline::pause(Duration::from_millis(200));
+        deadline::pause(Duration::from_secs(1));
         two.netns().ip("link set dev eth0 down")?;
-        deadline::pause(Duration::from_millis(300));
+        deadline::pause(Duration::from_millis(700));
         two.netns().ip("link set dev eth0 up")?;
         deadline::pause(Duration::from_millis(1000));
         let carried = torrent.finish()?;

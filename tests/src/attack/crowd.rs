@@ -2,7 +2,8 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -20,7 +21,10 @@ const CONNECT: Duration = Duration::from_millis(200);
 
 /// A crowd at the door, until finished.
 #[derive(Debug)]
-pub struct Crowd(Background<Toll>);
+pub struct Crowd {
+    pressing: Background<Toll>,
+    opened: Arc<AtomicU64>,
+}
 
 /// What became of a crowd.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -47,7 +51,15 @@ impl Crowd {
     /// When the namespace cannot be entered.
     pub fn start(from: &Netns, to: SocketAddr, size: usize) -> Result<Self> {
         let from = from.clone();
-        Ok(Self(Background::start(|stop| from.spawn(move || Ok(press(to, size, &stop))))))
+        let opened = Arc::new(AtomicU64::new(0));
+        let counter = Arc::clone(&opened);
+        let pressing = Background::start(|stop| from.spawn(move || Ok(press(to, size, &stop, &counter))));
+        Ok(Self { pressing, opened })
+    }
+
+    /// How many connections were opened so far.
+    pub fn opened(&self) -> u64 {
+        self.opened.load(Ordering::Relaxed)
     }
 
     /// Sends them home.
@@ -55,11 +67,11 @@ impl Crowd {
     /// # Errors
     /// When the namespace could not be entered.
     pub fn finish(self) -> Result<Toll> {
-        self.0.finish()
+        self.pressing.finish()
     }
 }
 
-fn press(to: SocketAddr, size: usize, stop: &AtomicBool) -> Toll {
+fn press(to: SocketAddr, size: usize, stop: &AtomicBool, opened: &AtomicU64) -> Toll {
     let begin = deadline::now();
     let mut places: Vec<Place> =
         (0..size).map(|_| Place { stream: None, speaks: begin, returns: begin }).collect();
@@ -70,6 +82,7 @@ fn press(to: SocketAddr, size: usize, stop: &AtomicBool) -> Toll {
                 break;
             }
             place.look(to, &mut toll);
+            opened.store(toll.opened, Ordering::Relaxed);
         }
         toll.most = toll.most.max(places.iter().filter(|place| place.stream.is_some()).count());
         deadline::pause(Duration::from_millis(20));

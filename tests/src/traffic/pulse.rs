@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 
 use super::trail::Trail;
-use super::{Background, is_silence};
+use super::{Background, enlarge_buffer, is_silence};
 use crate::deadline;
 use crate::netns::Netns;
 
@@ -56,6 +56,7 @@ impl Pulse {
 /// A raw socket for ICMP, which `std` only knows how to use as one for UDP.
 fn open() -> Result<UdpSocket> {
     let raw = socket(AddressFamily::Inet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Icmp)?;
+    enlarge_buffer(&raw);
     Ok(UdpSocket::from(raw))
 }
 

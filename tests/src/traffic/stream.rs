@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use super::trail::Trail;
-use super::{Background, GLANCE, is_silence};
+use super::{Background, GLANCE, enlarge_buffer, is_silence};
 use crate::container::Container;
 use crate::deadline;
 
@@ -28,6 +28,7 @@ impl Stream {
     /// When a socket cannot be had or there is no route.
     pub fn start(from: &Container, to: &Container, interval: Duration) -> Result<Self> {
         let receiver = to.netns().run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+        enlarge_buffer(&receiver);
         receiver.set_read_timeout(Some(GLANCE))?;
         let target = (to.address(), receiver.local_addr()?.port());
         let sender = from.netns().run(|| {
@@ -70,13 +71,15 @@ fn send(socket: &UdpSocket, interval: Duration, stop: &AtomicBool) -> Trail {
 fn receive(socket: &UdpSocket, stop: &AtomicBool) -> Result<Trail> {
     let mut trail = Trail::default();
     let mut number = [0; 8];
-    while !stop.load(Ordering::Relaxed) {
+    loop {
+        let is_last = stop.load(Ordering::Relaxed);
         match socket.recv(&mut number) {
             Ok(8) => trail.arrives(u64::from_be_bytes(number), deadline::now()),
             Ok(_) => {}
+            // What waits in the socket has arrived, however late this thread is.
+            Err(error) if is_silence(&error) && is_last => return Ok(trail),
             Err(error) if is_silence(&error) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    Ok(trail)
 }

@@ -8,7 +8,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -344,16 +344,19 @@ fn a_pod_that_lies_and_goes_on_lying_harms_nobody_meanwhile() -> Result<()> {
         for reason in reasons {
             let before = port_drops(hosts[0].netns())?;
             let stop = AtomicBool::new(false);
+            let lies = AtomicU32::new(0);
             std::thread::scope(|scope| {
-                let lying = scope.spawn(|| -> Result<u32> {
-                    let mut rounds = 0;
+                let lying = scope.spawn(|| -> Result<()> {
                     while !stop.load(Ordering::Relaxed) {
                         attack(&village, reason, &own)?;
-                        rounds += 1;
+                        lies.fetch_add(1, Ordering::Relaxed);
                     }
-                    Ok(rounds)
+                    Ok(())
                 });
-                let honest = (0..15).try_for_each(|_| -> Result<()> {
+                // The others talk until it has lied several times, however slow it is.
+                let goes_on =
+                    |round: &u32| *round < 15 || lies.load(Ordering::Relaxed) <= 3 && !lying.is_finished();
+                let honest = (0..).take_while(goes_on).try_for_each(|_| -> Result<()> {
                     // Each has to ask anew who has the other's address, and only one may answer.
                     far.netns().ip("neigh flush dev eth0")?;
                     for (from, to) in [(far, good), (good, far)] {
@@ -368,8 +371,7 @@ fn a_pod_that_lies_and_goes_on_lying_harms_nobody_meanwhile() -> Result<()> {
                     Ok(())
                 });
                 stop.store(true, Ordering::Relaxed);
-                let rounds = lying.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-                ensure!(rounds > 3, "it lied only {rounds} times");
+                lying.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
                 honest
             })
             .with_context(|| format!("while it goes on with {reason}"))?;

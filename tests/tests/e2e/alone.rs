@@ -6,7 +6,7 @@
 use anyhow::Result;
 use weft_tests::scenario_alone;
 
-use crate::{carrier, policy};
+use crate::{carrier, liveness, policy};
 
 #[test]
 fn the_routers_do_not_work_more_when_gigabytes_pass_by_fastpath() -> Result<()> {
@@ -16,4 +16,9 @@ fn the_routers_do_not_work_more_when_gigabytes_pass_by_fastpath() -> Result<()> 
 #[test]
 fn policies_for_thousands_of_containers_are_in_force_at_once() -> Result<()> {
     scenario_alone(policy::thousands_of_containers)
+}
+
+#[test]
+fn a_killed_router_is_reported_everywhere_within_250_milliseconds() -> Result<()> {
+    scenario_alone(liveness::killed_router)
 }

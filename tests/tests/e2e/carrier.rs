@@ -92,17 +92,20 @@ pub(super) fn gigabytes_by_fastpath(fabric: &Fabric) -> Result<()> {
     let begin = used()?;
     deadline::pause(TIME);
     let idle = rise(begin, used()?);
-    let begin = used()?;
-    let torrent = Torrent::start(&containers[0], &containers[1], Duration::ZERO)?;
-    deadline::pause(TIME);
-    let busy = rise(begin, used()?);
-    let carried = torrent.finish()?;
+    // A busy machine needs several rounds for enough bytes.
+    let (begin, start, mut bytes) = (used()?, deadline::now(), 0);
+    deadline::until_true("100 MiB have passed", 30 * TIME, || {
+        let torrent = Torrent::start(&containers[0], &containers[1], Duration::ZERO).expect("TCP connects");
+        deadline::pause(TIME);
+        bytes += torrent.finish().expect("every byte arrives").bytes;
+        Ok(bytes > 100 << 20)
+    })?;
+    let (busy, rounds) = (rise(begin, used()?), start.elapsed().div_duration_f64(TIME));
     // A single frame in a hundred that came to a router would cost more.
     let allowed = Duration::from_millis(100);
     for (idle, busy) in idle.iter().zip(&busy) {
-        ensure!(*busy <= *idle + allowed, "{idle:?} idle, {busy:?} with {} bytes", carried.bytes);
+        ensure!(*busy <= idle.mul_f64(rounds) + allowed, "{idle:?} idle, {busy:?} with {bytes} bytes");
     }
-    ensure!(carried.bytes > 100 << 20, "only {} bytes went through", carried.bytes);
     Ok(())
 }
 

@@ -256,11 +256,15 @@ fn a_detach_during_an_attach_leaves_the_container_attached_or_not_and_nothing_in
         let container = fabric.container("c1")?;
         let name = container.netns().name();
         let (mut attached, mut refused) = (0, 0);
-        for round in 0..ROUNDS {
+        // Whether the two calls meet is chance, so it goes on until they have.
+        for round in 0..20 * ROUNDS {
+            if round >= ROUNDS && attached > 0 && refused > 0 {
+                break;
+            }
             let (attach, detach) = std::thread::scope(|scope| {
                 let attaching = scope.spawn(|| host.weft(&["attach", name]));
                 // The whole of an attach takes less than these rounds spread over.
-                deadline::pause(Duration::from_micros(u64::from(round) * 500));
+                deadline::pause(Duration::from_micros(u64::from(round % ROUNDS) * 500));
                 let detached = host.weft(&["detach", name]);
                 (attaching.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), detached)
             });

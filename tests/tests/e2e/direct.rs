@@ -89,7 +89,7 @@ fn what_the_network_drops_is_carried_by_vxlan_within_a_second_and_nothing_is_los
         let unblocked = deadline::now();
         nft(fabric.netns(), "delete table bridge guard\n")?;
         wait_all_on(&hosts, "direct")?;
-        deadline::pause(SECOND);
+        deadline::pause(2 * SECOND);
         for (what, trail) in [("ping", pulse.finish()?), ("UDP", stream.finish()?)] {
             let away = trail.between(blocked, unblocked);
             let back = trail.between(unblocked, deadline::now());

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use weft_tests::traffic::{Pulse, wait_reaches};
-use weft_tests::{Container, Host, deadline, host, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, host, scenario};
 
 /// Watches from all `observers` at once how long after `failed` they report `nickname` unreachable; `fail` is called
 /// when all are watching.
@@ -34,22 +34,19 @@ fn noticed(
     })
 }
 
-#[test]
-fn a_killed_router_is_reported_everywhere_within_250_milliseconds() -> Result<()> {
-    scenario(|fabric| {
-        let mut hosts = fabric.hosts(3)?;
-        host::mesh(&mut hosts, &[])?;
-        let Some(mut victim) = hosts.pop() else { anyhow::bail!("three hosts") };
-        let took = noticed(&hosts, "host3", || {
-            deadline::pause(Duration::from_millis(300));
-            let moment = deadline::now();
-            victim.kill()?;
-            Ok(moment)
-        })?;
-        ensure!(took.iter().all(|&time| time > Duration::ZERO), "it was gone before it was killed: {took:?}");
-        ensure!(took.iter().all(|&time| time < Duration::from_millis(250)), "it took {took:?}");
-        Ok(())
-    })
+pub(super) fn killed_router(fabric: &Fabric) -> Result<()> {
+    let mut hosts = fabric.hosts(3)?;
+    host::mesh(&mut hosts, &[])?;
+    let Some(mut victim) = hosts.pop() else { anyhow::bail!("three hosts") };
+    let took = noticed(&hosts, "host3", || {
+        deadline::pause(Duration::from_millis(300));
+        let moment = deadline::now();
+        victim.kill()?;
+        Ok(moment)
+    })?;
+    ensure!(took.iter().all(|&time| time > Duration::ZERO), "it was gone before it was killed: {took:?}");
+    ensure!(took.iter().all(|&time| time < Duration::from_millis(250)), "it took {took:?}");
+    Ok(())
 }
 
 #[test]
@@ -77,9 +74,9 @@ fn reported_when_silent(arguments: &[&str], carrier: &str) -> Result<()> {
         let Some(victim) = hosts.pop() else { anyhow::bail!("three hosts") };
         let took = noticed(&hosts, "host3", || {
             deadline::pause(Duration::from_millis(300));
-            let moment = deadline::now();
+            // The time that `nft` needs to start is not the routers'.
             fabric.silence(&victim)?;
-            Ok(moment)
+            Ok(deadline::now())
         })?;
         ensure!(
             took.iter().all(|&time| time > Duration::ZERO),

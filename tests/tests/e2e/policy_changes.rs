@@ -29,8 +29,11 @@ struct Flow {
     client: usize,
     server: usize,
     stop: Arc<AtomicBool>,
-    sending: JoinHandle<Result<Vec<Instant>>>,
+    sending: JoinHandle<Result<Sent>>,
 }
+
+/// When the sending of each datagram began and ended. On a busy machine, the sender can wait long in between.
+type Sent = Vec<(Instant, Instant)>;
 
 /// When datagrams arrived, by the number of the flow, and that of the datagram.
 type Arrived = BTreeMap<(u16, u32), Instant>;
@@ -64,15 +67,16 @@ fn send(
     from: &Container,
     to: SocketAddr,
     stop: &Arc<AtomicBool>,
-) -> Result<JoinHandle<Result<Vec<Instant>>>> {
+) -> Result<JoinHandle<Result<Sent>>> {
     let socket = from.netns().run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
     let stop = Arc::clone(stop);
     Ok(std::thread::spawn(move || {
         let mut sent = Vec::new();
         while !stop.load(Ordering::Relaxed) {
             let count = u32::try_from(sent.len())?;
-            sent.push(deadline::now());
+            let begin = deadline::now();
             socket.send_to(&[&number.to_be_bytes()[..], &count.to_be_bytes()].concat(), to)?;
+            sent.push((begin, deadline::now()));
             deadline::pause(INTERVAL);
         }
         Ok(sent)
@@ -149,6 +153,9 @@ fn while_policies_change_nothing_passes_or_fails_that_should_not() -> Result<()>
         epochs.last_mut().expect("there is one").end = deadline::now() + ON_THE_WAY;
 
         flows.iter().for_each(|flow| flow.stop.store(true, Ordering::Relaxed));
+        deadline::until_true("all flows have ended", Duration::from_secs(30), || {
+            Ok(flows.iter().all(|flow| flow.sending.is_finished()))
+        })?;
         deadline::pause(ON_THE_WAY);
         stop.store(true, Ordering::Relaxed);
         let mut arrived = Arrived::new();
@@ -168,10 +175,10 @@ fn while_policies_change_nothing_passes_or_fails_that_should_not() -> Result<()>
                     if is_one_host { [sides == [true; 2]; 2] } else { sides }
                 })
                 .collect();
-            for (count, sent) in flow.sending.join().expect("no panic")?.into_iter().enumerate() {
+            for (count, (sent, left)) in flow.sending.join().expect("no panic")?.into_iter().enumerate() {
                 // It was judged between these two moments, which can be far from each other on a busy machine.
                 let arrival = arrived.get(&(u16::try_from(number)?, u32::try_from(count)?)).copied();
-                let until = arrival.unwrap_or(sent + ON_THE_WAY);
+                let until = arrival.unwrap_or(left + ON_THE_WAY);
                 let in_force =
                     epochs.iter().zip(&allows).filter(|(epoch, _)| epoch.begin <= until && epoch.end >= sent);
                 let words: Vec<[bool; 2]> = in_force.map(|(_, allows)| *allows).collect();

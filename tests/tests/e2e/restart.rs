@@ -61,7 +61,7 @@ fn before_any_router_has_answered_the_kernel_goes_on_with_frames_that_may_travel
                      tcp dport 6783 drop\ntcp sport 6783 drop\n}\n}\n";
         kernel::nft(hosts[1].netns(), rules)?;
         hosts[1].launch(&TRUST)?;
-        deadline::pause(Duration::from_secs(2));
+        deadline::pause(Duration::from_secs(3));
         let trail = pulse.finish()?;
         ensure!(trail.sent() > 200 && trail.lost() == 0, "{trail}");
         Ok(())

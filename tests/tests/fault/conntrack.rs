@@ -12,13 +12,14 @@
 //! of connections that both sides have spoken on is not tried.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use weft_tests::attack::{Datagram, forge};
 use weft_tests::host::{attach_each, mesh, wait_all_on};
 use weft_tests::traffic::{Echo, Pulse, tcp_round_trip, wait_reaches};
-use weft_tests::{Fabric, Netns, deadline, kernel, scenario};
+use weft_tests::{Fabric, Host, Netns, deadline, kernel, scenario};
 
 const BEAT: Duration = Duration::from_millis(20);
 /// A port on which nobody listens.
@@ -51,8 +52,8 @@ fn given_up(host: &Netns) -> Result<u64> {
     lines.map(|numbers| Ok(u64::from_str_radix(numbers.get(column).context("cut")?, 16)?)).sum()
 }
 
-/// A datagram from each of so many sources.
-fn from_everywhere(to: Ipv4Addr, count: usize) -> Vec<Datagram> {
+/// A datagram from each of the sources with these numbers.
+fn from_everywhere(to: Ipv4Addr, sources: Range<usize>) -> Vec<Datagram> {
     let to = SocketAddrV4::new(to, DISCARD);
     let source = |number: usize| {
         let [_, a, b, c] =
@@ -62,7 +63,22 @@ fn from_everywhere(to: Ipv4Addr, count: usize) -> Vec<Datagram> {
             1024 + u16::try_from(number % 60_000).unwrap_or_default(),
         )
     };
-    (0..count).map(|number| Datagram { from: source(number), to, payload: Vec::new() }).collect()
+    sources.map(|number| Datagram { from: source(number), to, payload: Vec::new() }).collect()
+}
+
+/// Sends datagrams until the table is full and a quarter more have found no room. Returns how many records it holds then.
+fn fill(stranger: &Netns, host: &Host, most: usize) -> Result<usize> {
+    const BATCH: usize = 4096;
+    // Records expire after 30 s, and a busy machine needs longer to make them all. This setting is the namespace's own.
+    host.netns().run(|| Ok(std::fs::write("/proc/sys/net/netfilter/nf_conntrack_udp_timeout", "3600")?))?;
+    for sent in (0..5 * most).step_by(BATCH) {
+        let kept = setting(host.netns(), "count")?;
+        if sent > most + most / 4 && kept + most / 50 > most && given_up(host.netns())? > 0 {
+            return Ok(kept);
+        }
+        forge(stranger, &from_everywhere(host.address(), sent..sent + BATCH))?;
+    }
+    bail!("the table does not fill: {} of {most} records", setting(host.netns(), "count")?)
 }
 
 #[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
@@ -80,8 +96,8 @@ fn full(fabric: &Fabric, carrier: &str) -> Result<()> {
     ensure!(most <= LARGEST, "this machine keeps {most} records: lower nf_conntrack_max to run this test");
     let traffic = Pulse::start(containers[0].netns(), containers[1].address(), BEAT)?;
 
-    forge(stranger.netns(), &from_everywhere(hosts[0].address(), most + most / 4))?;
-    let (kept, begin) = (setting(&host, "count")?, deadline::now());
+    let kept = fill(stranger.netns(), &hosts[0], most)?;
+    let begin = deadline::now();
     for _ in 0..CONNECTIONS {
         let answer = tcp_round_trip(containers[0].netns(), containers[1].address(), b"is there room?")?;
         ensure!(answer == b"is there room?", "something else answers");
@@ -91,10 +107,6 @@ fn full(fabric: &Fabric, carrier: &str) -> Result<()> {
     let (traffic, given_up) = (traffic.finish()?, given_up(&host)?);
     println!(
         "D6, {carrier}: {kept} of {most} records, {given_up} given up; {CONNECTIONS} connections in {took:.1?}; {traffic}"
-    );
-    ensure!(
-        kept + most / 50 > most && given_up > 0,
-        "it was not full: {kept} of {most}, {given_up} given up"
     );
     ensure!(traffic.lost() == 0 && traffic.doubled() == 0, "between containers: {traffic}");
     Ok(())
