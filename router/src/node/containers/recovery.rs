@@ -83,7 +83,7 @@ impl Containers {
                 stage: Stage::Wired,
                 conflicts: Vec::new(),
             });
-            self.outputs.extend([Output::Changed, Output::Converge]);
+            self.outputs.push_back(Output::Changed);
             self.reclaim(key, address, now);
         }
     }
