@@ -6,7 +6,7 @@
 use anyhow::Result;
 use weft_tests::scenario_alone;
 
-use crate::{control, data, storm};
+use crate::{control, data, many, storm};
 
 #[test]
 fn c2_a_flood_of_handshakes_from_one_address_at_most_doubles_the_time_to_attach_a_container() -> Result<()> {
@@ -38,4 +38,10 @@ fn d7_d8_a_container_that_broadcasts_and_invents_addresses_keeps_nobody_from_tal
 fn d7_d8_a_container_that_broadcasts_and_invents_addresses_keeps_nobody_from_talking_by_fastpath()
 -> Result<()> {
     scenario_alone(|fabric| storm::stormy(fabric, "fastpath"))
+}
+
+#[test]
+fn t15_many_routers_are_one_mesh_in_half_a_minute_rest_quietly_and_agree_when_half_of_them_die() -> Result<()>
+{
+    scenario_alone(many::many_routers)
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use weft_tests::command;
 use weft_tests::host::{binary, reachable};
-use weft_tests::{Host, deadline, scenario};
+use weft_tests::{Fabric, Host, deadline};
 
 /// From the first launch until every router has a session with every other.
 const FORMED: Duration = Duration::from_secs(30);
@@ -86,53 +86,49 @@ fn sessions(status: &serde_json::Value) -> usize {
     established.filter_map(|one| one["peer"].as_str()).collect::<BTreeSet<_>>().len()
 }
 
-#[test]
-fn t15_many_routers_are_one_mesh_in_half_a_minute_rest_quietly_and_agree_when_half_of_them_die() -> Result<()>
-{
+#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+pub(super) fn many_routers(fabric: &Fabric) -> Result<()> {
     let (count, largest) = (routers()?, largest()?);
-    scenario(|fabric| {
-        let mut hosts = fabric.hosts(count)?;
-        introduce(&hosts)?;
-        let first: Vec<String> = hosts[..2].iter().map(|host| host.address().to_string()).collect();
-        let begin = deadline::now();
-        for host in &mut hosts {
-            host.launch(&["--init", "seed=host1", &first[0], &first[1]])?;
-        }
-        let launched = begin.elapsed();
-        let all: Vec<&Host> = hosts.iter().collect();
-        let whole = |status: &serde_json::Value| sessions(status) == count - 1;
-        let formed = wait_all(&all, "a session with every other", FORMED * 3, whole)? - begin;
+    let mut hosts = fabric.hosts(count)?;
+    introduce(&hosts)?;
+    let first: Vec<String> = hosts[..2].iter().map(|host| host.address().to_string()).collect();
+    let begin = deadline::now();
+    for host in &mut hosts {
+        host.launch(&["--init", "seed=host1", &first[0], &first[1]])?;
+    }
+    let launched = begin.elapsed();
+    let all: Vec<&Host> = hosts.iter().collect();
+    let whole = |status: &serde_json::Value| sessions(status) == count - 1;
+    let formed = wait_all(&all, "a session with every other", FORMED * 3, whole)? - begin;
 
-        // Joining is work; it ends, and ten seconds later nobody is busy any more.
-        deadline::pause(Duration::from_secs(11));
-        let spent = || hosts.iter().map(|host| host.running()?.processor_time()).sum::<Result<Duration>>();
-        let (before, watched) = (spent()?, deadline::now());
-        deadline::pause(WATCHED);
-        let share = (spent()? - before).as_secs_f64() / watched.elapsed().as_secs_f64();
-        let resident =
-            hosts.iter().map(|host| host.running()?.resident_bytes()).collect::<Result<Vec<_>>>()?;
-        let most = resident.into_iter().max().unwrap_or_default();
+    // Joining is work; it ends, and ten seconds later nobody is busy any more.
+    deadline::pause(Duration::from_secs(11));
+    let spent = || hosts.iter().map(|host| host.running()?.processor_time()).sum::<Result<Duration>>();
+    let (before, watched) = (spent()?, deadline::now());
+    deadline::pause(WATCHED);
+    let share = (spent()? - before).as_secs_f64() / watched.elapsed().as_secs_f64();
+    let resident = hosts.iter().map(|host| host.running()?.resident_bytes()).collect::<Result<Vec<_>>>()?;
+    let most = resident.into_iter().max().unwrap_or_default();
 
-        let half = count / 2;
-        let killed = deadline::now();
-        Host::kill_all(&mut hosts[..half])?;
-        let dying = killed.elapsed();
-        let left: Vec<&Host> = hosts[half..].iter().collect();
-        let names: BTreeSet<String> = left.iter().map(|host| host.name().to_owned()).collect();
-        let agree = |status: &serde_json::Value| {
-            let reached: BTreeSet<String> = reachable(status).into_iter().collect();
-            reached.len() == names.len() - 1 && reached.is_subset(&names)
-        };
-        let agreed = wait_all(&left, "reaches exactly those that are left", AGREED * 6, agree)? - killed;
-        println!(
-            "T15: {count} routers launched in {launched:.1?}, one mesh after {formed:.1?}, at most {most} bytes \
+    let half = count / 2;
+    let killed = deadline::now();
+    Host::kill_all(&mut hosts[..half])?;
+    let dying = killed.elapsed();
+    let left: Vec<&Host> = hosts[half..].iter().collect();
+    let names: BTreeSet<String> = left.iter().map(|host| host.name().to_owned()).collect();
+    let agree = |status: &serde_json::Value| {
+        let reached: BTreeSet<String> = reachable(status).into_iter().collect();
+        reached.len() == names.len() - 1 && reached.is_subset(&names)
+    };
+    let agreed = wait_all(&left, "reaches exactly those that are left", AGREED * 6, agree)? - killed;
+    println!(
+        "T15: {count} routers launched in {launched:.1?}, one mesh after {formed:.1?}, at most {most} bytes \
              resident, together {:.0} % of a core at rest; {half} killed within {dying:.1?}, agreed after {agreed:.1?}",
-            share * 100.0
-        );
-        ensure!(formed < FORMED, "one mesh only after {formed:.1?}");
-        ensure!(most < largest, "{most} bytes resident");
-        ensure!(share < SHARE, "{:.0} % of a core at rest", share * 100.0);
-        ensure!(agreed < AGREED, "agreed only after {agreed:.1?}");
-        Ok(())
-    })
+        share * 100.0
+    );
+    ensure!(formed < FORMED, "one mesh only after {formed:.1?}");
+    ensure!(most < largest, "{most} bytes resident");
+    ensure!(share < SHARE, "{:.0} % of a core at rest", share * 100.0);
+    ensure!(agreed < AGREED, "agreed only after {agreed:.1?}");
+    Ok(())
 }
