@@ -35,6 +35,8 @@ pub enum Part {
     Routes,
     /// Addresses that others have put on the bridge.
     OtherAddresses,
+    /// The addresses and ports that the router listens on.
+    Sockets,
 }
 
 impl Part {
@@ -54,6 +56,7 @@ impl Part {
             | Self::OtherChains => "firewall",
             Self::Settings => "settings",
             Self::Routes => "routes",
+            Self::Sockets => "port",
         }
     }
 
@@ -61,7 +64,12 @@ impl Part {
     pub fn is_ours(self) -> bool {
         !matches!(
             self,
-            Self::OtherFirewalls | Self::OtherChains | Self::Settings | Self::Routes | Self::OtherAddresses
+            Self::OtherFirewalls
+                | Self::OtherChains
+                | Self::Settings
+                | Self::Routes
+                | Self::OtherAddresses
+                | Self::Sockets
         )
     }
 }

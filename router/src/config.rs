@@ -101,6 +101,12 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the ranges from which containers get their addresses: that of IPv4, and perhaps one of IPv6.
+    pub fn ranges(&self) -> impl Iterator<Item = IpNet> {
+        let range6 = self.range.and_then(|range| self.ipv6?.of(range));
+        self.range.map(IpNet::V4).into_iter().chain(range6.map(IpNet::V6))
+    }
+
     /// Returns the configuration as text, for a bug report. Of the secret it tells only whether there is one.
     pub fn describe(&self) -> BTreeMap<String, String> {
         let Ports { mesh, vxlan, quic } = self.ports;

@@ -157,8 +157,7 @@ impl Daemon {
             }
         };
         let Parts { node, desired, prober, data, events } = parts;
-        let HostResources { claim, fastpath, transport, servers, listen: _, taken, mtu, kernel_was_clean: _ } =
-            resources;
+        let HostResources { claim, fastpath, transport, servers, taken, mtu, .. } = resources;
         let places = Places {
             listen: config.listen,
             ports: config.ports,
@@ -497,7 +496,7 @@ impl Parts {
             reserved: settings::reserved_ports(config),
             host_boot: host::boot_id(),
         };
-        let (mut node, identity, policies) = saved::restore(config, kernel, resources.listen, store, loaded)?;
+        let (mut node, identity, policies) = saved::restore(config, kernel, resources, store, loaded).await?;
         let (me, noise_key) = (identity.name(), *identity.noise_key());
         let mut desired = DesiredKernel {
             tunnel: tunnel(config, me),
@@ -512,7 +511,9 @@ impl Parts {
         let mut outcome = Outcome::default();
         kernel::apply(&mut resources.fastpath, &desired, &Changed::everything(), &mut outcome).await;
         policies.succeeded()?;
-        outcome.problems.check(Part::Bridge).map_err(anyhow::Error::msg)?;
+        if !resources.has_containers {
+            outcome.problems.check(Part::Bridge).map_err(anyhow::Error::msg)?;
+        }
         ensure!(outcome.links.is_some(), "the kernel does not list its interfaces");
         let range = config.range.filter(|_| config.direct.is_some());
         let mut prober = Prober::new(resources.fastpath.bridge().clone(), range);

@@ -20,8 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use crate::table::Family;
+pub use crate::words::Hook;
 pub use legacy::LegacyTable;
-pub use packet::{Hook, Interface, Packet, Transport};
+pub use packet::{Interface, Packet, Transport};
 pub use ruleset::Ruleset;
 
 /// How many chains may lead into each other. The kernel allows 16 in nftables.

@@ -8,7 +8,7 @@ use crate::number::{NFPROTO_IPV4, NFPROTO_IPV6};
 use crate::table::{Base, Chain, Expression, Header, Meta, Rule};
 
 /// Where a chain sees packets. IP and bridges use the same numbers (`enum nf_inet_hooks`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hook {
     /// Packets that arrive, before they are routed.
     Prerouting = 0,
@@ -23,6 +23,10 @@ pub enum Hook {
 }
 
 impl Hook {
+    /// In the order of the kernel's numbers.
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Prerouting, Self::Input, Self::Forward, Self::Output, Self::Postrouting];
+
     /// Returns a chain that sees every packet here. Lower priorities come first.
     pub fn filter(self, priority: i32, rules: Vec<Rule>) -> Chain {
         self.chain("filter", priority, rules)

@@ -2,11 +2,14 @@
 //!
 //! A launch that must be refused is refused here. Everything is released when dropped, so such a launch leaves no
 //! trace.
+//!
+//! These checks are for a first launch. A router that has run here before is needed by its containers, whatever has changed
+//! around it since. It starts, and `weft status` says what is wrong.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context as _, bail, ensure};
-use ipnet::IpNet;
+use ipnet::Ipv4Net;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use weft_fastpath::{BridgeName, Fastpath, Needs};
@@ -36,7 +39,9 @@ pub(super) struct HostResources {
     /// The containers' MTU.
     pub(super) mtu: u32,
     /// Whether the kernel contained nothing of ours before the launch.
-    pub(super) kernel_was_clean: bool,
+    kernel_was_clean: bool,
+    /// Whether containers are connected to the bridge.
+    pub(super) has_containers: bool,
 }
 
 impl HostResources {
@@ -53,11 +58,16 @@ impl HostResources {
         let claim = BridgeClaim::take(config.bridge.as_str())?;
         let bridge: BridgeName = config.bridge.as_str().parse()?;
         let fastpath = Fastpath::new(bridge.clone())?;
-        refuse_overlap(&fastpath, config).await?;
-        let mtu = container_mtu(&fastpath, config).await?;
-        let kernel_was_clean = fastpath.observe().await?.ours(&bridge).is_empty();
+        let actual = fastpath.observe().await?;
+        let kernel_was_clean = actual.ours(&bridge).is_empty();
+        let has_containers = !fastpath.adopt().await?.is_empty();
+        let in_use = actual.links.get(bridge.as_str()).filter(|_| has_containers).map(|link| link.mtu);
+        let mtu = container_mtu(&fastpath, config, in_use).await?;
         let mut listen =
             SocketAddr::new(config.listen.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), config.ports.mesh);
+        if taken.is_address_missing() {
+            listen.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
         let spare = SocketAddr::new(listen.ip(), 0);
         let quic = config.gateway.then_some(if taken.quic.is_some() { 0 } else { config.ports.quic });
         let transport = listen_on(if taken.mesh.is_some() { spare } else { listen }, quic).await?;
@@ -68,14 +78,25 @@ impl HostResources {
         if taken.sleeve.is_some() {
             listen.set_port(Sockets::bind(spare)?.port()?);
         }
-        for (what, advice) in taken.problems() {
-            tracing::warn!("{what}: {advice}");
-        }
         if config.sleeve {
             // This only checks that the port is free. The data half binds it when the bridge exists.
             Sockets::bind(listen).map(drop).with_context(|| format!("UDP {listen} cannot be bound"))?;
         }
-        Ok(Self { claim, fastpath, transport, servers, listen, taken, mtu, kernel_was_clean })
+        Ok(Self { claim, fastpath, transport, servers, listen, taken, mtu, kernel_was_clean, has_containers })
+    }
+
+    /// Refuses a new range that overlaps a route of the host, because packets would then go to the wrong network. `saved` is the
+    /// range of the last run.
+    pub(super) async fn check_range(&self, config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<()> {
+        let is_in_use = if saved.is_some() { saved == config.range } else { self.has_containers };
+        if is_in_use {
+            return Ok(());
+        }
+        let needs = Needs::before_launch(self.fastpath.bridge().clone(), config.ranges().collect());
+        if let Some(problem) = self.fastpath.surroundings.overlapping_routes(&needs).await?.first() {
+            bail!("{}: {}", problem.what, problem.advice);
+        }
+        Ok(())
     }
 
     /// Removes what a failed launch has made in the kernel, unless an earlier router had left it there.
@@ -133,24 +154,14 @@ async fn listen_on(listen: SocketAddr, quic: Option<u16>) -> std::io::Result<Tra
     bind(listen.ip()).await
 }
 
-/// Refuses a range that overlaps a route of the host, because packets would then go to the wrong network.
-async fn refuse_overlap(fastpath: &Fastpath, config: &Config) -> anyhow::Result<()> {
-    let range6 = config.ipv6.and_then(|ipv6| ipv6.of(config.range?));
-    let ranges = config.range.map(IpNet::V4).into_iter().chain(range6.map(IpNet::V6)).collect();
-    let needs = Needs::before_launch(fastpath.bridge().clone(), ranges);
-    if let Some(problem) = fastpath.surroundings.overlapping_routes(&needs).await?.first() {
-        bail!("{}: {}", problem.what, problem.advice);
-    }
-    Ok(())
-}
-
-/// Returns the MTU of containers: the given one, or that of the network to the peers minus the VXLAN overhead.
-async fn container_mtu(fastpath: &Fastpath, config: &Config) -> anyhow::Result<u32> {
+/// Returns the MTU of containers: the given one, or that of the network to the peers minus the VXLAN overhead. A VPN that
+/// has come since the last launch does not lower the MTU that is `in_use`, because running containers keep theirs.
+async fn container_mtu(fastpath: &Fastpath, config: &Config, in_use: Option<u32>) -> anyhow::Result<u32> {
     let mtu = match config.mtu {
         Some(mtu) => u32::from(mtu.get()),
         None => {
             let peers = config.peers.iter().filter_map(|peer| Some(peer.address()?.ip()));
-            fastpath.container_mtu(&peers.collect::<Vec<_>>()).await?.max(576)
+            fastpath.container_mtu(&peers.collect::<Vec<_>>()).await?.max(in_use.unwrap_or(576))
         }
     };
     let smallest = Ipv6Addresses::SMALLEST_MTU;

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::num::NonZero;
 
 use anyhow::Context as _;
-use ipnet::IpNet;
 use rand::TryRng as _;
 use weft_fastpath::nat::{HostPort, Protocol, Reserved};
 use weft_fastpath::{Direct, MacAddr};
@@ -54,9 +53,7 @@ pub(super) fn log_start(config: &Config, node: &NodeConfig, state: &State) {
 
 /// Starts the name server, unless it is switched off.
 pub(super) fn name_server(config: &Config) -> std::io::Result<Option<NameServer>> {
-    let range = config.range.map(IpNet::V4);
-    let range6 = config.range.and_then(|range| config.ipv6?.of(range)).map(IpNet::V6);
-    let zone = || Zone::new(range.into_iter().chain(range6).collect());
+    let zone = || Zone::new(config.ranges().collect());
     config.dns.then(|| NameServer::spawn(config.bridge.as_str().to_owned(), zone())).transpose()
 }
 

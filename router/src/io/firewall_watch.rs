@@ -43,8 +43,7 @@ impl FirewallWatch {
     /// # Errors
     /// When no thread can be started.
     pub fn spawn(config: &Config, desired: &DesiredKernel) -> io::Result<Self> {
-        let range6 = config.range.and_then(|range| config.ipv6?.of(range)).map(IpNet::V6);
-        let networks: Vec<IpNet> = config.range.map(IpNet::V4).into_iter().chain(range6).collect();
+        let networks: Vec<IpNet> = config.ranges().collect();
         let (traffic, needed) = watch::channel(needed_traffic(&networks, config.gateway, desired));
         let (found, findings) = mpsc::channel(1); // The thread waits for the kernel task.
         thread::Builder::new().name("firewall-watch".to_owned()).spawn(move || run(&needed, &found))?;

@@ -48,7 +48,7 @@ impl Places {
     #[must_use]
     pub fn held_lines(&self) -> Vec<DoctorLine> {
         if self.taken != TakenPorts::default() {
-            return self.taken.lines();
+            return Vec::new(); // They are among the problems of the host.
         }
         let Ports { mesh, vxlan, quic } = self.ports;
         let mut lines = vec![held("TCP", mesh, self.tcp(mesh))];

@@ -79,6 +79,8 @@ pub fn spawn(
     let (jobs, inbox) = mpsc::unbounded_channel();
     let (outbox, answers) = mpsc::channel(ANSWERS);
     let now = Instant::now();
+    let mut outcome = Outcome::default();
+    outcome.problems.set(Part::Sockets, places.taken.problems());
     let task = Task {
         fastpath,
         desired,
@@ -86,7 +88,7 @@ pub fn spawn(
         watch: Watch::default(),
         firewalls,
         outbox,
-        outcome: Outcome::default(),
+        outcome,
         converge_at: now,
         refresh_at: now + Fastpath::REFRESH_INTERVAL,
         inherited_until: now + INHERITED_TIMEOUT,

@@ -1,13 +1,14 @@
 //! Ports of the router that another program has taken. They need no privilege, so any user can do that during a restart.
 //!
 //! A first launch is refused then. A router that has run here before serves its containers without these ports: it dials its
-//! peers, and uses spare UDP ports. When one of them is free again, the router starts anew.
+//! peers, and uses spare UDP ports. When one of them is free again, the router starts anew. The same holds while the
+//! host lacks the address of `--listen`.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
-use weft_api::DoctorLine;
+use weft_fastpath::Problem;
 
 use super::udp::Sockets;
 use crate::config::Config;
@@ -44,10 +45,10 @@ impl TakenPorts {
 
     fn still_taken(self) -> Self {
         Self {
-            mesh: self.mesh.filter(|address| is_in_use(TcpListener::bind(address))),
-            sleeve: self.sleeve.filter(|address| is_in_use(Sockets::bind(*address))),
-            quic: self.quic.filter(|address| is_in_use(UdpSocket::bind(address))),
-            metrics: self.metrics.filter(|address| is_in_use(TcpListener::bind(address))),
+            mesh: self.mesh.filter(|address| is_unavailable(TcpListener::bind(address))),
+            sleeve: self.sleeve.filter(|address| is_unavailable(Sockets::bind(*address))),
+            quic: self.quic.filter(|address| is_unavailable(UdpSocket::bind(address))),
+            metrics: self.metrics.filter(|address| is_unavailable(TcpListener::bind(address))),
         }
     }
 
@@ -64,29 +65,48 @@ impl TakenPorts {
         }
     }
 
+    /// Whether the host does not have the address that the mesh listens on.
+    #[must_use]
+    pub fn is_address_missing(self) -> bool {
+        self.mesh.is_some_and(is_missing)
+    }
+
     /// Returns for each of them what is wrong, and what to do.
-    pub fn problems(self) -> impl Iterator<Item = (String, String)> {
+    #[must_use]
+    pub fn problems(self) -> Vec<Problem> {
         let all = [
             (self.mesh, "TCP", "peers cannot dial this router"),
             (self.sleeve, "UDP", "encrypted frames use a spare port"),
             (self.quic, "UDP", "other sites cannot dial this gateway"),
             (self.metrics, "TCP", "there are no metrics"),
         ];
-        all.into_iter().filter_map(|(address, protocol, effect)| {
-            let port = address?.port();
-            let advice =
-                format!("end it (`ss -antup sport {port}` names it); the router then takes the port back");
-            Some((format!("another program has {protocol} {port}, so {effect}"), advice))
-        })
-    }
-
-    /// Returns the same as lines of `weft doctor`.
-    #[must_use]
-    pub fn lines(self) -> Vec<DoctorLine> {
-        self.problems().map(|(what, advice)| DoctorLine::error("port", what, advice.as_str())).collect()
+        let mut problems = Vec::new();
+        for (address, protocol, effect) in all {
+            let Some(address) = address else { continue };
+            let (ip, port) = (address.ip(), address.port());
+            problems.push(if is_missing(address) {
+                Problem::error(
+                    format!("the router cannot listen on {ip}, which is no longer an address of this host"),
+                    "launch it with another address; if this one returns, the router uses it again",
+                )
+            } else {
+                Problem::error(
+                    format!("another program has {protocol} {port}, so {effect}"),
+                    format!(
+                        "end it (`ss -antup sport {port}` names it); the router then takes the port back"
+                    ),
+                )
+            });
+        }
+        problems.dedup();
+        problems
     }
 }
 
-fn is_in_use<T>(bound: io::Result<T>) -> bool {
-    bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+fn is_unavailable<T>(bound: io::Result<T>) -> bool {
+    bound.is_err_and(|error| matches!(error.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable))
+}
+
+fn is_missing(address: SocketAddr) -> bool {
+    UdpSocket::bind((address.ip(), 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }

@@ -265,6 +265,11 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// The range that it belongs to.
+    pub fn range(&self) -> Ipv4Net {
+        self.range
+    }
+
     /// The ring with its charter; `None` before the first division.
     pub fn ring(&self) -> Option<(Charter, &[Segment])> {
         self.ring.as_ref().map(|ring| (ring.charter, ring.segments.as_slice()))

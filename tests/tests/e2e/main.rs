@@ -46,6 +46,7 @@ mod remove;
 mod repair;
 mod restart;
 mod router_away;
+mod second_launch;
 mod secret;
 mod service;
 mod sites;

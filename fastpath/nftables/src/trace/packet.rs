@@ -9,27 +9,6 @@ pub(super) fn known(bytes: &[u8]) -> Bytes {
     bytes.iter().copied().map(Some).collect()
 }
 
-/// The places at which chains see packets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Hook {
-    /// Everything that arrives.
-    Prerouting,
-    /// What is for this host.
-    Input,
-    /// What is passed on.
-    Forward,
-    /// What this host sends.
-    Output,
-    /// Everything that leaves.
-    Postrouting,
-}
-
-impl Hook {
-    /// In the order of the kernel's numbers.
-    pub(super) const ALL: [Self; 5] =
-        [Self::Prerouting, Self::Input, Self::Forward, Self::Output, Self::Postrouting];
-}
-
 /// A protocol with ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Transport {

@@ -1,0 +1,100 @@
+//! What would refuse a first launch is only a warning for a router that serves containers.
+//!
+//! ```text
+//!   c1 ── host1 ═══════ host2 ── c2      encrypted, so the containers need both routers
+//! ```
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use weft_tests::disk::Disk;
+use weft_tests::host::{attach_each, mesh};
+use weft_tests::traffic::wait_reaches;
+use weft_tests::{Container, Fabric, Host, deadline, scenario};
+
+use crate::other_programs::{VPN, advice, shell};
+
+const LIMIT: Duration = Duration::from_secs(20);
+
+struct Pair {
+    hosts: Vec<Host>,
+    containers: Vec<Container>,
+}
+
+impl Pair {
+    fn new(fabric: &Fabric, mut hosts: Vec<Host>, arguments: &[&str]) -> Result<Self> {
+        hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
+        mesh(&mut hosts, arguments)?;
+        let pair = Self { containers: attach_each(fabric, &hosts)?, hosts };
+        pair.talks()?;
+        Ok(pair)
+    }
+
+    /// Runs a command while the first router is away. Its status must then have a problem with these words.
+    fn restart_after(&mut self, command: &str, arguments: &[&str], words: &str) -> Result<()> {
+        let peer = self.hosts[1].address().to_string();
+        let host = &mut self.hosts[0];
+        host.kill()?;
+        shell(host.netns(), command)?;
+        host.launch(&[arguments, &[&peer]].concat())?;
+        host.wait_ready()?;
+        deadline::until_true(words, LIMIT, || Ok(advice(host, words)?.is_some())).map(drop)
+    }
+
+    fn talks(&self) -> Result<()> {
+        wait_reaches(self.containers[0].netns(), self.containers[1].address(), LIMIT).map(drop)
+    }
+}
+
+#[test]
+fn a_router_starts_beside_a_new_route_a_smaller_mtu_and_without_ipv6() -> Result<()> {
+    scenario(|fabric| {
+        let arguments = ["--ipv6-prefix", "fd00:32::/96"];
+        let mut pair = Pair::new(fabric, fabric.hosts(2)?, &arguments)?;
+        pair.hosts[0].expect(&["expose"])?;
+        let changes = "ip route add 10.0.0.0/8 dev vpn0; ip link set eth0 mtu 1300; sysctl -w net.ipv6.conf.all.disable_ipv6=1";
+        pair.restart_after(&format!("{VPN}; {changes}"), &arguments, "overlaps the host's route")?;
+        pair.talks()?;
+        ensure!(
+            pair.hosts[0].netns().ip("link show weft")?.contains("mtu 1450"),
+            "containers still have this MTU"
+        );
+        pair.hosts[0].kill()?;
+        let state = pair.hosts[0].state_dir().display().to_string();
+        let refused = pair.hosts[0].launch_refused(&["--state-dir", &state, "--range", "10.64.0.0/12"])?;
+        ensure!(refused.stderr.contains("overlaps"), "a new range is still judged: {refused:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_router_starts_without_its_address_and_uses_it_when_it_returns() -> Result<()> {
+    scenario(|fabric| {
+        let mut pair = Pair::new(fabric, fabric.hosts(2)?, &[])?;
+        let address = pair.hosts[0].address().to_string();
+        pair.restart_after("ip -4 address flush dev eth0", &["--listen", &address], "no longer an address")?;
+        pair.hosts[0].attach(&mut fabric.container("late")?)?;
+        pair.hosts[0].netns().ip(&format!("address add {address}/24 dev eth0"))?;
+        pair.talks()
+    })
+}
+
+#[test]
+fn a_router_starts_again_and_again_with_a_full_disk() -> Result<()> {
+    scenario(|fabric| {
+        let hosts = fabric.hosts(2)?;
+        let disk = Disk::mount(&hosts[0].state_dir(), 64)?;
+        let mut pair = Pair::new(fabric, hosts, &[])?;
+        pair.hosts[0].freeze()?;
+        shell(pair.hosts[0].netns(), &format!("rm -f {}/*.new", pair.hosts[0].state_dir().display()))?;
+        disk.fill()?;
+        for _ in 0..3 {
+            pair.restart_after("true", &[], "the state cannot be written")?;
+            pair.talks()?;
+        }
+        disk.free()?;
+        let mut late = fabric.container("late")?;
+        deadline::until_true("a new container", LIMIT, || Ok(pair.hosts[0].attach(&mut late).is_ok()))
+            .map(drop)
+    })
+}
