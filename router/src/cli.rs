@@ -25,7 +25,6 @@ mod ping;
 mod policy;
 mod report;
 mod reset;
-mod resolver;
 mod secret;
 mod settings;
 mod status;

@@ -10,6 +10,7 @@
 //! ```
 
 mod cni_times;
+mod detached;
 mod resources;
 mod saved;
 mod settings;
@@ -47,6 +48,7 @@ use crate::node::{
     CallId, Changed, DesiredKernel, Inspection, KernelConfig, KernelReport, Node, Outcome, Output,
 };
 use cni_times::CniTimes;
+use detached::Detached;
 use resources::HostResources;
 use settings::{capture_mode, direct, name_server, tunnel};
 
@@ -125,6 +127,7 @@ struct Daemon {
     waiting: BTreeMap<CallId, Waiting>,
     next_call: u64,
     cni_times: CniTimes,
+    detached: Detached,
     /// The router is leaving the cluster: new calls are refused.
     leaving: bool,
     done: bool,
@@ -191,6 +194,7 @@ impl Daemon {
             waiting: BTreeMap::new(),
             next_call: 0,
             cni_times: CniTimes::default(),
+            detached: Detached::default(),
             leaving: false,
             done: false,
             servers,
@@ -287,6 +291,7 @@ impl Daemon {
                         server.update(peer, containers);
                     }
                 }
+                Output::Detached { attachment, was_last } => self.detached.add(*attachment, was_last),
                 Output::Persist => self.save(),
                 Output::Wish(wish) => self.send_job(Job::Wish(wish)),
                 Output::Connect(call, link) => self.connect(call, link),
@@ -366,6 +371,7 @@ impl Daemon {
     fn answer(&mut self, call: CallId, mut result: Result<Response, ApiError>) {
         if let Ok(Response::Metrics(metrics)) = &mut result {
             metrics.cni = self.cni_times.list();
+            metrics.detached = self.detached.list();
         }
         if let Some(waiting) = self.waiting.remove(&call) {
             if let Some((verb, began)) = waiting.cni {

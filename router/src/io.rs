@@ -21,6 +21,7 @@ pub mod kernel;
 mod notes;
 pub mod pcap;
 pub mod probe;
+pub(crate) mod resolver;
 pub mod signals;
 pub mod socket;
 pub mod store;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Status;
+use crate::{Attachment, Status};
 
 /// Everything that helps with a bug report, except secrets.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -38,6 +38,9 @@ pub struct Metrics {
     /// How long the calls of the CNI plugin took.
     #[serde(default)]
     pub cni: Vec<CallTimes>,
+    /// The attachments that ended last, each with its number. The numbers count from 1 at each start of the router.
+    #[serde(default)]
+    pub detached: Vec<(u64, Attachment)>,
 }
 
 /// How many calls of one kind there were, and how long they took.

@@ -6,9 +6,11 @@ use super::{
     Context,
     args::{Attach, Detach},
     error::CliError,
-    resolver::{self, Resolver},
 };
-use crate::exit_code::ExitCode;
+use crate::{
+    exit_code::ExitCode,
+    io::resolver::{self, Resolver},
+};
 
 pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<ExitCode, CliError> {
     let namespace = Namespace::open(&arguments.netns)?;
@@ -26,10 +28,11 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
         timeout_ms: arguments.wait.timeout.as_millis(),
         names: arguments.names.into_iter().map(in_group).collect(),
     });
-    let resolver = Resolver::of(namespace.path()).filter(|resolver| !resolver.exists());
+    let resolver = Resolver::of(namespace.path());
     let descriptors = namespace.into_descriptors()?;
     let response = context.client.call_with(&request, &descriptors).map_err(|error| typed.explain(error))?;
     if let Some(resolver) = resolver
+        && !resolver.exists()
         && status(context).is_some_and(|status| status.dns.is_some())
         && let Err(error) = resolver.write()
     {

@@ -1,14 +1,15 @@
 //! `weft events`: what happens to peers, carriers, containers and frames, as it happens.
 //!
 //! The status is asked for several times a second, and what has changed is printed. The first answer counts as news, so
-//! everything that follows can be understood.
+//! everything that follows can be understood. The router also lists the containers that were detached last, because one may
+//! come and go between two answers.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::Serialize;
-use weft_api::{Attachment, AttachmentState, Peer, Status};
+use weft_api::{Attachment, AttachmentState, Metrics, Peer, Request, Response, Status};
 
-use super::{Context, error::CliError, status, table::printable};
+use super::{Context, error::CliError, table::printable};
 use crate::{exit_code::ExitCode, io::clock};
 
 /// How often the status is asked for.
@@ -35,7 +36,8 @@ struct Line<'a> {
 
 /// Prints events until nobody reads them any more.
 pub(super) fn run(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
-    let first = status::get(context)?;
+    let mut before = look(context)?;
+    let first = &before.status;
     let nothing = Status {
         ready: !first.ready,
         peers: Vec::new(),
@@ -43,18 +45,18 @@ pub(super) fn run(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
         drops: BTreeMap::new(),
         ..first.clone()
     };
-    show(context, &changes(&nothing, &first))?;
-    let mut before = first;
+    show(context, &changes(&nothing, first))?;
     let mut away = false;
     while !context.output.is_closed() {
         clock::pause(INTERVAL);
-        let name = before.peer.nickname.clone();
-        match status::get(context) {
+        let name = before.status.peer.nickname.clone();
+        match look(context) {
             Ok(now) => {
                 if std::mem::take(&mut away) {
                     show(context, &[Event::new("router", &name, "answers again")])?;
                 }
-                show(context, &changes(&before, &now))?;
+                show(context, &take_detached(&mut before, &now))?;
+                show(context, &changes(&before.status, &now.status))?;
                 before = now;
             }
             Err(error) if error.is_router_away() => {
@@ -66,6 +68,13 @@ pub(super) fn run(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
         }
     }
     Ok(ExitCode::Done)
+}
+
+fn look(context: &Context<'_>) -> Result<Box<Metrics>, CliError> {
+    let Response::Metrics(metrics) = context.call(&Request::Metrics)? else {
+        return Err(CliError::Unexpected);
+    };
+    Ok(metrics)
 }
 
 fn show(context: &mut Context<'_>, events: &[Event]) -> Result<(), CliError> {
@@ -88,6 +97,22 @@ impl Event {
     }
 }
 
+/// The events of the containers that were detached between two looks. Takes these containers out of the first look.
+fn take_detached(before: &mut Metrics, now: &Metrics) -> Vec<Event> {
+    let same_run = before.status.peer.incarnation == now.status.peer.incarnation;
+    let seen = before.detached.last().filter(|_| same_run).map_or(0, |(number, _)| *number);
+    let known = &mut before.status.attachments;
+    let mut events = Vec::new();
+    for (_, gone) in now.detached.iter().filter(|(number, _)| *number > seen) {
+        match known.iter().position(|one| one.id == gone.id && one.interface == gone.interface) {
+            Some(index) => drop(known.remove(index)),
+            None => events.extend(container_event(None, Some(gone))),
+        }
+        events.extend(container_event(Some(gone), None));
+    }
+    events
+}
+
 /// What has happened between two looks at the status.
 fn changes(before: &Status, now: &Status) -> Vec<Event> {
     let mut events = Vec::new();
@@ -104,10 +129,7 @@ fn changes(before: &Status, now: &Status) -> Vec<Event> {
         Some(Event::new("peer", name, peer(before, now)?))
     }));
     let changed = pairs(&before.attachments, &now.attachments, |one| (&one.netns, &one.id, &one.interface));
-    events.extend(changed.filter_map(|(before, now)| {
-        let Attachment { id, netns, .. } = now.or(before)?;
-        Some(Event::new("container", if netns.is_empty() { id } else { netns }, container(before, now)?))
-    }));
+    events.extend(changed.filter_map(|(before, now)| container_event(before, now)));
     events.extend(now.drops.iter().filter_map(|(reason, count)| {
         let more = count.saturating_sub(before.drops.get(reason).copied().unwrap_or_default());
         (more > 0).then(|| Event::new("drop", reason, format!("{more} frames")))
@@ -145,6 +167,11 @@ fn peer(before: Option<&Peer>, now: Option<&Peer>) -> Option<String> {
         (true, Some(carrier)) if now.path.is_empty() => format!("is reached over {carrier}{reason}"),
         (true, Some(carrier)) => format!("is reached over {carrier} through other hosts{reason}"),
     })
+}
+
+fn container_event(before: Option<&Attachment>, now: Option<&Attachment>) -> Option<Event> {
+    let Attachment { id, netns, .. } = now.or(before)?;
+    Some(Event::new("container", if netns.is_empty() { id } else { netns }, container(before, now)?))
 }
 
 fn container(before: Option<&Attachment>, now: Option<&Attachment>) -> Option<String> {

@@ -10,8 +10,8 @@ use std::{
 use anyhow::Context as _;
 use weft_api::{ApiError, Attachment, ErrorCode, Request, Response};
 
-use super::{Context, args::Places, error::CliError, resolver, table::printable};
-use crate::{daemon, exit_code::ExitCode};
+use super::{Context, args::Places, error::CliError, table::printable};
+use crate::{daemon, exit_code::ExitCode, io::resolver};
 
 /// How long the router may take to end after it has left the cluster.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);

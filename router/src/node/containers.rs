@@ -61,6 +61,8 @@ pub(super) enum Output {
     Cancel(CallId),
     /// Give the container with this MAC address these names.
     Named(MacAddr, Names),
+    /// This attachment was connected, and has ended.
+    Detached(Attachment),
     /// Connect a container.
     Connect(CallId, Box<ContainerLink>),
     /// Remove a container link.
@@ -478,6 +480,9 @@ impl Containers {
         self.pods.links.remove(key);
         self.pod_names.remove(key);
         if let Some(attachment) = self.attachments.remove(key) {
+            if attachment.stage == Stage::Wired {
+                self.outputs.push_back(Output::Detached(attachment.clone()));
+            }
             self.outputs.extend([Output::Named(attachment.mac, Names::new()), Output::Changed]);
             self.release(&key.allocation_id(), &attachment.addresses);
         }

@@ -37,6 +37,13 @@ pub enum Output {
     /// Connect a container, with the descriptors of its namespace that came with the call, and report
     /// [`KernelReport::Attached`]. The wishes before this have its lock and its policies.
     Connect(CallId, Box<ContainerLink>),
+    /// Note that an attachment has ended, by a call or together with its namespace.
+    Detached {
+        /// The attachment as it was.
+        attachment: Box<weft_api::Attachment>,
+        /// Whether no other attachment is left in a namespace of that name.
+        was_last: bool,
+    },
     /// Probe a path to a peer. The answer comes from the peer's kernel, to [`super::Node::handle_probe`].
     Probe {
         /// The MAC address of the peer's VXLAN device.

@@ -119,6 +119,11 @@ impl Node {
                 self.addresses.tell(ipam::Command::Release { id, address }, now);
             }
             Containers::Cancel(call) => self.addresses.cancel(call, now),
+            Containers::Detached(attachment) => {
+                let was_last = self.containers.iter().all(|other| other.netns != attachment.netns);
+                let attachment = Box::new(self.attachment(&attachment));
+                self.outputs.push_back(Output::Detached { attachment, was_last });
+            }
             Containers::Named(mac, names) => self.name_container(mac, names, now),
             Containers::Connect(call, link) => {
                 // The kernel locks and isolates a container before it is connected.

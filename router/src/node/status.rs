@@ -143,7 +143,7 @@ impl Node {
         list
     }
 
-    fn attachment(&self, attachment: &attachments::Attachment) -> Attachment {
+    pub(super) fn attachment(&self, attachment: &attachments::Attachment) -> Attachment {
         let conflict = !attachment.conflicts.is_empty();
         Attachment {
             id: attachment.key.id.clone(),
@@ -229,7 +229,13 @@ impl Node {
                     counters.extend(counters::sleeve(&self.counters));
                     let age = self.counted.last_contact.map(|at| now.saturating_duration_since(at));
                     let last_contact_ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-                    let metrics = Box::new(Metrics { status, counters, last_contact_ms, cni: Vec::new() });
+                    let metrics = Box::new(Metrics {
+                        status,
+                        counters,
+                        last_contact_ms,
+                        cni: Vec::new(),
+                        detached: Vec::new(),
+                    });
                     self.outputs.push_back(Output::Reply(call, Ok(Response::Metrics(metrics))));
                 }
                 CountersUse::Report => {

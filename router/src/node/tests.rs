@@ -38,6 +38,7 @@ fn words(outputs: &[Output]) -> Vec<&'static str> {
         | Output::Data(_)
         | Output::OpenTunnel { .. }
         | Output::Names(..)
+        | Output::Detached { .. }
         | Output::DnsClients(_)
         | Output::Inspect(..) => None,
     };

@@ -171,6 +171,7 @@ impl World {
             | Output::Data(_)
             | Output::OpenTunnel { .. }
             | Output::Names(..)
+            | Output::Detached { .. }
             | Output::DnsClients(_)
             | Output::Probe { .. }
             | Output::Inspect(..)

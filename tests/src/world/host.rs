@@ -241,7 +241,7 @@ impl Host {
                 self.later(QUEUE, |host| host.data(|data, time| data.handle_command(command, time)));
             }
             Output::OpenTunnel { .. } => {} // all hosts are in one site
-            Output::Names(..) | Output::DnsClients(_) => {} // nobody asks for names
+            Output::Names(..) | Output::Detached { .. } | Output::DnsClients(_) => {} // nobody asks for names or events
             Output::Persist => self.write(),
             Output::Wish(wish) => self.order(Job::Wish(wish)),
             Output::Connect(call, link) => self.order(Job::Connect(call, link)),

@@ -8,6 +8,7 @@ mod chain;
 mod cli;
 mod connectivity;
 mod delivery;
+mod detached;
 mod direct;
 mod discovery;
 mod docker;

@@ -176,6 +176,7 @@ fn snapshot_of(ready: bool) -> Metrics {
     Metrics {
         status: serde_json::from_value(status).unwrap(),
         counters: vec![frames("in", 7), frames("out", 8)],
+        detached: Vec::new(),
         last_contact_ms: Some(1500),
         cni: vec![weft_api::CallTimes {
             verb: "add".to_owned(),

@@ -113,6 +113,7 @@ async fn the_picture_has_the_status_and_the_containers_of_every_host() {
                 Response::Metrics(Box::new(Metrics {
                     status: status.clone(),
                     counters,
+                    detached: Vec::new(),
                     last_contact_ms: None,
                     cni,
                 }))

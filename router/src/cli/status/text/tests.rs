@@ -245,7 +245,10 @@ fn the_document_has_the_keys_of_the_contract() {
     );
     assert_eq!(keys(&document["ipam"]), "free owned owners range reason state used");
     assert_eq!(keys(&document["ipam"]["owners"][0]), "addresses nickname peer reachable");
-    assert_eq!(keys(&document["attachments"][0]), "addresses id interface mac names netns pod state");
+    assert_eq!(
+        keys(&document["attachments"][0]),
+        "addresses default_route id interface locked mac names netns pod state"
+    );
     let text = serde_json::to_string(&status()).unwrap();
     assert!(text.starts_with(r#"{"version":"0.1.0","ready":true,"peer":{"name":"#), "{text}");
     assert_eq!(serde_json::from_str::<Status>(&text).unwrap(), status());

@@ -20,7 +20,7 @@ const SETTINGS: &str = "/etc/netns";
 const FILE: &str = "resolv.conf";
 
 /// The file of one namespace.
-pub(super) struct Resolver(PathBuf);
+pub(crate) struct Resolver(PathBuf);
 
 /// What the file says before its [`Origin`]. One with any other text belongs to somebody else and is never touched.
 fn text() -> String {
@@ -57,12 +57,12 @@ impl Origin {
 
 impl Resolver {
     /// Returns the file of a namespace, which need not exist; `None` if `ip netns` does not know the namespace.
-    pub(super) fn of(netns: &Path) -> Option<Self> {
+    pub(crate) fn of(netns: &Path) -> Option<Self> {
         let name = netns.file_name().filter(|_| netns.parent() == Some(Path::new(NAMESPACES)))?;
         Some(Self(Path::new(SETTINGS).join(name).join(FILE)))
     }
 
-    pub(super) fn exists(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.0.exists()
     }
 
@@ -70,7 +70,7 @@ impl Resolver {
     ///
     /// # Errors
     /// When it cannot be written; the message names it.
-    pub(super) fn write(&self) -> Result<(), String> {
+    pub(crate) fn write(&self) -> Result<(), String> {
         let directory = self.0.parent().map_or(Ok(()), fs::create_dir_all);
         let made = directory.and_then(|()| OpenOptions::new().write(true).create_new(true).open(&self.0));
         match made.and_then(|mut file| file.write_all((text() + &Origin::here().line()).as_bytes())) {
@@ -87,7 +87,7 @@ impl Resolver {
     }
 
     /// Removes the file if it is ours, and the directories that are empty then.
-    pub(super) fn remove(&self) {
+    pub(crate) fn remove(&self) {
         if self.origin().is_some() {
             let removed = || -> io::Result<()> {
                 fs::remove_file(&self.0)?;
@@ -99,14 +99,14 @@ impl Resolver {
 }
 
 /// Removes the files of all namespaces, also of those that were deleted without a `weft detach`.
-pub(super) fn remove_all() {
+pub(crate) fn remove_all() {
     for entry in fs::read_dir(SETTINGS).into_iter().flatten().flatten() {
         Resolver(entry.path().join(FILE)).remove();
     }
 }
 
 /// Removes the files of namespaces that were deleted without a `weft detach`, or by a reboot.
-pub(super) fn remove_orphans() {
+pub(crate) fn remove_orphans() {
     remove_orphans_in(Path::new(SETTINGS), Path::new(NAMESPACES), &Origin::here());
 }
 

@@ -1,0 +1,69 @@
+//! What a person sees of containers that have gone: their events, and nothing that a later container would inherit.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use weft_tests::{Machine, deadline, scenario};
+
+fn run(host: &Machine, commands: &str) -> Result<String> {
+    host.run(&format!("set -e; PATH=.:$PATH; {commands}"), "")?.success(commands)
+}
+
+fn wait_for(host: &Machine, command: &str) -> Result<()> {
+    deadline::until_true(command, Duration::from_secs(30), || run(host, command).map(|_| true)).map(drop)
+}
+
+fn with_router(test: fn(&Machine) -> Result<()>) -> Result<()> {
+    scenario(|fabric| {
+        let host = &Machine::several(fabric, 1)?[0];
+        run(host, "ip netns add web; ip netns add db; weft launch &> /run/log &")?;
+        wait_for(host, "weft prime")?;
+        test(host)
+    })
+}
+
+#[test]
+fn events_show_containers_that_came_and_went_between_two_looks() -> Result<()> {
+    with_router(|host| {
+        run(host, "weft attach web; weft events &> /run/events & echo $! > /run/pid")?;
+        wait_for(host, "grep web /run/events")?;
+        run(
+            host,
+            "kill -STOP $(cat /run/pid); weft attach db; weft detach db; weft detach web; weft attach web",
+        )?;
+        run(host, "kill -CONT $(cat /run/pid)")?;
+        wait_for(host, "[ $(grep -c container /run/events) = 5 ]")?;
+        let events = run(host, "grep -oE '(web|db) .*tached' /run/events")?;
+        let expected = [
+            "web  is attached",
+            "db  is attached",
+            "db  was detached",
+            "web  was detached",
+            "web  is attached",
+        ];
+        ensure!(events.lines().eq(expected), "{events}");
+        Ok(())
+    })
+}
+
+#[test]
+fn the_resolver_file_goes_with_the_last_attachment_of_its_namespace() -> Result<()> {
+    with_router(|host| {
+        run(host, "weft attach db; weft attach --id second --ifname eth1 db; weft detach --id second db")?;
+        run(host, "weft attach web; test -e /etc/netns/web/resolv.conf; ip netns delete web")?;
+        wait_for(host, "test ! -e /etc/netns/web")?;
+        run(host, "test -e /etc/netns/db/resolv.conf").map(drop)
+    })
+}
+
+#[test]
+fn a_container_is_detached_by_its_name_unless_another_one_shares_it() -> Result<()> {
+    with_router(|host| {
+        run(host, "ip netns exec web sleep 600 &> /dev/null &")?;
+        wait_for(host, "weft attach --name shop pid:$(ip netns pids web)")?;
+        let refused = host.run("./weft attach --name shop db; ./weft detach shop", "")?;
+        ensure!(refused.code == 2 && refused.stderr.contains("several"), "{refused:?}");
+        run(host, "weft detach db; weft detach shop; weft status attachments | grep 'no attachments'")
+            .map(drop)
+    })
+}
