@@ -31,6 +31,8 @@ pub struct NeededTraffic {
     pub name_server: Option<IpAddr>,
     /// Whether the bridge passes packets between containers to the firewall, whatever the host's settings are.
     pub netfilter: bool,
+    /// Whether a container publishes a port for other hosts.
+    pub published: bool,
     /// The TCP port of the mesh, and the address of one peer that uses it.
     pub mesh: Option<(u16, IpAddr)>,
     /// The same for the UDP port of sleeve.
@@ -46,6 +48,7 @@ enum Purpose {
     Names,
     Host,
     Outside,
+    Published,
     Routers,
 }
 
@@ -56,6 +59,7 @@ impl Purpose {
             Self::Names => "between containers and the name server",
             Self::Host => "between this host and containers",
             Self::Outside => "between containers and the outside",
+            Self::Published => "to published ports",
             Self::Routers => "between routers",
         }
     }
@@ -92,8 +96,11 @@ pub(crate) fn blockages(
         Problem {
             what: format!("{chain} drops packets {}", words.join(", and ")),
             advice: format!("run `{}`", Vec::from_iter(commands).join(" && ")),
-            // Routers have other ways to each other, and say themselves when none is left.
-            is_serious: purposes.iter().any(|purpose| *purpose != Purpose::Routers),
+            // Routers have other ways to each other, and say themselves when none is left. And a chain may open
+            // only some published ports on purpose.
+            is_serious: purposes
+                .iter()
+                .any(|purpose| !matches!(purpose, Purpose::Routers | Purpose::Published)),
         }
     });
     Ok(blockages.collect())

@@ -53,6 +53,11 @@ impl Nat {
         self.containers.values().any(|container| !container.ports.is_empty())
     }
 
+    /// Whether a container publishes a port that other hosts can reach.
+    pub fn is_public(&self) -> bool {
+        self.translations().any(|one| one.address.is_none_or(|address| !address.is_loopback()))
+    }
+
     /// Whether a container publishes a port at a loopback address of the host.
     pub fn uses_loopback(&self) -> bool {
         self.translations()

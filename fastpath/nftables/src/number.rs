@@ -201,7 +201,10 @@ pub(crate) const CONNTRACK_REVISION: u32 = 3;
 pub(crate) const CONNTRACK_LENGTH: usize = 168;
 pub(crate) const CONNTRACK_USED: usize = 162;
 pub(crate) const XT_CONNTRACK_STATE: u16 = 1;
-pub(crate) const XT_CONNTRACK_ESTABLISHED_RELATED_DNAT: u16 = 1 << 1 | 1 << 2 | 1 << 7;
+pub(crate) const XT_CONNTRACK_ESTABLISHED_RELATED_DNAT: u16 = 1 << 1 | 1 << 2 | XT_CONNTRACK_DNAT;
+pub(crate) const XT_CONNTRACK_DNAT: u16 = 1 << 7;
+/// `linux/netfilter/nf_conntrack_common.h`.
+pub(crate) const IPS_DST_NAT: u32 = 1 << 5;
 /// `linux/netfilter/xt_physdev.h`.
 pub(crate) const XT_PHYSDEV_OP_BRIDGED: u8 = 4;
 

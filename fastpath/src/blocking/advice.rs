@@ -14,6 +14,8 @@ struct Opening<'a> {
     inward: bool,
     /// Whether it accepts only what belongs to an existing connection.
     only_replies: bool,
+    /// Whether it accepts only connections whose destination was translated.
+    only_translated: bool,
     /// The protocol and the destination port.
     port: Option<(&'static str, u16)>,
 }
@@ -58,7 +60,8 @@ fn iptables_program(base: &BaseChain) -> Option<String> {
 impl<'a> Opening<'a> {
     fn new(bridge: &'a BridgeName, Flow { purpose, packet }: &Flow, base: &BaseChain) -> Self {
         let inward = matches!(base.hook, Hook::Prerouting | Hook::Input | Hook::Forward);
-        let all = Self { bridge: Some(bridge), inward, only_replies: false, port: None };
+        let all =
+            Self { bridge: Some(bridge), inward, only_replies: false, only_translated: false, port: None };
         let port = Some((protocol(packet.transport), packet.ports[1]));
         match (purpose, base.hook) {
             _ if base.family == Family::Bridge => all, // ARP has to pass too.
@@ -66,6 +69,7 @@ impl<'a> Opening<'a> {
             (Purpose::Names, Hook::Input) => Self { port, ..all },
             (Purpose::Host, Hook::Input) => Self { only_replies: true, ..all },
             (Purpose::Outside, _) if packet.is_reply => Self { inward: false, only_replies: true, ..all },
+            (Purpose::Published, _) => Self { inward: false, only_translated: true, ..all },
             _ => all,
         }
     }
@@ -79,6 +83,7 @@ impl<'a> Opening<'a> {
             false => format!("{side}name \"{bridge}\""),
         }));
         words.extend(self.only_replies.then(|| "ct state established,related".to_owned()));
+        words.extend(self.only_translated.then(|| "ct status dnat".to_owned()));
         words.extend(self.port.map(|(protocol, port)| format!("{protocol} dport {port}")));
         // Others have chosen the names, and root will paste this into a shell.
         format!("nft '{} accept'", words.join(" ").replace(['\'', ';'], "?"))
@@ -90,6 +95,7 @@ impl<'a> Opening<'a> {
         words.push(format!("-I {name}"));
         words.extend(self.bridge.map(|bridge| format!("{} {bridge}", if self.inward { "-i" } else { "-o" })));
         words.extend(self.only_replies.then(|| "-m conntrack --ctstate RELATED,ESTABLISHED".to_owned()));
+        words.extend(self.only_translated.then(|| "-m conntrack --ctstate DNAT".to_owned()));
         words.extend(self.port.map(|(protocol, port)| format!("-p {protocol} --dport {port}")));
         words.join(" ") + " -j ACCEPT"
     }

@@ -45,7 +45,7 @@ impl Flow {
             (None, _) => &[Hook::Output, Hook::Postrouting],
             (_, None) => &[Hook::Prerouting, Hook::Input],
             // Elsewhere it may be masqueraded.
-            _ if self.purpose == Purpose::Outside => &[Hook::Forward],
+            _ if matches!(self.purpose, Purpose::Outside | Purpose::Published) => &[Hook::Forward],
             _ => &[Hook::Prerouting, Hook::Forward, Hook::Postrouting],
         }
     }
@@ -56,7 +56,7 @@ type End<'a> = (Option<IpAddr>, Option<&'a Interface>);
 
 fn packet(from: End<'_>, to: End<'_>, transport: Transport, port: u16) -> Packet {
     Packet {
-        ipv6: from.0.is_some_and(|address| address.is_ipv6()),
+        ipv6: from.0.or(to.0).is_some_and(|address| address.is_ipv6()),
         source: from.0,
         destination: to.0,
         transport,
@@ -65,6 +65,7 @@ fn packet(from: End<'_>, to: End<'_>, transport: Transport, port: u16) -> Packet
         output: to.1.cloned(),
         bridge: None,
         is_reply: false,
+        translated: false,
         has_route_back: true,
         marked: false,
     }
@@ -74,6 +75,11 @@ fn packet(from: End<'_>, to: End<'_>, transport: Transport, port: u16) -> Packet
 pub(crate) fn flows(needs: &NeededTraffic, host: &HostView<'_>) -> Vec<Flow> {
     let mut flows = Vec::new();
     for (purpose, packet) in needs.networks.iter().flat_map(|network| of_containers(needs, host, *network)) {
+        if purpose == Purpose::Published {
+            // The replies take the way of all packets to the outside.
+            flows.push(Flow { purpose, packet });
+            continue;
+        }
         let mut seen = Vec::new();
         if purpose != Purpose::Outside {
             seen.push(on_bridge(needs, &packet));
@@ -118,6 +124,10 @@ fn of_containers(needs: &NeededTraffic, host: &HostView<'_>, network: IpNet) -> 
             Purpose::Outside,
             packet(one, (None, Some(&route.interface)), Transport::Tcp, HTTPS_PORT),
         ));
+        if needs.published {
+            let inward = packet((None, Some(&route.interface)), one, Transport::Tcp, HTTPS_PORT);
+            packets.push((Purpose::Published, Packet { translated: true, ..inward }));
+        }
     }
     packets
 }

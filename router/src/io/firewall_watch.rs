@@ -76,6 +76,7 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
         addresses: local.links.addresses.clone(),
         name_server: local.links.addresses.contains(&name_server.into()).then_some(name_server),
         netfilter: !local.isolation.is_empty(),
+        published: local.policy.nat.is_public(),
         mesh: any_peer.map(|peer| (ports.mesh, peer)),
         sleeve: local.links.sleeve.and(any_peer).map(|peer| (ports.mesh, peer)),
         vxlan: over_vxlan.map(|peer| (ports.vxlan, peer)),

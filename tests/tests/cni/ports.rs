@@ -150,6 +150,28 @@ fn a_port_is_open_to_everybody_when_add_answers_also_behind_a_chain_that_drops()
 }
 
 #[test]
+fn a_chain_that_closes_published_ports_is_named_with_the_command_that_opens_them() -> Result<()> {
+    scenario(|fabric| {
+        let node = Node::new(fabric)?;
+        let (host, outside) = (node.host.netns(), node.outside.netns());
+        host.ip(&format!("route replace default via {}", node.outside.address()))?;
+        let web = node.pod("web", &[port("tcp", 8080)])?;
+        let chain = "type filter hook forward priority 0; policy drop; iifname weft accept; ct state established accept;";
+        shell(
+            host,
+            &format!("iptables -P FORWARD DROP; nft 'table inet mine {{ chain passing {{ {chain} }}; }}'"),
+        )?;
+        ensure!(!connects(outside, node.at(8080))?);
+        let says = |text: &str| Ok(node.host.status()?.to_string().replace('\\', "").contains(text));
+        let command = r#"nft 'insert rule inet mine passing oifname "weft" ct status dnat accept'"#;
+        until_true("the command is shown", SOON, || says(command))?;
+        shell(host, command)?;
+        web.client(outside, node.at(8080))?;
+        until_true("the warning is gone", SOON, || Ok(!says("to published ports")?)).map(drop)
+    })
+}
+
+#[test]
 fn a_port_at_one_address_is_closed_at_all_others() -> Result<()> {
     scenario(|fabric| {
         let node = Node::new(fabric)?;

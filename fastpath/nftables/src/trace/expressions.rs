@@ -203,7 +203,9 @@ fn tracked(data: &[u8], packet: &Packet) -> Option<Bytes> {
     match number(data, NFTA_CT_KEY)?.cast_signed() {
         libc::NFT_CT_STATE => Some(word(packet.state())),
         libc::NFT_CT_DIRECTION => Some(known(&[packet.is_reply.into()])),
-        libc::NFT_CT_STATUS if !packet.is_reply => Some(word(0)),
+        libc::NFT_CT_STATUS if !packet.is_reply => {
+            Some(word(if packet.translated { IPS_DST_NAT } else { 0 }))
+        }
         libc::NFT_CT_MARK if !packet.marked => Some(word(0)),
         _ => None,
     }

@@ -1,6 +1,7 @@
 //! The matches and targets of iptables. Their settings are the C structures of `linux/netfilter/xt_*.h`.
 
 use super::{Action, Effect, Packet};
+use crate::number::XT_CONNTRACK_DNAT;
 use crate::number::{XT_CONNTRACK_STATE, XT_PHYSDEV_OP_BRIDGED};
 
 /// The flag that says that `-m conntrack` was typed as `-m state`.
@@ -56,7 +57,9 @@ pub(super) fn matches(name: &str, revision: u32, info: &[u8], packet: &Packet) -
 
 fn conntrack(info: &[u8], packet: &Packet) -> Option<bool> {
     let (asked, inverted, states) = (u16_at(info, 146)?, u16_at(info, 148)?, u16_at(info, 150)?);
-    let has_state = (u32::from(states) & packet.state() != 0) != (inverted & XT_CONNTRACK_STATE != 0);
+    let is_translated = packet.translated && states & XT_CONNTRACK_DNAT != 0;
+    let has_state =
+        (is_translated || u32::from(states) & packet.state() != 0) != (inverted & XT_CONNTRACK_STATE != 0);
     if asked & XT_CONNTRACK_STATE != 0 && !has_state {
         return Some(false);
     }

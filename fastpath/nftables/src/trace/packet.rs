@@ -50,6 +50,8 @@ pub struct Packet {
     pub bridge: Option<String>,
     /// Whether it is the reply.
     pub is_reply: bool,
+    /// Whether the destination of its connection was translated.
+    pub translated: bool,
     /// Whether the host's route to the source leads to where the packet arrives.
     pub has_route_back: bool,
     /// Whether a rule may have given it a mark.
