@@ -17,14 +17,30 @@ help: ## this list
 build: setup ## the release binaries: target/release/weft, weft-net and weft-docker
 	$(CARGO) build --quiet --release -p weft-router -p weft-cni -p weft-docker --bins
 
-packages: build ## the Debian package: target/packages/weft_VERSION_ARCHITECTURE.deb
+packages: setup ## the Debian package: target/packages/weft_VERSION_ARCHITECTURE.deb
+	$(CARGO) build --quiet --release -p weft-router -p weft-cni -p weft-docker --bins
 	@packages/build.sh
 
 image: setup ## the container image of the DaemonSet, and what it is made of: target/image/weft.tar and weft.cdx.json
 	@examples/daemonset/build.sh
 
-reproducible: setup ## builds the image twice, in different folders, and compares the two
-	@tests/reproducible.sh
+.PHONY: release e2e-archive e2e-arm64 unit-arm64 setup-release
+
+# ARCHS=x86_64: only for this architecture.
+release: setup ## archives, packages and images for x86-64 and ARM64, in target/dist; docs/releasing.md
+	@packages/release.sh $(ARCHS)
+
+reproducible: release ## makes the release again in another folder, and compares the two
+	@tests/release/reproducible.sh $(ARCHS)
+
+e2e-archive: release setup-release ## the archive on Debian 12, on Debian 13, and with nothing but busybox
+	@tests/release/archive.sh
+
+e2e-arm64: release setup-release ## two hosts in an emulated ARM64 machine
+	@tests/release/arm64-hosts.sh
+
+unit-arm64: setup ## unit tests on an emulated ARM64 processor
+	@tests/release/arm64-unit.sh
 
 demo: setup ## three hosts on this machine, from nothing to a healed partition, in under a minute
 	$(CARGO) build --quiet --release -p weft-router -p weft-examples --bins
@@ -99,6 +115,9 @@ setup:
 
 setup-test:
 	@tests/setup.sh test
+
+setup-release:
+	@tests/setup.sh release
 
 setup-check:
 	@tests/setup.sh check

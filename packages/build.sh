@@ -1,6 +1,7 @@
 #!/bin/sh
 # build.sh [FOLDER]: makes the Debian package, in target/packages or in FOLDER.
-#   PROGRAMS=target/debug   takes the programs from here, and not those of `make build`
+#   PROGRAMS=target/debug   takes the programs from here, and not from target/release
+#   ARCH=aarch64            their architecture, if it is not that of this machine
 # Needs dpkg-dev and cargo.
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
@@ -9,38 +10,51 @@ target=${CARGO_TARGET_DIR:-$root/target}
 programs=${PROGRAMS:-$target/release}
 mkdir -p "${1:-$target/packages}"
 out=$(cd "${1:-$target/packages}" && pwd)
-version=$("$programs/weft" version | cut -d' ' -f2)
-architecture=$(dpkg --print-architecture)
+arch=${ARCH:-$(uname -m)}
+weft() {
+  if [ "$arch" = "$(uname -m)" ]; then "$programs/weft" "$@"; else "qemu-$arch" "$programs/weft" "$@"; fi
+}
+version=$(weft version | cut -d' ' -f2)
+architecture=$(dpkg-architecture ${ARCH:+-t "$ARCH-linux-gnu"} -q DEB_HOST_ARCH 2>/dev/null)
+umask 022
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 tree=$work/debian/weft
 share=$tree/usr/share
 
-install -D -s -t "$tree/usr/bin" "$programs/weft" "$programs/weft-net" "$programs/weft-docker"
+install -D -s --strip-program="${ARCH:+$ARCH-linux-gnu-}strip" -t "$tree/usr/bin" \
+  "$programs/weft" "$programs/weft-net" "$programs/weft-docker"
 install -D -m 644 -t "$tree/lib/systemd/system" "$here/weft.service" "$here/weft-docker.service"
 install -D -m 644 -t "$tree/lib/systemd/network" "$here/05-weft.network" "$here/05-weft.link"
 install -D -m 644 -t "$tree/usr/lib/NetworkManager/conf.d" "$here/05-weft.conf"
 install -D -m 644 -t "$tree/etc/weft" "$here/weft.toml"
 mkdir -p "$share/man/man1" "$share/bash-completion/completions" "$share/zsh/vendor-completions" \
   "$share/fish/vendor_completions.d" "$share/doc/weft"
-"$programs/weft" man "$share/man/man1"
+weft man "$share/man/man1"
 gzip -9n "$share/man/man1/"*
-"$programs/weft" completions bash >"$share/bash-completion/completions/weft"
-"$programs/weft" completions zsh >"$share/zsh/vendor-completions/_weft"
-"$programs/weft" completions fish >"$share/fish/vendor_completions.d/weft.fish"
+weft completions bash >"$share/bash-completion/completions/weft"
+weft completions zsh >"$share/zsh/vendor-completions/_weft"
+weft completions fish >"$share/fish/vendor_completions.d/weft.fish"
 {
   echo "Weft may be used under the MIT licence, which follows, or under the Apache licence 2.0, which is in"
   echo "/usr/share/common-licenses/Apache-2.0."
   echo
   cat "$root/LICENSE-MIT"
 } >"$share/doc/weft/copyright"
-"$root/examples/daemonset/sbom.sh" weft-router weft-cni weft-docker >"$share/doc/weft/weft.cdx.json"
+"$here/sbom.sh" weft-router weft-cni weft-docker >"$share/doc/weft/weft.cdx.json"
+[ ! -e "$programs/third-party-licences.gz" ] || install -m 644 "$programs/third-party-licences.gz" "$share/doc/weft/"
 
-# The packages with the libraries that the programs are linked with.
+# The guides and examples keep their places, so that the links between them work.
+(cd "$root" && find ./*.md LICENSE-* docs examples -type f ! -name '*.sh' ! -name Cargo.toml \
+  -exec install -D -m 644 {} "$share/doc/weft/{}" \;)
+
+# The packages with the libraries that the programs are linked with. Static programs have none.
 mkdir "$tree/DEBIAN"
 cd "$work"
 echo "Source: weft" >debian/control
-libraries=$(dpkg-shlibdeps -O "$tree/usr/bin/"* | sed -n 's/^shlibs:Depends=//p')
+libraries=
+! readelf --dynamic "$tree/usr/bin/"* | grep -q NEEDED ||
+  libraries=$(dpkg-shlibdeps -O "$tree/usr/bin/"* | sed -n 's/^shlibs:Depends=//p')
 
 install -m 755 -t "$tree/DEBIAN" "$here/postinst" "$here/prerm" "$here/postrm"
 echo /etc/weft/weft.toml >"$tree/DEBIAN/conffiles"
@@ -49,7 +63,7 @@ Package: weft
 Version: $version
 Architecture: $architecture
 Maintainer: The authors of Weft <weft@weft.invalid>
-Installed-Size: $(du -ks --exclude=DEBIAN "$tree" | cut -f1)
+Installed-Size: $(find "$tree" -type f ! -path '*/DEBIAN/*' -printf '%s\n' | awk '{ kib += int($1 / 1024) + 1 } END { print kib }')
 Depends: $libraries
 Section: net
 Priority: optional
@@ -59,6 +73,7 @@ Description: connects containers on many hosts into one network
  agree who owns which addresses, and encrypt what containers send. There is no
  database and no other central part.
 CONTROL
+sed -i '/^Depends: $/d' "$tree/DEBIAN/control"
 package=$out/weft_${version}_$architecture.deb
 dpkg-deb --root-owner-group --build "$tree" "$package" >/dev/null
 echo "$package: $(du -k "$package" | cut -f1) KiB"

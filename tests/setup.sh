@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs what building needs and is not there yet, and says so. Debian and its like; elsewhere it names what is missing.
 # `setup.sh test` adds what the tests need, `setup.sh check` the tools of `make check`, `setup.sh kernels` the virtual machine.
+# `setup.sh cross` adds what builds for ARM64, `setup.sh release` what tests a release.
 set -euo pipefail
 for_tests=
 [ "${1:-}" != test ] || for_tests=yes
@@ -17,10 +18,13 @@ if [ "$for_tests" ]; then
     [ethtool]=ethtool [dockerd]=docker.io [docker-compose]=docker-compose
   )
 fi
-if [ "${1:-}" = kernels ]; then
-  package_of+=([qemu-system-x86_64]=qemu-system-x86 [busybox]=busybox-static [depmod]=kmod [xz]=xz-utils)
-fi
+case ${1:-} in
+  kernels) package_of+=([qemu-system-x86_64]=qemu-system-x86 [busybox]=busybox-static [depmod]=kmod [xz]=xz-utils) ;;
+  cross) package_of+=([aarch64-linux-gnu-gcc]=gcc-aarch64-linux-gnu [qemu-aarch64]=qemu-user) ;;
+  release) package_of+=([busybox]=busybox-static [mmdebstrap]=mmdebstrap [qemu-system-aarch64]=qemu-system-arm [depmod]=kmod) ;;
+esac
 missing=()
+[ "${1:-}" != cross ] || [ -e /usr/aarch64-linux-gnu/lib/libc.a ] || missing+=(libc6-dev-arm64-cross)
 for tool in "${!package_of[@]}"; do
   PATH="$PATH:/usr/sbin:/sbin" command -v "$tool" >/dev/null || missing+=("${package_of[$tool]}")
 done

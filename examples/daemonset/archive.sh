@@ -10,7 +10,7 @@ trap 'rm -rf "$work"' EXIT
 # The same content gives the same image: no times, no owners, no order of the disk.
 tar -C "$root" --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner -cf "$work/layer.tar" .
 layer=$(sha256sum "$work/layer.tar" | cut -d' ' -f1)
-case $(uname -m) in
+case ${ARCH:-$(uname -m)} in
   x86_64) machine=amd64 ;;
   aarch64) machine=arm64 ;;
   *) machine=$(uname -m) ;;

@@ -33,7 +33,7 @@ spec:
       initContainers:
         # The plugin and its configuration.
         - name: plugin
-          image: docker.io/local/weft:latest
+          image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, cni, uninstall]
           args: [--bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
@@ -48,7 +48,7 @@ spec:
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
         # The bridge, the interfaces of pods, the rules of the firewall, and the state.
         - name: reset
-          image: docker.io/local/weft:latest
+          image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, reset, --force, --state-dir=/host/var/lib/weft]
           securityContext:
@@ -61,7 +61,7 @@ spec:
             - {name: dbus, mountPath: /run/dbus, readOnly: true}
         # What was written into the Node object, and the two folders of the host.
         - name: leave
-          image: docker.io/local/weft:latest
+          image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft-kube, leave]
           args: [--remove=/host/var/lib/weft, --remove=/host/run/weft]
@@ -75,7 +75,7 @@ spec:
             - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
       containers:
         - name: done
-          image: docker.io/local/weft:latest
+          image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft-kube, wait]
           securityContext: *unprivileged

@@ -1,5 +1,5 @@
 # The image of all containers.
-image: docker.io/local/weft:latest
+image: weft.invalid/weft:latest
 
 # Every flag of `weft launch` has its variable: WEFT_MTU, WEFT_TRUSTED_SUBNETS, … `null` removes one.
 settings:

@@ -87,7 +87,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: weft
-          image: docker.io/local/weft:latest
+          image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
           # Starts `weft launch` with the settings that the next container saves.
           command: [/usr/local/bin/weft-kube, launch]
@@ -139,7 +139,7 @@ spec:
             - {name: secret, mountPath: /etc/weft, readOnly: true}
         # Saves what the router must know of this node at its start, and tells it about nodes that come and go.
         - name: kube
-          image: docker.io/local/weft:latest
+          image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft-kube, run]
           envFrom:
@@ -161,7 +161,7 @@ spec:
             - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
         # Installs the CNI plugin and its configuration, and tells firewalld to trust the bridge.
         - name: plugin
-          image: docker.io/local/weft:latest
+          image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, cni, install, --stay]
           args: [--bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]

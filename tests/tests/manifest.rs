@@ -171,7 +171,9 @@ fn helm_and_kustomize_render_the_manifest_where_they_are_installed() -> Result<(
             [&chart[..], &["--set", "image=x:1,settings.WEFT_MTU=1400,settings.WEFT_SECRET_FILE=null"]];
         let changed = printed("helm", &changed.concat())?.unwrap_or_default();
         let data = json!({"WEFT_MTU": "1400", "WEFT_RANGE": "10.32.0.0/12"});
-        ensure!(find(&documents(&changed)?, "ConfigMap")?["data"] == data && !changed.contains("local/weft"));
+        ensure!(
+            find(&documents(&changed)?, "ConfigMap")?["data"] == data && !changed.contains("weft.invalid")
+        );
         let old = printed("helm", &["template", "weft", ".", "--kube-version=1.29.0"])?.unwrap_or_default();
         ensure!(old.contains("kind: DaemonSet") && !old.contains("kind: ValidatingAdmissionPolicy"), "{old}");
     }

@@ -52,14 +52,14 @@ impl Drop for Unpacked {
     }
 }
 
-/// All files below a folder, without the man pages of single commands.
+/// All files below a folder, without the documents and the man pages of single commands.
 fn files(folder: &Path, below: &str, found: &mut BTreeSet<String>) -> Result<()> {
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
         let name = format!("{below}{}", entry.file_name().to_string_lossy());
         if entry.file_type()?.is_dir() {
             files(&entry.path(), &format!("{name}/"), found)?;
-        } else if !name.contains("/man1/weft-") {
+        } else if !name.contains("/man1/weft-") && !name.contains("/doc/weft/") {
             found.insert(name);
         }
     }
@@ -87,13 +87,16 @@ fn the_package_has_everything_and_its_parts_fit_together() -> Result<()> {
         "usr/bin/weft-net",
         "usr/lib/NetworkManager/conf.d/05-weft.conf",
         "usr/share/bash-completion/completions/weft",
-        "usr/share/doc/weft/copyright",
-        "usr/share/doc/weft/weft.cdx.json",
         "usr/share/fish/vendor_completions.d/weft.fish",
         "usr/share/man/man1/weft.1.gz",
         "usr/share/zsh/vendor-completions/_weft",
     ];
     ensure!(found == expected.map(str::to_owned).into(), "the package has {found:#?}");
+    for document in
+        ["copyright", "weft.cdx.json", "README.md", "docs/first-steps.md", "examples/daemonset/weft.yaml"]
+    {
+        ensure!(!package.read(&format!("usr/share/doc/weft/{document}"))?.is_empty(), "{document} is empty");
+    }
     let control = package.read("DEBIAN/control")?;
     ensure!(control.contains("libpcap0.8") && control.contains("libc6 (>= "), "{control}");
     for script in ["postinst", "prerm", "postrm"] {

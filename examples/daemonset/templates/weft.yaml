@@ -8,4 +8,4 @@
 {{- if semverCompare "<1.30.0-0" .Capabilities.KubeVersion.Version -}}
 {{- $manifest = regexReplaceAllLiteral "(?s)---\n# The rest needs Kubernetes 1.30.*" $manifest "" -}}
 {{- end -}}
-{{ replace "docker.io/local/weft:latest" .Values.image $manifest }}
+{{ replace "weft.invalid/weft:latest" .Values.image $manifest }}

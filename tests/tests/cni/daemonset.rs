@@ -20,7 +20,7 @@ use weft_tests::traffic::wait_reaches;
 use weft_tests::{Host, deadline, scenario};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/daemonset");
-const IMAGE: &str = "docker.io/local/weft:latest";
+const IMAGE: &str = "weft.invalid/weft:latest";
 /// The most a node may take from nothing to its first pod.
 const UP: Duration = Duration::from_secs(20);
 

@@ -1,0 +1,64 @@
+# A tag such as v0.1.0 makes a release, with the commands that docs/releasing.md describes. Started by hand on a branch, the
+# workflow builds and tests everything and publishes nothing.
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      image: rust:1.95.0-bookworm
+      options: --privileged # the tests make namespaces
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: The tag names the version in Cargo.toml
+        if: github.ref_type == 'tag'
+        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - run: git config --global --add safe.directory '*'
+      - run: rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl
+      - run: make release
+      - run: make e2e-archive e2e-arm64 unit-arm64
+      - run: make reproducible
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist
+          path: target/dist
+          if-no-files-found: error
+
+  # Only this job may write, and it runs no code of a dependency.
+  publish:
+    if: github.ref_type == 'tag'
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      contents: write
+      packages: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      REGISTRY: ${{ vars.REGISTRY }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: dist
+          path: target/dist
+      - name: Push the image under the name of this repository
+        run: |
+          buildah login --username "$GITHUB_ACTOR" --password-stdin "${REGISTRY:?set the repository variable REGISTRY}" <<<"$GH_TOKEN"
+          packages/publish-image.sh "$REGISTRY/${GITHUB_REPOSITORY,,}"
+      - name: Publish the files
+        working-directory: target/dist
+        run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file NOTES.md weft* SHA256SUMS

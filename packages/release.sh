@@ -1,0 +1,48 @@
+#!/bin/sh
+# release.sh [ARCH...]: makes all files of a release in target/dist, by default for x86_64 and aarch64. docs/releasing.md lists them.
+set -eu
+cd "$(dirname "$0")/.."
+target=${CARGO_TARGET_DIR:-$PWD/target}
+dist=$target/dist
+version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+[ $# -gt 0 ] || set -- x86_64 aarch64
+
+# The same commit gives the same bytes, whoever builds it and when.
+SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}
+export SOURCE_DATE_EPOCH LC_ALL=C
+umask 022
+
+rm -rf "$dist" && mkdir -p "$dist"
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+awk -v version="$version" '/^## / { inside = $2 == version; next } inside' CHANGELOG.md >"$dist/NOTES.md"
+if [ ! -s "$dist/NOTES.md" ]; then
+  echo "release.sh: CHANGELOG.md has no section '## $version': say there what is new" >&2
+  exit 1
+fi
+
+for arch; do
+  name=weft-$version-$arch
+  export ARCH="$arch" PROGRAMS="$target/static/$arch/bin"
+  packages/static.sh "$arch"
+  packages/build.sh "$work/$arch" >/dev/null
+  examples/daemonset/build.sh "$work/$arch/image.tar" >/dev/null
+  gzip -9n <"$work/$arch/image.tar" >"$dist/weft-image-$version-$arch.tar.gz"
+  packages/sbom.sh weft-router weft-cni weft-docker weft-kube >"$dist/$name.cdx.json"
+
+  # The archive has the files of the package, with the programs at the top.
+  tree=$work/$name
+  dpkg-deb --extract "$work/$arch/"*.deb "$tree"
+  mv "$work/$arch/"*.deb "$dist/"
+  mv "$tree/usr/bin/"* "$tree/"
+  rmdir "$tree/usr/bin"
+  cp -a "$tree/usr/." "$tree/" && rm -r "${tree:?}/usr"
+  sed -i 's#/usr/bin/weft#/usr/local/bin/weft#' "$tree/lib/systemd/system/"*.service
+  tar -C "$work" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner -I 'gzip -9n' \
+    -cf "$dist/$name.tar.gz" "$name"
+done
+
+cd "$dist"
+sha256sum weft* >SHA256SUMS
+du -k "$dist"/*

@@ -1,0 +1,72 @@
+#!/bin/sh
+# static.sh [ARCH]: builds all programs with full optimisation, so that they need no library of the host, into
+# target/static/ARCH/bin. ARCH is x86_64 or aarch64; by default that of this machine.
+set -eu
+root=$(cd "$(dirname "$0")/.." && pwd)
+arch=${1:-$(uname -m)}
+cd "$root"
+. packages/toolchain.sh
+rm -rf "${work:?}/bin" && mkdir "$work/bin"
+
+build() { # TARGET PROFILE "PROGRAM..." FLAG...
+  target=$1 profile=$2 programs=$3
+  shift 3
+  cargo build --quiet --locked --target "$target" --target-dir "$work/build" --profile "$profile" --bins "$@"
+  for program in $programs; do
+    "$arch-linux-gnu-strip" -o "$work/bin/$program" "$work/build/$target/$profile/$program"
+  done
+}
+echo "static.sh: building for $arch"
+build "$triple" release "weft weft-docker" -p weft-router -p weft-docker
+build "$triple" cni weft-kube -p weft-kube
+
+# The plugin is started for every pod, so it is built for size and with musl: 0.5 MB; with glibc it is three times that.
+musl=$arch-unknown-linux-musl
+largest=1000
+if has_target "$musl"; then
+  (export RUSTFLAGS="$flags" && build "$musl" cni weft-net -p weft-cni)
+elif [ "$arch" = "$(uname -m)" ] && packages/musl.sh "$work/musl" 2>"$work/musl.log"; then
+  (
+    export RUSTFLAGS="$flags" RUSTC="$work/musl/rustc" RUSTC_BOOTSTRAP=1
+    build "$musl" cni weft-net -p weft-cni -Z build-std=std,panic_abort -Z build-std-features=
+  )
+else
+  echo "static.sh: Rust has no $musl; weft-net is linked with glibc" >&2
+  musl='' largest=1800
+  build "$triple" cni weft-net -p weft-cni
+fi
+
+if readelf --program-headers --dynamic "$work/bin/"* | grep -E 'INTERP|NEEDED' >&2; then
+  echo "static.sh: a program in $work/bin needs a library of the host" >&2
+  exit 1
+fi
+
+# No scanner finds the C libraries in a static program, so sbom.sh takes them from this list.
+libc=$(dpkg-query -S "$(realpath "$("$gcc" -print-file-name=libc.a)")" | sed 's/: .*//')
+{
+  echo "libpcap v$(sed -n 's/^Version: //p' "$work/libpcap0.8-dev/DEBIAN/control")|BSD-3-Clause|deb/debian"
+  echo "glibc v$(dpkg-query -W -f '${Version}' "$libc")|LGPL-2.1-or-later|deb/debian"
+  [ -z "$musl" ] || echo "musl v1.2|MIT|generic"
+} >"$work/bin/libraries"
+
+# The licences of all these parts ask that their texts go with the programs.
+unpack musl-dev
+notice() { printf '\n======== %s\n\n' "$1" && cat "$2"; }
+{
+  notice libpcap "$work/libpcap0.8-dev/usr/share/doc/libpcap0.8-dev/copyright"
+  notice glibc /usr/share/doc/libc6/copyright
+  notice glibc /usr/share/common-licenses/LGPL-2.1
+  [ -z "$musl" ] || notice musl "$work/musl-dev/usr/share/doc/musl-dev/copyright"
+  cargo tree --locked -p weft-router -p weft-cni -p weft-docker -p weft-kube -e normal --target "$triple" --prefix none |
+    awk '/^[^ ]/ && !/^weft-/ { print $1 "-" substr($2, 2) }' | LC_ALL=C sort -u | while read -r crate; do
+    set -- "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$crate"
+    for file in "$1"/LICEN[CS]E* "$1"/COPYING* "$1"/NOTICE*; do
+      [ ! -f "$file" ] || notice "$crate" "$file"
+    done
+  done
+} | gzip -9n >"$work/bin/third-party-licences.gz"
+
+if [ "$(du -k --apparent-size "$work/bin/weft-net" | cut -f1)" -gt "$largest" ]; then
+  echo "static.sh: $work/bin/weft-net is larger than $largest KiB" >&2
+  exit 1
+fi

@@ -1,0 +1,60 @@
+# shellcheck shell=sh disable=SC2154
+# Sourced with $root (the repository) and $arch (x86_64 or aarch64). Afterwards `cargo --target $triple` makes static programs for
+# that architecture. Compiler, linker and libpcap are fetched if they are missing; what is not installed is kept in $work.
+case $arch in
+  x86_64) debian_arch=amd64 ;;
+  aarch64) debian_arch=arm64 ;;
+  *) echo "there is no release for $arch: choose x86_64 or aarch64" >&2 && exit 2 ;;
+esac
+static=${CARGO_TARGET_DIR:-$root/target}/static
+work=$static/$arch
+triple=$arch-unknown-linux-gnu
+gcc=$arch-linux-gnu-gcc
+mkdir -p "$work"
+
+has_target() { [ -d "$(rustc --print target-libdir --target "$1")" ]; }
+
+# in_apt COMMAND...: runs a command of apt for this architecture, without changing what the machine's own apt knows.
+in_apt() {
+  if [ ! -e "$work/apt/updated" ]; then
+    mkdir -p "$work/apt/lists/partial"
+    cat >"$work/apt/apt.conf" <<CONF
+Dir::State::Lists "$work/apt/lists"; Dir::State::Status "/dev/null"; Dir::Cache "$work/apt";
+APT::Architecture "$debian_arch"; APT::Architectures { "$debian_arch"; }; APT::Sandbox::User "$(id -un)";
+CONF
+    APT_CONFIG=$work/apt/apt.conf apt-get update -qq >&2
+    touch "$work/apt/updated"
+  fi
+  APT_CONFIG=$work/apt/apt.conf "$@"
+}
+
+# unpack PACKAGE: unpacks a Debian package of this architecture into $work/PACKAGE.
+unpack() {
+  [ ! -d "$work/$1" ] || return 0
+  rm -rf "$work/download" && mkdir "$work/download"
+  (cd "$work/download" && in_apt apt-get download -qq "$1" && dpkg-deb --raw-extract ./*.deb tree)
+  mv "$work/download/tree" "$work/$1"
+}
+
+[ "$arch" = "$(uname -m)" ] || "$root/tests/setup.sh" cross
+if ! has_target "$triple" && { [ -d "$static/rust" ] || ! rustup target add "$triple"; }; then
+  if ! command -v micromamba >/dev/null; then
+    echo "Rust's library for $triple is missing: install rustup or micromamba" >&2
+    exit 1
+  fi
+  echo "Rust for $triple is taken from conda-forge"
+  [ -d "$static/rust" ] || micromamba create -q -y -p "$static/rust" -c conda-forge rust=1.94.0 "rust-std-$triple=1.94.0"
+  PATH=$static/rust/bin:$PATH
+fi
+
+unpack libpcap0.8-dev
+mkdir -p "$work/lib"
+cp "$work/libpcap0.8-dev/usr/lib/$arch-linux-gnu/libpcap.a" "$work/lib/"
+"$arch-linux-gnu-ar" d "$work/lib/libpcap.a" pcap-dbus.o
+"$gcc" -O2 -c "$root/packages/static.c" -o "$work/lib/static.o"
+export LIBPCAP_LIBDIR="$work/lib"
+
+# No path of this machine gets into a program. The last prefix that fits counts.
+flags="-C linker=$gcc -C target-feature=+crt-static --remap-path-prefix=$root=/weft --remap-path-prefix=$static=/build"
+flags="$flags --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo"
+export RUSTFLAGS="$flags -C link-arg=$work/lib/static.o"

@@ -1,0 +1,10 @@
+#!/bin/sh
+# arm64-unit.sh [FILTER...]: the unit tests of the router and its libraries, compiled for ARM64 and run by an emulator.
+set -eu
+root=$(cd "$(dirname "$0")/../.." && pwd)
+arch=aarch64
+cd "$root"
+. packages/toolchain.sh
+export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="$root/tests/as-root.sh qemu-aarch64 -cpu cortex-a72"
+cargo test --quiet --locked --target "$triple" --target-dir "$work/build" --lib --no-fail-fast \
+  -p weft-router -p weft-api -p weft-gossip -p weft-fastpath -p weft-nftables -p weft-policy -- "$@"
