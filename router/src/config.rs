@@ -92,7 +92,7 @@ pub struct Config {
     pub socket: PathBuf,
     /// The address of `/metrics`; `None` switches it off.
     pub metrics: Option<SocketAddr>,
-    /// The log filter, in the syntax of `tracing`'s `EnvFilter`.
+    /// The log filter, in the syntax of `tracing`'s `Targets`.
     pub log: String,
     /// The format of log lines.
     pub log_format: LogFormat,

@@ -25,7 +25,7 @@ use clap::{Parser, Subcommand};
 use futures_util::StreamExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{filter::Targets, fmt, prelude::*};
 use weft_kube::companion::{Action, Companion};
 use weft_kube::node::{Nodes, Settings};
 
@@ -90,9 +90,10 @@ enum Command {
 fn main() -> ExitCode {
     let args = Args::parse();
     // The client logs every attempt to connect, also while the API server is away for an hour.
-    let filter = |level: &str| EnvFilter::try_new(format!("{level},kube_client=off"));
+    let filter = |level: &str| format!("{level},kube_client=off").parse::<Targets>();
     let filter = filter(&args.log).or_else(|_| filter("info")).unwrap_or_default();
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
+    let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+    tracing_subscriber::registry().with(filter).with(lines).init();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(run(args)));
     match result {

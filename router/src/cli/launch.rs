@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::Targets;
 use weft_gossip::TransportKind;
 
 use super::{args::Launch, error::CliError, log};
@@ -55,7 +55,7 @@ pub(super) fn may_change_the_network() -> bool {
 }
 
 /// Builds the configuration; `secret` is the value of `WEFT_SECRET`.
-fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Config, EnvFilter), CliError> {
+fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Config, Targets), CliError> {
     let places = launch.places;
     let filter = log::filter(&launch.log)?;
     let mut peers = launch.peers;

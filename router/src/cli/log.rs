@@ -3,9 +3,9 @@
 use std::io::{IsTerminal, stderr};
 
 use tracing_subscriber::{
-    EnvFilter,
-    filter::{LevelFilter, ParseError},
+    filter::{LevelFilter, ParseError, Targets},
     fmt,
+    prelude::*,
 };
 
 use crate::config::{ConfigError, LogFormat};
@@ -15,24 +15,25 @@ use crate::io::journal::Journal;
 ///
 /// # Errors
 /// The text is not a log filter.
-pub(super) fn filter(text: &str) -> Result<EnvFilter, ConfigError> {
+pub(super) fn filter(text: &str) -> Result<Targets, ConfigError> {
     let invalid =
         |error: String| ConfigError(format!("invalid value '{text}' for '--log <FILTER>': {error}"));
-    // `EnvFilter` takes a word alone for the name of a module, so a misspelt level would silence everything.
+    // `Targets` takes a word alone for the name of a module, so a misspelt level would silence everything.
     for word in text.split(',').filter(|part| !part.contains('=')) {
         if word.trim().parse::<LevelFilter>().is_err() {
             return Err(invalid(format!("'{word}' is not one of error, warn, info, debug, trace and off")));
         }
     }
-    EnvFilter::try_new(text).map_err(|error: ParseError| invalid(error.to_string()))
+    text.replace(' ', "").parse().map_err(|error: ParseError| invalid(error.to_string()))
 }
 
 /// Starts the log. A second start in the same process has no effect.
-pub(super) fn start(filter: EnvFilter, format: LogFormat) {
-    let builder = fmt().with_env_filter(filter).with_writer(|| Journal);
+pub(super) fn start(filter: Targets, format: LogFormat) {
+    let log = tracing_subscriber::registry().with(filter);
+    let lines = fmt::layer().with_writer(|| Journal);
     let _ = match format {
         // Which module writes a line matters only to those who read the code.
-        LogFormat::Text => builder.with_target(false).with_ansi(stderr().is_terminal()).try_init(),
-        LogFormat::Json => builder.json().flatten_event(true).try_init(),
+        LogFormat::Text => log.with(lines.with_target(false).with_ansi(stderr().is_terminal())).try_init(),
+        LogFormat::Json => log.with(lines.json().flatten_event(true)).try_init(),
     };
 }
