@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use weft_tests::{Fabric, deadline, scenario};
+use weft_testbed::{Fabric, deadline, scenario};
 
 /// Plays a demo on a fresh underlay. The first step that fails ends it with an error.
 pub fn perform(play: impl FnOnce(&Fabric, &mut Voice) -> Result<()>) -> ExitCode {

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weft_examples::Voice;
-use weft_tests::traffic::{Torrent, carry, pattern, ping, wait_reaches};
-use weft_tests::wan::{Sites, two_sites};
-use weft_tests::{Fabric, deadline};
+use weft_testbed::traffic::{Torrent, carry, pattern, ping, wait_reaches};
+use weft_testbed::wan::{Sites, two_sites};
+use weft_testbed::{Fabric, deadline};
 
 /// How long a first ping may take.
 const SOON: Duration = Duration::from_secs(10);

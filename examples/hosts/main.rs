@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_examples::Voice;
-use weft_tests::traffic::{Echo, Flow, carry, pattern, ping, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, host};
+use weft_testbed::traffic::{Echo, Flow, carry, pattern, ping, wait_reaches};
+use weft_testbed::{Container, Fabric, Host, deadline, host};
 
 /// How long a ping may take to be answered when a link has just come up.
 const SOON: Duration = Duration::from_secs(10);

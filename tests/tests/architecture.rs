@@ -127,11 +127,13 @@ fn crates_lean_only_on_those_they_may() -> Result<()> {
                 "weft-router",
                 "weft-cni",
                 "weft-kube",
+                "weft-testbed",
             ],
         ),
         ("weft-bench", &["weft-api", "weft-policy", "weft-tests"]),
         ("weft-scale", &["weft-gossip"]),
-        ("weft-examples", &["weft-gossip", "weft-fastpath", "weft-api", "weft-router", "weft-tests"]),
+        ("weft-testbed", &["weft-api", "weft-router"]),
+        ("weft-examples", &["weft-testbed"]),
     ]);
     let metadata = metadata()?;
     let members = metadata.workspace_packages();

@@ -58,13 +58,13 @@ pub fn run(command: &mut Command, input: &str, limit: Duration) -> Result<Outcom
 }
 
 /// The exit code as a shell would show it.
-pub(crate) fn exit_code(status: std::process::ExitStatus) -> i32 {
+pub fn exit_code(status: std::process::ExitStatus) -> i32 {
     use std::os::unix::process::ExitStatusExt;
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
 /// Kills a child and reaps it.
-pub(crate) fn end(child: &mut Child) {
+pub fn end(child: &mut Child) {
     let _ = child.kill();
     let _ = child.wait();
 }

@@ -39,25 +39,28 @@ use nix::sys::socket::{setsockopt, sockopt};
 use crate::deadline;
 
 /// How long a receiver blocks before it looks whether it should stop.
-pub(crate) const GLANCE: Duration = Duration::from_millis(50);
+pub const GLANCE: Duration = Duration::from_millis(50);
 
 /// A background thread that is told to stop, and waited for, when this value goes.
 #[derive(Debug)]
-pub(crate) struct Background<T> {
+pub struct Background<T> {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<T>>>,
 }
 
 impl<T: Send + 'static> Background<T> {
     /// Starts a thread; `work` gets a flag that turns true when it should end.
-    pub(crate) fn start(spawn: impl FnOnce(Arc<AtomicBool>) -> JoinHandle<Result<T>>) -> Self {
+    pub fn start(spawn: impl FnOnce(Arc<AtomicBool>) -> JoinHandle<Result<T>>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let thread = Some(spawn(Arc::clone(&stop)));
         Self { stop, thread }
     }
 
     /// Tells the thread to end and returns what it brings home.
-    pub(crate) fn finish(mut self) -> Result<T> {
+    ///
+    /// # Errors
+    /// When the thread has failed or panicked.
+    pub fn finish(mut self) -> Result<T> {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().ok_or_else(|| anyhow!("already finished"))?;
         thread.join().map_err(|_| anyhow!("a traffic thread panicked"))?
@@ -99,6 +102,6 @@ pub fn bind_udp(address: impl Into<IpAddr>, port: u16) -> Result<UdpSocket> {
 }
 
 /// Nothing came within the time given: not a failure, just silence.
-pub(crate) fn is_silence(error: &std::io::Error) -> bool {
+pub fn is_silence(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::ConnectionRefused)
 }

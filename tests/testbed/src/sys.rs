@@ -18,7 +18,10 @@ pub(crate) fn die_with_parent(command: &mut Command) {
 }
 
 /// A socket for IPv4 packets of one protocol, which the caller makes and reads from their first header on. It never waits.
-pub(crate) fn raw_socket(protocol: i32) -> std::io::Result<OwnedFd> {
+///
+/// # Errors
+/// When the kernel refuses the socket.
+pub fn raw_socket(protocol: i32) -> std::io::Result<OwnedFd> {
     let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
     // SAFETY: the call takes numbers only.
     match unsafe { libc::socket(libc::AF_INET, kind, protocol) } {

@@ -1,0 +1,24 @@
+//! Hosts, containers and the cables between them, each a network namespace of this machine.
+//!
+//! This is the part of the test harness that the demos use too. It is a crate of its own so that `make demo` does not compile
+//! the clients of Kubernetes and containerd. Tests reach all of it through `weft_tests`.
+
+pub mod command;
+pub mod container;
+pub mod deadline;
+pub mod fabric;
+pub mod host;
+pub mod netns;
+pub mod process;
+pub mod scenario;
+pub mod sys;
+pub mod traffic;
+pub mod wan;
+
+pub use command::Outcome;
+pub use container::Container;
+pub use fabric::Fabric;
+pub use host::Host;
+pub use netns::Netns;
+pub use scenario::{scenario, scenario_alone};
+pub use wan::Wan;
