@@ -6,6 +6,10 @@ AS_ROOT := $(CARGO) --config 'target."cfg(unix)".runner = "$(CURDIR)/tests/as-ro
 # What tests run is built once, because crates, features and profile are always the same. `faults` lets a test kill the CNI
 # plugin at a step of its choice.
 TESTED := --workspace --features weft-cni/faults
+# The build for people. It shares its dependencies with the tests: `--workspace` gives them the same features, and they are kept
+# in the same folder. Only the programs go to a folder of their own.
+BUILD := CARGO_BUILD_BUILD_DIR=$(TARGET) $(CARGO) build --workspace --config .cargo/quick.toml --target-dir $(TARGET)/quick
+BUILT := $(TARGET)/quick/debug
 # Tests on real hosts mostly wait, so more of them run at once than there are processors.
 THREADS ?= 10
 
@@ -14,8 +18,9 @@ THREADS ?= 10
 help: ## this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
 
-build: setup ## the release binaries: target/release/weft, weft-net and weft-docker
-	$(CARGO) build --quiet --release -p weft-router -p weft-cni -p weft-docker --bins
+build: setup ## the programs, built quickly: target/release/weft, weft-net and weft-docker
+	$(BUILD) --bin weft --bin weft-net --bin weft-docker
+	@install -D -t $(TARGET)/release $(BUILT)/weft $(BUILT)/weft-net $(BUILT)/weft-docker
 
 packages: setup ## the Debian package: target/packages/weft_VERSION_ARCHITECTURE.deb
 	$(CARGO) build --quiet --release -p weft-router -p weft-cni -p weft-docker --bins
@@ -43,12 +48,12 @@ unit-arm64: setup ## unit tests on an emulated ARM64 processor
 	@tests/release/arm64-unit.sh
 
 demo: setup ## three hosts on this machine, from nothing to a healed partition, in under a minute
-	$(CARGO) build --quiet --release -p weft-router -p weft-examples --bins
-	@tests/as-root.sh $(TARGET)/release/hosts
+	$(BUILD) --bin weft --bin hosts
+	@tests/as-root.sh $(BUILT)/hosts
 
 demo-sites: setup ## two data centres on this machine, joined by gateways through NAT
-	$(CARGO) build --quiet --release -p weft-router -p weft-examples --bins
-	@tests/as-root.sh $(TARGET)/release/datacenters
+	$(BUILD) --bin weft --bin datacenters
+	@tests/as-root.sh $(BUILT)/datacenters
 
 test: tested ## everything: unit, property and simulation tests, then real hosts
 	RUST_LIB_BACKTRACE=0 $(AS_ROOT) test $(TESTED) --tests --no-fail-fast -- --quiet --test-threads=$(THREADS)
@@ -86,8 +91,8 @@ e2e-admission: tested ## what the token of weft-kube may change, on a real API s
 
 # QUICK=1: a short run. ROUNDS=3. PEERS=none|apt|all: whom to compare with. ONLY=vxlan,vnet: some rows.
 # TCP_SECONDS=5: longer TCP runs.
-bench: build ## what this build reaches beside the kernel and other tunnels; docs/performance.md
-	$(CARGO) build --quiet --release -p weft-bench
+bench: setup ## what this build reaches beside the kernel and other tunnels; docs/performance.md
+	$(CARGO) build --quiet --release -p weft-router -p weft-cni -p weft-bench --bins
 	@tests/bench/peers.sh $(TARGET)/bench $(or $(PEERS),apt)
 	@tests/as-root.sh $(TARGET)/release/bench whom=$(PEERS) peers=$(TARGET)/bench json=$(TARGET)/bench.json \
 	  rounds=$(ROUNDS) quick=$(QUICK) only=$(ONLY) seconds=$(TCP_SECONDS)

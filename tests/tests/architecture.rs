@@ -153,6 +153,26 @@ fn crates_lean_only_on_those_they_may() -> Result<()> {
     none("arrows that the architecture does not have", &wrong)
 }
 
+/// The dependencies of the workspace along these edges, each with its version and features.
+fn dependencies(edges: &str) -> Result<Vec<String>> {
+    let mut tree = std::process::Command::new(env!("CARGO"));
+    tree.args(["tree", "--offline", "--workspace", "--prefix=none", "--format={p} {f}", "--edges", edges]);
+    let output = tree.current_dir(root()?).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8(output.stdout)?;
+    let foreign = text.lines().filter(|line| !line.starts_with("weft-") && !line.ends_with("(*)"));
+    Ok(foreign.map(str::to_owned).collect())
+}
+
+#[test]
+fn the_tests_compile_no_dependency_of_the_programs_again() -> Result<()> {
+    let of_tests = dependencies("normal,build,dev")?;
+    let mut of_programs = dependencies("normal,build")?;
+    ensure!(of_programs.len() > 50, "only {} dependencies", of_programs.len());
+    of_programs.retain(|line| !of_tests.contains(line));
+    none("tests add features to these crates; name those features in Cargo.toml", &of_programs)
+}
+
 #[test]
 fn the_client_library_brings_no_runtime() -> Result<()> {
     let metadata = metadata()?;
