@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
-use weft_api::{ApiError, Descriptors, Response};
+use weft_api::{ApiError, Descriptors, DoctorLine, Response};
 use weft_fastpath::{AddressChange, ContainerLink, DropCounts, Fastpath, Part, PortId};
 
 use super::firewall_watch::{Finding, FirewallWatch};
@@ -135,7 +135,10 @@ impl Task {
                     let result = self.connect(&link, descriptors).await;
                     self.report(KernelReport::Attached(call, result)).await;
                 }
-                Some(Job::Inspect(call, inspection, peers)) => {
+                Some(Job::Inspect(call, mut inspection, peers)) => {
+                    if let Inspection::Doctor(lines) = &mut inspection {
+                        self.look_again(lines).await;
+                    }
                     let result =
                         inspect::answer(&self.fastpath, &self.desired, self.places, inspection, &peers).await;
                     self.send(Answer::Inspected(call, result)).await;
@@ -202,6 +205,16 @@ impl Task {
             self.outcome = Outcome { links: None, ..outcome.clone() };
             self.report(KernelReport::Applied(outcome)).await;
         }
+    }
+
+    /// Brings lines of `weft doctor` up to date. Whoever calls it may have changed a setting or a route a moment ago.
+    async fn look_again(&mut self, lines: &mut Vec<DoctorLine>) {
+        let before = self.outcome.lines();
+        self.apply(self.outcome.applied, &Changed { settings: true, routes: true, ..Changed::default() })
+            .await;
+        let after = self.outcome.lines();
+        lines.retain(|line| after.contains(line) || !before.contains(line));
+        lines.extend(after.into_iter().filter(|line| !before.contains(line)));
     }
 
     /// Connects a container, unless its network policies or its lock are not in force.

@@ -8,7 +8,7 @@ use weft_api::{DoctorLine, IpamState};
 use weft_fastpath::Part;
 use weft_gossip::PeerName;
 
-use super::{Node, SPLIT_ADVICE, without_secret};
+use super::{Node, Outcome, SPLIT_ADVICE, without_secret};
 use crate::ipam::Allocator;
 
 impl Node {
@@ -47,7 +47,7 @@ impl Node {
             )
         }));
         lines.extend(self.name_server_line());
-        lines.extend(self.wishes.doctor());
+        lines.extend(self.wishes.outcome().into_iter().flat_map(Outcome::lines));
         lines.extend(self.traffic.doctor(self.wishes.check(Part::Policies)));
         lines.extend(self.network.doctor(now));
         lines

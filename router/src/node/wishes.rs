@@ -43,6 +43,25 @@ pub struct Outcome {
 }
 
 impl Outcome {
+    /// Returns the lines for `weft doctor` and `weft status`. The bridge, policies and `--direct` have theirs elsewhere.
+    pub(crate) fn lines(&self) -> Vec<DoctorLine> {
+        let mut lines = Vec::new();
+        if self.has_vxlan {
+            lines.push(DoctorLine::fine("fastpath", "VXLAN and its source filter are set up"));
+        }
+        for (part, Problem { what, advice, is_serious }) in self.problems.iter() {
+            if matches!(part, Part::Bridge | Part::Policies | Part::Direct) {
+                continue;
+            }
+            lines.push(if *is_serious {
+                DoctorLine::error(part.name(), what, advice)
+            } else {
+                DoctorLine::warning(part.name(), what, advice)
+            });
+        }
+        lines
+    }
+
     /// Returns whether VXLAN works, or why not; `None` if it is not wanted or could not be tried.
     pub(super) fn fastpath(&self) -> Option<Result<(), String>> {
         self.problems.check(Part::Fastpath).map(|()| self.has_vxlan.then_some(())).transpose()
@@ -151,25 +170,5 @@ impl Wishes {
     /// Returns whether a part works, or why not; `None` before the first outcome.
     pub(super) fn check(&self, part: Part) -> Option<Result<(), String>> {
         Some(self.outcome.as_ref()?.problems.check(part))
-    }
-
-    /// Returns the lines for `weft doctor` and `weft status`. The bridge, policies and `--direct` have theirs elsewhere.
-    pub(super) fn doctor(&self) -> Vec<DoctorLine> {
-        let Some(outcome) = &self.outcome else { return Vec::new() };
-        let mut lines = Vec::new();
-        if outcome.has_vxlan {
-            lines.push(DoctorLine::fine("fastpath", "VXLAN and its source filter are set up"));
-        }
-        for (part, Problem { what, advice, is_serious }) in outcome.problems.iter() {
-            if matches!(part, Part::Bridge | Part::Policies | Part::Direct) {
-                continue;
-            }
-            lines.push(if *is_serious {
-                DoctorLine::error(part.name(), what, advice)
-            } else {
-                DoctorLine::warning(part.name(), what, advice)
-            });
-        }
-        lines
     }
 }
