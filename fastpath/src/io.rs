@@ -51,6 +51,7 @@ mod retrying;
 mod routes;
 mod settings;
 mod surroundings;
+mod survey;
 #[expect(unsafe_code, reason = "ioctl and adopting a descriptor; nothing else in this crate is unsafe")]
 mod sys;
 #[expect(
@@ -82,6 +83,7 @@ pub use firewall::{DropCounts, Firewall, Flows, ForwardChains, ForwardReport, ch
 pub use monitor::{Monitor, News};
 pub use probe::{ProbeEvent, ProbeSocket};
 pub use surroundings::Surroundings;
+pub use survey::Survey;
 
 /// How often we look and change before we report that somebody undoes our changes.
 const ROUNDS: usize = 4;
@@ -97,6 +99,8 @@ pub struct Fastpath {
     pub firewall: Firewall,
     /// The rules for packets without a tunnel.
     pub direct: DirectPath,
+    /// Finds the other interfaces of containers.
+    pub survey: Survey,
     /// What the bridge relies on although we did not make it.
     pub surroundings: Surroundings,
 }
@@ -132,6 +136,7 @@ impl Fastpath {
         let kernel = Kernel::open()?;
         Ok(Self {
             own: None,
+            survey: Survey::open(bridge.clone())?,
             batches: Batches::open().map_err(|error| Error::kernel("netlink socket", "open", &error))?,
             firewall: Firewall::open(bridge.clone()),
             direct: DirectPath::open(bridge.clone(), kernel.clone()),
@@ -279,7 +284,9 @@ impl Fastpath {
         namespace: std::os::fd::BorrowedFd<'_>,
         netlink_inside: std::os::fd::OwnedFd,
     ) -> Result<Attached, Error> {
-        attach::attach(&self.kernel, &self.bridge, link, namespace, netlink_inside).await
+        let attached = attach::attach(&self.kernel, &self.bridge, link, namespace, netlink_inside).await?;
+        self.survey.note(attached.ifindex).await;
+        Ok(attached)
     }
 
     /// Removes a container link. It is no error if there is none, or if its name belongs to a foreign interface.

@@ -19,6 +19,7 @@ use weft_nftables::{Family, Place, Table, TableChange};
 use weft_policy::{Direction, Policies};
 
 use crate::names::BridgeName;
+use crate::other_interfaces::BridgePort;
 
 mod chains;
 mod conditions;
@@ -32,8 +33,10 @@ const FRAMES: &str = "network policies for broadcasts";
 /// A container of this host, as policies see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// All its addresses.
+    /// All its addresses, also those on other bridges.
     pub addresses: BTreeSet<IpAddr>,
+    /// Its ports on other bridges of this host.
+    pub other_ports: Vec<BridgePort>,
     /// The positions of its endpoints: one for each source of policies. `None`: there may be policies about it that nobody has
     /// told yet, and until then it may have no connection.
     pub endpoints: Option<Vec<u32>>,
@@ -61,6 +64,13 @@ struct Isolated<'a> {
     /// The chains that judge connections to it and from it; `None`: all are allowed.
     ingress: Option<String>,
     egress: Option<String>,
+}
+
+impl Isolated<'_> {
+    /// Its host ends on all bridges.
+    fn ports(&self) -> impl Iterator<Item = String> {
+        self.member.other_ports.iter().map(|port| port.host_end.clone()).chain([self.port.to_owned()])
+    }
 }
 
 impl Isolation {

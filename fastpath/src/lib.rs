@@ -37,6 +37,7 @@ pub mod link;
 pub mod mac;
 pub mod names;
 pub mod nat;
+mod other_interfaces;
 pub mod plan;
 pub mod policy;
 pub mod problem;
@@ -57,12 +58,13 @@ pub use filter::{Filter, FilterChange, FilterState, plan_filter};
 pub use forwarding::{Entry, Forwarding, UplinkPort};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
-    ForwardReport, Monitor, News, OtherFirewalls, ProbeEvent, ProbeSocket, Report, Surroundings, Teardown,
-    check_bridge_netfilter,
+    ForwardReport, Monitor, News, OtherFirewalls, ProbeEvent, ProbeSocket, Report, Surroundings, Survey,
+    Teardown, check_bridge_netfilter,
 };
 pub use isolation::{Isolation, Member};
 pub use mac::MacAddr;
 pub use names::{BridgeName, PortId};
+pub use other_interfaces::{BridgePort, OtherInterface, OtherInterfaces};
 pub use plan::{missing, obstacles, plan};
 pub use policy::{LocalPorts, Lock, Masquerade, Policy};
 pub use problem::{Part, Problem, Problems};

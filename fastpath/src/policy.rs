@@ -55,6 +55,8 @@ pub struct Policy {
     pub locks: BTreeMap<String, Lock>,
     /// The MAC addresses of the containers without a lock, by host end.
     pub unlocked: BTreeMap<String, MacAddr>,
+    /// Interfaces of others by which packets of our containers arrive. They do not lead to the ports of the mesh.
+    pub other_entrances: BTreeSet<String>,
     /// The IPv4 addresses behind this bridge on this host. An ARP request for one of them does not leave by an uplink.
     pub local_addresses: BTreeSet<Ipv4Addr>,
     /// The host's FORWARD chain accepts what our bridge forwards.

@@ -4,12 +4,13 @@
 //! repaired when others change it, shown by `weft doctor --plan`, and removed by `weft reset`. Only the table of `direct` is
 //! not listed: it names interfaces by their index, so it is written after them.
 
-use weft_nftables::{Place, Table, TableChange};
+use weft_nftables::{Family, Place, Table, TableChange};
 
 use crate::filter::{self, Filter};
 use crate::isolation::{Isolation, Which};
 use crate::names::BridgeName;
 use crate::nat;
+use crate::other_interfaces;
 use crate::policy::{self, Policy};
 use crate::problem::Part;
 
@@ -35,6 +36,7 @@ pub fn tables<'a>(
     policy: &'a Policy,
     isolation: &'a Isolation,
 ) -> Vec<OwnTable<'a>> {
+    let others = move |found: Option<&Table>| other_interfaces::plan(filter, &policy.other_entrances, found);
     vec![
         table(Part::SourceFilter, filter::place(bridge), move |found| filter::plan_table(filter, found)),
         table(Part::Policies, Which::Packets.place(bridge), |found| isolation.plan(Which::Packets, found)),
@@ -50,6 +52,8 @@ pub fn tables<'a>(
             ..table(Part::HostPorts, nat::place(bridge), |found| policy.nat.plan(found))
         },
         table(Part::PortRules, policy::ports_place(bridge), |found| policy.plan_ports(bridge, found)),
+        table(Part::PortRules, other_interfaces::place(Family::Bridge, bridge), others),
+        table(Part::PortRules, other_interfaces::place(Family::Inet, bridge), others),
     ]
 }
 

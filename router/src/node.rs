@@ -43,7 +43,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::{ApiError, Response};
-use weft_fastpath::{MacAddr, ProbeEvent, Remote};
+use weft_fastpath::{MacAddr, OtherInterfaces, ProbeEvent, Remote};
 use weft_gossip::{ChannelName, Connected, ConnectionId, Input, Mesh, PeerName};
 
 pub use config::{KernelConfig, NodeConfig};
@@ -280,6 +280,7 @@ impl Node {
         {
             self.network.carriers.handle_direct(card, now);
         }
+        self.handle_other_interfaces(&outcome.others);
         let links = outcome.links.take();
         for (call, answer) in self.wishes.applied(outcome, || self.traffic.caveats()) {
             match answer {
@@ -292,6 +293,13 @@ impl Node {
             self.containers.handle_links(&links, now);
         }
         self.log_ready();
+    }
+
+    /// Handles the interfaces that containers have besides ours. Policies are not in force until they hold there, too.
+    pub fn handle_other_interfaces(&mut self, others: &OtherInterfaces) {
+        if self.traffic.set_others(others) {
+            self.wishes.postpone_policies();
+        }
     }
 
     /// Handles that the name server begins to answer, or cannot do so any more.
@@ -446,7 +454,7 @@ impl Node {
     pub fn desired_host(&self) -> DesiredHost {
         DesiredHost {
             links: self.containers.desired_links(),
-            policy: self.containers.firewall(),
+            policy: self.containers.firewall(self.traffic.other_entrances()),
             isolation: self.traffic.isolation(),
         }
     }

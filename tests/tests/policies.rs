@@ -34,7 +34,7 @@ fn hosts(objects: &Objects, version: u64) -> [Isolation; 2] {
     [0..5, 5..9].map(|here| {
         let member = |at: u32| {
             let addresses = objects.pods[at as usize].addresses.clone();
-            (format!("wv{at}"), Member { addresses, endpoints: Some(vec![at]) })
+            (format!("wv{at}"), Member { addresses, other_ports: Vec::new(), endpoints: Some(vec![at]) })
         };
         let members: BTreeMap<_, _> = here.map(member).collect();
         Isolation::new(&BridgeName::default(), &policies, &members, version)

@@ -128,7 +128,10 @@ async fn make(
     if let Some(near) = observed.seen.get(host_end) {
         let far = inside.link(&link.ifname).await?.filter(observe::is_veth).map(|far| observe::seen(&far));
         let paired = |far: observe::Seen| {
-            near.elsewhere && far.elsewhere && near.below == Some(far.index) && far.below == Some(near.index)
+            near.namespace.is_some()
+                && far.namespace.is_some()
+                && near.below == Some(far.index)
+                && far.below == Some(near.index)
         };
         if far.is_some_and(paired) {
             return Ok(false);

@@ -50,6 +50,17 @@ impl Kernel {
         Ok(Self { handle, socket: Some(Arc::new(ioctl)), removal: Some(Arc::new(removal)) })
     }
 
+    /// Connects to the namespace of the calling thread, only to read. The kernel obeys the attributes of a request for a list
+    /// only on such a socket (`NETLINK_GET_STRICT_CHK`).
+    pub(super) fn strict() -> Result<Self, Error> {
+        let failed = |error: io::Error| Error::kernel("netlink socket", "open", &error);
+        let socket = Retrying::new(NETLINK_ROUTE).map_err(failed)?;
+        socket.socket_ref().set_netlink_get_strict_chk(true).map_err(failed)?;
+        let (connection, handle, _) = rtnetlink::from_socket(socket);
+        tokio::spawn(connection);
+        Ok(Self { handle, socket: None, removal: None })
+    }
+
     /// Connects through a netlink socket that somebody else opened.
     pub(super) fn through(netlink: OwnedFd) -> Result<Self, Error> {
         let failed = |error: io::Error| Error::kernel("netlink socket of the container", "use", &error);

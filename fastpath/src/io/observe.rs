@@ -41,8 +41,8 @@ pub(super) struct Seen {
     pub(super) index: u32,
     /// The index of the other end of a pair, or of the underlying interface.
     pub(super) below: Option<u32>,
-    /// Whether that one is in another namespace.
-    pub(super) elsewhere: bool,
+    /// The number of the namespace of that one, if it is in another.
+    pub(super) namespace: Option<i32>,
     /// Whether it can carry frames.
     pub(super) carrier: bool,
 }
@@ -64,10 +64,14 @@ pub(super) async fn observe(
     Ok(observed)
 }
 
+/// Reads all interfaces, without their addresses and offloads.
+pub(super) async fn interfaces(kernel: &Kernel) -> Result<Observed, Error> {
+    Ok(read(&all("interfaces", "list", || kernel.handle.link().get().execute()).await?))
+}
+
 /// Reads everything but forwarding entries, of which there may be thousands.
 pub(super) async fn links(kernel: &Kernel, bridge: &BridgeName) -> Result<Observed, Error> {
-    let messages = all("interfaces", "list", || kernel.handle.link().get().execute()).await?;
-    let mut observed = read(&messages);
+    let mut observed = interfaces(kernel).await?;
     if let Some(link) = observed.actual.links.get_mut(bridge.as_str())
         && let Some(seen) = observed.seen.get(bridge.as_str())
     {
@@ -203,11 +207,11 @@ pub(super) fn is_forwarding(message: &LinkMessage) -> bool {
 /// Reads where the other end is and whether frames can flow.
 pub(super) fn seen(message: &LinkMessage) -> Seen {
     let carrier = message.header.flags.contains(LinkFlags::LowerUp);
-    let mut seen = Seen { index: message.header.index, below: None, elsewhere: false, carrier };
+    let mut seen = Seen { index: message.header.index, below: None, namespace: None, carrier };
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::Link(index) => seen.below = Some(*index),
-            LinkAttribute::LinkNetNsId(_) => seen.elsewhere = true,
+            LinkAttribute::LinkNetNsId(number) => seen.namespace = Some(*number),
             _ => {}
         }
     }
@@ -234,7 +238,7 @@ fn link_of(message: &LinkMessage, names: &BTreeMap<u32, String>) -> Link {
     let kind = match kind_of(message) {
         Some(InfoKind::Bridge) => Kind::Bridge,
         Some(InfoKind::Veth) => {
-            let here = other_end.below.filter(|_| !other_end.elsewhere);
+            let here = other_end.below.filter(|_| other_end.namespace.is_none());
             Kind::Veth { peer: here.and_then(|index| names.get(&index).cloned()) }
         }
         Some(InfoKind::Vxlan) => Kind::Vxlan(tunnel_of(message)),

@@ -16,7 +16,6 @@
 //! chain forward {
 //!   type filter hook forward priority 0; policy accept;
 //!   ether type != ip ether type != ip6 ether type != arp iifname @senders counter drop
-//!   ether type != ip ether type != ip6 ether type != arp oifname @ports counter drop
 //!   oifname "weft-*" accept                       uplinks, to which half of all frames go
 //!   ether type ip  oifname . ip daddr @own-4 accept
 //!   ether type ip6 oifname . ip6 daddr @own-6 accept
@@ -24,100 +23,122 @@
 //!   ether type ip6 icmpv6 type 130-143 accept     neighbour discovery
 //!   ether type ip  counter drop
 //!   ether type ip6 counter drop
+//!   ether type != ip ether type != ip6 ether type != arp counter drop
 //! }
 //! ```
+//!
+//! On a bridge of somebody else, nothing limits a container to its addresses, and with any other address it would not be judged.
+//! So the chain `prerouting` lets such a port (`@others`) send only from the addresses that are known (`@sources-4`, `@sources-6`).
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 
-use weft_nftables::{Base, Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table};
+use weft_nftables::words::{Hook, accept, drop, is, is_protocol, link, take, within};
+use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set, Table};
 
 use super::Isolated;
 use super::chains::Ip;
 use crate::names::BridgeName;
 
-/// `NF_BR_FORWARD`.
-const FORWARD: u32 = 2;
 const ICMPV6: u8 = 58;
 /// The types of neighbour discovery (RFC 4861) and of reports about multicast groups (RFC 3810).
 const LINK_MESSAGES: [u8; 2] = [130, 143];
+/// The types of frames. For a tagged frame, rules see the type of the tag.
+const IPV4: u16 = 0x0800;
+const IPV6: u16 = 0x86dd;
+const ARP: u16 = 0x0806;
+/// Before `br_netfilter`, which has the priority 0 and may route a packet away from the bridge.
+const EARLY: i32 = -200;
+
 const PORTS: &str = "ports";
 const SENDERS: &str = "senders";
-/// The types of frames with IPv4, IPv6 and ARP. For a tagged frame, rules see the type of the tag.
-const PLAIN: [u16; 3] = [0x0800, 0x86dd, 0x0806];
+const OTHERS: &str = "others";
 const NOT_PLAIN: &str = "not plain IP, for an isolated container";
 const NOT_FOR_IT: &str = "a broadcast to an isolated container";
 
 /// The table for these containers.
 pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
-    let senders = isolated
-        .iter()
-        .filter(|one| one.egress.is_some())
-        .map(|one| Element::Interface(one.port.to_owned()))
-        .collect();
-    let isolated: Vec<&Isolated<'_>> = isolated.iter().filter(|one| one.ingress.is_some()).collect();
-    let ports = isolated.iter().map(|one| Element::Interface(one.port.to_owned())).collect();
-    let mut sets = BTreeMap::from([(PORTS.to_owned(), Set::new(Key::Interface, ports))]);
-    sets.insert(SENDERS.to_owned(), Set::new(Key::Interface, senders));
+    let receivers = || isolated.iter().filter(|one| one.ingress.is_some());
+    let senders = isolated.iter().filter(|one| one.egress.is_some());
+    let others = || isolated.iter().flat_map(|one| &one.member.other_ports);
+    let mut table = Table::default();
+    table.sets.insert(PORTS.to_owned(), interfaces(receivers().flat_map(Isolated::ports)));
+    table.sets.insert(SENDERS.to_owned(), interfaces(senders.flat_map(Isolated::ports)));
+    table.sets.insert(OTHERS.to_owned(), interfaces(others().map(|port| port.host_end.clone())));
     for ip in Ip::ALL {
-        let own = isolated.iter().flat_map(|one| {
-            let addresses = one.member.addresses.iter().filter(|address| ip.is_of(address));
-            addresses.map(|address| Element::InterfaceAddress(one.port.to_owned(), *address))
-        });
-        let key = if ip == Ip::V4 { Key::InterfaceIpv4 } else { Key::InterfaceIpv6 };
-        sets.insert(own_set(ip), Set::new(key, own.collect()));
+        let own = receivers().flat_map(|one| one.ports().map(|port| (port, &one.member.addresses)));
+        table.sets.insert(format!("own-{}", ip.number()), with_addresses(ip, own));
+        let sources = others().map(|port| (port.host_end.clone(), &port.addresses));
+        table.sets.insert(format!("sources-{}", ip.number()), with_addresses(ip, sources));
     }
-    let base = Base { kind: "filter".to_owned(), hook: FORWARD, device: None, priority: 0, accepts: true };
-    let chains = BTreeMap::from([("forward".to_owned(), Chain { base: Some(base), rules: rules(bridge) })]);
-    Table { flags: 0, chains, sets }
+    table.chains.insert("forward".to_owned(), Hook::Forward.filter(0, forward(bridge)));
+    if others().next().is_some() {
+        table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(EARLY, prerouting()));
+    }
+    table
 }
 
-fn own_set(ip: Ip) -> String {
-    format!("own-{}", ip.number())
+fn interfaces(names: impl Iterator<Item = String>) -> Set {
+    Set::new(Key::Interface, names.map(Element::Interface).collect())
 }
 
-fn rules(bridge: &BridgeName) -> Vec<Rule> {
-    let rule = |comment: &str, parts: Vec<Vec<Expression>>| Rule {
-        expressions: parts.concat(),
-        comment: comment.to_owned(),
-    };
-    let accept = || vec![Expression::Accept];
+/// A set of ports, each with its addresses of one family.
+fn with_addresses<'a>(ip: Ip, ports: impl Iterator<Item = (String, &'a BTreeSet<IpAddr>)>) -> Set {
+    let pairs = ports.flat_map(|(port, addresses)| {
+        let addresses = addresses.iter().filter(move |address| ip.is_of(address));
+        addresses.map(move |address| Element::InterfaceAddress(port.clone(), *address))
+    });
+    Set::new(if ip == Ip::V4 { Key::InterfaceIpv4 } else { Key::InterfaceIpv6 }, pairs.collect())
+}
+
+fn forward(bridge: &BridgeName) -> Vec<Rule> {
     let port = || Expression::Meta(Meta::InterfaceOut);
-    let of_type = |ip: Ip| {
-        let kind: u16 = if ip == Ip::V4 { 0x0800 } else { 0x86dd };
-        let taken = Expression::Payload { header: Header::Link, offset: 12, length: 2 };
-        vec![taken, Expression::Is(kind.to_be_bytes().to_vec())]
-    };
-    let own = |ip: Ip| {
-        let (offset, length) = if ip == Ip::V4 { (16, 4) } else { (24, 16) };
-        let address = Expression::Beside { header: Header::Network, offset, length };
-        vec![port(), address, Expression::In(own_set(ip))]
-    };
-    let discovery = vec![
-        Expression::Meta(Meta::Protocol),
-        Expression::Is(vec![ICMPV6]),
-        Expression::Payload { header: Header::Transport, offset: 0, length: 1 },
-        Expression::AtLeast(vec![LINK_MESSAGES[0]]),
-        Expression::AtMost(vec![LINK_MESSAGES[1]]),
-    ];
-    let dropped = || vec![Expression::Counter, Expression::Drop];
-    let not_plain = |interface, set: &str| {
-        let kind = Expression::Payload { header: Header::Link, offset: 12, length: 2 };
-        let other =
-            PLAIN.map(|plain| [kind.clone(), Expression::IsNot(plain.to_be_bytes().to_vec())]).concat();
-        rule(
-            NOT_PLAIN,
-            vec![other, vec![Expression::Meta(interface), Expression::In(set.to_owned())], dropped()],
-        )
+    let not_plain = || {
+        [IPV4, IPV6, ARP].map(|kind| [link(12, 2), Expression::IsNot(kind.to_be_bytes().to_vec())]).concat()
     };
     vec![
-        not_plain(Meta::InterfaceIn, SENDERS),
-        not_plain(Meta::InterfaceOut, PORTS),
-        rule("an uplink", vec![vec![port(), Expression::Is(bridge.uplinks())], accept()]),
-        rule("to its address", vec![of_type(Ip::V4), own(Ip::V4), accept()]),
-        rule("to its address", vec![of_type(Ip::V6), own(Ip::V6), accept()]),
-        rule("not isolated", vec![vec![port(), Expression::NotIn(PORTS.to_owned())], accept()]),
-        rule("about a neighbour", vec![of_type(Ip::V6), discovery, accept()]),
-        rule(NOT_FOR_IT, vec![of_type(Ip::V4), dropped()]),
-        rule(NOT_FOR_IT, vec![of_type(Ip::V6), dropped()]),
+        drop(NOT_PLAIN, [not_plain(), vec![Expression::Meta(Meta::InterfaceIn), within(SENDERS)]].concat()),
+        accept("an uplink", vec![port(), is(&bridge.uplinks())]),
+        accept("to its address", [of_type(IPV4), vec![port(), beside(16, 4), within("own-4")]].concat()),
+        accept("to its address", [of_type(IPV6), vec![port(), beside(24, 16), within("own-6")]].concat()),
+        accept("not isolated", vec![port(), Expression::NotIn(PORTS.to_owned())]),
+        neighbour_discovery(),
+        drop(NOT_FOR_IT, of_type(IPV4)),
+        drop(NOT_FOR_IT, of_type(IPV6)),
+        drop(NOT_PLAIN, not_plain()),
     ]
+}
+
+fn prerouting() -> Vec<Rule> {
+    let port = || Expression::Meta(Meta::InterfaceIn);
+    vec![
+        accept("another port", vec![port(), Expression::NotIn(OTHERS.to_owned())]),
+        accept(
+            "from its address",
+            [of_type(IPV4), vec![port(), beside(12, 4), within("sources-4")]].concat(),
+        ),
+        accept(
+            "from its address",
+            [of_type(IPV6), vec![port(), beside(8, 16), within("sources-6")]].concat(),
+        ),
+        accept("about a neighbour", of_type(ARP)),
+        neighbour_discovery(),
+        drop("an unknown address of an isolated container", Vec::new()),
+    ]
+}
+
+fn neighbour_discovery() -> Rule {
+    let [first, last] = LINK_MESSAGES;
+    let types =
+        vec![take(Header::Transport, 0, 1), Expression::AtLeast(vec![first]), Expression::AtMost(vec![last])];
+    accept("about a neighbour", [of_type(IPV6), is_protocol(ICMPV6), types].concat())
+}
+
+fn of_type(kind: u16) -> Vec<Expression> {
+    vec![link(12, 2), is(&kind.to_be_bytes())]
+}
+
+/// Takes an address from the IP header, beside the name of a port.
+fn beside(offset: u32, length: u32) -> Expression {
+    Expression::Beside { header: Header::Network, offset, length }
 }

@@ -17,7 +17,7 @@
 //!   ct mark & 0xf0000000 == 0x70000000 ct mark != @current jump judge                 others came meanwhile
 //! }
 //! chain judge {
-//!   iifname != <bridge> oifname != <bridge> accept
+//!   iifname != @bridges oifname != @bridges accept    ours, and others on which isolated containers are
 //!   icmpv6 ct state untracked accept                  neighbour discovery
 //!   icmp ct state related goto error-4                errors about connections (and the same for IPv6)
 //!   ct state new tcp flags & (syn|ack) != syn ct label set 127
@@ -89,6 +89,7 @@ const IN_DOUBT: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x80];
 const FORWARD_CHAIN: &str = "forward";
 const JUDGE: &str = "judge";
 const DOUBT: &str = "doubt";
+const BRIDGES: &str = "bridges";
 const CURRENT: &str = "current";
 /// Our marks have these first four bits, by which they are told from those of others.
 const OUR_MARKS: u32 = 0x7000_0000;
@@ -103,7 +104,7 @@ pub(super) fn table(
 ) -> Table {
     let Chains { mut chains, mut conditions, .. } = judges;
     let mut add = |name: &str, rules| chains.insert(name.to_owned(), Chain { base: None, rules });
-    add(JUDGE, judge(bridge));
+    add(JUDGE, judge());
     let mut doubt = Vec::new();
     for way in Way::ALL {
         add(&ends(way), [look_up(End::Client, way), look_up(End::Server, way)].concat());
@@ -122,8 +123,11 @@ pub(super) fn table(
     }
     add(DOUBT, doubt);
     let mut sets = conditions.sets;
+    let others = isolated.iter().flat_map(|one| &one.member.other_ports).map(|port| port.bridge.clone());
+    let bridges = others.chain([bridge.to_string()]).map(Element::Interface).collect();
+    sets.insert(BRIDGES.to_owned(), Set::new(Key::Interface, bridges));
     for ip in Ip::ALL {
-        add(&errors_name(ip), errors(bridge, ip));
+        add(&errors_name(ip), errors(ip));
         sets.insert(errors_name(ip), Set::dynamic(ip.pair(), 1, ERRORS));
         for way in Way::ALL {
             for (end, name) in [(End::Client, "egress"), (End::Server, "ingress")] {
@@ -179,7 +183,7 @@ fn marking(bridge: &BridgeName, mark: u32) -> Vec<Rule> {
     };
     let is_old = vec![Expression::Tracked(Tracked::Mark), Expression::NotIn(CURRENT.to_owned())];
     let judge = || vec![Expression::Jump(JUDGE.to_owned())];
-    let between = interfaces(bridge, Expression::Is);
+    let between = interfaces(&Expression::Is(padded(bridge)));
     let write = vec![Expression::Value(bytes(mark)), Expression::Track(Tracked::Mark)];
     let allowed = |before| rule("allowed", [between.clone(), before, write.clone()].concat());
     let known = [is_state(state::NEW | state::ESTABLISHED), has(mark), vec![Expression::Accept]];
@@ -192,10 +196,10 @@ fn marking(bridge: &BridgeName, mark: u32) -> Vec<Rule> {
     ]
 }
 
-/// Compares the interfaces by which a packet comes and goes with the bridge.
-fn interfaces(bridge: &BridgeName, judge: impl Fn(Vec<u8>) -> Expression) -> Vec<Expression> {
+/// Holds when both interfaces, by which a packet comes and goes, meet a condition.
+fn interfaces(condition: &Expression) -> Vec<Expression> {
     let both = [Meta::InterfaceIn, Meta::InterfaceOut];
-    both.map(|interface| [Expression::Meta(interface), judge(padded(bridge))]).concat()
+    both.map(|interface| [Expression::Meta(interface), condition.clone()]).concat()
 }
 
 /// From each address of a container to its chain.
@@ -235,7 +239,7 @@ fn padded(bridge: &BridgeName) -> Vec<u8> {
 }
 
 /// The rules of the chain `judge`, which find out what kind of packet this is.
-fn judge(bridge: &BridgeName) -> Vec<Rule> {
+fn judge() -> Vec<Rule> {
     let accept = || vec![Expression::Accept];
     let goto = |chain: &str| vec![Expression::Goto(chain.to_owned())];
     let error = |protocol, ip| {
@@ -254,7 +258,7 @@ fn judge(bridge: &BridgeName) -> Vec<Rule> {
     ];
     let answer = vec![Expression::Tracked(Tracked::Direction), Expression::Is(vec![1])];
     vec![
-        rule("another network", [interfaces(bridge, Expression::IsNot), accept()].concat()),
+        rule("another network", [interfaces(&Expression::NotIn(BRIDGES.to_owned())), accept()].concat()),
         rule("about a neighbour", [is_protocol(ICMPV6), is_state(state::UNTRACKED), accept()].concat()),
         error(ICMP, Ip::V4),
         error(ICMPV6, Ip::V6),
@@ -290,7 +294,7 @@ fn errors_name(ip: Ip) -> String {
 
 /// The rules for ICMP errors. The kernel cannot compare two addresses, so one is put into a set, and the other is looked up.
 /// No error returns from here, because its connection would then be marked as allowed.
-fn errors(bridge: &BridgeName, ip: Ip) -> Vec<Rule> {
+fn errors(ip: Ip) -> Vec<Rule> {
     // The type and the code of "too big" (RFC 792, RFC 4443).
     let too_big = if ip == Ip::V4 { vec![3, 4] } else { vec![2, 0] };
     let sender = vec![
@@ -308,7 +312,11 @@ fn errors(bridge: &BridgeName, ip: Ip) -> Vec<Rule> {
     vec![
         rule(
             "through this host",
-            vec![Expression::Meta(Meta::InterfaceIn), Expression::IsNot(padded(bridge)), Expression::Accept],
+            vec![
+                Expression::Meta(Meta::InterfaceIn),
+                Expression::NotIn(BRIDGES.to_owned()),
+                Expression::Accept,
+            ],
         ),
         rule("too big", vec![field(0, 2), Expression::Is(too_big), Expression::Accept]),
         other_end(false),

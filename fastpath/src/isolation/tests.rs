@@ -31,7 +31,10 @@ fn objects(count: u8, policies: &[(&str, Value)]) -> Objects {
 fn isolation(objects: &Objects, here: &[u8]) -> Isolation {
     let member = |at: &u8| {
         let addresses = [[10, 0, 0, *at].into()].into();
-        (format!("wv{at}"), Member { addresses, endpoints: Some(vec![u32::from(*at) - 1]) })
+        (
+            format!("wv{at}"),
+            Member { other_ports: Vec::new(), addresses, endpoints: Some(vec![u32::from(*at) - 1]) },
+        )
     };
     let version = (10 * objects.policies.len() + objects.pods.len() + 100 * here.len()) as u64;
     Isolation::new(&BridgeName::default(), &objects.resolve(), &here.iter().map(member).collect(), version)
@@ -98,8 +101,12 @@ fn a_new_container_is_a_few_elements_and_a_policy_is_a_few_chains() {
 #[test]
 fn a_container_whose_policies_are_not_known_yet_is_cut_off() {
     let addresses: BTreeSet<IpAddr> = [[10, 0, 0, 9].into()].into();
-    let member =
-        |endpoints| BTreeMap::from([("wv9".to_owned(), Member { addresses: addresses.clone(), endpoints })]);
+    let member = |endpoints| {
+        BTreeMap::from([(
+            "wv9".to_owned(),
+            Member { other_ports: Vec::new(), addresses: addresses.clone(), endpoints },
+        )])
+    };
     let new = |endpoints| Isolation::new(&BridgeName::default(), &Policies::default(), &member(endpoints), 1);
     assert!(new(Some(Vec::new())).is_empty() && new(None).isolates("wv9"));
 }

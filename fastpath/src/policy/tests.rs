@@ -23,6 +23,7 @@ fn wish() -> Policy {
         local_ports: None,
         locks: BTreeMap::from([("wv01".to_owned(), lock(1))]),
         unlocked: BTreeMap::new(),
+        other_entrances: BTreeSet::new(),
         local_addresses: BTreeSet::new(),
         forward: true,
         forward6: true,

@@ -15,7 +15,7 @@ use crate::node::{KernelConfig, Node};
 pub(super) async fn restore(
     config: &Config,
     kernel: KernelConfig,
-    resources: &HostResources,
+    resources: &mut HostResources,
     store: &Store,
     loaded: &Loaded,
 ) -> anyhow::Result<(Node, Identity, Attempt)> {
@@ -54,6 +54,7 @@ pub(super) async fn restore(
     node.load_names(&store.expendable(Part::Names), clock::now());
     left_out.extend(attempt.succeeded()?);
 
+    node.handle_other_interfaces(&resources.fastpath.survey.look(true).await?);
     let attempt = Attempt::begin(store, Part::Policies)?;
     if let Some(policies) = store.policies()? {
         node.load_policies(&policies, clock::now()).context("the saved network policies cannot be used")?;

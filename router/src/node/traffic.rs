@@ -11,6 +11,7 @@
 //! yet waits for a moment (`containers.rs`), and after that it is attached without any connection.
 
 mod members;
+mod others;
 mod question;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use weft_api::{ApiError, DoctorLine, PodName, PolicyView};
-use weft_fastpath::{BridgeName, Isolation};
+use weft_fastpath::{BridgeName, Isolation, OtherInterfaces};
 use weft_policy::{Direction, Kind, Object, Policies};
 
 use crate::dns::Named;
@@ -49,6 +50,9 @@ pub(super) struct Traffic {
     isolation: Arc<Isolation>,
     /// Pods of this host that are isolated because their policies are not known.
     unknown: Vec<String>,
+    /// The other interfaces of containers, and those of them on which policies do not hold.
+    others: OtherInterfaces,
+    gaps: Vec<others::Gap>,
     /// Whether something has changed since these were made.
     changed: bool,
     /// Whether the kernel must hear of it at once.
@@ -131,6 +135,21 @@ impl Traffic {
     /// Notes that containers have come or gone, or have other addresses.
     pub(super) fn containers_changed(&mut self) {
         self.changed |= !self.given.is_empty();
+    }
+
+    /// Takes over the other interfaces of containers; returns whether they have changed.
+    pub(super) fn set_others(&mut self, others: &OtherInterfaces) -> bool {
+        let changed = self.others != *others;
+        if changed {
+            self.others = others.clone();
+            self.containers_changed();
+        }
+        changed
+    }
+
+    /// Returns the interfaces of others by which packets of our containers arrive.
+    pub(super) fn other_entrances(&self) -> BTreeSet<String> {
+        self.others.entrances.clone()
     }
 
     /// Notes that containers have other names, by which policies may select them.
@@ -229,6 +248,7 @@ impl Traffic {
         policies.fit_into_kernel(&endpoints);
         let isolation = Isolation::new(bridge, &policies, &members, self.version);
         self.policies = Arc::new(policies);
+        self.gaps = others::gaps(here, &isolation, &self.others);
         self.unknown = self.unknown_pods(here);
         if !isolation.judges_like(&self.isolation) {
             self.version = self.version.wrapping_add(1);
@@ -284,7 +304,7 @@ impl Traffic {
 
     /// Says where the policies in force do not do what they say.
     pub(super) fn caveats(&self) -> Vec<String> {
-        self.policies.too_large.clone()
+        self.policies.too_large.iter().cloned().chain(self.gaps.iter().map(ToString::to_string)).collect()
     }
 
     /// Checks that policies are in force and understood; `result` is what the kernel task has said about them.
@@ -326,6 +346,13 @@ impl Traffic {
                 "policies",
                 text.clone(),
                 "use fewer rules, selectors and ports; docs/policy.md has the limits",
+            )
+        }));
+        lines.extend(self.gaps.iter().map(|gap| {
+            DoctorLine::warning(
+                "policies",
+                gap.to_string(),
+                "remove that interface or filter it yourself; docs/policy.md says where policies hold",
             )
         }));
         lines.extend(unknown.iter().map(|pod| {

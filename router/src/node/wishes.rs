@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::{ApiError, DoctorLine, Response};
-use weft_fastpath::{Card, Part, PortId, Problem, Problems, Remote, StandingLink};
+use weft_fastpath::{Card, OtherInterfaces, Part, PortId, Problem, Problems, Remote, StandingLink};
 use weft_gossip::PeerName;
 
 use super::{CallId, DesiredHost};
@@ -38,6 +38,8 @@ pub struct Outcome {
     pub has_vxlan: bool,
     /// The network card for packets without a tunnel, if one is in use.
     pub card: Option<Card>,
+    /// The interfaces that containers have besides ours.
+    pub others: OtherInterfaces,
     /// All container links that exist; `None` if they were not read this time.
     pub links: Option<Vec<StandingLink>>,
 }
@@ -114,6 +116,16 @@ impl Wishes {
     /// Keeps a call until the kernel has followed all changes so far.
     pub(super) fn answer_when_applied(&mut self, call: CallId, answer: Pending) {
         self.waiting.push((self.sent + 1, call, answer));
+        self.change_host();
+    }
+
+    /// Has the calls that brought policies wait for one more wish.
+    pub(super) fn postpone_policies(&mut self) {
+        for (wish, _, pending) in &mut self.waiting {
+            if matches!(pending, Pending::Policies(_)) {
+                *wish = self.sent + 1;
+            }
+        }
         self.change_host();
     }
 

@@ -158,6 +158,7 @@ fn element<'a>(table: &'a Table, set: &str, taken: &[u8; 32]) -> Option<&'a Elem
     let begins = |address: &IpAddr| taken.starts_with(&octets(*address));
     let is = |element: &&Element| match element {
         Element::Address(address) | Element::Chain(address, _) => begins(address),
+        Element::Interface(name) => taken.starts_with(&[name.as_bytes(), &[0]].concat()),
         Element::Protocol(number) => taken[0] == *number,
         Element::Mark(number) => taken.starts_with(&number.to_ne_bytes()),
         Element::Ipv4Pair(one, other) => taken.starts_with(&[one.octets(), other.octets()].concat()),

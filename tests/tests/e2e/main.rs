@@ -35,6 +35,7 @@ mod names;
 mod network_managers;
 mod offloads;
 mod operator;
+mod other_interfaces;
 mod other_programs;
 mod partition;
 mod policy;

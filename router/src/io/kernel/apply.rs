@@ -38,6 +38,7 @@ pub async fn apply(
     if compare_links {
         write_links(fastpath, desired, outcome).await;
     }
+    survey(fastpath, desired, changed, outcome).await;
     if changed.direct() {
         write_direct(fastpath, desired, outcome).await;
     }
@@ -46,6 +47,18 @@ pub async fn apply(
         outcome.problems.set(Part::OtherFirewalls, fastpath.firewall.forward.converge(policy).await.unmet);
     }
     keep_surroundings(fastpath, desired, changed, &mut outcome.problems).await;
+}
+
+/// Looks for other interfaces of containers when links have changed. While there are policies, it looks again at the next poll.
+async fn survey(fastpath: &mut Fastpath, desired: &DesiredKernel, changed: &Changed, outcome: &mut Outcome) {
+    let (survey, isolates) = (&mut fastpath.survey, !desired.local.isolation.is_empty());
+    if changed.links || (changed.settings && std::mem::take(&mut survey.is_due)) {
+        match survey.look(isolates).await {
+            Ok(found) => outcome.others = found,
+            Err(error) => tracing::warn!(%error, "the other interfaces of containers cannot be read"),
+        }
+    }
+    survey.is_due |= isolates && (changed.links || changed.tables);
 }
 
 async fn keep_surroundings(

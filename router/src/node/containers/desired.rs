@@ -65,7 +65,7 @@ impl Containers {
     }
 
     /// Returns the firewall rules for this host.
-    pub(in crate::node) fn firewall(&self) -> Policy {
+    pub(in crate::node) fn firewall(&self, other_entrances: BTreeSet<String>) -> Policy {
         let settings = &self.settings;
         let locks = self.iter().filter_map(|attachment| {
             Some((settings.host_end(&attachment.key)?, self.lock(&attachment.key)?))
@@ -76,6 +76,7 @@ impl Containers {
         let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
         let (masquerade, masquerade6) = self.masquerades();
         Policy {
+            other_entrances,
             masquerade,
             masquerade6,
             nat: self.nat(),

@@ -59,8 +59,9 @@ impl Traffic {
             let endpoints = endpoint.map(|endpoint| endpoint.into_iter().chain(of_host).collect());
             let mut addresses = one.addresses.clone();
             addresses.insert(one.link_local);
-            members.insert(host_end, Member { addresses, endpoints });
+            members.insert(host_end, Member { addresses, other_ports: Vec::new(), endpoints });
         }
+        super::others::add_ports(&mut members, &self.others);
         (policies, members)
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_api::{ApiError, Judgement};
-use weft_policy::{Connection, Protocol};
+use weft_policy::{Connection, Direction, Protocol};
 
 use super::{Local, Traffic};
 use crate::dns::Named;
@@ -31,7 +31,14 @@ impl Traffic {
             .ok_or_else(|| ApiError::usage(format!("{from} and {to} have no addresses of the same kind")))?;
         Ok(match self.policies.judge(&Connection { client, server, port }) {
             Ok(()) => Judgement { allowed: true, reason: "allowed".to_owned() },
-            Err(refusal) => Judgement { allowed: false, reason: refusal.to_string() },
+            Err(refusal) => {
+                let isolated = if refusal.direction == Direction::Egress { client } else { server };
+                let reason = match self.gaps.iter().find(|gap| gap.addresses.contains(&isolated)) {
+                    Some(gap) => format!("only partly {refusal}:\n{gap}"),
+                    None => refusal.to_string(),
+                };
+                Judgement { allowed: false, reason }
+            }
         })
     }
 

@@ -1,0 +1,63 @@
+//! What the other interfaces of containers mean for their policies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+
+use weft_fastpath::{Isolation, Member, OtherInterface, OtherInterfaces};
+
+use super::Local;
+
+/// An interface of an isolated container on which its policies do not hold.
+#[derive(Debug)]
+pub(super) struct Gap {
+    container: String,
+    /// The container's addresses in our network.
+    pub(super) addresses: BTreeSet<IpAddr>,
+    interface: String,
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "policies do not hold for {} on {}", self.container, self.interface)
+    }
+}
+
+/// Gives containers their ports and addresses on other bridges. An address that two ports claim belongs to neither, so that no
+/// container is judged by the policies of another.
+pub(super) fn add_ports(members: &mut BTreeMap<String, Member>, others: &OtherInterfaces) {
+    let mut claims = BTreeMap::<IpAddr, BTreeSet<&str>>::new();
+    for (host_end, member) in members.iter_mut() {
+        for interface in others.containers.get(host_end).into_iter().flatten() {
+            let OtherInterface::Bridged(port) = interface else { continue };
+            for address in &port.addresses {
+                claims.entry(*address).or_default().insert(&port.host_end);
+            }
+            member.other_ports.push(port.clone());
+        }
+    }
+    for member in members.values_mut() {
+        for port in &mut member.other_ports {
+            port.addresses.retain(|address| claims[address].len() == 1);
+            member.addresses.extend(&port.addresses);
+        }
+    }
+}
+
+/// Lists where the policies of these containers do not hold.
+pub(super) fn gaps(here: &[Local], isolation: &Isolation, others: &OtherInterfaces) -> Vec<Gap> {
+    let mut gaps = Vec::new();
+    for one in here {
+        let isolated = one.host_end.as_ref().filter(|end| isolation.isolates(end));
+        for interface in isolated.and_then(|end| others.containers.get(end)).into_iter().flatten() {
+            if let OtherInterface::Unjudged(interface) = interface {
+                gaps.push(Gap {
+                    container: one.shown(),
+                    addresses: one.addresses.clone(),
+                    interface: interface.clone(),
+                });
+            }
+        }
+    }
+    gaps
+}
