@@ -13,7 +13,7 @@ BUILT := $(TARGET)/quick/debug
 # Tests on real hosts mostly wait, so more of them run at once than there are processors.
 THREADS ?= 10
 
-.PHONY: help build packages image demo demo-sites test tested unit e2e e2e-kernel e2e-package e2e-kubernetes e2e-admission bench sim fuzz check audit reproducible setup setup-test setup-check
+.PHONY: help build packages image demo demo-sites test tested unit e2e e2e-kernel e2e-package e2e-kubernetes e2e-admission bench sim fuzz fuzz-tenant check audit reproducible setup setup-test setup-check
 
 help: ## this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -104,6 +104,11 @@ sim: ## how a mesh behaves as it grows, in virtual time; docs/scale.md
 # SECONDS=300: so long for each target. TARGETS="node ipam_wire": only these.
 fuzz: setup ## any bytes into every decoder and into a whole node, guided by the code that they reach
 	@tests/fuzz/run.sh $(or $(SECONDS),300) $(TARGETS)
+
+# SECONDS=3600: how long. SEED=1: the first seed.
+fuzz-tenant: build tested ## a tenant asks real routers for policies, services, names and ports of any size
+	WEFT_BIN=$(TARGET)/release/weft WEFT_SECONDS=$(or $(SECONDS),3600) WEFT_SEED=$(SEED) RUST_LIB_BACKTRACE=0 \
+	  $(AS_ROOT) test $(TESTED) --test tenant -- --nocapture
 
 check: setup-check ## format, lints, docs, licences and bans, dependency arrows
 	$(CARGO) fmt --all --check
