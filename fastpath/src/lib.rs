@@ -14,6 +14,7 @@
 //! nat                             published ports, and the ports of the router
 //! isolation                       network policies: which connections containers may have
 //! surroundings                    what we rely on but did not make: settings, routes, room in the kernel's tables
+//! shares                          limits for each container while the table of connections is crowded
 //! tables problem                  the list of all our nftables tables; what is not as needed, and what helps
 //! blocking                        which chains of other programs drop our packets
 //! support error container         what a host can do, what went wrong, what an attachment asks for
@@ -42,6 +43,7 @@ pub mod plan;
 pub mod policy;
 pub mod problem;
 pub mod remote;
+mod shares;
 pub mod support;
 mod surroundings;
 mod tables;
@@ -69,6 +71,7 @@ pub use plan::{missing, obstacles, plan};
 pub use policy::{LocalPorts, Lock, Masquerade, Policy};
 pub use problem::{Part, Problem, Problems};
 pub use remote::{Hop, Remote, RemoteId, Uplink};
+pub use shares::Shares;
 pub use support::{Facts, Release};
 pub use surroundings::Needs;
 pub use tables::{OwnTable, tables};

@@ -23,6 +23,8 @@ pub enum Part {
     Policies,
     /// Address translation between containers and the outside.
     Translation,
+    /// The limits for each container while the table of connections is crowded.
+    Shares,
     /// Published ports, and the protection of the router's own. No container that publishes a port is connected without them.
     HostPorts,
     /// Our rules in the FORWARD chains of iptables.
@@ -51,6 +53,7 @@ impl Part {
             Self::Policies => "policies",
             Self::SourceFilter
             | Self::PortRules
+            | Self::Shares
             | Self::Translation
             | Self::OtherFirewalls
             | Self::OtherChains => "firewall",

@@ -13,6 +13,7 @@ use crate::nat;
 use crate::other_interfaces;
 use crate::policy::{self, Policy};
 use crate::problem::Part;
+use crate::shares::{self, Shares};
 
 /// Returns the changes that turn the table in the kernel, if there is one, into the wanted one.
 type Planner<'a> = Box<dyn Fn(Option<&Table>) -> Vec<TableChange> + Send + 'a>;
@@ -35,6 +36,7 @@ pub fn tables<'a>(
     filter: Option<&'a Filter>,
     policy: &'a Policy,
     isolation: &'a Isolation,
+    shares: Option<Shares>,
 ) -> Vec<OwnTable<'a>> {
     let others = move |found: Option<&Table>| other_interfaces::plan(filter, &policy.other_entrances, found);
     vec![
@@ -54,6 +56,7 @@ pub fn tables<'a>(
         table(Part::PortRules, policy::ports_place(bridge), |found| policy.plan_ports(bridge, found)),
         table(Part::PortRules, other_interfaces::place(Family::Bridge, bridge), others),
         table(Part::PortRules, other_interfaces::place(Family::Inet, bridge), others),
+        table(Part::Shares, shares::place(bridge), move |found| shares::plan(shares, bridge, found)),
     ]
 }
 

@@ -314,9 +314,19 @@ fn dynamic(data: &[u8]) -> Option<Expression> {
             .all(|kind| attribute(data, *kind).is_none());
     match (operation, attribute(data, NFTA_DYNSET_EXPR)) {
         (NFT_DYNSET_OP_UPDATE, None) if plain => Some(Expression::Remember(set)),
+        (NFT_DYNSET_OP_ADD, Some(inner)) if plain => {
+            Some(Expression::MoreConnections(set, connections(inner)?))
+        }
         (NFT_DYNSET_OP_UPDATE, Some(inner)) if plain => Some(Expression::Above(set, above(inner)?)),
         _ => None,
     }
+}
+
+fn connections(part: &[u8]) -> Option<u32> {
+    let data = attribute(part, NFTA_EXPR_DATA)
+        .filter(|_| text(part, NFTA_EXPR_NAME).as_deref() == Some("connlimit"))?;
+    number(data, NFTA_CONNLIMIT_COUNT)
+        .filter(|_| number(data, NFTA_CONNLIMIT_FLAGS) == Some(NFT_CONNLIMIT_F_INV))
 }
 
 fn above(part: &[u8]) -> Option<Limit> {

@@ -353,14 +353,24 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
         }),
         Expression::SendBy => named(into, "fwd", &|data| data.number(NFTA_FWD_SREG_DEV, NFT_REG_1)),
         Expression::Above(set, limit) => named(into, "dynset", &|data| {
-            remember(data, set);
+            remember(data, set, NFT_DYNSET_OP_UPDATE);
             data.nest(NFTA_DYNSET_EXPR, |inside| {
                 inside.text(NFTA_EXPR_NAME, "limit");
                 inside.nest(NFTA_EXPR_DATA, |data| above(data, limit));
             });
         }),
+        Expression::MoreConnections(set, count) => named(into, "dynset", &|data| {
+            remember(data, set, NFT_DYNSET_OP_ADD);
+            data.nest(NFTA_DYNSET_EXPR, |inside| {
+                inside.text(NFTA_EXPR_NAME, "connlimit");
+                inside.nest(NFTA_EXPR_DATA, |data| {
+                    data.number(NFTA_CONNLIMIT_COUNT, *count);
+                    data.number(NFTA_CONNLIMIT_FLAGS, NFT_CONNLIMIT_F_INV);
+                });
+            });
+        }),
         Expression::Remember(set) => {
-            named(into, "dynset", &|data| remember(data, set));
+            named(into, "dynset", &|data| remember(data, set, NFT_DYNSET_OP_UPDATE));
         }
         Expression::Counter => named(into, "counter", &|_| {}),
         Expression::Drop => named(into, "immediate", &|data| verdict(data, NF_DROP, None)),
@@ -429,9 +439,9 @@ fn lookup(data: &mut Attributes<'_>, set: &str, flags: u32) {
     data.number(NFTA_LOOKUP_FLAGS, flags);
 }
 
-fn remember(data: &mut Attributes<'_>, set: &str) {
+fn remember(data: &mut Attributes<'_>, set: &str, operation: u32) {
     data.text(NFTA_DYNSET_SET_NAME, set);
-    data.number(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
+    data.number(NFTA_DYNSET_OP, operation);
     data.number(NFTA_DYNSET_SREG_KEY, NFT_REG_1);
 }
 

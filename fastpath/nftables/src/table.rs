@@ -234,6 +234,9 @@ pub enum Expression {
     /// Holds when packets with the key that was taken come more often than this. The kernel keeps a counter for each key
     /// in the set, which must be dynamic.
     Above(String, Limit),
+    /// Counts the connection for the key that was taken, and holds when that key has more open ones than this. The set must be
+    /// made by [`Set::counting`].
+    MoreConnections(String, u32),
     /// Puts the key that was taken into the set, which must be dynamic. If it is there already, its timeout starts again.
     Remember(String),
     /// Counts the packet.
@@ -403,6 +406,11 @@ impl Set {
     /// A set to which rules add elements. The kernel removes each after so many seconds.
     pub fn dynamic(key: Key, timeout: u64, size: u32) -> Self {
         Self { key, flags: Self::DYNAMIC, timeout, size, elements: BTreeSet::new() }
+    }
+
+    /// A set in which rules count connections. The kernel removes an element when its last connection has ended.
+    pub fn counting(key: Key, size: u32) -> Self {
+        Self { flags: NFT_SET_EVAL, ..Self::dynamic(key, 0, size) }
     }
 
     /// Everything about it but its elements.

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 
 use weft_nftables::{Connection, OwnTransactions, Place, Table, TableChange, TableState};
 
-use super::Teardown;
+use super::{Teardown, settings};
 use crate::error::Error;
 use crate::isolation::Isolation;
 use crate::names::BridgeName;
 use crate::policy::Policy;
 use crate::problem::Part;
+use crate::shares::Shares;
 use crate::tables::{OwnTable, tables};
 
 pub use flows::Flows;
@@ -24,6 +25,7 @@ pub type DropCounts = BTreeMap<(String, String), u64>;
 /// Reads and changes what one bridge needs in the host's firewall.
 pub struct Firewall {
     connections: Vec<(Part, Connection)>,
+    shares: Option<Shares>,
     /// Our rules in the host's FORWARD chains.
     pub forward: ForwardChains,
     /// The kernel's records of connections.
@@ -33,11 +35,23 @@ pub struct Firewall {
 impl Firewall {
     pub(super) fn open(bridge: BridgeName) -> Self {
         let own = OwnTransactions::default();
-        let connections = tables(&bridge, None, &Policy::default(), &Isolation::default())
+        let connections = tables(&bridge, None, &Policy::default(), &Isolation::default(), None)
             .into_iter()
             .map(|table| (table.part, Connection::open(table.place).sharing(&own)))
             .collect();
-        Self { connections, flows: Flows::open(), forward: ForwardChains::open(bridge) }
+        Self { connections, shares: None, flows: Flows::open(), forward: ForwardChains::open(bridge) }
+    }
+
+    /// Returns the limits that containers need, as last found by [`Self::update_shares`].
+    pub fn shares(&self) -> Option<Shares> {
+        self.shares
+    }
+
+    /// Reads how full the kernel's table of connections is; returns whether containers need other limits than before.
+    pub fn update_shares(&mut self) -> bool {
+        let shares =
+            settings::connections().and_then(|(used, entries)| Shares::needed(self.shares, used, entries));
+        std::mem::replace(&mut self.shares, shares) != shares
     }
 
     fn position(&self, place: &Place) -> Result<usize, Error> {

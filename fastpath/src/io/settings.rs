@@ -27,3 +27,8 @@ pub(super) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(),
     let message = named(interface).append_extra_attribute(devconf(number, value.cast_unsigned())).build();
     ask(path, "write", kernel.handle.link().change(message).execute()).await
 }
+
+/// Returns how many connections the kernel tracks, and how many it may; `None` if it cannot track any.
+pub(super) fn connections() -> Option<(u32, u32)> {
+    read("net/netfilter/nf_conntrack_count").zip(read("net/netfilter/nf_conntrack_max"))
+}

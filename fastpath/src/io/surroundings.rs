@@ -132,10 +132,8 @@ impl Surroundings {
         if let Some(reading) = neighbours::read_table(AddressFamily::Inet6) {
             problems.extend(self.neighbours6.judge("ipv6", reading, now));
         }
-        if let Some(count) = settings::read("net/netfilter/nf_conntrack_count")
-            && let Some(limit) = settings::read("net/netfilter/nf_conntrack_max")
-        {
-            problems.extend(room::connections(count, limit));
+        if let Some((count, limit)) = settings::connections() {
+            problems.extend(room::connections(count.into(), limit.into()));
         }
         problems
     }

@@ -45,7 +45,7 @@ enum PolicyChange {
 
 fn plan_policy(bridge: &BridgeName, desired: &Policy, actual: &PolicyState) -> Vec<PolicyChange> {
     let mut changes = Vec::new();
-    for table in tables(bridge, None, desired, &Isolation::default()) {
+    for table in tables(bridge, None, desired, &Isolation::default(), None) {
         let what = table.place.what;
         let found = actual.tables.get(what).and_then(|state| state.table.as_ref());
         changes.extend((table.plan)(found).into_iter().map(|change| PolicyChange::Table(what, change)));

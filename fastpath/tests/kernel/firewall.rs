@@ -30,7 +30,7 @@ fn write(
     policy: &Policy,
     chosen: fn(Part) -> bool,
 ) -> Vec<FilterChange> {
-    tables(&fastpath.bridge().clone(), filter, policy, &Isolation::default())
+    tables(&fastpath.bridge().clone(), filter, policy, &Isolation::default(), None)
         .iter()
         .filter(|table| chosen(table.part))
         .flat_map(|table| fastpath.firewall.converge(table).unwrap())
@@ -39,7 +39,7 @@ fn write(
 
 /// Returns what would be changed if no table were wanted.
 pub(crate) fn plan_removal(fastpath: &Fastpath) -> Vec<String> {
-    tables(fastpath.bridge(), None, &Policy::default(), &Isolation::default())
+    tables(fastpath.bridge(), None, &Policy::default(), &Isolation::default(), None)
         .iter()
         .flat_map(|table| fastpath.firewall.plan(table).unwrap())
         .map(|change| change.to_string())

@@ -25,7 +25,7 @@ const BEAT: Duration = Duration::from_millis(20);
 /// A port on which nobody listens.
 const DISCARD: u16 = 9;
 /// The largest table that is filled: each record is 300 bytes of the kernel's memory.
-const LARGEST: usize = 300_000;
+pub(super) const LARGEST: usize = 300_000;
 /// New connections between containers while the table is full.
 const CONNECTIONS: usize = 30;
 /// An administrator who lets in what is new, and so has the kernel keep records.
@@ -37,7 +37,7 @@ const KEEPS_RECORDS: &str = "table inet administrator {
 }\n";
 
 /// A number that the kernel tells of its records.
-fn setting(host: &Netns, name: &str) -> Result<usize> {
+pub(super) fn setting(host: &Netns, name: &str) -> Result<usize> {
     let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
     let text = host.run(|| std::fs::read_to_string(&path).context("the kernel keeps no records"))?;
     Ok(text.trim().parse()?)

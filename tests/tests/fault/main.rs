@@ -13,5 +13,6 @@ mod limits;
 mod many;
 mod nat;
 mod path;
+mod shares;
 mod state;
 mod storm;

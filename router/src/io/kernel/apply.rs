@@ -8,7 +8,9 @@
 
 use std::collections::BTreeMap;
 
-use weft_fastpath::{Error, Fastpath, Part, Problem, Problems, Underlay, check_bridge_netfilter, tables};
+use weft_fastpath::{
+    Error, Fastpath, Part, Problem, Problems, Shares, Underlay, check_bridge_netfilter, tables,
+};
 
 use crate::node::{Changed, DesiredKernel, Outcome};
 
@@ -24,7 +26,8 @@ pub async fn apply(
 ) {
     cut_off(fastpath, changed, &mut outcome.problems).await;
     let mut compare_links = changed.links;
-    if changed.tables || changed.links {
+    let other_shares = changed.settings && fastpath.firewall.update_shares();
+    if changed.tables || changed.links || other_shares {
         write_tables(fastpath, desired, &mut outcome.problems);
         if let Err(error) = fastpath.firewall.flows.delete_stale(&desired.local.policy.nat).await {
             tracing::warn!(%error, "connections may outlive their container");
@@ -77,7 +80,8 @@ async fn keep_surroundings(
         problems.set(Part::Routes, or_error(surroundings.keep_routes(&needs).await));
     }
     if changed.settings || changed.links {
-        problems.set(Part::Settings, surroundings.keep_settings(&needs).await);
+        let crowded = fastpath.firewall.shares().map(Shares::warning);
+        problems.set(Part::Settings, surroundings.keep_settings(&needs).await.into_iter().chain(crowded));
     }
 }
 
@@ -94,7 +98,13 @@ async fn cut_off(fastpath: &mut Fastpath, changed: &Changed, problems: &mut Prob
 fn write_tables(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: &mut Problems) {
     let host = &desired.local;
     let mut errors: BTreeMap<Part, Vec<Error>> = BTreeMap::new();
-    for table in tables(&host.links.bridge, Some(&desired.filter()), &host.policy, &host.isolation) {
+    for table in tables(
+        &host.links.bridge,
+        Some(&desired.filter()),
+        &host.policy,
+        &host.isolation,
+        fastpath.firewall.shares(),
+    ) {
         errors.entry(table.part).or_default().extend(fastpath.firewall.converge(&table).err());
     }
     if !host.isolation.is_empty() {

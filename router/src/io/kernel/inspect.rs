@@ -37,7 +37,13 @@ pub(super) async fn answer(
 async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String>, Error> {
     let host = &desired.local;
     let mut lines = Vec::new();
-    for table in tables(&host.links.bridge, Some(&desired.filter()), &host.policy, &host.isolation) {
+    for table in tables(
+        &host.links.bridge,
+        Some(&desired.filter()),
+        &host.policy,
+        &host.isolation,
+        fastpath.firewall.shares(),
+    ) {
         lines.extend(fastpath.firewall.plan(&table)?.iter().map(ToString::to_string));
     }
     lines.extend(fastpath.plan(&desired.links(true)).await?.iter().map(ToString::to_string));

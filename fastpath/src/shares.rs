@@ -1,0 +1,135 @@
+//! Fair shares of the kernel's table of connections (conntrack), which the host and all its containers use together.
+//!
+//! The first half of the table is for whoever comes. While more is in use, each address behind the bridge, on this host or on
+//! another, gets only a share of the rest. With the usual 262,144 entries:
+//!
+//! ```text
+//! table inet weftshares-<bridge> {
+//!   chain prerouting {
+//!     type filter hook prerouting priority -190; policy accept;
+//!     ct status & confirmed == 0 iifname <bridge> goto share
+//!   }
+//!   chain share {                                                       (and the same for IPv6)
+//!     update @rate4 { ip saddr limit rate over 546/second burst 8192 packets } counter drop
+//!     add @open4 { ip saddr ct count over 8192 } counter drop
+//!   }
+//! }
+//! ```
+//!
+//! Only the first packet of a connection can be dropped, and then the connection takes no entry. The rate is limited because
+//! `ct count` leaves out closed connections, which keep their entries for two more minutes.
+//!
+//! **Why not always?** These rules would switch tracking on where nobody needs it, and slow down a busy proxy while there is room.
+
+use std::collections::BTreeMap;
+
+use weft_nftables::words::{Hook, IpVersion, drop, goto, is, rule};
+use weft_nftables::{Chain, Expression, Family, Key, Limit, Meta, Place, Set, Table, TableChange, Tracked};
+
+use crate::names::BridgeName;
+use crate::problem::Problem;
+
+const WHAT: &str = "shares of connections";
+/// Just after the kernel has looked up the connection (-200), and before addresses are translated.
+const PRIORITY: i32 = -190;
+/// `IPS_CONFIRMED`: the connection has its entry.
+const CONFIRMED: u32 = 1 << 3;
+/// How long the kernel keeps a closed TCP connection, in seconds.
+const TIME_WAIT: u32 = 120;
+/// The most connections that are counted for one address. The kernel walks through them for a new one.
+const OPEN_LIMIT: u32 = 8192;
+/// How many addresses are told apart.
+const ADDRESSES: u32 = 65_535;
+
+/// The limits for each container while the table of connections is crowded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Shares {
+    /// The size of the table.
+    entries: u32,
+}
+
+impl Shares {
+    /// Returns the limits for a table with `used` of its `entries` in use. They begin at one half, and end below three eighths.
+    pub(crate) fn needed(before: Option<Self>, used: u32, entries: u32) -> Option<Self> {
+        let eighths = if before.is_some() { 3 } else { 4 };
+        (entries > 0 && used >= entries / 8 * eighths).then_some(Self { entries })
+    }
+
+    /// How many further connections one address may keep open.
+    fn open(self) -> u32 {
+        (self.entries / 32).clamp(1, OPEN_LIMIT)
+    }
+
+    /// How many it may begin in a second. When closed, these take a quarter of the table.
+    fn per_second(self) -> u32 {
+        (self.entries / 4 / TIME_WAIT).max(1)
+    }
+
+    /// Tells the operator that the limits hold.
+    pub fn warning(self) -> Problem {
+        let (open, rate, larger) = (self.open(), self.per_second(), u64::from(self.entries) * 4);
+        Problem::warning(
+            format!(
+                "the kernel's table of connections is crowded: each container may open {open} more, {rate} a second"
+            ),
+            format!(
+                "`conntrack -L` shows whose they are; `sysctl -w net.netfilter.nf_conntrack_max={larger}` makes room"
+            ),
+        )
+    }
+
+    fn table(self, bridge: &BridgeName) -> Table {
+        let limit = Limit { packets: self.per_second().into(), seconds: 1, burst: self.open() };
+        let (mut rules, mut sets) = (Vec::new(), BTreeMap::new());
+        for (version, key, digit) in [(IpVersion::V4, Key::Ipv4, 4), (IpVersion::V6, Key::Ipv6, 6)] {
+            let (rate, open) = (format!("rate{digit}"), format!("open{digit}"));
+            let sender = |condition| [version.only(), vec![version.source(), condition]].concat();
+            rules.push(drop("too many new connections", sender(Expression::Above(rate.clone(), limit))));
+            rules.push(drop(
+                "too many open connections",
+                sender(Expression::MoreConnections(open.clone(), self.open())),
+            ));
+            sets.insert(rate, Set::dynamic(key, TIME_WAIT.into(), ADDRESSES));
+            sets.insert(open, Set::counting(key, ADDRESSES));
+        }
+        let first_packet = vec![
+            Expression::Tracked(Tracked::Status),
+            Expression::Masked(CONFIRMED.to_ne_bytes().to_vec()),
+            is(&[0; 4]),
+            Expression::Meta(Meta::InterfaceIn),
+            is(format!("{bridge}\0").as_bytes()),
+            goto("share"),
+        ];
+        let entrance =
+            Hook::Prerouting.filter(PRIORITY, vec![rule("a container begins a connection", first_packet)]);
+        let chains = [("prerouting".to_owned(), entrance), ("share".to_owned(), Chain { base: None, rules })];
+        Table { flags: 0, chains: chains.into(), sets }
+    }
+}
+
+/// Where the table of a bridge is.
+pub(crate) fn place(bridge: &BridgeName) -> Place {
+    Place { family: Family::Inet, name: format!("weftshares-{bridge}"), what: WHAT }
+}
+
+/// The changes to the table.
+pub(crate) fn plan(shares: Option<Shares>, bridge: &BridgeName, found: Option<&Table>) -> Vec<TableChange> {
+    let wanted = shares.map(|shares| shares.table(bridge));
+    Table::plan(wanted.as_ref().map(|table| (table, "limits for each container")), found, WHAT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_begin_at_half_of_the_table_and_end_well_below() {
+        let mut shares = None;
+        let limited = [399, 400, 300, 299, 399].map(|used| {
+            shares = Shares::needed(shares, used, 800);
+            shares.is_some()
+        });
+        assert_eq!(limited, [false, true, true, false, false]);
+        assert_eq!(Shares::needed(None, 5, 0), None, "a table without a limit");
+    }
+}

@@ -1,0 +1,70 @@
+//! Containers that open connections without end do not fill the table of connections of a host.
+//!
+//! ```text
+//!   near ─┬─ host1 ──── host2 ── far        near and far flood host1; user connects to it
+//!   user ─┘
+//! ```
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use weft_tests::host::{attach_each, first_address, mesh};
+use weft_tests::traffic::wait_reaches;
+use weft_tests::{Container, deadline, kernel, scenario};
+
+use super::conntrack::{LARGEST, setting};
+
+const SOON: Duration = Duration::from_secs(60);
+/// How many connections one flood begins, and how many of them a container may keep in a crowded table.
+const FLOOD: u16 = 20_000;
+const SHARE: usize = 8192;
+
+fn flood(from: &Container, to: IpAddr) -> Result<()> {
+    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = from.netns().run(|| Ok(UdpSocket::bind((any, 0))?))?;
+    Ok((10_000..10_000 + FLOOD).try_for_each(|port| socket.send_to(&[], (to, port)).map(drop))?)
+}
+
+#[test]
+fn a_container_that_opens_connections_without_end_costs_only_itself() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        mesh(&mut hosts, &["--ipv6-prefix", "fd00:32::/96"])?;
+        let (host, four) = (hosts[0].netns(), first_address(&hosts[0].expect(&["expose"])?)?);
+        let six: IpAddr = format!("fd00:32::{four}").parse()?;
+        let (greedy, mut user) = (attach_each(fabric, &hosts)?, fabric.container("user")?);
+        let (near, far) = (&greedy[0], &greedy[1]);
+        hosts[0].attach(&mut user)?;
+        wait_reaches(far.netns(), four, SOON)?;
+        let entries = setting(host, "max")?;
+        ensure!(entries <= LARGEST, "lower nf_conntrack_max from {entries} to run this test");
+        host.run(|| Ok(std::fs::write("/proc/sys/net/netfilter/nf_conntrack_udp_timeout", "600")?))?;
+        let rules = || kernel::nft(host, "list table inet weftshares-weft\n");
+        ensure!(rules().is_err(), "containers are limited although there is room");
+
+        deadline::until_true("half of the table is in use", SOON, || {
+            flood(near, four.into())?;
+            Ok(setting(host, "count")? > entries / 2)
+        })?;
+        hosts[0].wait_status("warns", SOON, |status| status["problems"].to_string().contains("crowded"))?;
+        for (from, to) in [(near, four.into()), (near, six), (far, four.into())] {
+            let before = setting(host, "count")?;
+            flood(from, to)?;
+            deadline::pause(Duration::from_secs(1)); // The limit on the rate alone would allow 500 more after this.
+            flood(from, to)?;
+            let taken = setting(host, "count")?.saturating_sub(before);
+            ensure!(taken < SHARE + 400, "{} to {to} has taken {taken} entries:\n{}", from.name(), rules()?);
+        }
+
+        let server = host.run(|| Ok(TcpListener::bind((four, 80))?))?;
+        let connect = |from: &Container, limit| {
+            from.netns().run(|| Ok(TcpStream::connect_timeout(&(four, 80).into(), limit)?))
+        };
+        for _ in 0..100 {
+            let _both_ends = (connect(&user, SOON)?, server.accept()?);
+        }
+        ensure!(connect(far, Duration::from_millis(200)).is_err(), "far gets more than its share");
+        Ok(())
+    })
+}
