@@ -173,7 +173,8 @@ impl Daemon {
         let name_server = name_server(&config).context("cannot start the name server")?;
         let firewalls = FirewallWatch::spawn(&config, &desired).context("cannot watch other firewalls")?;
         firewalld::keep_trusted(config.bridge.to_string()).context("cannot follow firewalld")?;
-        let (jobs, answers) = kernel::spawn(fastpath, desired, places, firewalls);
+        let (jobs, answers) =
+            kernel::spawn(fastpath, desired, places, firewalls).context("cannot start the kernel task")?;
         let (servers, calls) = servers.serve();
         Ok(Self {
             node,

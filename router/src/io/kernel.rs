@@ -68,14 +68,17 @@ pub enum Answer {
     TornDown(CallId, Vec<String>),
 }
 
-/// Starts the task on the current runtime.
-#[must_use]
+/// Starts the task on a thread of its own: nftables answers within the system call, which for large policies takes long.
+/// The task ends when the receiver is dropped, and the current runtime waits for that at its own end.
+///
+/// # Errors
+/// When the process may open no more files.
 pub fn spawn(
     fastpath: Fastpath,
     desired: DesiredKernel,
     places: Places,
     firewalls: FirewallWatch,
-) -> (mpsc::UnboundedSender<Job>, mpsc::Receiver<Answer>) {
+) -> std::io::Result<(mpsc::UnboundedSender<Job>, mpsc::Receiver<Answer>)> {
     let (jobs, inbox) = mpsc::unbounded_channel();
     let (outbox, answers) = mpsc::channel(ANSWERS);
     let now = Instant::now();
@@ -95,8 +98,17 @@ pub fn spawn(
         dropped: DropCounts::new(),
         poll_at: now + POLL_INTERVAL,
     };
-    tokio::spawn(task.run(inbox));
-    (jobs, answers)
+    let outbox = task.outbox.clone();
+    let work = async move {
+        tokio::select! {
+            biased;
+            () = outbox.closed() => {}
+            () = task.run(inbox) => {}
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    tokio::task::spawn_blocking(move || runtime.block_on(work));
+    Ok((jobs, answers))
 }
 
 struct Task {

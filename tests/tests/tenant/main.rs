@@ -32,6 +32,7 @@ const MANY: usize = 60;
 
 fn round(fabric: &Fabric, seed: u64, is_long: bool, worst: &mut Worst) -> Result<()> {
     let (mut cluster, mut tenant) = (Cluster::new(fabric)?, Tenant::new(seed));
+    let mut excesses = Vec::new();
     for number in 0..if is_long { MANY } else { FEW } {
         let request = tenant.request(number);
         let what = format!("request {number}, {request}");
@@ -39,8 +40,12 @@ fn round(fabric: &Fabric, seed: u64, is_long: bool, worst: &mut Worst) -> Result
         *worst = worst.max(seen);
         // Beside other tests, a router also waits for locks of the kernel that those hold.
         let silence = if is_long { seen.silent } else { seen.busy };
-        ensure!(seen.memory <= MEMORY && silence <= SILENCE, "{what}: {seen}");
+        ensure!(seen.memory <= MEMORY, "{what}: {seen}");
+        if silence > SILENCE {
+            excesses.push(format!("{what}: {seen}"));
+        }
     }
+    ensure!(excesses.is_empty(), "{}", excesses.join("\n"));
     Ok(())
 }
 
