@@ -505,10 +505,11 @@ impl Parts {
         };
         let (mut node, identity, policies) = saved::restore(config, kernel, resources, store, loaded).await?;
         let (me, noise_key) = (identity.name(), *identity.noise_key());
+        let (local, remotes) = node.first_wish();
         let mut desired = DesiredKernel {
             tunnel: tunnel(config, me),
-            local: node.desired_host(),
-            remotes: node.remotes(),
+            local,
+            remotes,
             inherited: resources.fastpath.observe().await?.forwarding,
             direct: direct(config, me, resources.fastpath.direct.neighbours()),
         };

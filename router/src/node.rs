@@ -437,10 +437,11 @@ impl Node {
         self.traffic.save()
     }
 
-    /// Returns what the kernel must know of every peer at start. Later changes are sent as wishes.
-    #[must_use]
-    pub fn remotes(&self) -> BTreeMap<PeerName, Remote> {
-        self.network.remotes()
+    /// Returns what the kernel must have at start, for this host and for every peer. This replaces the wishes so far: those from
+    /// before the saved policies were loaded must never be applied.
+    pub fn first_wish(&mut self) -> (DesiredHost, BTreeMap<PeerName, Remote>) {
+        self.outputs.retain(|output| !matches!(output, Output::Wish(_)));
+        (self.desired_host(), self.network.remotes())
     }
 
     /// Returns the records of all peers, for the next start. If they are lost, the peers send them again.

@@ -86,9 +86,13 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
 fn run(needed: &watch::Receiver<NeededTraffic>, findings: &mpsc::Sender<Finding>) {
     let mut judge = Judge::default();
     let mut reported = Vec::new();
+    let mut took = Duration::ZERO;
     while !findings.is_closed() {
-        clock::pause(INTERVAL);
+        // Huge tables of iptables-legacy are read less often, so that this thread sleeps most of the time.
+        clock::pause((took * 5).clamp(INTERVAL, 5 * INTERVAL));
+        let began = clock::now();
         let mut found = judge.look(needed);
+        took = clock::now() - began;
         if found != reported && !found.is_empty() {
             let _ = findings.blocking_send(Finding::Suspected);
             clock::pause(CONFIRMATION);

@@ -114,16 +114,12 @@ impl Router {
         let me = identity.name();
         let setup = Setup { me, noise_key: *identity.noise_key(), limits: launch.key_limits };
         let config = node_config(launch, nickname, identity, &state, directory, seed);
-        let node = Node::new(config, state, now);
+        let mut node = Node::new(config, state, now);
+        let (local, remotes) = node.first_wish();
         let tunnel =
             Tunnel { me, ports: Ports::default(), listen: None, vni: launch.fastpath.then_some(VNI) };
-        let desired = DesiredKernel {
-            tunnel,
-            local: node.desired_host(),
-            remotes: node.remotes(),
-            inherited: Forwarding::default(),
-            direct: None,
-        };
+        let desired =
+            DesiredKernel { tunnel, local, remotes, inherited: Forwarding::default(), direct: None };
         Self {
             node,
             data: Dataplane::new(&setup, now),
