@@ -364,7 +364,7 @@ fn an_address_that_was_reassigned_just_before_a_crash_has_one_owner_afterwards()
         netns_inode: None,
     });
     bench.quiet();
-    bench.attach("second");
+    bench.call(Request::Attach(Attach { addresses: vec![format!("{address}/24")], ..attach("second") }));
     bench.quiet();
     assert_eq!(bench.held("second"), [address]);
     let mut again = Bench::with(State::decode(&bench.node.state().encode()).unwrap());

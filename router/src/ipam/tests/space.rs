@@ -10,7 +10,7 @@ fn release(id: &str) -> Command {
 }
 
 #[test]
-fn allocation_is_idempotent_and_lowest_first() {
+fn allocation_is_idempotent_and_takes_the_lowest_unused_address() {
     let mut world = World::mesh(2, 1, "10.32.0.0/24");
     let first = world.get(0, "a").unwrap();
     assert_eq!(first, Ipv4Addr::new(10, 32, 0, 1));
@@ -18,11 +18,12 @@ fn allocation_is_idempotent_and_lowest_first() {
     assert_eq!(world.get(0, "b"), Ok(Ipv4Addr::new(10, 32, 0, 2)));
     assert_eq!(world.ask(0, release("a")), Ok(Reply::Addresses(vec![first])));
     assert_eq!(world.ask(0, release("a")), Ok(Reply::Addresses(vec![])));
-    assert_eq!(world.get(0, "c"), Ok(first));
+    let third = Ipv4Addr::new(10, 32, 0, 3);
+    assert_eq!(world.get(0, "c"), Ok(third));
     let within = Some("10.32.0.128/25".parse().unwrap());
     let other = world.ask(0, Command::Allocate { id: "c".into(), within });
     assert_eq!(other, Ok(Reply::Address(Ipv4Addr::new(10, 32, 0, 129))));
-    let both = vec![first, Ipv4Addr::new(10, 32, 0, 129)];
+    let both = vec![third, Ipv4Addr::new(10, 32, 0, 129)];
     assert_eq!(world.ask(0, Command::Lookup { id: "c".into() }), Ok(Reply::Addresses(both)));
     let nobody = world.ask(0, Command::Lookup { id: "x".into() });
     assert_eq!(nobody, Err(IpamError::NotFound { id: "x".into() }));
