@@ -91,7 +91,11 @@ impl Firewall {
         let position = self.position(&table.place)?;
         let plan = self.planner(table);
         let (_, connection) = &mut self.connections[position];
+        let was_untracked = table.part == Part::Policies && !flows::has_records();
         let changes = connection.converge(plan)?;
+        if was_untracked && matches!(changes[..], [TableChange::Create { .. }]) {
+            self.flows.policies_began_tracking();
+        }
         if table.part == Part::HostPorts {
             self.flows.table_changed(&changes);
         }

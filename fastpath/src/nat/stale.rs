@@ -41,6 +41,11 @@ impl Stale {
         (stale != Self::default()).then_some(stale)
     }
 
+    /// Counts the records of all these containers as stale, as if they had ended.
+    pub(crate) fn add_all_containers(&mut self, nat: &Nat) {
+        self.ended.extend(nat.containers.values().flat_map(|container| &container.addresses));
+    }
+
     /// Whether [`Self::contains`] looks at the addresses of the host.
     pub(crate) fn needs_host_addresses(&self) -> bool {
         !self.opened.is_empty() || self.reserved != Reserved::default()

@@ -23,11 +23,18 @@ pub struct Flows {
     settled: Nat,
     /// Whether something was added to the table of host ports since then.
     rewritten: bool,
+    /// Whether network policies have switched tracking on since then.
+    began_tracking: bool,
 }
 
 impl Flows {
     pub(super) fn open() -> Self {
-        Self { kernel: Conntrack::open().ok().map(Arc::new), settled: Nat::default(), rewritten: false }
+        Self {
+            kernel: Conntrack::open().ok().map(Arc::new),
+            settled: Nat::default(),
+            rewritten: false,
+            began_tracking: false,
+        }
     }
 
     /// Whether a table other than this one can translate destinations. If that cannot be read, the answer is yes.
@@ -45,12 +52,21 @@ impl Flows {
             .any(|change| !matches!(change, TableChange::Remove { .. } | TableChange::Delete { .. }));
     }
 
+    /// Takes note that network policies have switched tracking on. The kernel begins with that a moment before their rules hold. A
+    /// record from that moment may take the server for the client, so all records of containers are stale.
+    pub(super) fn policies_began_tracking(&mut self) {
+        self.began_tracking = true;
+    }
+
     /// Deletes the records that have become stale since the last call. The tables must have been written before.
     ///
     /// # Errors
     /// When the kernel refuses. The same records are not tried again, because their address may have a new owner by then.
     pub async fn delete_stale(&mut self, nat: &Nat) -> Result<(), Error> {
-        let stale = Stale::between(&self.settled, nat, std::mem::take(&mut self.rewritten));
+        let mut stale = Stale::between(&self.settled, nat, std::mem::take(&mut self.rewritten));
+        if std::mem::take(&mut self.began_tracking) {
+            stale.get_or_insert_default().add_all_containers(nat);
+        }
         if self.settled != *nat {
             self.settled = nat.clone();
         }
@@ -70,7 +86,7 @@ impl Flows {
 }
 
 /// Whether there are records at all. Listing them takes milliseconds even if there are none.
-fn has_records() -> bool {
+pub(super) fn has_records() -> bool {
     std::fs::read_to_string(RECORD_COUNT).is_ok_and(|count| count.trim() != "0")
 }
 
