@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! table bridge|inet weftother-<bridge> {
-//!   chain prerouting { tcp dport 6783 iifname @interfaces counter drop }     and so on for each port
+//!   chain prerouting { tcp dport 6783 iifname @interfaces counter drop }     and so on for each port, and for 127.0.0.0/8
 //! }
 //! ```
 //!
@@ -14,11 +14,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::words::{Hook, destination_port, drop, is, is_protocol, within};
+use weft_nftables::words::{
+    Hook, IpVersion, destination_port, drop, inside, is, is_protocol, network, within,
+};
 use weft_nftables::{Element, Expression, Family, Key, Meta, Place, Set, Table, TableChange};
 use weft_policy::Protocol;
 
-use crate::filter::Filter;
+use crate::filter::{Filter, LOOPBACK};
 use crate::names::BridgeName;
 
 const WHAT: &str = "filter for other interfaces of containers";
@@ -71,7 +73,12 @@ pub(crate) fn plan(
 }
 
 fn table(filter: &Filter, entrances: &BTreeSet<String>) -> Table {
-    let mut rules = Vec::new();
+    // The version in the IP header is the same in both families of tables, and no VLAN tag hides it.
+    let is_ipv4 = vec![network(0, 1), Expression::Masked(vec![0xf0]), is(&[0x40])];
+    let from_container = vec![Expression::Meta(Meta::InterfaceIn), within(INTERFACES)];
+    let to_loopback = inside(IpVersion::V4.destination(), LOOPBACK);
+    let mut rules =
+        vec![drop("no container uses a loopback address", [to_loopback, is_ipv4, from_container].concat())];
     for (protocol, ports) in [(Protocol::Tcp, &filter.mesh_tcp), (Protocol::Udp, &filter.mesh_udp)] {
         for port in ports {
             let fits = vec![

@@ -130,3 +130,25 @@ fn no_other_interface_leads_a_container_to_the_mesh() -> Result<()> {
         deadline::until_true("a peer on the same bridge connects", LIMIT, || connects(&peer)).map(drop)
     })
 }
+
+#[test]
+fn another_interface_leads_to_no_loopback_address() -> Result<()> {
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        let [web, _front, _other] = launch(fabric, &mut host)?;
+        let stranger = fabric.container("stranger")?;
+        shell(&host, &format!("{BRIDGE}; echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet"))?;
+        connect(&host, &web, 18, 2)?;
+        connect(&host, &stranger, 18, 3)?;
+        let service = host.netns().run(|| Ok(std::net::UdpSocket::bind("127.0.0.1:9000")?))?;
+        service.set_read_timeout(Some(Duration::from_millis(300)))?;
+        let arrives = |sender: &Container| -> Result<bool> {
+            let (to, from) = (mac_of(host.netns(), "second")?, mac_of(sender.netns(), "eth1")?);
+            let frame = datagram(to, from, "172.18.0.9:9000".parse()?, "127.0.0.1:9000".parse()?, b"?");
+            send_frame(sender.netns(), "eth1", &frame)?;
+            Ok(service.recv(&mut [0]).is_ok())
+        };
+        let only_for_strangers = || Ok(arrives(&stranger)? && !arrives(&web)?);
+        deadline::until_true("the way is closed to our container", LIMIT, only_for_strangers).map(drop)
+    })
+}
