@@ -284,9 +284,7 @@ impl Fastpath {
         namespace: std::os::fd::BorrowedFd<'_>,
         netlink_inside: std::os::fd::OwnedFd,
     ) -> Result<Attached, Error> {
-        let attached = attach::attach(&self.kernel, &self.bridge, link, namespace, netlink_inside).await?;
-        self.survey.note(attached.ifindex).await;
-        Ok(attached)
+        attach::attach(&self.kernel, &self.bridge, link, namespace, netlink_inside).await
     }
 
     /// Removes a container link. It is no error if there is none, or if its name belongs to a foreign interface.

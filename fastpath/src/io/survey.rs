@@ -43,7 +43,7 @@ impl Survey {
     }
 
     /// Notes the namespace of a new link, before its container can remove the link.
-    pub(super) async fn note(&mut self, ifindex: u32) {
+    pub async fn note(&mut self, ifindex: u32) {
         let link = self.kernel.link_at(ifindex).await.ok().flatten();
         self.namespaces.extend(link.and_then(|link| observe::seen(&link).namespace));
     }

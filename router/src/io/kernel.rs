@@ -245,7 +245,9 @@ impl Task {
             self.outcome.problems.check(Part::HostPorts)?;
         }
         let made = self.fastpath.attach(link, descriptors.netns.as_fd(), descriptors.netlink).await;
-        made.map(drop).map_err(|error| error.to_string())
+        let attached = made.map_err(|error| error.to_string())?;
+        self.fastpath.survey.note(attached.ifindex).await;
+        Ok(())
     }
 
     /// Reports what the network policies have dropped since the last time.
