@@ -137,7 +137,7 @@ pub(super) fn name(socket: BorrowedFd<'_>, index: u32) -> io::Result<String> {
         return Err(io::Error::last_os_error());
     }
     let name = request.ifr_name.iter().take_while(|byte| **byte != 0);
-    Ok(String::from_utf8_lossy(&name.map(|byte| byte.cast_unsigned()).collect::<Vec<u8>>()).into_owned())
+    Ok(String::from_utf8_lossy(&name.flat_map(|byte| byte.to_ne_bytes()).collect::<Vec<u8>>()).into_owned())
 }
 
 /// A request about an interface, all zero except for the name.
