@@ -128,7 +128,8 @@ fn no_router_starts_without_the_secret_unless_the_setting_is_taken_out() -> Resu
 
 #[test]
 fn the_bill_of_materials_names_every_crate_and_the_libraries_that_no_scanner_finds() -> Result<()> {
-    let printed = printed("./sbom.sh", &[])?.context("no sbom.sh")?;
+    let printed = printed("../../packages/sbom.sh", &["weft-router", "weft-cni", "weft-kube"])?
+        .context("no sbom.sh")?;
     let document: Value = serde_json::from_str(&printed)?;
     let components = list(&document["components"]);
     for name in ["weft-router", "weft-cni", "weft-kube", "ring", "snow", "quinn", "libpcap", "glibc"] {

@@ -30,6 +30,8 @@ use crate::sys::raw_socket;
 const LIMIT: Duration = Duration::from_secs(4);
 /// How long an answer takes at most that must not come.
 const GRACE: Duration = Duration::from_millis(60);
+/// After how long datagrams are sent again, as TCP does by itself.
+const REPEAT: Duration = Duration::from_secs(1);
 /// How often an answering thread looks whether it is to end.
 const LOOK: u16 = 100;
 /// `IPPROTO_ICMP`.
@@ -165,20 +167,32 @@ impl Round {
             for (at, port) in numbers(Protocol::Tcp) {
                 round.tcp.push((*target, at, dial(SocketAddrV4::new(*target, port))?));
             }
+        }
+        round.send_datagrams()?;
+        Ok(round)
+    }
+
+    fn send_datagrams(&self) -> Result<()> {
+        for target in &self.targets {
             for (_, port) in numbers(Protocol::Udp) {
-                round.udp.send_to(b"hello", (*target, port)).context("cannot send")?;
+                self.udp.send_to(b"hello", (*target, port)).context("cannot send")?;
             }
             for (_, port) in numbers(Protocol::Sctp) {
-                send(&round.sctp, *target, &sctp::init(round.port, port))?;
+                send(&self.sctp, *target, &sctp::init(self.port, port))?;
             }
-            send(&round.icmp, *target, &echo(round.port))?;
+            send(&self.icmp, *target, &echo(self.port))?;
         }
-        Ok(round)
+        Ok(())
     }
 
     fn finish(mut self, expected: &Reached) -> Result<Reached> {
         let begin = deadline::now();
+        let mut next = REPEAT;
         while begin.elapsed() < GRACE || begin.elapsed() < LIMIT && !self.reached.is_superset(expected) {
+            if begin.elapsed() > next {
+                self.send_datagrams()?;
+                next += REPEAT;
+            }
             let sockets = self.tcp.iter().map(|(_, _, socket)| (socket.as_fd(), PollFlags::POLLOUT));
             let others = [self.udp.as_fd(), self.sctp.as_fd(), self.icmp.as_fd()];
             let all = sockets.chain(others.map(|socket| (socket, PollFlags::POLLIN)));

@@ -6,7 +6,7 @@
 use anyhow::Result;
 use weft_tests::scenario_alone;
 
-use crate::{carrier, liveness, policy};
+use crate::{carrier, liveness, policy, sites, terminal};
 
 #[test]
 fn the_routers_do_not_work_more_when_gigabytes_pass_by_fastpath() -> Result<()> {
@@ -21,4 +21,14 @@ fn policies_for_thousands_of_containers_are_in_force_at_once() -> Result<()> {
 #[test]
 fn a_killed_router_is_reported_everywhere_within_250_milliseconds() -> Result<()> {
     scenario_alone(liveness::killed_router)
+}
+
+#[test]
+fn a_killed_gateway_is_left_within_two_seconds_and_no_stream_breaks() -> Result<()> {
+    scenario_alone(sites::killed_gateway)
+}
+
+#[test]
+fn the_terminal_shows_two_sites() -> Result<()> {
+    scenario_alone(terminal::two_sites)
 }

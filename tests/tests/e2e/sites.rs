@@ -16,7 +16,7 @@ use weft_tests::traffic::{
     Copies, Echo, Flow, Torrent, multicast, pattern, ping, tcp_round_trip, udp_round_trip, wait_reaches,
 };
 use weft_tests::wan::{Sites, Wan, two_sites};
-use weft_tests::{Container, Host, deadline, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, scenario};
 
 const SECRET: &str = "a secret of some length";
 const SECOND: Duration = Duration::from_secs(1);
@@ -81,27 +81,25 @@ fn with_only_the_quic_port_open_everybody_reaches_everybody_and_nothing_is_reada
     })
 }
 
-#[test]
-fn a_killed_gateway_is_left_within_two_seconds_and_no_stream_breaks() -> Result<()> {
-    scenario(|fabric| {
-        let (mut hosts, _wan) = two_sites(fabric, SECRET, sites(3, &[QUIC, SLEEVE]))?;
-        let containers = attach_each(fabric, &hosts)?;
-        let (from, to) = (&containers[2], &containers[5]);
-        soon(from, to)?;
-        let _echo = Echo::start(to.netns())?;
-        let flow = Flow::start(from.netns(), to.address(), Duration::from_millis(10))?;
-        let stream = Torrent::start(from, to, Duration::from_millis(10))?;
-        deadline::pause(SECOND);
-        let used = way(&hosts[2], &hosts[5])?;
-        let gateway = hosts.iter().position(|host| Some(host.name()) == used.first().map(String::as_str));
-        hosts[gateway.with_context(|| format!("no gateway in {used:?}"))?].kill()?;
-        deadline::pause(5 * SECOND);
-        let (report, carried) = (flow.finish()?, stream.finish()?);
-        ensure!(report.longest_silence() < 2 * SECOND, "silent for {:?}", report.longest_silence());
-        ensure!(carried.bytes > 0, "the stream broke");
-        ensure!(way(&hosts[2], &hosts[5])?.first() != used.first(), "still through {used:?}");
-        Ok(())
-    })
+/// Traffic leaves a killed gateway within two seconds.
+pub(crate) fn killed_gateway(fabric: &Fabric) -> Result<()> {
+    let (mut hosts, _wan) = two_sites(fabric, SECRET, sites(3, &[QUIC, SLEEVE]))?;
+    let containers = attach_each(fabric, &hosts)?;
+    let (from, to) = (&containers[2], &containers[5]);
+    soon(from, to)?;
+    let _echo = Echo::start(to.netns())?;
+    let flow = Flow::start(from.netns(), to.address(), Duration::from_millis(10))?;
+    let stream = Torrent::start(from, to, Duration::from_millis(10))?;
+    deadline::pause(SECOND);
+    let used = way(&hosts[2], &hosts[5])?;
+    let gateway = hosts.iter().position(|host| Some(host.name()) == used.first().map(String::as_str));
+    hosts[gateway.with_context(|| format!("no gateway in {used:?}"))?].kill()?;
+    deadline::pause(5 * SECOND);
+    let (report, carried) = (flow.finish()?, stream.finish()?);
+    ensure!(report.longest_silence() < 2 * SECOND, "silent for {:?}", report.longest_silence());
+    ensure!(carried.bytes > 0, "the stream broke");
+    ensure!(way(&hosts[2], &hosts[5])?.first() != used.first(), "still through {used:?}");
+    Ok(())
 }
 
 #[test]

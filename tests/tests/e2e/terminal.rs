@@ -4,7 +4,7 @@ mod transcript;
 
 use anyhow::Result;
 use weft_router::config::Token;
-use weft_tests::{Machine, scenario};
+use weft_tests::{Fabric, Machine, scenario};
 
 use transcript::Transcript;
 
@@ -219,21 +219,19 @@ fn two_clusters_that_are_both_in_use() -> Result<()> {
     })
 }
 
-#[test]
-fn two_sites() -> Result<()> {
-    scenario(|fabric| {
-        let machines = Machine::several(fabric, 3)?;
-        let mut transcript = Transcript::new("two-sites");
-        launch(&machines[0], 1, "--site paris")?;
-        launch(&machines[1], 1, "--site paris --gateway 192.0.2.1")?;
-        launch(&machines[2], 1, "--site tokyo --gateway quic://192.0.2.2")?;
-        let host = &machines[0];
-        transcript.shows(host, "weft status", "works: 2 peers reached")?;
-        for command in ["weft status peers", "weft status connections", "weft doctor", "weft ping host3"] {
-            transcript.shows(host, command, "")?;
-        }
-        transcript.finish()
-    })
+/// The transcript shows a path MTU, which comes out smaller when a probe is late.
+pub(crate) fn two_sites(fabric: &Fabric) -> Result<()> {
+    let machines = Machine::several(fabric, 3)?;
+    let mut transcript = Transcript::new("two-sites");
+    launch(&machines[0], 1, "--site paris")?;
+    launch(&machines[1], 1, "--site paris --gateway 192.0.2.1")?;
+    launch(&machines[2], 1, "--site tokyo --gateway quic://192.0.2.2")?;
+    let host = &machines[0];
+    transcript.shows(host, "weft status", "works: 2 peers reached")?;
+    for command in ["weft status peers", "weft status connections", "weft doctor", "weft ping host3"] {
+        transcript.shows(host, command, "")?;
+    }
+    transcript.finish()
 }
 
 #[test]

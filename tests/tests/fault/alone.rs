@@ -6,7 +6,7 @@
 use anyhow::Result;
 use weft_tests::scenario_alone;
 
-use crate::{control, data, many, storm};
+use crate::{control, data, host, many, storm};
 
 #[test]
 fn c2_a_flood_of_handshakes_from_one_address_at_most_doubles_the_time_to_attach_a_container() -> Result<()> {
@@ -44,4 +44,9 @@ fn d7_d8_a_container_that_broadcasts_and_invents_addresses_keeps_nobody_from_tal
 fn t15_many_routers_are_one_mesh_in_half_a_minute_rest_quietly_and_agree_when_half_of_them_die() -> Result<()>
 {
     scenario_alone(many::many_routers)
+}
+
+#[test]
+fn e3_a_router_that_gets_five_percent_of_a_processor_loses_no_peer_and_is_lost_by_none() -> Result<()> {
+    scenario_alone(host::starved_router)
 }

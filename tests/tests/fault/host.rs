@@ -76,42 +76,40 @@ fn e1_a_router_that_stands_still_costs_the_others_nothing_and_no_address_is_give
     })
 }
 
-#[test]
-fn e3_a_router_that_gets_five_percent_of_a_processor_loses_no_peer_and_is_lost_by_none() -> Result<()> {
+/// A router with five percent of a processor keeps its peers. Beside other tests, it would get less.
+pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
     let lasting = lasting()?;
-    scenario(|fabric| {
-        let (hosts, containers) = stage(fabric, 4, &[])?;
-        let mut given: BTreeSet<Ipv4Addr> = containers.iter().map(Container::address).collect();
-        let lost = |host: &Host| -> Result<usize> {
-            Ok(host.log()?.lines().filter(|line| line.contains("session lost")).count())
-        };
-        let before = hosts.iter().map(lost).collect::<Result<Vec<_>>>()?;
-        let traffic = Pulse::start(containers[0].netns(), containers[3].address(), BEAT)?;
-        let starved = Starved::start(&hosts[3])?;
-        let whole = || -> Result<bool> {
-            deadline::pause(Duration::from_millis(200));
-            for host in &hosts[..3] {
-                let reached = reachable(&host.status()?);
-                ensure!(reached.len() == 3, "{} reaches only {reached:?}", host.name());
-            }
-            Ok(true)
-        };
-        deadline::throughout("all reach all", lasting, whole)?;
-        let all: Vec<&Host> = hosts.iter().collect();
-        allocate_anew(&all, &mut given, "starved")?;
-        starved.finish()?;
-        let reached = reachable(&hosts[3].status()?);
-        ensure!(reached.len() == 3, "the starved one reaches only {reached:?}");
-        allocate_anew(&all, &mut given, "fed")?;
-        let trail = traffic.finish()?;
-        let after = hosts.iter().map(lost).collect::<Result<Vec<_>>>()?;
-        println!(
-            "E3: starved for {lasting:?}; lines of lost peers {before:?} → {after:?}; to its container: {trail}"
-        );
-        ensure!(before == after, "peers were lost: {before:?} → {after:?} lines");
-        ensure!(trail.lost() == 0 && trail.doubled() == 0, "by fastpath to its container: {trail}");
-        Ok(())
-    })
+    let (hosts, containers) = stage(fabric, 4, &[])?;
+    let mut given: BTreeSet<Ipv4Addr> = containers.iter().map(Container::address).collect();
+    let lost = |host: &Host| -> Result<usize> {
+        Ok(host.log()?.lines().filter(|line| line.contains("session lost")).count())
+    };
+    let before = hosts.iter().map(lost).collect::<Result<Vec<_>>>()?;
+    let traffic = Pulse::start(containers[0].netns(), containers[3].address(), BEAT)?;
+    let starved = Starved::start(&hosts[3])?;
+    let whole = || -> Result<bool> {
+        deadline::pause(Duration::from_millis(200));
+        for host in &hosts[..3] {
+            let reached = reachable(&host.status()?);
+            ensure!(reached.len() == 3, "{} reaches only {reached:?}", host.name());
+        }
+        Ok(true)
+    };
+    deadline::throughout("all reach all", lasting, whole)?;
+    let all: Vec<&Host> = hosts.iter().collect();
+    allocate_anew(&all, &mut given, "starved")?;
+    starved.finish()?;
+    let reached = reachable(&hosts[3].status()?);
+    ensure!(reached.len() == 3, "the starved one reaches only {reached:?}");
+    allocate_anew(&all, &mut given, "fed")?;
+    let trail = traffic.finish()?;
+    let after = hosts.iter().map(lost).collect::<Result<Vec<_>>>()?;
+    println!(
+        "E3: starved for {lasting:?}; lines of lost peers {before:?} → {after:?}; to its container: {trail}"
+    );
+    ensure!(before == after, "peers were lost: {before:?} → {after:?} lines");
+    ensure!(trail.lost() == 0 && trail.doubled() == 0, "by fastpath to its container: {trail}");
+    Ok(())
 }
 
 #[test]

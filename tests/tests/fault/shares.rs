@@ -51,10 +51,10 @@ fn a_container_that_opens_connections_without_end_costs_only_itself() -> Result<
         for (from, to) in [(near, four.into()), (near, six), (far, four.into())] {
             let before = setting(host, "count")?;
             flood(from, to)?;
-            deadline::pause(Duration::from_secs(1)); // The limit on the rate alone would allow 500 more after this.
+            deadline::pause(Duration::from_secs(4)); // Now the limit on the rate allows 2,000 more.
             flood(from, to)?;
             let taken = setting(host, "count")?.saturating_sub(before);
-            ensure!(taken < SHARE + 400, "{} to {to} has taken {taken} entries:\n{}", from.name(), rules()?);
+            ensure!(taken < SHARE + 1500, "{} to {to} has taken {taken} entries:\n{}", from.name(), rules()?);
         }
 
         let server = host.run(|| Ok(TcpListener::bind((four, 80))?))?;
