@@ -128,8 +128,13 @@ fn no_router_starts_without_the_secret_unless_the_setting_is_taken_out() -> Resu
 
 #[test]
 fn the_bill_of_materials_names_every_crate_and_the_libraries_that_no_scanner_finds() -> Result<()> {
-    let printed = printed("../../packages/sbom.sh", &["weft-router", "weft-cni", "weft-kube"])?
-        .context("no sbom.sh")?;
+    // This is the list that `static.sh` leaves beside the programs.
+    let programs = env!("CARGO_TARGET_TMPDIR");
+    let libraries = "libpcap v1.10.3-1|BSD-3-Clause|deb/debian\nglibc v2.36-9|LGPL-2.1-or-later|deb/debian\n";
+    std::fs::write(format!("{programs}/libraries"), libraries)?;
+    let setting = format!("PROGRAMS={programs}");
+    let command = [&setting, "../../packages/sbom.sh", "weft-router", "weft-cni", "weft-kube"];
+    let printed = printed("env", &command)?.context("no env")?;
     let document: Value = serde_json::from_str(&printed)?;
     let components = list(&document["components"]);
     for name in ["weft-router", "weft-cni", "weft-kube", "ring", "snow", "quinn", "libpcap", "glibc"] {
