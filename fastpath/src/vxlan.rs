@@ -20,9 +20,9 @@ use crate::names::{BridgeName, Mark, Role};
 /// How many routers a VXLAN packet may pass.
 const TTL: u8 = 64;
 
-/// The UDP ports that our devices send from, the last one excluded. Spread over them, the flows between two hosts use
+/// The UDP ports that our devices send from; only newer kernels use the last one. Spread over them, the flows between two hosts use
 /// several processors and several network paths. The kernel's address translation keeps a port in this range, too.
-pub(crate) const SOURCE_PORTS: (u16, u16) = (512, 1024);
+pub(crate) const SOURCE_PORTS: (u16, u16) = (512, 1023);
 
 /// The Internet protocol that carries the VXLAN packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,7 +58,7 @@ pub struct Tunnel {
     pub vni: u32,
     /// The UDP port it listens on, and sends to where an entry names no other.
     pub port: u16,
-    /// The UDP ports it sends from: the first, and the one after the last.
+    /// The UDP ports it sends from: the first and the last.
     pub source_ports: (u16, u16),
     /// The source address of its packets; None: the routing table decides.
     pub local: Option<IpAddr>,
@@ -82,8 +82,8 @@ impl Tunnel {
 
 impl fmt::Display for Tunnel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (first, end) = self.source_ports;
-        write!(f, "VNI {} on UDP port {}, sending from ports {first} to {end}", self.vni, self.port)?;
+        let (first, last) = self.source_ports;
+        write!(f, "VNI {} on UDP port {}, sending from ports {first} to {last}", self.vni, self.port)?;
         match self.local {
             Some(local) => write!(f, " and address {local}")?,
             None => f.write_str(" and any address")?,

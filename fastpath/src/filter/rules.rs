@@ -91,7 +91,8 @@ const NO_CONTAINER: &str = "no container reaches the mesh";
 /// The bits that tell whether a port is one of [`SOURCE_PORTS`], and what they are then.
 const SOURCE_MASK: u16 = 0xfe00;
 const SOURCE_BITS: u16 = SOURCE_PORTS.0;
-const _: () = assert!(SOURCE_PORTS.0 & SOURCE_MASK == SOURCE_PORTS.0 && SOURCE_PORTS.1 == SOURCE_PORTS.0 * 2);
+const _: () =
+    assert!(SOURCE_PORTS.0 & SOURCE_MASK == SOURCE_PORTS.0 && SOURCE_PORTS.1 & SOURCE_MASK == SOURCE_BITS);
 
 /// The table of a filter.
 pub(super) fn table(filter: &Filter) -> Table {

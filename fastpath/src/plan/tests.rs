@@ -269,7 +269,7 @@ fn any_tunnel() -> impl Strategy<Value = Tunnel> {
     (7u32..9, 6784u16..6786, any::<[bool; 5]>(), 63u8..65).prop_map(|(vni, port, flags, ttl)| Tunnel {
         vni,
         port,
-        source_ports: if flags[0] { (512, 1024) } else { (0, 0) },
+        source_ports: if flags[0] { (512, 1023) } else { (0, 0) },
         local: flags[1].then(|| "192.0.2.9".parse().unwrap()),
         ttl,
         unfragmented: flags[2],

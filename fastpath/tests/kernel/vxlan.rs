@@ -133,8 +133,8 @@ fn what_others_change_comes_back() {
                 "no longer: VXLAN: 02:00:00:00:00:07 is behind 192.0.2.9:6784",
                 "weft-vx: MAC 02:00:00:00:00:09 -> 06:77:ab:cd:00:01",
                 "weft-vx: MTU 1300 -> 1450",
-                "weft-vx: VNI 65239 on UDP port 6784, sending from ports 512 to 1024 and address 192.0.2.1, TTL 3, DF, \
-                 learning, no UDP checksums -> VNI 65239 on UDP port 6784, sending from ports 512 to 1024 and any \
+                "weft-vx: VNI 65239 on UDP port 6784, sending from ports 512 to 1023 and address 192.0.2.1, TTL 3, DF, \
+                 learning, no UDP checksums -> VNI 65239 on UDP port 6784, sending from ports 512 to 1023 and any \
                  address, TTL 64, DF, not learning, no UDP checksums",
                 "weft-vx: flooding on",
                 "weft-vx: isolation on",

@@ -77,6 +77,7 @@ fn e1_a_router_that_stands_still_costs_the_others_nothing_and_no_address_is_give
 }
 
 /// A router with five percent of a processor keeps its peers. Beside other tests, it would get less.
+#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
 pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
     let lasting = lasting()?;
     let (hosts, containers) = stage(fabric, 4, &[])?;

@@ -27,7 +27,7 @@ fn a_vxlan_device_is_an_isolated_port_that_does_not_learn() {
         about_device.map(ToString::to_string).collect::<Vec<_>>(),
         [
             "create VXLAN device weft-vx with MAC 06:77:00:00:00:00, VNI 7 on UDP port 6784, sending from ports 512 to \
-             1024 and any address, TTL 64, DF, not learning, no UDP checksums",
+             1023 and any address, TTL 64, DF, not learning, no UDP checksums",
             "weft-vx: set alias weft/weft/vxlan",
             "weft-vx: MTU 1500 -> 1450",
             "weft-vx: IPv6 address generation off",
