@@ -37,9 +37,9 @@ unpack() {
 }
 
 [ "$arch" = "$(uname -m)" ] || "$root/tests/setup.sh" cross
-if ! has_target "$triple" && { [ -d "$static/rust" ] || ! rustup target add "$triple"; }; then
+if ! has_target "$triple"; then
   if ! command -v micromamba >/dev/null; then
-    echo "Rust's library for $triple is missing: install rustup or micromamba" >&2
+    echo "Rust's library for $triple is missing: run 'rustup target add $triple', or install micromamba" >&2
     exit 1
   fi
   echo "Rust for $triple is taken from conda-forge"
