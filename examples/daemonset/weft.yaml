@@ -107,7 +107,6 @@ spec:
             - {name: mesh, containerPort: 6783, hostPort: 6783, protocol: TCP}
             - {name: sleeve, containerPort: 6783, hostPort: 6783, protocol: UDP}
             - {name: vxlan, containerPort: 6784, hostPort: 6784, protocol: UDP}
-            - {name: quic, containerPort: 6785, hostPort: 6785, protocol: UDP}
           securityContext:
             privileged: false
             allowPrivilegeEscalation: false

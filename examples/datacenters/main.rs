@@ -3,7 +3,7 @@
 //! ```text
 //!   c1       c2                                 c3       c4         one Ethernet, made by weft
 //!   east1    east2                              west1    west2
-//!   gateway ─┴──────── 20 ms, only UDP 6785 ── NAT ─┴─ gateway
+//!   gateway ─┴──────── 20 ms, only UDP 6783 ── NAT ─┴─ gateway
 //! ```
 //!
 //! Every step checks what it claims; the first one that fails ends the demo with an error. Nothing stays behind.
@@ -33,9 +33,9 @@ fn play(fabric: &Fabric, voice: &mut Voice) -> Result<()> {
     voice.command("east2", "weft launch --secret-file S --site east east1")?;
     voice.command("west1", "weft launch --secret-file S --site west --gateway west2 quic://east1")?;
     voice.command("west2", "weft launch --secret-file S --site west west1")?;
-    let sites = Sites { hosts: 2, gateways: 1, udp: &[6785], distance: DISTANCE };
+    let sites = Sites { hosts: 2, gateways: 1, udp: &[6783], distance: DISTANCE };
     let (hosts, wan) = two_sites(fabric, "a secret for the demo", sites)?;
-    voice.fact("four routers know each other, and a firewall lets only UDP 6785 through")?;
+    voice.fact("four routers know each other, and a firewall lets only UDP 6783 through")?;
 
     voice.step("A container on each, and everybody reaches everybody")?;
     let mut containers = Vec::new();

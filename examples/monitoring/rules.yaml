@@ -31,7 +31,7 @@ groups:
           summary: "{{ $labels.instance }} cannot reach {{ $value }} other hosts"
           description: >-
             `weft status peers` names them. If a host is gone for good, run `weft peer remove NAME` on one live host, which
-            frees its addresses. Otherwise check the network between the hosts: TCP 6783, UDP 6783 to 6785.
+            frees its addresses. Otherwise check the network between the hosts: TCP 6783, UDP 6783 and 6784.
 
       - alert: WeftPeersWithoutCarrier
         expr: weft_peer_carriers{carrier="none"} > 0

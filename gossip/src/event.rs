@@ -69,7 +69,7 @@ pub enum Output {
     /// A peer has a session, and its record is known. Said again when another session replaces the one named before.
     Established {
         peer: PeerName,
-        connection: ConnectionId,
+        transport: TransportKind,
         remote: SocketAddr,
         local: Option<SocketAddr>,
         outbound: bool,

@@ -11,15 +11,12 @@
 //!
 //! Tasks wait for the control loop when it is busy: the queue of reports is bounded, so TCP and QUIC slow down the other side. The
 //! control loop never waits for a task. Dropping the transport ends all tasks.
-//!
-//! A gateway also has a [`Tunnel`] in each QUIC connection, for datagrams. They never touch the control loop.
 
 mod connection;
 mod quic;
 mod resolve;
 mod tcp;
 mod transport;
-mod tunnel;
 
+pub use quic::port::{QuicInbox, is_quic};
 pub use transport::{AcceptToken, Transport, TransportEvent};
-pub use tunnel::{Tunnel, TunnelError};

@@ -56,4 +56,4 @@ pub use peer::{BootId, Incarnation, PeerName, PeerNameError};
 pub use record::{Endpoint, Mac, Record, Signature};
 #[cfg(feature = "sim")]
 pub use script::ScriptedPeer;
-pub use target::{DEFAULT_PORT, DEFAULT_QUIC_PORT, Target, TargetError, TransportKind};
+pub use target::{DEFAULT_PORT, Target, TargetError, TransportKind};

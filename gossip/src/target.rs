@@ -8,10 +8,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// The mesh's TCP port where none is given.
+/// The mesh's port where none is given, for TCP and for QUIC.
 pub const DEFAULT_PORT: u16 = 6783;
-/// The mesh's QUIC port where none is given.
-pub const DEFAULT_QUIC_PORT: u16 = 6785;
 
 /// What carries a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,16 +116,16 @@ impl FromStr for Target {
     type Err = TargetError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (transport, default, rest) = match text.split_once("://") {
-            None => (TransportKind::Tcp, DEFAULT_PORT, text),
-            Some(("quic", rest)) => (TransportKind::Quic, DEFAULT_QUIC_PORT, rest),
+        let (transport, rest) = match text.split_once("://") {
+            None => (TransportKind::Tcp, text),
+            Some(("quic", rest)) => (TransportKind::Quic, rest),
             Some((scheme, _)) => return Err(TargetError::Scheme(scheme.to_owned())),
         };
         let (host, port) = match rest.strip_prefix('[') {
             Some(rest) => bracketed(rest)?,
             None => plain(rest)?,
         };
-        Ok(Self { transport, host, port: port.unwrap_or(default) })
+        Ok(Self { transport, host, port: port.unwrap_or(DEFAULT_PORT) })
     }
 }
 
@@ -196,8 +194,8 @@ mod tests {
         assert_eq!(shown("node_1"), "node_1:6783");
         assert_eq!(shown("10.0.0.2"), "10.0.0.2:6783");
         assert_eq!(shown("[fd00::2]"), "[fd00::2]:6783");
-        assert_eq!(shown("quic://far.example.org"), "quic://far.example.org:6785");
-        assert_eq!(shown("quic://[fd00::2]"), "quic://[fd00::2]:6785");
+        assert_eq!(shown("quic://far.example.org"), "quic://far.example.org:6783");
+        assert_eq!(shown("quic://[fd00::2]"), "quic://[fd00::2]:6783");
     }
 
     #[test]
@@ -208,8 +206,8 @@ mod tests {
             "[fd00::1]:6783",
             "[::1]:1",
             "quic://host1:6783",
-            "quic://10.0.0.2:6785",
-            "quic://[fd00::1]:6785",
+            "quic://10.0.0.2:6783",
+            "quic://[fd00::1]:6783",
         ] {
             assert_eq!(shown(text), text);
         }

@@ -157,7 +157,11 @@ impl Carriers {
         self.devices.insert(MacAddr::vxlan_of(name.as_u64()), name);
         let peer = self.peers.entry(name).or_insert_with(|| Peer::new(facts.clone()));
         peer.other_cluster = self.other_cluster.contains(&name);
+        let has_moved = peer.facts.other_site != facts.other_site;
         peer.facts = facts;
+        if has_moved && peer.paths.is_some() {
+            self.measure(name);
+        }
         self.update(name, now);
     }
 
@@ -346,8 +350,8 @@ impl Carriers {
             }
         }
         let needed = peer.needs_sleeve(&self.here);
-        let straight = peer.straight_paths();
-        let started = needed && peer.paths.as_ref().is_none_or(|paths| paths.straight() != straight);
+        let straight = peer.facts.address.is_some();
+        let started = needed && peer.paths.as_ref().is_none_or(|paths| paths.has_straight() != straight);
         if started {
             peer.paths = Some(Paths::new(straight, now));
         }
@@ -388,7 +392,8 @@ impl Carriers {
     /// Has heartbeats sent on all paths to a peer.
     fn measure(&mut self, name: PeerName) {
         let paths = self.paths(name);
-        self.outputs.push_back(Output::Data(Command::Measure { peer: name, paths }));
+        let other_site = self.peer(name).is_some_and(|peer| peer.facts.other_site);
+        self.outputs.push_back(Output::Data(Command::Measure { peer: name, paths, other_site }));
     }
 
     /// The paths by which sleeve tries to reach a peer, the best first; none while it is not needed.

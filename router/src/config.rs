@@ -109,12 +109,12 @@ impl Config {
 
     /// Returns the configuration as text, for a bug report. Of the secret it tells only whether there is one.
     pub fn describe(&self) -> BTreeMap<String, String> {
-        let Ports { mesh, vxlan, quic } = self.ports;
+        let Ports { mesh, vxlan } = self.ports;
         let trusted: Vec<String> = self.trusted_subnets.iter().map(ToString::to_string).collect();
         let words = [
             ("nickname", self.nickname.to_string()),
             ("listen", self.listen.map_or_else(|| "all addresses".to_owned(), |listen| listen.to_string())),
-            ("ports", format!("mesh {mesh}, VXLAN {vxlan}, QUIC {quic}")),
+            ("ports", format!("mesh {mesh}, VXLAN {vxlan}")),
             ("vni", self.vni.get().to_string()),
             ("secret", if self.secret.is_some() { "set" } else { "none" }.to_owned()),
             ("operator", self.operator.map_or_else(|| "none".to_owned(), |operator| operator.to_string())),

@@ -26,8 +26,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use weft_api::{ApiError, Descriptors, Request, Response};
 use weft_fastpath::{BridgeName, ContainerLink, Fastpath, Part, RemoteId};
+use weft_gossip::Target;
 use weft_gossip::io::{Transport, TransportEvent};
-use weft_gossip::{ConnectionId, PeerName, Target};
 
 use crate::carrier::Size;
 use crate::config::{Config, InterfaceName};
@@ -166,7 +166,6 @@ impl Daemon {
             ports: config.ports,
             sleeve: config.sleeve,
             fastpath: config.fastpath,
-            gateway: config.gateway,
             taken,
         };
         let store = Writer::spawn(store).context("cannot start the thread that writes the state")?;
@@ -281,7 +280,6 @@ impl Daemon {
             match output {
                 Output::Transport(output) => drop(self.transport.execute(output)),
                 Output::Data(command) => self.send_command(command),
-                Output::OpenTunnel { peer, connection } => self.open_tunnel(peer, connection),
                 Output::DnsClients(clients) => {
                     if let Some(server) = &self.name_server {
                         server.set_clients(clients);
@@ -331,13 +329,6 @@ impl Daemon {
         }
         if let Some(Err(error)) = self.data.as_ref().map(|data| data.send(command)) {
             tracing::error!(%error, "the data half does not accept a command");
-        }
-    }
-
-    fn open_tunnel(&self, peer: PeerName, connection: ConnectionId) {
-        let Some(data) = &self.data else { return };
-        if let Some(tunnel) = self.transport.tunnel(connection) {
-            data.open_tunnel(peer, &tunnel);
         }
     }
 
@@ -529,17 +520,16 @@ impl Parts {
             prober.open();
         }
         let (events_in, events) = mpsc::channel(EVENTS);
-        let data = config.sleeve.then(|| {
+        let data = resources.udp.take().map(|sockets| {
             let config = DataplaneConfig {
                 me,
                 noise_key,
-                listen: resources.listen,
                 interface: resources.fastpath.bridge().capture(),
                 mtu: u16::try_from(resources.mtu).unwrap_or(u16::MAX),
                 capture: capture_mode(config),
                 threads: config.threads.unwrap_or_else(dataplane::suitable_threads),
             };
-            dataplane::spawn(config, events_in)
+            dataplane::spawn(config, sockets, events_in)
         });
         let data = data.transpose().context("cannot start sleeve")?;
         node.handle_kernel(KernelReport::Applied(outcome), clock::now());

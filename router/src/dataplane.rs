@@ -34,7 +34,6 @@ use crate::{
         Arrival, Refusal,
         crypt::{Batch, Datagrams, Opened, Sealed},
         handshake::FirstCheck,
-        hop::Hop,
         join::{Incomplete, Joined},
         keys::KeyLimits,
         packet::{Destination, Kind, RelayHeader},
@@ -54,7 +53,11 @@ use crate::{
 };
 use relay::pass_on;
 use sessions::Sessions;
-use std::{collections::VecDeque, time::Instant};
+use std::{
+    collections::VecDeque,
+    net::{IpAddr, SocketAddr},
+    time::Instant,
+};
 use weft_gossip::PeerName;
 
 /// What the data half is told when it begins.
@@ -70,8 +73,8 @@ pub struct Setup {
 
 /// What the data half wants done.
 pub enum Output {
-    /// Encrypt these datagrams and send them.
-    Transmit(Batch),
+    /// Encrypt these datagrams and send them, from this address of ours if one is given.
+    Transmit(Batch, Option<IpAddr>),
     /// Hand this frame to the bridge.
     Inject {
         /// The frame.
@@ -171,7 +174,7 @@ impl Dataplane {
     }
 
     /// Looks up the keys for datagrams that arrived from one hop, each of `segment` bytes but the last, as the kernel joins them.
-    pub fn find_keys<'a>(&self, from: Hop, segment: usize, bytes: &'a mut [u8]) -> Sealed<'a> {
+    pub fn find_keys<'a>(&self, from: SocketAddr, segment: usize, bytes: &'a mut [u8]) -> Sealed<'a> {
         Sealed::new(self.me, from, segment, bytes, |index| self.sessions.opener(index))
     }
 
@@ -197,7 +200,7 @@ impl Dataplane {
     /// Takes a datagram if it is for this router, or passes on as many as go the same way. Returns how many bytes that were.
     fn relayed(
         &mut self,
-        from: Hop,
+        from: SocketAddr,
         datagram: &[u8],
         rest: &[u8],
         decrypted: Result<(), Refusal>,
@@ -226,26 +229,22 @@ impl Dataplane {
     /// Takes a datagram for this router, which may have come through relays. Returns its length.
     fn arrived(
         &mut self,
-        from: Hop,
+        from: SocketAddr,
         relayed: Option<&RelayHeader>,
         datagram: &[u8],
         decrypted: Result<(), Refusal>,
         now: Instant,
     ) -> usize {
         self.counters.datagrams += 1;
-        let back = match (relayed, from) {
-            (Some(header), _) => header.path.reversed(),
-            (None, Hop::Udp(_)) => Path::DIRECT,
-            (None, Hop::Tunnel(_)) => Path::TUNNEL,
-        };
+        let back = relayed.map_or(Path::DIRECT, |header| header.path.reversed());
         let relays = relayed.map_or(0, RelayHeader::length);
         let taken = match Kind::of(&datagram[relays..]) {
             Ok(Kind::Data) => {
                 decrypted.and_then(|()| self.accept(datagram, relays, &Arrival { from, back }, now))
             }
             Ok(Kind::Initiation | Kind::Response | Kind::Cookie) => {
-                let reply_to =
-                    relayed.map_or(Destination::Hop(from), |header| Destination::Peer(header.sender, back));
+                let reply_to = relayed
+                    .map_or(Destination::Address(from), |header| Destination::Peer(header.sender, back));
                 self.handshake(reply_to, &datagram[relays..])
             }
             Ok(Kind::Relayed) => Err(Refusal::UnknownKind),
@@ -325,7 +324,8 @@ impl Dataplane {
     pub fn poll_output(&mut self) -> Option<Output> {
         self.sessions.finish(&mut self.events, self.now);
         if let Some(batch) = self.sessions.outbox.pop() {
-            return Some(Output::Transmit(batch));
+            let source = self.sessions.addresses.source(batch.to());
+            return Some(Output::Transmit(batch, source));
         }
         let (frame, vnet) = self.inject.pop_front()?;
         Some(Output::Inject { frame, vnet })
@@ -351,10 +351,13 @@ impl Dataplane {
         self.now = now;
         match command {
             Command::Address { peer, address } => self.sessions.set_address(peer, address, now),
+            Command::Source { peer, source } => self.sessions.addresses.set_source(peer, source),
             Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
             Command::Install { peer, keys } => self.sessions.install(peer, &keys, now),
-            Command::EndSession { peer } => self.sessions.end(peer, now),
-            Command::Measure { peer, paths } => self.sessions.measure(peer, paths, now),
+            Command::EndSession { peer } => self.sessions.end(peer),
+            Command::Measure { peer, paths, other_site } => {
+                self.sessions.measure(peer, paths, other_site, now)
+            }
             Command::Use { peer, path } => self.sessions.use_path(peer, path, now),
             Command::Endpoints { peer, macs } => self.switch.set_endpoints(peer, macs),
             Command::Flood { peers } => self.switch.set_flood(peers),
@@ -368,7 +371,7 @@ impl Dataplane {
 
     fn send_handshake(&mut self, to: Destination, message: &[u8]) {
         let route = match to {
-            Destination::Hop(to) => Some(Route { to, relays: Vec::new() }),
+            Destination::Address(to) => Some(Route { to, relays: Vec::new() }),
             Destination::Peer(peer, path) => self.sessions.addresses.route(path, peer),
         };
         let Some(Route { to, relays }) = route else { return };
@@ -389,8 +392,8 @@ impl Dataplane {
         self.sessions.timeout(now);
     }
 
-    /// The interface or the tunnel does not take datagrams of `length` bytes.
-    pub fn handle_too_large(&mut self, to: Hop, length: usize, now: Instant) {
+    /// The interface does not take datagrams of `length` bytes.
+    pub fn handle_too_large(&mut self, to: SocketAddr, length: usize, now: Instant) {
         self.sessions.refused(to, length, now);
     }
 

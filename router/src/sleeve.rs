@@ -24,7 +24,6 @@ pub mod counters;
 pub mod crypt;
 pub mod echo;
 pub mod handshake;
-pub mod hop;
 pub mod join;
 pub mod keys;
 pub mod liveness;
@@ -49,7 +48,6 @@ use crate::switch::{
     verdict::DropReason,
 };
 use echo::LastHeartbeat;
-use hop::Hop;
 use join::{Incomplete, Joined, Joiner};
 use keys::{KeyLimits, Keys, SessionKeys};
 use pack::{Outbox, Packer, send_alone};
@@ -57,21 +55,18 @@ use packet::Header;
 use path::{Path, PathState};
 use paths::{MeasuredPath, Paths};
 use piece::{Control, FrameHead, Part, Piece};
-use route::{Addresses, Route};
+use route::{Addresses, Route, udp_overhead};
 use seal::Cipher;
-use std::time::{Duration, Instant};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 use weft_gossip::PeerName;
 
 /// Fewer bytes of a frame than this are not worth a part of their own at the end of a datagram.
 const SMALLEST_PART: usize = 64;
 /// From this round trip on, a lost datagram between sites costs a stream more than it costs to send its segments alone.
 const LONG_WAY: Duration = Duration::from_millis(10);
-/// Every network takes IP packets of this size. A path that takes less goes through a new QUIC connection, which begins with small
-/// ones. Within seconds it takes [`SOON`], or a path by UDP replaces it. So a TCP connection that begins meanwhile is told what will
-/// fit.
-const SMALLEST_MTU: u16 = 1280;
-/// What QUIC finds out on nearly every network.
-const SOON: u16 = 1480;
 /// Room for any answer to a heartbeat or probe.
 const SMALL_PIECE: usize = 16;
 /// What stands at most before a frame that is not cut.
@@ -100,6 +95,7 @@ pub enum Report {
 pub struct Session {
     me: PeerName,
     peer: PeerName,
+    other_site: bool,
     keys: Keys,
     paths: Paths,
     packer: Packer,
@@ -121,6 +117,7 @@ impl Session {
         Self {
             me,
             peer,
+            other_site: false,
             keys: Keys::new(limits),
             paths: Paths::new(peer, epoch),
             packer: Packer::default(),
@@ -135,7 +132,8 @@ impl Session {
     }
 
     /// Measures exactly these paths, and the one in use.
-    pub fn measure(&mut self, paths: Vec<Path>, addresses: &Addresses, now: Instant) {
+    pub fn measure(&mut self, paths: Vec<Path>, other_site: bool, addresses: &Addresses, now: Instant) {
+        self.other_site = other_site;
         self.paths.measure(paths, addresses, now);
     }
 
@@ -160,14 +158,13 @@ impl Session {
 
     /// Whether the peer is in another site.
     pub fn leads_to_other_site(&self) -> bool {
-        self.paths.lead_to_other_site()
+        self.other_site
     }
 
     /// The way to another site. `None` within a site, and while it is unknown.
     pub fn way_to_other_site(&mut self) -> Option<Way> {
         let path = self.paths.in_use().filter(|path| path.mtu.is_settled())?;
-        let usable = if path.mtu.usable() < SMALLEST_MTU { SOON } else { path.mtu.usable() };
-        let room = path.mtu.room(usable).saturating_sub(WHOLE_HEAD);
+        let room = path.mtu.room(path.mtu.usable()).saturating_sub(WHOLE_HEAD);
         let is_long = path.live.rtt().is_some_and(|rtt| rtt >= LONG_WAY);
         self.leads_to_other_site().then_some(Way { room, is_long })
     }
@@ -208,8 +205,8 @@ impl Session {
         Ok(())
     }
 
-    /// Datagrams of others are sent to this peer. A gateway of another site may need the tunnel instead of UDP, which is
-    /// found out soon only while the path counts as busy.
+    /// Datagrams of others are sent to this peer. If a NAT gives us a new address, a gateway of another site refuses them until
+    /// one of our own heartbeats has shown that address. So the path counts as busy, which makes heartbeats frequent.
     pub fn passed_on(&mut self, now: Instant) {
         if self.leads_to_other_site()
             && let Some(path) = self.paths.in_use()
@@ -250,7 +247,7 @@ impl Session {
         if let Some(length) = self.packer.close(&mut self.keys, route, out) {
             self.counters.sent_datagrams += 1;
             self.counters.sent_bytes += length as u64;
-            path.mtu.sent(length + usize::from(route.to.overhead()), now);
+            path.mtu.sent(length + usize::from(udp_overhead(route.to)), now);
         }
     }
 
@@ -397,7 +394,7 @@ impl Session {
     }
 
     /// An IP packet of this size to this hop was refused as too large.
-    pub fn refused(&mut self, to: Hop, size: u16, now: Instant) {
+    pub fn refused(&mut self, to: SocketAddr, size: u16, now: Instant) {
         self.paths.refused(to, size, now);
     }
 

@@ -55,9 +55,7 @@ fn run() -> Result<()> {
     systems.retain(|one| asked(one.as_ref()));
     ensure!(
         !systems.is_empty()
-            || [measure::QUINN, measure::SINK[0], measure::ATTACH, measure::PODS[0]]
-                .iter()
-                .any(|name| settings.wants(name)),
+            || [measure::SINK[0], measure::ATTACH, measure::PODS[0]].iter().any(|name| settings.wants(name)),
         "there is no row of the name {}",
         settings.only.join(", ")
     );
@@ -91,10 +89,6 @@ fn play(
             announce(system.name());
             session.play(system, samples);
         }
-    }
-    if session.settings.wants(measure::QUINN) {
-        announce(measure::QUINN);
-        session.quinn(samples);
     }
     if session.settings.wants(measure::SINK[0]) {
         announce(measure::SINK[0]);

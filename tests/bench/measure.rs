@@ -7,7 +7,6 @@ mod attach;
 mod machine;
 mod packets;
 mod pods;
-mod quinn;
 mod round_trip;
 mod sink;
 mod stream;
@@ -35,9 +34,6 @@ pub(crate) const PODS: [&str; 2] = ["cni add", "cni add by bridge + host-local"]
 
 /// The rows of a router that sends into a sink, with one thread and with two.
 pub(crate) const SINK: [&str; 2] = ["sink", "sink by 2 threads"];
-
-/// The row of the library that joins sites, alone.
-pub(crate) const QUINN: &str = "quinn";
 
 /// How long the two containers may take until they reach each other.
 const REACH: Duration = Duration::from_secs(15);
@@ -210,21 +206,7 @@ fn reached(stage: Stage) -> Result<Stage> {
     Ok(stage)
 }
 
-impl Session<'_> {
-    /// What `quinn` reaches without anything around it.
-    pub(crate) fn quinn(&self, samples: &mut Samples) {
-        let seconds = self.settings.tcp_seconds(Metric::Tcp1);
-        let measured = scenario::perform(|fabric| {
-            let (gigabits, quiet) = Watch::begin()?.around(|| quinn::run(fabric, seconds))?;
-            samples.add(QUINN, Metric::Tcp1, Sample { value: gigabits, quiet });
-            Ok(())
-        });
-        if let Err(error) = measured {
-            report::note(&format!("{error:#}"));
-            samples.fail(QUINN, format!("{error:#}"));
-        }
-    }
-}
+impl Session<'_> {}
 
 impl Session<'_> {
     /// A router that sends into a sink, with one thread and with two.

@@ -11,7 +11,6 @@ use anyhow::Error;
 
 pub(crate) use json::write;
 
-use crate::measure::QUINN;
 use crate::metric::{Better, Metric};
 use crate::samples::{Figure, Row, Samples};
 use crate::settings::Settings;
@@ -91,7 +90,7 @@ fn measured(samples: &Samples, title: &str, metrics: &[Metric]) {
 fn sites(samples: &Samples) {
     let mut table =
         Table::new("Between sites", Metric::SITES.iter().map(|metric| heading(*metric)).collect());
-    let belongs = |row: &&Row| row.description.role == Role::Gateway || row.description.name == QUINN;
+    let belongs = |row: &&Row| row.description.role == Role::Gateway;
     for row in samples.rows().filter(|row| belongs(row) || row.figure(Metric::FarTcp).is_some()) {
         table.row(
             row.description.name,

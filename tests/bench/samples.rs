@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::measure::{ATTACH, PODS, QUINN, SINK, Sample};
+use crate::measure::{ATTACH, PODS, SINK, Sample};
 use crate::metric::{Better, Metric};
 use crate::system::{Description, Role};
 
@@ -45,11 +45,6 @@ impl Samples {
             role: Role::Ours,
             about: "weft attach and detach, a process each; addresses over the API, one after the other",
         });
-        descriptions.push(Description {
-            name: QUINN,
-            role: Role::Limit,
-            about: "datagrams of the quinn library alone, as fast as it takes them",
-        });
         let about = "weft, sleeve: 16 flows of UDP to a host that drops them";
         descriptions.extend(SINK.map(|name| Description { name, role: Role::Ours, about }));
         let about = "CNI plugins, a process each: ADD and DEL of one pod after the other, turn by turn";
@@ -68,7 +63,7 @@ impl Samples {
 
     /// The rows of tunnels and limits within a site.
     pub(crate) fn systems(&self) -> impl Iterator<Item = &Row> {
-        let others = [ATTACH, QUINN, SINK[0], SINK[1], PODS[0], PODS[1]];
+        let others = [ATTACH, SINK[0], SINK[1], PODS[0], PODS[1]];
         self.rows.iter().filter(move |row| {
             row.description.role != Role::Gateway && !others.contains(&row.description.name)
         })

@@ -80,7 +80,7 @@ pub(crate) trait System {
 pub(crate) fn all(programs: &Programs) -> Vec<Box<dyn System>> {
     let mut all: Vec<Box<dyn System>> = vec![Box::new(kernel::Raw), Box::new(kernel::Vxlan)];
     all.extend(weft::ALL.iter().map(|one| Box::new(one.clone()) as Box<dyn System>));
-    all.extend(weft::GATEWAYS.into_iter().map(|one| Box::new(one) as Box<dyn System>));
+    all.push(Box::new(weft::Gateways));
     all.extend(wireguard::all(programs).into_iter().map(|one| Box::new(one) as Box<dyn System>));
     all.push(Box::new(taps::Tinc(programs.find_for("tincd", "tinc"))));
     all.push(Box::new(taps::Fastd(programs.find("fastd"))));

@@ -4,7 +4,7 @@
 //! kernel VXLAN in clear, or against the best of the peers measured. Only the processor time of our own processes is
 //! judged as it is.
 
-use crate::measure::{PODS, QUINN};
+use crate::measure::PODS;
 use crate::metric::{Better, Metric};
 use crate::samples::Samples;
 
@@ -81,14 +81,13 @@ const PACKETS: &str = "the kernel handles each packet of the cable by itself, wh
      encryption takes a fifth";
 const WAKING: &str = "a packet and its answer wake a router four times; to look for the next packet instead of sleeping \
      made it worse where two hosts share two processors";
-const TWICE: &str = "each frame is encrypted from end to end and again by QUIC, on the same two processors";
 const ONE_PACKET: &str = "libpcap passes on one packet at a time, for which the kernel takes two thirds of the router's \
      processor time";
 const REQUESTS: &str = "half of it is the start of a process and the kernel's own work; most of the rest are twenty \
      requests to the kernel, one after the other";
 
 /// The promise, line by line: first reach and goal.
-static TARGETS: [Target; 25] = [
+static TARGETS: [Target; 24] = [
     target("fastpath, TCP 1 stream, of kernel VXLAN", ("fastpath", Metric::Tcp1, Vxlan), Higher, (0.97, 1.0))
         .limited_by(RULES),
     target(
@@ -178,18 +177,11 @@ static TARGETS: [Target; 25] = [
     )
     .limited_by(ENCRYPTION),
     target(
-        "between gateways over UDP, TCP 1 stream, of sleeve within a site",
+        "between gateways, TCP 1 stream, of sleeve within a site",
         ("sites", Metric::Tcp1, Row("vnet-sealed")),
         Higher,
         (0.8, 1.0),
     ),
-    target(
-        "between gateways through QUIC, TCP 1 stream, of quinn alone",
-        ("sites-quic", Metric::Tcp1, Row(QUINN)),
-        Higher,
-        (0.8, 1.0),
-    )
-    .limited_by(TWICE),
     target(
         "between gateways far apart, TCP 1 stream, of wireguard-go",
         ("sites", Metric::FarTcp, Row("wireguard-go")),

@@ -181,7 +181,7 @@ table inet cut {
     type filter hook input priority -300
     tcp dport 6783 drop
     tcp sport 6783 drop
-    udp dport 6783-6785 drop
+    udp dport 6783-6784 drop
   }
 }
 NFT

@@ -339,7 +339,7 @@ impl World {
         let size = bytes.len() + if to.is_ipv4() { UDP_IPV4 } else { UDP_IPV6 };
         if size > INTERFACE_MTU {
             let length = bytes.len();
-            return self.host(from).data(|data, time| data.handle_too_large(to.into(), length, time));
+            return self.host(from).data(|data, time| data.handle_too_large(to, length, time));
         }
         let Some(host) = host_at(to.ip()).filter(|host| *host < self.hosts.len()) else { return };
         let source = self.hosts[from].launch.address(from);
@@ -367,7 +367,7 @@ impl World {
             self.packets += 1;
             self.router(host, move |host| {
                 host.data(|data, time| {
-                    let arrived = data.find_keys(from.into(), bytes.len(), &mut bytes).open();
+                    let arrived = data.find_keys(from, bytes.len(), &mut bytes).open();
                     data.handle_datagrams(&arrived, time);
                 });
             });

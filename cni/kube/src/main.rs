@@ -52,12 +52,9 @@ struct Args {
     /// Folder for what must outlive a restart
     #[arg(long, default_value = "/var/lib/weft/kube")]
     folder: PathBuf,
-    /// The TCP port of all routers
+    /// The port of all routers
     #[arg(long, env = "WEFT_PORT", default_value = "6783")]
     port: u16,
-    /// The UDP port for links between sites [default: port + 2]
-    #[arg(long, env = "WEFT_QUIC_PORT")]
-    quic_port: Option<u16>,
     /// The site of nodes without the label weft.dev/site
     #[arg(long, env = "WEFT_SITE", default_value = "default")]
     site: String,
@@ -117,7 +114,6 @@ async fn run(args: Args) -> Result<()> {
     let node = args.node.context("give the name of this node: --node or NODE_NAME")?;
     let settings = Settings {
         port: args.port,
-        quic_port: args.quic_port.unwrap_or(args.port.saturating_add(2)),
         site: args.site,
         others: args.peers.into_iter().filter(|peer| !peer.is_empty()).collect(),
     };

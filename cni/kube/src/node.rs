@@ -46,10 +46,8 @@ pub type Nodes = BTreeMap<String, Node>;
 /// What is the same for all routers of the cluster.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The TCP port of routers.
+    /// The port of routers, for TCP and QUIC.
     pub port: u16,
-    /// The UDP port for links between sites.
-    pub quic_port: u16,
     /// The site of nodes without a label.
     pub site: String,
     /// Peers outside this cluster.
@@ -70,7 +68,7 @@ impl Settings {
             if self.site(node) == self.site(here) {
                 Some(SocketAddr::new(node.internal?, self.port).to_string())
             } else if node.gateway && here.gateway {
-                let address = SocketAddr::new(node.external.or(node.internal)?, self.quic_port);
+                let address = SocketAddr::new(node.external.or(node.internal)?, self.port);
                 Some(format!("quic://{address}"))
             } else {
                 None
@@ -121,12 +119,12 @@ mod tests {
             ("e".to_owned(), Node::default()),
         ]);
         let others = ["host9", "quic://far"].map(str::to_owned).to_vec();
-        let settings = Settings { port: 6783, quic_port: 6785, site: "paris".to_owned(), others };
+        let settings = Settings { port: 6783, site: "paris".to_owned(), others };
         let file = |name: &str| settings.file(name, &nodes[name], &nodes);
         let gateway = r#"resume = true
 site = "paris"
 gateway = true
-peers = ["10.0.0.2:6783","quic://192.0.2.4:6785","host9","quic://far"]
+peers = ["10.0.0.2:6783","quic://192.0.2.4:6783","host9","quic://far"]
 "#;
         assert_eq!(file("a"), gateway);
         assert!(

@@ -3,7 +3,7 @@
 //! ```text
 //! table inet weft-<bridge> {
 //!   set mesh_tcp  { type inet_service }     TCP 6783
-//!   set mesh_udp  { type inet_service }     UDP 6783, 6784, 6785
+//!   set mesh_udp  { type inet_service }     UDP 6783, 6784
 //!   set sources4  { type ipv4_addr }        peers that offer fastpath
 //!   set sources6  { type ipv6_addr }
 //!

@@ -16,7 +16,7 @@ fn ip(text: &str) -> IpAddr {
 fn wish() -> Filter {
     Filter {
         mesh_tcp: BTreeSet::from([6783]),
-        mesh_udp: BTreeSet::from([6783, 6784, 6785]),
+        mesh_udp: BTreeSet::from([6783, 6784]),
         sources: BTreeSet::from([ip("192.0.2.2"), ip("2001:db8::2")]),
         ..Filter::new(6784)
     }

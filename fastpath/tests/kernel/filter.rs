@@ -18,7 +18,7 @@ const QUIET: Duration = Duration::from_millis(300);
 pub(crate) fn filter() -> Filter {
     Filter {
         mesh_tcp: BTreeSet::from([6783]),
-        mesh_udp: BTreeSet::from([6783, 6784, 6785]),
+        mesh_udp: BTreeSet::from([6783, 6784]),
         sources: BTreeSet::from([ip("192.0.2.2"), ip("2001:db8::2")]),
         ..Filter::new(6784)
     }
@@ -64,8 +64,7 @@ const TABLE: &str = r#"table inet weft-weft {
 
 	set mesh_udp {
 		type inet_service
-		elements = { 6783, 6784,
-			     6785 }
+		elements = { 6783, 6784 }
 	}
 
 	set sources4 {

@@ -231,7 +231,7 @@ fn a_container_reaches_no_mesh_port_of_any_host_and_everything_else() {
         if at == hosts.len() && !world.bridged_frames_pass_iptables() {
             break;
         }
-        for port in [6783, 6784, 6785] {
+        for port in [6783, 6784] {
             assert!(!arrives(&world.one, host, port), "{} {port}", host.1);
             refused += 1;
         }

@@ -1,13 +1,13 @@
-//! Connections over QUIC, between sites. One stream carries the session, exactly as TCP does, and datagrams go beside it: see
-//! [`Tunnel`].
+//! Connections over QUIC, between sites. One stream carries the session, exactly as TCP does.
 //!
-//! The endpoint has a thread of its own, because gigabits of datagrams must not keep the control loop waiting. Only the stream is
-//! read and written by the transport's tasks.
+//! The endpoint has a thread of its own, because the handshakes of strangers must not keep the control loop waiting. Only the
+//! stream is read and written by the transport's tasks.
 //!
 //! A stranger costs little before the mesh has decided about it: few handshakes run at once, and when there are many a source must
-//! first prove its address; there is one stream with a small window, and datagrams are thrown away.
+//! first prove its address. It gets one stream with a small window.
 
 mod handshakes;
+pub(super) mod port;
 mod tls;
 
 use std::io;
@@ -16,10 +16,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use nix::sys::socket::{setsockopt, sockopt};
 use quinn::{
-    ClientConfig, Endpoint, EndpointConfig, Incoming, MtuDiscoveryConfig, RecvStream, SendStream,
-    ServerConfig, TokioRuntime, TransportConfig, VarInt,
+    ClientConfig, Endpoint, EndpointConfig, Incoming, RecvStream, SendStream, ServerConfig, TokioRuntime,
+    TransportConfig, VarInt,
 };
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::mpsc::Sender;
@@ -28,37 +27,28 @@ use tokio::time::timeout;
 
 use super::connection::{NewConnection, ReadHalf, WriteHalf, canonical};
 use super::resolve::resolve;
-use super::transport::{Report, Task};
-use super::tunnel::Tunnel;
+use super::transport::Report;
 use crate::event::Connected;
 use crate::mesh::source_key;
 use crate::target::Target;
 use handshakes::{Decision, Handshake, Handshakes, LIMIT};
+use port::{LARGEST_DATAGRAM, Port};
 use tls::{Configs, NAME};
 
 /// After this silence a connection has ended. The sessions notice a silent peer long before.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Keeps the connection alive, and what a NAT knows of it.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// The largest UDP payload that is tried, for paths with jumbo frames. Quinn passes up to ten packets to the kernel in one call,
-/// and the kernel refuses a call with more than 65,507 bytes. Larger packets would be lost whenever ten of them are waiting.
-const LARGEST_PAYLOAD: u16 = 65_507 / 10;
 /// Bytes of the session under way, before and after the mesh has taken the connection.
 const STRANGER_WINDOW: u32 = 16 << 10;
 const WINDOW: u32 = 1 << 20;
-/// Datagrams waiting to be sent. The oldest are dropped, so that senders notice a slow path soon and not after seconds.
-const SEND_BUFFER: usize = 1 << 20;
-/// Datagrams waiting to be received: what arrives while the thread is busy.
-const RECEIVE_BUFFER: usize = 4 << 20;
-/// The kernel's buffers, each way, for all connections.
-const SOCKET_BUFFER: usize = 8 << 20;
 
 /// An inbound handshake, the begin of the stream included, ends within this time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the end may take, in which the peers are told that their connections are closed.
 const END_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The QUIC port of a gateway, and the thread that serves it.
+/// The QUIC endpoint of a gateway, and the thread that serves it.
 pub(super) struct Quic {
     dialer: Dialer,
     runtime: Handle,
@@ -67,16 +57,9 @@ pub(super) struct Quic {
 }
 
 impl Quic {
-    /// Listens on an address; dials leave from there, too.
-    pub(super) fn bind(listen: SocketAddr, reports: Sender<Report>) -> io::Result<Self> {
-        let socket = UdpSocket::bind(listen)?;
-        if setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER).is_err() {
-            setsockopt(&socket, sockopt::RcvBuf, &SOCKET_BUFFER)?;
-        }
-        if setsockopt(&socket, sockopt::SndBufForce, &SOCKET_BUFFER).is_err() {
-            setsockopt(&socket, sockopt::SndBuf, &SOCKET_BUFFER)?;
-        }
-        let local = socket.local_addr()?;
+    /// Listens at a port; dials leave from there, too.
+    pub(super) fn start(port: Port, reports: Sender<Report>) -> io::Result<Self> {
+        let local = port.local;
         let Configs { server, client } = Configs::new().map_err(io::Error::other)?;
         let transport = Arc::new(transport_config().map_err(io::Error::other)?);
         let mut server = ServerConfig::with_crypto(server);
@@ -87,13 +70,14 @@ impl Quic {
         let mut client = ClientConfig::new(client);
         client.transport_config(transport);
         let mut config = EndpointConfig::default();
-        config.max_udp_payload_size(LARGEST_PAYLOAD).map_err(io::Error::other)?;
+        config.max_udp_payload_size(LARGEST_DATAGRAM).map_err(io::Error::other)?;
+        config.grease_quic_bit(false); // `is_quic` relies on this bit.
 
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let endpoint = {
             let _there = handle.enter(); // the endpoint starts its tasks where it is made
-            Endpoint::new(config, Some(server), socket, Arc::new(TokioRuntime))?
+            Endpoint::new_with_abstract_socket(config, Some(server), Arc::new(port), Arc::new(TokioRuntime))?
         };
         handle.spawn(accept(endpoint.clone(), local.port(), reports));
         let dialer = Dialer { endpoint: endpoint.clone(), client, local };
@@ -133,8 +117,6 @@ impl Drop for Quic {
 }
 
 fn transport_config() -> Result<TransportConfig, quinn::VarIntBoundsExceeded> {
-    let mut paths = MtuDiscoveryConfig::default();
-    paths.upper_bound(LARGEST_PAYLOAD);
     let mut config = TransportConfig::default(); // its congestion control is Cubic
     config
         .max_concurrent_bidi_streams(1_u32.into())
@@ -144,9 +126,8 @@ fn transport_config() -> Result<TransportConfig, quinn::VarIntBoundsExceeded> {
         .send_window(u64::from(WINDOW))
         .max_idle_timeout(Some(IDLE_TIMEOUT.try_into()?))
         .keep_alive_interval(Some(KEEP_ALIVE))
-        .datagram_send_buffer_size(SEND_BUFFER)
-        .datagram_receive_buffer_size(Some(RECEIVE_BUFFER))
-        .mtu_discovery_config(Some(paths));
+        .datagram_receive_buffer_size(None)
+        .mtu_discovery_config(None);
     Ok(config)
 }
 
@@ -177,7 +158,7 @@ impl Dialer {
     async fn connect(&self, address: SocketAddr) -> Result<NewConnection, String> {
         let connecting = self.endpoint.connect_with(self.client.clone(), address, NAME);
         let connection = connecting.map_err(|error| error.to_string())?.await;
-        let connection = QuicConnection::new(connection.map_err(|error| error.to_string())?);
+        let connection = QuicConnection { connection: connection.map_err(|error| error.to_string())? };
         let stream = connection.connection.open_bi().await.map_err(|error| error.to_string())?;
         let local = source_towards(address, self.local.ip());
         connection.opened(stream, local.map(|ip| SocketAddr::new(ip, self.local.port())))
@@ -214,7 +195,7 @@ async fn accept(endpoint: Endpoint, port: u16, reports: Sender<Report>) {
 async fn greet(incoming: Incoming, port: u16, handshake: Handshake, reports: Sender<Report>) {
     let remote = incoming.remote_address();
     let greeting = async {
-        let connection = QuicConnection::new(incoming.await.map_err(|error| error.to_string())?);
+        let connection = QuicConnection { connection: incoming.await.map_err(|error| error.to_string())? };
         let stream = connection.connection.accept_bi().await.map_err(|error| error.to_string())?;
         let local = connection.connection.local_ip();
         connection.opened(stream, local.map(|ip| SocketAddr::new(ip, port)))
@@ -229,23 +210,13 @@ async fn greet(incoming: Incoming, port: u16, handshake: Handshake, reports: Sen
     drop(handshake);
 }
 
-/// A QUIC connection as a whole. Dropping it closes it, also while tunnels refer to it.
+/// A QUIC connection as a whole. Dropping it closes it.
 #[derive(Debug)]
 pub(super) struct QuicConnection {
     connection: quinn::Connection,
-    runtime: Handle,
-    /// Throws datagrams away until somebody asks for them, which is after the peer has proved who it is.
-    discarding: Task,
 }
 
 impl QuicConnection {
-    /// To be called on the thread of the endpoint.
-    fn new(connection: quinn::Connection) -> Self {
-        let strange = connection.clone();
-        let discarding = Task(tokio::spawn(async move { while strange.read_datagram().await.is_ok() {} }));
-        Self { connection, runtime: Handle::current(), discarding }
-    }
-
     /// The stream has begun: tells what the mesh must know.
     fn opened(
         self,
@@ -264,12 +235,6 @@ impl QuicConnection {
     /// The mesh has taken the connection: more may be under way.
     pub(super) fn widen(&self) {
         self.connection.set_receive_window(WINDOW.into());
-    }
-
-    /// The datagram side, for the first who asks: from now on datagrams wait to be received.
-    pub(super) fn tunnel(&self) -> Tunnel {
-        self.discarding.0.abort();
-        Tunnel::new(self.connection.clone(), self.runtime.clone())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -13,9 +13,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::connection::{self, NewConnection, WriteHalf, reason};
+use super::quic::port::{Port, QuicInbox};
 use super::quic::{Quic, QuicConnection};
 use super::tcp;
-use super::tunnel::Tunnel;
 use crate::event::{Connected, ConnectionId, Input, Output, UNREPORTED};
 use crate::mesh::Mesh;
 use crate::target::{Target, TransportKind};
@@ -67,7 +67,7 @@ pub struct AcceptToken(NewConnection);
 
 /// A task that ends when this is dropped.
 #[derive(Debug)]
-pub(super) struct Task(pub(super) JoinHandle<()>);
+struct Task(JoinHandle<()>);
 
 impl Drop for Task {
     fn drop(&mut self) {
@@ -105,22 +105,16 @@ pub struct Transport {
 }
 
 impl Transport {
-    /// Listens on a TCP address, and a gateway on a UDP address for QUIC as well; dials leave from the same addresses unless
-    /// they are unspecified.
+    /// Listens on a TCP address. Dials leave from the same address unless it is unspecified.
     ///
     /// # Errors
-    /// If an address is in use or not of this host; the error names it.
-    pub async fn bind(listen: SocketAddr, quic: Option<SocketAddr>) -> io::Result<Self> {
-        let named = |what: &str, error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"));
-        let listener = TcpListener::bind(listen).await;
-        let listener = listener.map_err(|error| named(&format!("TCP {listen} cannot be bound"), error))?;
+    /// If the address is in use or not of this host; the error names it.
+    pub async fn bind(listen: SocketAddr) -> io::Result<Self> {
+        let named =
+            |error: io::Error| io::Error::new(error.kind(), format!("TCP {listen} cannot be bound: {error}"));
+        let listener = TcpListener::bind(listen).await.map_err(named)?;
         let local = listener.local_addr()?;
         let (reporter, reports) = mpsc::channel(REPORTS);
-        let bind = |address| {
-            let bound = Quic::bind(address, reporter.clone());
-            bound.map_err(|error| named(&format!("UDP {address} cannot be bound for QUIC"), error))
-        };
-        let quic = quic.map(bind).transpose()?;
         let accepting = Task(tokio::spawn(tcp::accept(listener, reporter.clone())));
         Ok(Self {
             local,
@@ -130,8 +124,19 @@ impl Transport {
             connections: BTreeMap::new(),
             own: VecDeque::new(),
             closing: Arc::new(()),
-            quic,
+            quic: None,
         })
+    }
+
+    /// Accepts and dials QUIC connections from now on, as a gateway does. It sends through these sockets, one for each address
+    /// family. The caller goes on reading them, and puts QUIC's datagrams into the returned inbox.
+    ///
+    /// # Errors
+    /// If there is no socket, or the thread of QUIC cannot be started.
+    pub fn start_quic(&mut self, sockets: Vec<UdpSocket>) -> io::Result<QuicInbox> {
+        let (port, inbox) = Port::new(sockets)?;
+        self.quic = Some(Quic::start(port, self.reporter.clone())?);
+        Ok(inbox)
     }
 
     /// Closes the TCP listener. Dials and open connections go on.
@@ -147,14 +152,6 @@ impl Transport {
     /// The address of the QUIC port; only gateways have one.
     pub fn quic_addr(&self) -> Option<SocketAddr> {
         self.quic.as_ref().map(Quic::local_addr)
-    }
-
-    /// The datagram side of a connection, if it is a QUIC connection. Datagrams that arrived before the first call are lost.
-    pub fn tunnel(&self, connection: ConnectionId) -> Option<Tunnel> {
-        match self.connections.get(&connection)? {
-            Connection::Open { quic, .. } => quic.as_ref().map(QuicConnection::tunnel),
-            Connection::Dialing { .. } => None,
-        }
     }
 
     /// Waits for the next thing the network does. Cancelling this loses nothing.

@@ -20,7 +20,7 @@ use crate::liveness::{Liveness, VERIFY_TIMEOUT, Verdict};
 use crate::peer::{BootId, PeerName};
 use crate::record::keep_session;
 use crate::session::{Event, Role, Session, SessionError};
-use crate::target::Target;
+use crate::target::{Target, TransportKind};
 use crate::wire::Message;
 
 /// A peer with at least one session.
@@ -314,9 +314,10 @@ impl Mesh {
         let first = peer.reported.replace(current).is_none();
         let Some(link) = self.links.get_mut(current) else { return };
         link.deadline = None;
-        if let Some(Connected { remote, local, .. }) = link.connected {
-            let (connection, outbound) = (current, link.outbound());
-            self.outputs.push_back(Output::Established { peer: name, connection, remote, local, outbound });
+        if let Some(Connected { remote, local, binding }) = link.connected {
+            let transport = if binding.is_some() { TransportKind::Quic } else { TransportKind::Tcp };
+            let outbound = link.outbound();
+            self.outputs.push_back(Output::Established { peer: name, transport, remote, local, outbound });
         }
         if !first {
             return;

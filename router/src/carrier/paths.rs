@@ -1,9 +1,8 @@
 //! The paths by which sleeve can reach one peer: straight, or through relays.
 //!
-//! | the peer | straight paths | paths through relays |
+//! | the peer | a straight path | paths through relays |
 //! |---|---|---|
-//! | in this site | UDP | while the straight one is silent |
-//! | a gateway of another site, and so is this router | UDP, and the tunnel | while both are silent |
+//! | in this site; or a gateway of another site, and so is this router | one | while the straight one is silent |
 //! | another one of another site | none | always two, through different gateways |
 //!
 //! The data half sends heartbeats on exactly the paths named here and reports which of them are answered.
@@ -60,7 +59,7 @@ impl Measured {
 /// The paths to one peer.
 #[derive(Clone, Debug)]
 pub(super) struct Paths {
-    /// In the order in which they are preferred: straight ones first.
+    /// In the order in which they are preferred: the straight one first.
     measured: Vec<Measured>,
     used: Option<Path>,
     /// Since when no heartbeat is answered, unless one is.
@@ -72,10 +71,10 @@ pub(super) struct Paths {
 }
 
 impl Paths {
-    /// Begins with the straight paths.
-    pub(super) fn new(straight: &[Path], now: Instant) -> Self {
+    /// Begins with the straight path, if there is one.
+    pub(super) fn new(has_straight: bool, now: Instant) -> Self {
         Self {
-            measured: straight.iter().copied().map(Measured::new).collect(),
+            measured: if has_straight { vec![Measured::new(Path::DIRECT)] } else { Vec::new() },
             used: None,
             since: now,
             searched: None,
@@ -86,11 +85,6 @@ impl Paths {
     /// The paths that heartbeats are to be sent on.
     pub(super) fn all(&self) -> Vec<Path> {
         self.measured.iter().map(|measured| measured.path).collect()
-    }
-
-    /// The paths among them that lead through no relay.
-    pub(super) fn straight(&self) -> Vec<Path> {
-        self.all().into_iter().filter(Path::is_direct).collect()
     }
 
     /// The path that frames take; `None` while none works.
@@ -118,7 +112,8 @@ impl Paths {
         self.measured.iter().all(|measured| measured.state == PathState::Trying)
     }
 
-    fn has_straight(&self) -> bool {
+    /// Whether one of the paths leads through no relay.
+    pub(super) fn has_straight(&self) -> bool {
         self.measured.first().is_some_and(|first| first.path.is_direct())
     }
 
@@ -230,8 +225,6 @@ mod tests {
 
     const UP: PathState = PathState::Up { rtt: Duration::from_micros(200), mtu: 1500, loss: 0 };
 
-    const DIRECT: &[Path] = &[Path::DIRECT];
-
     fn through(relay: u64) -> Path {
         Path::through(&[PeerName::from_u64(relay)]).unwrap()
     }
@@ -248,7 +241,7 @@ mod tests {
     #[test]
     fn relays_are_looked_for_when_the_straight_path_misses_a_heartbeat_and_used_when_it_is_down() {
         let start = Instant::now();
-        let mut paths = Paths::new(DIRECT, start);
+        let mut paths = Paths::new(true, start);
         paths.handle_path(Path::DIRECT, UP, start);
         assert_eq!((paths.used(), paths.deadline()), (Some(Path::DIRECT), None));
         paths.handle_path(Path::DIRECT, PathState::Suspect, start);
@@ -264,7 +257,7 @@ mod tests {
     #[test]
     fn the_straight_path_is_used_again_once_it_has_worked_for_a_while() {
         let start = Instant::now();
-        let mut paths = Paths::new(DIRECT, start);
+        let mut paths = Paths::new(true, start);
         offer(&mut paths, &[7]);
         paths.handle_path(through(7), UP, start);
         paths.handle_path(Path::DIRECT, UP, start);
@@ -276,7 +269,7 @@ mod tests {
     #[test]
     fn a_silent_relay_is_replaced() {
         let start = Instant::now();
-        let mut paths = Paths::new(DIRECT, start);
+        let mut paths = Paths::new(true, start);
         assert!(!paths.handle_timeout(start) && paths.handle_timeout(start + RELAY_DELAY));
         offer(&mut paths, &[7, 8]);
         paths.handle_path(through(7), PathState::Down, start);
@@ -288,7 +281,7 @@ mod tests {
     #[test]
     fn relays_that_were_tried_in_vain_come_again_only_after_all_others_but_then_at_once() {
         let start = Instant::now();
-        let mut paths = Paths::new(DIRECT, start);
+        let mut paths = Paths::new(true, start);
         let mut tried = Vec::new();
         for round in 1..=3 {
             assert!(paths.handle_timeout(start + round * SEARCH_INTERVAL));
@@ -299,23 +292,9 @@ mod tests {
     }
 
     #[test]
-    fn two_gateways_use_the_tunnel_while_udp_is_silent_and_look_for_relays_only_when_both_are() {
-        let start = Instant::now();
-        let mut paths = Paths::new(&[Path::DIRECT, Path::TUNNEL], start);
-        paths.handle_path(Path::DIRECT, UP, start);
-        paths.handle_path(Path::TUNNEL, UP, start);
-        assert_eq!((paths.used(), paths.deadline()), (Some(Path::DIRECT), None));
-        paths.handle_path(Path::DIRECT, PathState::Down, start);
-        assert_eq!((paths.used(), paths.deadline()), (Some(Path::TUNNEL), None));
-        assert!(!paths.is_relayed());
-        paths.handle_path(Path::TUNNEL, PathState::Suspect, start);
-        assert!(paths.handle_timeout(start));
-    }
-
-    #[test]
     fn a_distant_peer_has_two_paths_at_once_and_comes_back_to_the_first_when_that_has_lasted() {
         let start = Instant::now();
-        let mut paths = Paths::new(&[], start);
+        let mut paths = Paths::new(false, start);
         assert!(paths.handle_timeout(start), "without a straight path there is nothing to wait for");
         offer(&mut paths, &[7, 8, 9]);
         assert_eq!(paths.all(), [7, 8].map(through));

@@ -209,15 +209,6 @@ impl Peer {
         }
     }
 
-    /// The paths of sleeve that lead through no relay.
-    pub(super) fn straight_paths(&self) -> &'static [Path] {
-        match (self.facts.address, self.facts.other_site) {
-            (None, _) => &[],
-            (Some(_), false) => &[Path::DIRECT],
-            (Some(_), true) => &[Path::DIRECT, Path::TUNNEL],
-        }
-    }
-
     /// Whether nothing gets to it, although everything was tried.
     pub(super) fn is_unreached(&self) -> bool {
         let untried = self.probe.as_ref().is_some_and(|probe| probe.state() == State::Untried)

@@ -481,9 +481,6 @@ pub(super) struct Places {
     /// UDP port for VXLAN [default: port + 1]
     #[arg(long, value_name = "N", env = "WEFT_VXLAN_PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub vxlan_port: Option<u16>,
-    /// UDP port for links between sites, which only gateways open [default: port + 2]
-    #[arg(long, value_name = "N", env = "WEFT_QUIC_PORT", value_parser = clap::value_parser!(u16).range(1..))]
-    pub quic_port: Option<u16>,
 }
 
 /// The flags of `weft launch` as typed. `launch.rs` turns them into a `Config`.

@@ -67,7 +67,7 @@ fn text(lines: &[DoctorLine]) -> String {
 
 /// The checks that need no router.
 fn without_router(error: &ApiError, socket: &Path, places: &Places) -> Result<Vec<DoctorLine>, CliError> {
-    let ports = Ports::new(places.port, places.vxlan_port, places.quic_port)?;
+    let ports = Ports::new(places.port, places.vxlan_port)?;
     let mut lines = vec![
         DoctorLine::error(
             "router",
@@ -79,15 +79,8 @@ fn without_router(error: &ApiError, socket: &Path, places: &Places) -> Result<Ve
         state(&places.state_dir),
     ];
     lines.extend(
-        host::Places {
-            listen: None,
-            ports,
-            sleeve: true,
-            fastpath: false,
-            gateway: false,
-            taken: Default::default(),
-        }
-        .free_lines(),
+        host::Places { listen: None, ports, sleeve: true, fastpath: false, taken: Default::default() }
+            .free_lines(),
     );
     lines.push(host::clock_line());
     Ok(lines)

@@ -64,7 +64,7 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
     let config = Config {
         nickname: launch.nickname.map_or_else(host_name, Ok)?,
         listen: launch.listen.filter(|address| !address.is_unspecified()),
-        ports: Ports::new(places.port, places.vxlan_port, places.quic_port)?,
+        ports: Ports::new(places.port, places.vxlan_port)?,
         vni: launch.vni,
         secret: match (launch.secret_file, secret) {
             (Some(path), _) => Some(read_secret(&path)?),
@@ -104,6 +104,10 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
             "{peer}: only gateways have links over QUIC: add --gateway, or name the peer without quic://"
         );
         return Err(CliError::Usage(text));
+    }
+    if config.gateway && !config.sleeve {
+        let text = "a gateway carries frames between sites by sleeve: leave out --no-sleeve or --gateway";
+        return Err(CliError::Usage(text.to_owned()));
     }
     if config.direct.is_some() && !(config.fastpath && config.sleeve && config.range.is_some()) {
         let text = "--direct goes with fastpath, sleeve and a range: leave out --no-fastpath, --no-sleeve and '--range none'";
@@ -173,7 +177,7 @@ mod tests {
         let config = parse(&["--nickname", "host1"], None).unwrap();
         assert_eq!(config.nickname.as_str(), "host1");
         assert_eq!(config.listen, None);
-        assert_eq!(config.ports, Ports { mesh: 6783, vxlan: 6784, quic: 6785 });
+        assert_eq!(config.ports, Ports { mesh: 6783, vxlan: 6784 });
         assert_eq!(config.secret, None);
         assert_eq!(config.range.unwrap().to_string(), "10.32.0.0/12");
         assert_eq!(config.ipv6, None);
@@ -193,7 +197,7 @@ mod tests {
 
     #[test]
     fn every_flag_changes_its_setting() {
-        let flags = "--nickname h --listen 10.0.0.1 --port 7000 --vxlan-port 4789 --quic-port 4433 \
+        let flags = "--nickname h --listen 10.0.0.1 --port 7000 --vxlan-port 4789 \
             --trusted-subnets 10.0.0.0/8,fd00::1/64 --range none --init seed=a,b --no-fastpath --no-sleeve --operator OP \
             --capture pcap --threads 4 --mtu 1400 --no-dns --no-discovery --resume --site west --gateway --bridge br9 \
             --state-dir /s --socket /x.sock --metrics none --log weft=debug --log-format json \
@@ -202,7 +206,7 @@ mod tests {
         let config = parse(&flags.split_whitespace().collect::<Vec<_>>(), None).unwrap();
         assert_eq!(config.listen.unwrap().to_string(), "10.0.0.1");
         assert_eq!(config.operator, Some(Operator([9; 32])));
-        assert_eq!(config.ports, Ports { mesh: 7000, vxlan: 4789, quic: 4433 });
+        assert_eq!(config.ports, Ports { mesh: 7000, vxlan: 4789 });
         assert_eq!(config.trusted_subnets, ["10.0.0.0/8".parse().unwrap(), "fd00::/64".parse().unwrap()]);
         assert_eq!(config.range, None);
         assert_eq!(config.init.to_string(), "seed=a,b");
@@ -218,7 +222,7 @@ mod tests {
         assert_eq!(config.metrics, None);
         assert_eq!((config.log.as_str(), config.log_format), ("weft=debug", LogFormat::Json));
         let peers: Vec<String> = config.peers.iter().map(ToString::to_string).collect();
-        assert_eq!(peers, ["host2:6783", "[fd00::2]:7000", "quic://far:6785"]);
+        assert_eq!(peers, ["host2:6783", "[fd00::2]:7000", "quic://far:6783"]);
     }
 
     #[test]
@@ -240,7 +244,7 @@ mod tests {
         for (setting, value) in &words {
             assert!(!value.contains(['{', '(', '[']), "{setting}: {value}");
         }
-        assert_eq!(words["ports"], "mesh 6783, VXLAN 6784, QUIC 6785");
+        assert_eq!(words["ports"], "mesh 6783, VXLAN 6784");
         assert_eq!(words["direct"], "eth0");
         assert_eq!((words["init"].as_str(), words["trusted_subnets"].as_str()), ("seed=a,b", "10.0.0.0/8"));
     }
@@ -251,7 +255,7 @@ mod tests {
         assert_eq!(error.exit_code(), ExitCode::Usage);
         assert_eq!(
             error.to_string(),
-            "quic://far:6785: only gateways have links over QUIC: add --gateway, or name the peer without quic://"
+            "quic://far:6783: only gateways have links over QUIC: add --gateway, or name the peer without quic://"
         );
     }
 

@@ -143,7 +143,6 @@ mod tests {
             listen = "10.0.0.1"
             port = 7000
             vxlan-port = 4789
-            quic-port = 4433
             secret-file = "/etc/weft/secret"
             trusted-subnets = ["10.0.0.0/8", "fd00::/64"]
             range = "none"
@@ -170,10 +169,7 @@ mod tests {
         "#;
         let found = launch(file, "");
         assert_eq!(found.nickname.unwrap().as_str(), "web1");
-        assert_eq!(
-            (found.places.port, found.places.vxlan_port, found.places.quic_port),
-            (7000, Some(4789), Some(4433))
-        );
+        assert_eq!((found.places.port, found.places.vxlan_port), (7000, Some(4789)));
         assert_eq!((found.trusted_subnets.len(), found.peers.len()), (2, 2));
         assert_eq!(found.direct.map(|interface| interface.to_string()).as_deref(), Some("eth0"));
         assert!(found.no_fastpath && found.no_sleeve && found.no_discovery && found.resume && found.gateway);

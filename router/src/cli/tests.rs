@@ -171,7 +171,7 @@ fn a_settings_file_counts_for_every_command_and_its_mistakes_are_usage_errors() 
     let (code, text) = weft(&format!("{given} status"));
     assert!(code == ExitCode::NoRouter && text.contains("/no/such/dir/other.sock"), "{text}");
     let (code, text) = weft(&format!("launch --nickname h {given}"));
-    assert!(code == ExitCode::Usage && text.contains("quic://far:6785: only gateways"), "{text}");
+    assert!(code == ExitCode::Usage && text.contains("quic://far:6783: only gateways"), "{text}");
     std::fs::write(&file, "mtu = 1400\nnick-name = \"h\"\n").unwrap();
     let expected =
         format!("{}, line 2: there is no setting 'nick-name'; do you mean 'nickname'?", file.display());

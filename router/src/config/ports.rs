@@ -1,44 +1,40 @@
-//! The ports that a router listens on. VXLAN and QUIC follow the mesh port unless they are given.
+//! The ports that a router listens on.
 
 use super::ConfigError;
 
 /// The ports of a router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
-    /// TCP for the mesh, and UDP for sleeve.
+    /// TCP for the mesh, and UDP for sleeve and QUIC.
     pub mesh: u16,
     /// UDP for VXLAN.
     pub vxlan: u16,
-    /// UDP for QUIC.
-    pub quic: u16,
 }
 
 impl Ports {
-    /// Makes the ports from those given. By default, VXLAN uses the port after `mesh`, and QUIC the one after that.
+    /// Makes the ports from those given. By default, VXLAN uses the port after `mesh`.
     ///
     /// # Errors
     ///
-    /// When two are equal, or when a default would be above 65535.
-    pub fn new(mesh: u16, vxlan: Option<u16>, quic: Option<u16>) -> Result<Self, ConfigError> {
-        let after = |given: Option<u16>, distance: u16, name: &str| {
-            given.or_else(|| mesh.checked_add(distance)).ok_or_else(|| {
-                ConfigError(format!("--port {mesh} leaves no {name} port after it: give --{name}-port"))
-            })
-        };
-        let ports = Self { mesh, vxlan: after(vxlan, 1, "vxlan")?, quic: after(quic, 2, "quic")? };
-        let Self { mesh, vxlan, quic } = ports;
-        if mesh == vxlan || mesh == quic || vxlan == quic {
+    /// When the two are equal, or when the default would be above 65535.
+    pub fn new(mesh: u16, vxlan: Option<u16>) -> Result<Self, ConfigError> {
+        let Some(vxlan) = vxlan.or(mesh.checked_add(1)) else {
             return Err(ConfigError(format!(
-                "sleeve, VXLAN and QUIC need three UDP ports, not {mesh}, {vxlan} and {quic}"
+                "--port {mesh} leaves no vxlan port after it: give --vxlan-port"
+            )));
+        };
+        if mesh == vxlan {
+            return Err(ConfigError(format!(
+                "sleeve and VXLAN cannot both use UDP {mesh}: give another --vxlan-port"
             )));
         }
-        Ok(ports)
+        Ok(Self { mesh, vxlan })
     }
 }
 
 impl Default for Ports {
     fn default() -> Self {
-        Self { mesh: 6783, vxlan: 6784, quic: 6785 }
+        Self { mesh: 6783, vxlan: 6784 }
     }
 }
 
@@ -47,19 +43,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_follow_the_first() {
-        assert_eq!(Ports::new(6783, None, None).unwrap(), Ports::default());
-        assert_eq!(
-            Ports::new(7000, Some(4789), None).unwrap(),
-            Ports { mesh: 7000, vxlan: 4789, quic: 7002 }
-        );
-        assert_eq!(Ports::new(65535, Some(1), Some(2)).unwrap(), Ports { mesh: 65535, vxlan: 1, quic: 2 });
+    fn the_port_of_vxlan_follows_the_first_unless_it_is_given() {
+        assert_eq!(Ports::new(6783, None).unwrap(), Ports::default());
+        assert_eq!(Ports::new(65535, Some(1)).unwrap(), Ports { mesh: 65535, vxlan: 1 });
     }
 
     #[test]
     fn ports_that_cannot_be_are_refused() {
-        assert!(Ports::new(65534, None, None).is_err());
-        assert!(Ports::new(7000, Some(7000), None).is_err());
-        assert!(Ports::new(7000, Some(7002), None).is_err());
+        assert!(Ports::new(65535, None).is_err());
+        assert!(Ports::new(7000, Some(7000)).is_err());
     }
 }

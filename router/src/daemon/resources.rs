@@ -33,7 +33,9 @@ pub(super) struct HostResources {
     pub(super) fastpath: Fastpath,
     pub(super) transport: Transport,
     pub(super) servers: LocalServers,
-    /// The address of sleeve, with a spare port if its own is taken.
+    /// The sockets of sleeve and QUIC, until the data half takes them.
+    pub(super) udp: Option<Sockets>,
+    /// Their address, with a spare port if their own is taken.
     pub(super) listen: SocketAddr,
     pub(super) taken: TakenPorts,
     /// The containers' MTU.
@@ -69,20 +71,34 @@ impl HostResources {
             listen.set_ip(Ipv4Addr::LOCALHOST.into());
         }
         let spare = SocketAddr::new(listen.ip(), 0);
-        let quic = config.gateway.then_some(if taken.quic.is_some() { 0 } else { config.ports.quic });
-        let transport = listen_on(if taken.mesh.is_some() { spare } else { listen }, quic).await?;
+        let mut transport = listen_on(if taken.mesh.is_some() { spare } else { listen }).await?;
         if taken.mesh.is_some() {
             // No filter would keep containers away from a spare port.
             transport.stop_listening();
         }
         if taken.sleeve.is_some() {
-            listen.set_port(Sockets::bind(spare)?.port()?);
+            listen = spare;
         }
-        if config.sleeve {
-            // This only checks that the port is free. The data half binds it when the bridge exists.
-            Sockets::bind(listen).map(drop).with_context(|| format!("UDP {listen} cannot be bound"))?;
+        let udp = config.sleeve.then(|| Sockets::bind(listen));
+        let mut udp = udp.transpose().with_context(|| format!("UDP {listen} cannot be bound"))?;
+        if let Some(udp) = &mut udp {
+            listen.set_port(udp.port()?);
+            if config.gateway {
+                udp.start_quic(&mut transport).context("cannot start QUIC")?;
+            }
         }
-        Ok(Self { claim, fastpath, transport, servers, listen, taken, mtu, kernel_was_clean, has_containers })
+        Ok(Self {
+            claim,
+            fastpath,
+            transport,
+            servers,
+            udp,
+            listen,
+            taken,
+            mtu,
+            kernel_was_clean,
+            has_containers,
+        })
     }
 
     /// Refuses a new range that overlaps a route of the host, because packets would then go to the wrong network. `saved` is the
@@ -141,17 +157,14 @@ impl LocalServers {
     }
 }
 
-/// Listens for peers on all addresses of both families, or only on IPv4 where the host has no IPv6. Only gateways have a QUIC
-/// port.
-async fn listen_on(listen: SocketAddr, quic: Option<u16>) -> std::io::Result<Transport> {
-    let bind =
-        |ip| Transport::bind(SocketAddr::new(ip, listen.port()), quic.map(|port| SocketAddr::new(ip, port)));
+/// Listens for peers on all addresses of both families, or only on IPv4 where the host has no IPv6.
+async fn listen_on(listen: SocketAddr) -> std::io::Result<Transport> {
     if listen.ip().is_unspecified()
-        && let Ok(transport) = bind(Ipv6Addr::UNSPECIFIED.into()).await
+        && let Ok(transport) = Transport::bind((Ipv6Addr::UNSPECIFIED, listen.port()).into()).await
     {
         return Ok(transport);
     }
-    bind(listen.ip()).await
+    Transport::bind(listen).await
 }
 
 /// Returns the MTU of containers: the given one, or that of the network to the peers minus the VXLAN overhead. A VPN that

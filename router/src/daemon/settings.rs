@@ -64,7 +64,6 @@ pub(super) fn reserved_ports(config: &Config) -> Reserved {
     let mut mesh = vec![mesh_port(Protocol::Tcp, config.ports.mesh)];
     mesh.extend(config.sleeve.then_some(mesh_port(Protocol::Udp, config.ports.mesh)));
     mesh.extend(config.fastpath.then_some(mesh_port(Protocol::Udp, config.ports.vxlan)));
-    mesh.extend(config.gateway.then_some(mesh_port(Protocol::Udp, config.ports.quic)));
     let mut local = Vec::new();
     if let Some(metrics) = config.metrics {
         local.push(HostPort { protocol: Protocol::Tcp, address: Some(metrics.ip()), port: metrics.port() });
@@ -139,7 +138,7 @@ pub(super) fn node_config(
         operator: config.operator.map(|operator| operator.0),
         addresses: config.listen.map(|ip| SocketAddr::new(ip, config.ports.mesh)).into_iter().collect(),
         listen_port: config.ports.mesh,
-        gateway: config.gateway.then_some(config.ports.quic),
+        gateway: config.gateway.then_some(config.ports.mesh),
         discovery: config.discovery,
         targets,
         channels: BTreeSet::new(),

@@ -1,7 +1,10 @@
 //! What the control half tells the data half.
 
 use crate::sleeve::{keys::SessionKeys, packet::Destination, path::Path};
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 use weft_fastpath::MacAddr;
 use weft_gossip::PeerName;
 
@@ -44,6 +47,15 @@ pub enum Command {
         peer: PeerName,
         /// The paths; replaces what was said before.
         paths: Vec<Path>,
+        /// Whether the peer is in another site.
+        other_site: bool,
+    },
+    /// Datagrams to the peer must leave from a certain address of this host.
+    Source {
+        /// The peer.
+        peer: PeerName,
+        /// The address; `None` lets the kernel choose.
+        source: Option<IpAddr>,
     },
     /// Frames for the peer take this path. `None`: they are dropped and counted. While no peer has a path in use, the
     /// kernel hands over no frames at all, so `None` is right for a peer on fastpath.

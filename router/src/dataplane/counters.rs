@@ -78,8 +78,6 @@ pub struct ShellCounters {
     pub send_too_large: u64,
     /// Sends that failed otherwise.
     pub send_failed: u64,
-    /// Batches of datagrams from tunnels that were dropped because the threads were too slow.
-    pub tunnel_full: u64,
     /// Receive calls that failed.
     pub receive_failed: u64,
     /// Reports that were lost because the control half did not take them.
@@ -96,7 +94,6 @@ impl ShellCounters {
             send_full,
             send_too_large,
             send_failed,
-            tunnel_full,
             receive_failed,
             events_lost,
         } = other;
@@ -105,7 +102,6 @@ impl ShellCounters {
         self.send_full += send_full;
         self.send_too_large += send_too_large;
         self.send_failed += send_failed;
-        self.tunnel_full += tunnel_full;
         self.receive_failed += receive_failed;
         self.events_lost += events_lost;
     }

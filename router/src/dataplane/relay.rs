@@ -1,8 +1,8 @@
 //! A relay passes datagrams on exactly as they are, a whole batch at a time.
 
 use super::{Tally, sessions::Sessions};
-use crate::sleeve::{Refusal, crypt::Datagrams, hop::Hop, packet::RelayHeader};
-use std::time::Instant;
+use crate::sleeve::{Refusal, crypt::Datagrams, packet::RelayHeader};
+use std::{net::SocketAddr, time::Instant};
 
 /// Passes on the first datagram of a batch, and those after it that go the same way. Returns how many they were.
 ///
@@ -11,7 +11,7 @@ use std::time::Instant;
 pub(super) fn pass_on(
     sessions: &mut Sessions,
     header: &RelayHeader,
-    from: Hop,
+    from: SocketAddr,
     segment: usize,
     bytes: &[u8],
     now: Instant,

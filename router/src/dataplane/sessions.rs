@@ -5,12 +5,11 @@ use crate::{
     alarms::Alarms,
     sleeve::{
         Arrival, Refusal, Report, Session, SessionCounters,
-        hop::Hop,
         keys::{KeyLimits, SessionKeys},
         pack::Outbox,
         packet::{HEADER, Header},
         path::Path,
-        route::Addresses,
+        route::{Addresses, udp_overhead},
         seal::{Cipher, TAG},
     },
     switch::{distance::Way, offload::VnetHeader, verdict::DropReason},
@@ -100,9 +99,7 @@ impl Sessions {
         let (session, out) = self.touch(peer).ok_or(Refusal::UnknownIndex)?;
         let newest = session.accept(header, datagram.len(), arrival, out, now)?;
         // Only the newest datagram moves the address: an older one may have been held back and sent from elsewhere.
-        if let (true, Path::DIRECT, Hop::Udp(from)) = (newest, arrival.back, arrival.from)
-            && self.addresses.follow(peer, from)
-        {
+        if newest && arrival.back.is_direct() && self.addresses.follow(peer, arrival.from) {
             self.readdress(now);
         }
         Ok((peer, relays + HEADER..datagram.len() - TAG))
@@ -154,8 +151,7 @@ impl Sessions {
     }
 
     /// Forgets a session.
-    pub(super) fn end(&mut self, peer: PeerName, now: Instant) {
-        self.set_tunnelled(peer, false, now);
+    pub(super) fn end(&mut self, peer: PeerName) {
         if let Some(session) = self.all.remove(&peer) {
             for index in session.indices() {
                 self.indices.remove(&index);
@@ -165,10 +161,10 @@ impl Sessions {
     }
 
     /// Measures these paths to a peer.
-    pub(super) fn measure(&mut self, peer: PeerName, paths: Vec<Path>, now: Instant) {
+    pub(super) fn measure(&mut self, peer: PeerName, paths: Vec<Path>, other_site: bool, now: Instant) {
         self.begin(peer, now);
         if let Some(session) = self.all.get_mut(&peer) {
-            session.measure(paths, &self.addresses, now);
+            session.measure(paths, other_site, &self.addresses, now);
         }
         self.touch(peer);
     }
@@ -189,13 +185,6 @@ impl Sessions {
             session.use_path(path, &self.addresses, &mut self.outbox, now);
         }
         self.touch(peer);
-        self.set_tunnelled(peer, path == Some(Path::TUNNEL), now);
-    }
-
-    fn set_tunnelled(&mut self, peer: PeerName, tunnelled: bool, now: Instant) {
-        if self.addresses.set_tunnelled(peer, tunnelled) {
-            self.readdress(now);
-        }
     }
 
     /// The control half knows an address, or no longer knows one.
@@ -206,8 +195,8 @@ impl Sessions {
     }
 
     /// This hop does not take datagrams of `length` bytes.
-    pub(super) fn refused(&mut self, to: Hop, length: usize, now: Instant) {
-        let size = u16::try_from(length).unwrap_or(u16::MAX).saturating_add(to.overhead());
+    pub(super) fn refused(&mut self, to: SocketAddr, length: usize, now: Instant) {
+        let size = u16::try_from(length).unwrap_or(u16::MAX).saturating_add(udp_overhead(to));
         for (peer, session) in &mut self.all {
             session.refused(to, size, now);
             self.alarms.set(*peer, session.deadline());

@@ -10,14 +10,13 @@
 //! peers, and it does itself what follows from its input, so the frames of a flow keep their order. There is one data half,
 //! and the threads take turns with it. Reading, encrypting and writing take longer, and these they do side by side.
 //!
-//! The first thread (`first.rs`) also takes the commands of the control half and what comes through tunnels, watches the
+//! The first thread (`first.rs`) also takes the commands of the control half, watches the
 //! clock, and reports. Reports go into a bounded channel; what does not fit waits here, in a bounded queue. Handshake
 //! messages get only half of the channel, so that a flood of them never delays a report.
 //!
 //! The capture interface may vanish and come back. It is opened again, and the sessions live on meanwhile.
 
 mod first;
-mod tunnels;
 mod worker;
 
 use super::{
@@ -32,19 +31,17 @@ use first::FirstThread;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::{
     io,
-    net::SocketAddr,
     num::NonZero,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
-        mpsc::{Sender, SyncSender, channel},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+        mpsc::{Sender, channel},
     },
     thread::JoinHandle,
     time::Instant,
 };
 use tokio::sync::mpsc;
-use tunnels::{Arrived, Tunnels};
-use weft_gossip::{PeerName, io::Tunnel};
+use weft_gossip::PeerName;
 use worker::Worker;
 
 /// Commands that may wait: several for each of ten thousand peers.
@@ -62,8 +59,6 @@ pub struct DataplaneConfig {
     pub me: PeerName,
     /// Its public Noise key.
     pub noise_key: [u8; 32],
-    /// UDP address of the sleeve; unspecified for all addresses of both families.
-    pub listen: SocketAddr,
     /// The capture end of the sleeve port.
     pub interface: String,
     /// MTU of the containers, and of that interface.
@@ -77,8 +72,6 @@ pub struct DataplaneConfig {
 /// The running data half; it ends when this is dropped.
 pub struct DataplaneHandle {
     commands: Sender<Command>,
-    /// Where tunnels put what arrives.
-    arrived: SyncSender<Arrived>,
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
     port: u16,
@@ -88,11 +81,8 @@ pub struct DataplaneHandle {
 /// What the threads share.
 struct Shared {
     machine: Mutex<Machine>,
-    tunnels: Tunnels,
     /// How many commands wait.
     waiting: AtomicUsize,
-    /// Batches from tunnels for which there was no room.
-    tunnel_full: AtomicU64,
     /// Wakes each of the threads.
     wakes: Vec<EventFd>,
     stop: AtomicBool,
@@ -161,13 +151,6 @@ impl DataplaneHandle {
         Ok(())
     }
 
-    /// Exchanges datagrams with a peer through this tunnel, too.
-    pub fn open_tunnel(&self, peer: PeerName, tunnel: &Tunnel) {
-        self.shared.tunnels.open(peer, tunnel.clone());
-        let reading = tunnels::read(peer, tunnel.clone(), self.arrived.clone(), Arc::clone(&self.shared));
-        tunnel.spawn(reading);
-    }
-
     /// The UDP port of the sleeve.
     pub fn port(&self) -> u16 {
         self.port
@@ -188,14 +171,18 @@ impl Drop for DataplaneHandle {
     }
 }
 
-/// Binds the sockets, opens the captures and starts the threads. The channel closes when the data half ends.
+/// Opens the captures and starts the threads. The channel closes when the data half ends.
 ///
 /// # Errors
 /// When a socket cannot be bound or the capture cannot be opened. An interface that is not there yet is waited for.
-pub fn spawn(config: DataplaneConfig, events: mpsc::Sender<Event>) -> io::Result<DataplaneHandle> {
+pub fn spawn(
+    config: DataplaneConfig,
+    sockets: Sockets,
+    events: mpsc::Sender<Event>,
+) -> io::Result<DataplaneHandle> {
     let kind = config.capture.resolve();
     let count = usize::from(config.threads.get()).min(kind.most());
-    let mut sockets = vec![Sockets::bind(config.listen)?];
+    let mut sockets = vec![sockets];
     for _ in 1..count {
         sockets.push(sockets[0].share()?);
     }
@@ -205,25 +192,22 @@ pub fn spawn(config: DataplaneConfig, events: mpsc::Sender<Event>) -> io::Result
     let eventfd = |_| EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC);
     let shared = Arc::new(Shared {
         machine: Mutex::new(Machine { data, counters, wakes_at: None, capture_lost: None }),
-        tunnels: Tunnels::default(),
         waiting: AtomicUsize::new(0),
-        tunnel_full: AtomicU64::new(0),
         wakes: (0..count).map(eventfd).collect::<nix::Result<_>>()?,
         stop: AtomicBool::new(false),
     });
     let (commands, inbox) = channel();
-    let (arrived, from_tunnels) = tunnels::queue();
     let sockets = sockets.into_iter().enumerate();
     let mut workers: Vec<Worker> =
         sockets.map(|(number, sockets)| Worker::new(number, Arc::clone(&shared), sockets)).collect();
     let worker = workers.remove(0);
     let (captures, inboxes): (Vec<_>, Vec<_>) = workers.iter().map(|_| channel()).unzip();
-    let mut first = FirstThread::new(worker, captures, config, kind, inbox, from_tunnels, events);
+    let mut first = FirstThread::new(worker, captures, config, kind, inbox, events);
     match first.open_captures() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         opened => opened?,
     }
-    let mut handle = DataplaneHandle { commands, arrived, shared, threads: Vec::new(), port, capture: kind };
+    let mut handle = DataplaneHandle { commands, shared, threads: Vec::new(), port, capture: kind };
     let thread = || std::thread::Builder::new().name("weft-data".into()).stack_size(STACK);
     handle.threads.push(thread().spawn(move || first.run())?);
     for (worker, captures) in workers.into_iter().zip(inboxes) {

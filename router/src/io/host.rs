@@ -28,8 +28,6 @@ pub struct Places {
     pub sleeve: bool,
     /// Whether the kernel uses the VXLAN port.
     pub fastpath: bool,
-    /// Whether this is a gateway, which uses the QUIC port.
-    pub gateway: bool,
     /// The ports that the router has to do without.
     pub taken: TakenPorts,
 }
@@ -38,9 +36,9 @@ impl Places {
     /// Checks the ports when no router is running: all should be free.
     #[must_use]
     pub fn free_lines(&self) -> Vec<DoctorLine> {
-        let Ports { mesh, vxlan, quic } = self.ports;
+        let Ports { mesh, vxlan } = self.ports;
         let mut lines = vec![free("TCP", mesh, self.tcp(mesh))];
-        lines.extend([mesh, vxlan, quic].map(|port| free("UDP", port, self.udp(port))));
+        lines.extend([mesh, vxlan].map(|port| free("UDP", port, self.udp(port))));
         lines
     }
 
@@ -50,7 +48,7 @@ impl Places {
         if self.taken != TakenPorts::default() {
             return Vec::new(); // They are among the problems of the host.
         }
-        let Ports { mesh, vxlan, quic } = self.ports;
+        let Ports { mesh, vxlan } = self.ports;
         let mut lines = vec![held("TCP", mesh, self.tcp(mesh))];
         if self.sleeve {
             lines.push(held("UDP", mesh, self.udp(mesh)));
@@ -58,9 +56,6 @@ impl Places {
         // The kernel task reports the VXLAN port when it makes the device.
         if !self.fastpath {
             lines.push(free("UDP", vxlan, self.udp(vxlan)));
-        }
-        if self.gateway {
-            lines.push(held("UDP", quic, self.udp(quic)));
         }
         lines
     }
@@ -189,23 +184,16 @@ mod tests {
     fn a_port_is_reported_as_free_or_in_use() {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = socket.local_addr().unwrap().port();
-        let ports = Ports { mesh: port, vxlan: port, quic: port };
+        let ports = Ports { mesh: port, vxlan: port };
         let listen = Some(Ipv4Addr::LOCALHOST.into());
-        let places = Places {
-            listen,
-            ports,
-            sleeve: true,
-            fastpath: true,
-            gateway: true,
-            taken: TakenPorts::default(),
-        };
+        let places = Places { listen, ports, sleeve: true, fastpath: true, taken: TakenPorts::default() };
         let taken = places.udp(port);
         assert_eq!(held("UDP", port, taken).message, format!("UDP {port} is used by this router"));
         let line = free("UDP", port, places.udp(port));
         assert!(line.ok && line.severity == Severity::Warning, "{line:?}");
         assert!(!held("UDP", port, Ok(())).ok);
         assert_eq!(free("UDP", port, Ok(())).severity, Severity::Info);
-        assert_eq!((places.held_lines().len(), places.free_lines().len()), (3, 4));
+        assert_eq!((places.held_lines().len(), places.free_lines().len()), (2, 3));
     }
 
     #[test]

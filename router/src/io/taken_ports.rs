@@ -1,7 +1,7 @@
 //! Ports of the router that another program has taken. They need no privilege, so any user can do that during a restart.
 //!
 //! A first launch is refused then. A router that has run here before serves its containers without these ports: it dials its
-//! peers, and uses spare UDP ports. When one of them is free again, the router starts anew. The same holds while the
+//! peers, and uses a spare UDP port. When one of them is free again, the router starts anew. The same holds while the
 //! host lacks the address of `--listen`.
 
 use std::io::{self, ErrorKind};
@@ -21,10 +21,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 pub struct TakenPorts {
     /// TCP for the mesh.
     pub mesh: Option<SocketAddr>,
-    /// UDP for sleeve.
+    /// UDP for sleeve and QUIC.
     pub sleeve: Option<SocketAddr>,
-    /// UDP for QUIC.
-    pub quic: Option<SocketAddr>,
     /// TCP for the metrics.
     pub metrics: Option<SocketAddr>,
 }
@@ -37,7 +35,6 @@ impl TakenPorts {
         let needed = Self {
             mesh: Some(at(config.ports.mesh)),
             sleeve: config.sleeve.then_some(at(config.ports.mesh)),
-            quic: config.gateway.then_some(at(config.ports.quic)),
             metrics: config.metrics,
         };
         needed.still_taken()
@@ -47,7 +44,6 @@ impl TakenPorts {
         Self {
             mesh: self.mesh.filter(|address| is_unavailable(TcpListener::bind(address))),
             sleeve: self.sleeve.filter(|address| is_unavailable(Sockets::bind(*address))),
-            quic: self.quic.filter(|address| is_unavailable(UdpSocket::bind(address))),
             metrics: self.metrics.filter(|address| is_unavailable(TcpListener::bind(address))),
         }
     }
@@ -77,7 +73,6 @@ impl TakenPorts {
         let all = [
             (self.mesh, "TCP", "peers cannot dial this router"),
             (self.sleeve, "UDP", "encrypted frames use a spare port"),
-            (self.quic, "UDP", "other sites cannot dial this gateway"),
             (self.metrics, "TCP", "there are no metrics"),
         ];
         let mut problems = Vec::new();

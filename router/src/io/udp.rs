@@ -2,15 +2,18 @@
 //!
 //! There are two sockets when every address is listened on (one for each family), else one. A datagram that cannot be
 //! sent is dropped and counted, whatever the reason: whoever needs it repeats it.
+//!
+//! On a gateway, QUIC uses the same sockets. Its datagrams are sorted out here, when they are read.
 
 use crate::dataplane::ShellCounters;
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, setsockopt, sockopt};
 use quinn_udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use std::{
     io::{self, IoSliceMut},
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     os::fd::{AsFd, AsRawFd, BorrowedFd},
 };
+use weft_gossip::io::{QuicInbox, Transport, is_quic};
 
 const RECEIVE_BUFFER: usize = 16 << 20;
 const SEND_BUFFER: usize = 4 << 20;
@@ -32,6 +35,8 @@ pub struct Socket {
 pub struct Sockets {
     sockets: Vec<Socket>,
     buffers: Vec<Box<[u8]>>,
+    /// Only a gateway has it.
+    quic: Option<QuicInbox>,
 }
 
 /// What became of a send.
@@ -61,7 +66,7 @@ impl Sockets {
         } else {
             sockets.push(Socket::bind(listen, false)?);
         }
-        Ok(Self::new(sockets))
+        Ok(Self::new(sockets, None))
     }
 
     /// More sockets on the same port, for another thread. The kernel spreads what arrives over all of them; datagrams from one
@@ -75,11 +80,21 @@ impl Sockets {
             setsockopt(&socket.socket, sockopt::ReusePort, &true)?;
             Socket::bind(socket.socket.local_addr()?, true)
         };
-        Ok(Self::new(self.sockets.iter().map(beside).collect::<io::Result<_>>()?))
+        Ok(Self::new(self.sockets.iter().map(beside).collect::<io::Result<_>>()?, self.quic.clone()))
     }
 
-    fn new(sockets: Vec<Socket>) -> Self {
-        Self { sockets, buffers: (0..RUNS).map(|_| vec![0; RUN].into()).collect() }
+    /// Lets the transport of the mesh speak QUIC on these sockets.
+    ///
+    /// # Errors
+    /// When QUIC cannot be started.
+    pub fn start_quic(&mut self, transport: &mut Transport) -> io::Result<()> {
+        let copies = self.sockets.iter().map(|socket| socket.socket.try_clone());
+        self.quic = Some(transport.start_quic(copies.collect::<io::Result<_>>()?)?);
+        Ok(())
+    }
+
+    fn new(sockets: Vec<Socket>, quic: Option<QuicInbox>) -> Self {
+        Self { sockets, quic, buffers: (0..RUNS).map(|_| vec![0; RUN].into()).collect() }
     }
 
     /// The port that is listened on.
@@ -98,7 +113,7 @@ impl Sockets {
     /// Reads once from every socket that is `ready`. Afterwards, only sockets that may have more are still marked as ready.
     pub fn receive(&mut self, ready: &mut [bool; 2], take: Take<'_>, counters: &mut ShellCounters) {
         for (socket, ready) in self.sockets.iter().zip(ready).filter(|(_, ready)| **ready) {
-            *ready = match socket.receive(&mut self.buffers, take) {
+            *ready = match socket.receive(&mut self.buffers, self.quic.as_ref(), take) {
                 Ok(runs) => runs == RUNS,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
                 Err(_) => {
@@ -109,8 +124,15 @@ impl Sockets {
         }
     }
 
-    /// Sends datagrams of `segment` bytes each.
-    pub fn send(&self, to: SocketAddr, segment: usize, bytes: &[u8], counters: &mut ShellCounters) -> Sent {
+    /// Sends datagrams of `segment` bytes each. Without a `source`, the kernel chooses the address that they leave from.
+    pub fn send(
+        &self,
+        source: Option<IpAddr>,
+        to: SocketAddr,
+        segment: usize,
+        bytes: &[u8],
+        counters: &mut ShellCounters,
+    ) -> Sent {
         // Port 0 would be answered by EINVAL, which quinn-udp takes for a lack of segmentation.
         let family = |socket: &&Socket| socket.ipv4 == to.is_ipv4() && to.port() != 0;
         let Some(socket) = self.sockets.iter().find(family) else {
@@ -120,12 +142,12 @@ impl Sockets {
         let at_once = socket.state.max_gso_segments().max(1) * segment.max(1);
         let mut sent = Sent::Done;
         for run in bytes.chunks(at_once) {
-            match socket.send(to, segment, run) {
+            match socket.send(source, to, segment, run) {
                 Ok(()) => {}
                 // The interface cannot segment after all: quinn-udp has noted it, so try one at a time.
                 Err(_) if run.len() > segment && socket.state.max_gso_segments() == 1 => {
                     for datagram in run.chunks(segment) {
-                        sent = sent.max(settle(socket.send(to, segment, datagram), counters));
+                        sent = sent.max(settle(socket.send(source, to, segment, datagram), counters));
                     }
                 }
                 failed @ Err(_) => sent = sent.max(settle(failed, counters)),
@@ -178,13 +200,18 @@ impl Socket {
         Ok(Self { socket, state, ipv4: address.is_ipv4() })
     }
 
-    fn send(&self, to: SocketAddr, segment: usize, bytes: &[u8]) -> io::Result<()> {
+    fn send(&self, source: Option<IpAddr>, to: SocketAddr, segment: usize, bytes: &[u8]) -> io::Result<()> {
         let segment_size = (bytes.len() > segment).then_some(segment);
-        let transmit = Transmit { destination: to, ecn: None, contents: bytes, segment_size, src_ip: None };
+        let transmit = Transmit { destination: to, ecn: None, contents: bytes, segment_size, src_ip: source };
         self.state.try_send(UdpSockRef::from(&self.socket), &transmit)
     }
 
-    fn receive(&self, buffers: &mut [Box<[u8]>], take: Take<'_>) -> io::Result<usize> {
+    fn receive(
+        &self,
+        buffers: &mut [Box<[u8]>],
+        quic: Option<&QuicInbox>,
+        take: Take<'_>,
+    ) -> io::Result<usize> {
         let mut metas = [RecvMeta::default(); RUNS];
         let mut rest = buffers.iter_mut();
         let mut slices: [IoSliceMut<'_>; RUNS] =
@@ -192,7 +219,19 @@ impl Socket {
         let runs = self.state.recv(UdpSockRef::from(&self.socket), &mut slices, &mut metas)?;
         for (meta, buffer) in metas[..runs].iter().zip(buffers) {
             // An empty datagram is one, too: whoever refuses it counts it.
-            take(meta.addr, meta.stride.max(1), &mut buffer[..meta.len]);
+            let (segment, run) = (meta.stride.max(1), &mut buffer[..meta.len]);
+            let Some(quic) = quic.filter(|_| run.chunks(segment).any(is_quic)) else {
+                take(meta.addr, segment, run);
+                continue;
+            };
+            // The kernel joins the datagrams of one sender, whichever protocol they belong to.
+            for datagram in run.chunks_mut(segment) {
+                if is_quic(datagram) {
+                    quic.deliver(meta.addr, meta.dst_ip, datagram);
+                } else {
+                    take(meta.addr, segment, datagram);
+                }
+            }
         }
         Ok(runs)
     }
@@ -218,6 +257,19 @@ mod tests {
         }
         assert_eq!(taken, [&b"first"[..], b"", b"last"]);
         assert_eq!(counters.receive_failed, 0);
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn datagrams_of_quic_are_sorted_out_of_a_run() {
+        let listen = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0);
+        let (mut sockets, mut transport) =
+            (Sockets::bind(listen).unwrap(), Transport::bind(listen).await.unwrap());
+        sockets.start_quic(&mut transport).unwrap();
+        let (to, mut counters) = (transport.quic_addr().unwrap(), ShellCounters::default());
+        sockets.send(None, to, 2, &[0x24, 1, 0x41, 2, 0x25, 3, 0xc0], &mut counters);
+        let mut taken = Vec::new();
+        sockets.receive(&mut [true, false], &mut |_, _, bytes| taken.extend_from_slice(bytes), &mut counters);
+        assert_eq!(taken, [0x24, 1, 0x25, 3]);
     }
 
     #[test]

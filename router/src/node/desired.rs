@@ -226,7 +226,7 @@ impl DesiredKernel {
         let Tunnel { ports, listen, vni, .. } = self.tunnel;
         let mut filter = Filter::new(ports.vxlan);
         filter.mesh_tcp.insert(ports.mesh);
-        filter.mesh_udp.extend([ports.mesh, ports.vxlan, ports.quic]);
+        filter.mesh_udp.extend([ports.mesh, ports.vxlan]);
         filter.sources = weft_fastpath::sources(self.remotes.values(), &self.inherited);
         filter.destination = listen;
         filter.vxlan_port = filter.vxlan_port.filter(|_| vni.is_some());

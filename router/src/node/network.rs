@@ -21,7 +21,7 @@ use weft_api::ApiError;
 use weft_fastpath::{MacAddr, Remote};
 use weft_gossip::{
     ChannelName, ConnectionState, ConnectionView, DeliverKind, Endpoint, Input, Mesh, PeerName, Record,
-    Target,
+    Target, TransportKind,
 };
 
 use super::Output;
@@ -170,9 +170,13 @@ impl Network {
             Mesh::Dial { .. } | Mesh::Send { .. } | Mesh::Close { .. } => {
                 self.events.push_back(Event::Do(Output::Transport(output)));
             }
-            Mesh::Established { peer, connection, remote, local, .. } => {
+            Mesh::Established { peer, transport, remote, local, outbound } => {
+                // Frames take the same way as QUIC, through whatever NAT is in between.
+                let is_quic = transport == TransportKind::Quic;
+                self.distribution.set_quic_port(peer, is_quic.then_some(remote.port()));
                 if self.settings.gateway {
-                    self.events.push_back(Event::Do(Output::OpenTunnel { peer, connection }));
+                    let source = local.filter(|_| is_quic && !outbound).map(|local| local.ip());
+                    self.events.push_back(Event::Do(Output::Data(Command::Source { peer, source })));
                 }
                 tracing::info!(%peer, nickname = self.nickname(peer), %remote, "session established");
                 self.our_addresses.extend(local.map(|local| (peer, local.ip())));
@@ -267,6 +271,7 @@ impl Network {
         tracing::info!(%peer, "peer removed");
         self.carriers.remove_peer(peer);
         self.our_addresses.remove(&peer);
+        self.distribution.set_quic_port(peer, None);
         self.distribution.mark_changed(peer);
         self.locate(peer, BTreeMap::new(), now);
         self.events.extend([Event::Removed(peer), Event::Changed]);

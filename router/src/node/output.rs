@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use weft_api::{ApiError, DoctorLine, Report, Response};
 
 use weft_fastpath::{ContainerLink, MacAddr};
-use weft_gossip::{ConnectionId, PeerName};
+use weft_gossip::PeerName;
 
 use super::wishes::{Outcome, Wish};
 use crate::carrier::{Size, Way};
@@ -23,13 +23,6 @@ pub enum Output {
     Transport(weft_gossip::Output),
     /// Send this command to the data half.
     Data(Command),
-    /// If this is a QUIC connection, let the data half exchange datagrams with the peer through it.
-    OpenTunnel {
-        /// The peer at its other end.
-        peer: PeerName,
-        /// The connection.
-        connection: ConnectionId,
-    },
     /// Write the state to disk and report with [`super::Node::handle_persisted`].
     Persist,
     /// Bring the kernel to this state, keep it there, and report [`KernelReport::Applied`].

@@ -1,10 +1,10 @@
 //! What a session counts, and what it knows of its paths.
 
 use super::{
-    hop::Hop,
     path::{Path, PathState},
     seal::Suite,
 };
+use std::net::SocketAddr;
 
 /// What one session did since it began.
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize)]
@@ -40,7 +40,7 @@ pub struct PathCounters {
     #[serde(flatten)]
     pub state: PathState,
     /// Its first hop.
-    pub to: Option<Hop>,
+    pub to: Option<SocketAddr>,
     /// Heartbeats that stayed unanswered.
     pub misses: u64,
     /// How often it turned out to take less than before.

@@ -10,17 +10,17 @@
 
 use super::{
     Refusal,
-    hop::Hop,
     packet::{HEADER, Header, Kind, RelayHeader},
     seal::{Cipher, TAG},
 };
+use std::net::SocketAddr;
 use weft_gossip::PeerName;
 
 /// Datagrams for one hop, to be sent in one call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Datagrams {
     /// Where to.
-    pub to: Hop,
+    pub to: SocketAddr,
     /// Bytes of each datagram; the last may be shorter.
     pub segment: usize,
     /// The datagrams, one behind the other.
@@ -38,6 +38,11 @@ impl Batch {
     /// Datagrams with room for their tags, to be encrypted with this key behind so many bytes of relay header.
     pub fn new(datagrams: Datagrams, cipher: Cipher, relays: usize) -> Self {
         Self { datagrams, key: Some((cipher, relays)) }
+    }
+
+    /// Where the datagrams go.
+    pub fn to(&self) -> SocketAddr {
+        self.datagrams.to
     }
 
     /// Encrypts the datagrams.
@@ -61,7 +66,7 @@ impl From<Datagrams> for Batch {
 /// Datagrams that came from one hop, and the keys for them.
 pub struct Sealed<'a> {
     me: PeerName,
-    from: Hop,
+    from: SocketAddr,
     segment: usize,
     bytes: &'a mut [u8],
     /// The keys by their index. Mostly there is one.
@@ -71,7 +76,7 @@ pub struct Sealed<'a> {
 /// The same, after those that hold data for this router were decrypted.
 pub struct Opened<'a> {
     /// The last hop.
-    pub from: Hop,
+    pub from: SocketAddr,
     /// Bytes of each datagram; the last may be shorter.
     pub segment: usize,
     /// The datagrams, one behind the other.
@@ -84,7 +89,7 @@ impl<'a> Sealed<'a> {
     /// Takes what came from one hop to `me`, as the kernel joins it, and looks up the keys.
     pub fn new(
         me: PeerName,
-        from: Hop,
+        from: SocketAddr,
         segment: usize,
         bytes: &'a mut [u8],
         key: impl Fn(u32) -> Option<Cipher>,

@@ -3,8 +3,11 @@
 //! A peer that is flooded with frames loses some datagrams, and heartbeats among them. So after every 32 datagrams on
 //! the path of the last heartbeat, that heartbeat is answered again, but not more often than every 100 ms.
 
-use super::{hop::Hop, path::Path, piece::Heartbeat};
-use std::time::{Duration, Instant};
+use super::{path::Path, piece::Heartbeat};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 /// Datagrams between two echoes of the same heartbeat.
 const AFTER: u32 = 32;
@@ -15,7 +18,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
     /// The last hop.
-    pub from: Hop,
+    pub from: SocketAddr,
     /// The way back to the sender.
     pub back: Path,
 }

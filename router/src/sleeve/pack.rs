@@ -160,7 +160,6 @@ pub fn send_alone(keys: &mut Keys, route: &Route, control: Control, length: usiz
 mod tests {
     use super::*;
     use crate::sleeve::{
-        hop::Hop,
         keys::{KeyLimits, SessionKeys},
         packet::Header,
         piece::FrameHead,
@@ -182,7 +181,7 @@ mod tests {
             sizes in proptest::collection::vec(prop_oneof![1_usize..1400, Just(1400), Just(9000)], 1..300),
             relays in prop_oneof![Just(0_usize), Just(26)],
         ) {
-            let route = Route { to: Hop::Udp("10.0.0.1:1".parse().unwrap()), relays: vec![7; relays] };
+            let route = Route { to: "10.0.0.1:1".parse().unwrap(), relays: vec![7; relays] };
             let (mut keys, mut packer, mut out) = (keys(), Packer::default(), Outbox::default());
             let mut expected = Vec::new();
             for (number, size) in sizes.iter().enumerate() {

@@ -15,15 +15,14 @@
 //! ```
 //!
 //! High half of the first byte: 2, the version of this format. Low half: the kind. Kinds 1 to 4 are those of
-//! WireGuard: initiation, response, cookie (`handshake/message.rs`) and data.
+//! WireGuard: initiation, response, cookie (`handshake/message.rs`) and data. The bit 0x40 must never be set: it marks the
+//! datagrams of QUIC, which arrive at the same port.
 //!
 //! Everything in front of the encrypted pieces is authenticated, the names of the relays included. A relay changes
 //! nothing, not even a hop count: it finds its own name, and the names beside it are the hops before and after it.
 
-use super::{
-    hop::Hop,
-    path::{MAX_RELAYS, Path},
-};
+use super::path::{MAX_RELAYS, Path};
+use std::net::SocketAddr;
 use weft_gossip::PeerName;
 
 /// Bytes of the header of a data datagram.
@@ -53,7 +52,7 @@ pub enum Destination {
     /// To the peer, on this path.
     Peer(PeerName, Path),
     /// To whoever is there.
-    Hop(Hop),
+    Address(SocketAddr),
 }
 
 /// The header of a data datagram.

@@ -14,8 +14,6 @@ pub struct Path {
     /// Places without a relay hold the name 0.
     relays: [PeerName; MAX_RELAYS],
     length: u8,
-    /// Whether it is [`Path::TUNNEL`].
-    tunnel: bool,
 }
 
 /// The path would have more than [`MAX_RELAYS`] relays, or one of them twice.
@@ -25,10 +23,7 @@ pub struct InvalidPath;
 
 impl Path {
     /// Straight to the peer's sleeve port.
-    pub const DIRECT: Self = Self { relays: [PeerName::from_u64(0); MAX_RELAYS], length: 0, tunnel: false };
-
-    /// Straight to a gateway of another site, in the QUIC connection with it.
-    pub const TUNNEL: Self = Self { tunnel: true, ..Self::DIRECT };
+    pub const DIRECT: Self = Self { relays: [PeerName::from_u64(0); MAX_RELAYS], length: 0 };
 
     /// The path through these relays.
     ///
@@ -90,7 +85,7 @@ impl Default for Path {
 impl fmt::Display for Path {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some((first, rest)) = self.relays().split_first() else {
-            return f.write_str(if self.tunnel { "tunnel" } else { "direct" });
+            return f.write_str("direct");
         };
         write!(f, "through {first}")?;
         rest.iter().try_for_each(|relay| write!(f, ", {relay}"))

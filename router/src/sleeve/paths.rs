@@ -5,7 +5,6 @@ mod measured;
 pub use measured::MeasuredPath;
 
 use super::{
-    hop::Hop,
     keys::Keys,
     liveness::Stage,
     pack::Outbox,
@@ -13,7 +12,10 @@ use super::{
     piece::{Control, Heartbeat, Probe},
     route::{Addresses, Route},
 };
-use std::time::{Duration, Instant};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 use weft_gossip::PeerName;
 
 /// All measured paths to one peer.
@@ -78,11 +80,6 @@ impl Paths {
         changed
     }
 
-    /// Whether the peer is in another site: only there is a tunnel measured, or no direct path at all.
-    pub fn lead_to_other_site(&self) -> bool {
-        self.measured.contains(&Path::TUNNEL) || !self.measured.contains(&Path::DIRECT)
-    }
-
     /// The path in use.
     pub fn used(&self) -> Option<Path> {
         self.used
@@ -134,7 +131,7 @@ impl Paths {
     }
 
     /// An IP packet of this size to this hop was refused as too large.
-    pub fn refused(&mut self, to: Hop, size: u16, now: Instant) {
+    pub fn refused(&mut self, to: SocketAddr, size: u16, now: Instant) {
         let leads_there =
             |known: &&mut MeasuredPath| known.route.as_ref().is_some_and(|route| route.to == to);
         self.all.iter_mut().filter(leads_there).for_each(|known| known.mtu.refused(size, now));

@@ -118,35 +118,11 @@ impl Weft {
 }
 
 /// Two sites with a gateway in each, which is also where the container is.
-pub(super) struct Gateways {
-    description: Description,
-    /// Whether the port for datagrams over UDP is open; without it they go through the QUIC connection.
-    udp: bool,
-}
-
-/// Over UDP, and through QUIC.
-pub(super) const GATEWAYS: [Gateways; 2] = [
-    Gateways {
-        description: Description {
-            name: "sites",
-            role: Role::Gateway,
-            about: "weft, a gateway in each of two sites, UDP",
-        },
-        udp: true,
-    },
-    Gateways {
-        description: Description {
-            name: "sites-quic",
-            role: Role::Gateway,
-            about: "weft, a gateway in each of two sites, only the QUIC port open",
-        },
-        udp: false,
-    },
-];
+pub(super) struct Gateways;
 
 impl System for Gateways {
     fn description(&self) -> Description {
-        self.description.clone()
+        Description { name: "sites", role: Role::Gateway, about: "weft, a gateway in each of two sites" }
     }
 
     fn version(&self) -> Option<String> {
@@ -154,15 +130,12 @@ impl System for Gateways {
     }
 
     fn goes_far(&self) -> bool {
-        self.udp
+        true
     }
 
     fn up(&self, _fabric: &Fabric, mut stage: Stage) -> Result<Stage> {
         let first = format!("quic://{}", stage.hosts[0].address());
         for (host, words) in stage.hosts.iter_mut().zip([&["east"][..], &["west", &first]]) {
-            if !self.udp {
-                filter(host, "udp dport 6783 drop")?;
-            }
             host.set_secret(SECRET);
             host.launch(&[&["--gateway", "--site"], words].concat())?;
         }

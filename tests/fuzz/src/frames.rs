@@ -80,7 +80,7 @@ impl Half {
             Command::Address { peer: PEER, address: Some(address(2)) },
             Command::Address { peer: FAR, address: Some(address(3)) },
             Command::Install { peer: PEER, keys: session(true) },
-            Command::Measure { peer: PEER, paths: vec![Path::DIRECT] },
+            Command::Measure { peer: PEER, paths: vec![Path::DIRECT], other_site: false },
             Command::Use { peer: PEER, path: Some(Path::DIRECT) },
             Command::Use { peer: FAR, path: Some(through) },
             Command::Endpoints { peer: PEER, macs: [MacAddr::new([2, 0, 0, 0, 0, 2])].into() },
@@ -95,7 +95,7 @@ impl Half {
     fn drain(&mut self) {
         let mut count = 0;
         while let Some(output) = self.data.poll_output() {
-            if let Output::Transmit(batch) = output {
+            if let Output::Transmit(batch, _) = output {
                 batch.seal();
             }
             count += 1;
@@ -105,7 +105,7 @@ impl Half {
     }
 
     fn datagram(&mut self, from: SocketAddr, mut bytes: Vec<u8>, now: Instant) {
-        let arrived = self.data.find_keys(from.into(), bytes.len(), &mut bytes).open();
+        let arrived = self.data.find_keys(from, bytes.len(), &mut bytes).open();
         self.data.handle_datagrams(&arrived, now);
     }
 
@@ -131,7 +131,7 @@ pub(super) fn dataplane(bytes: &[u8]) {
                 half.datagram(address(2), datagram, now);
             }
             2 => half.datagram(address(3), rest.to_vec(), now),
-            3 => half.data.handle_too_large(address(2).into(), rest.len() * 100, now),
+            3 => half.data.handle_too_large(address(2), rest.len() * 100, now),
             _ => now += Duration::from_millis(rest.first().map_or(1, |tens| u64::from(*tens) * 10)),
         }
         if half.data.poll_timeout().is_some_and(|due| due <= now) {
@@ -162,7 +162,7 @@ pub(super) fn handshake(bytes: &[u8]) {
     ends[0].want(two.name(), *two.noise_key(), vec![Path::DIRECT], now);
     for part in parts(bytes) {
         for end in &mut ends {
-            let _ = end.handle_message(Destination::Hop(address(9).into()), part, &known, now);
+            let _ = end.handle_message(Destination::Address(address(9)), part, &known, now);
             while end.poll_output().is_some() {}
             end.handle_timeout(now);
         }
@@ -183,8 +183,7 @@ pub(super) fn greetings() -> Vec<Vec<u8>> {
     for end in [0, 1, 0] {
         while let Some(command) = ends[end].poll_output() {
             if let Command::Handshake { bytes, .. } = command {
-                let _ =
-                    ends[1 - end].handle_message(Destination::Hop(address(9).into()), &bytes, &known, now);
+                let _ = ends[1 - end].handle_message(Destination::Address(address(9)), &bytes, &known, now);
                 said.push(bytes);
             }
         }
@@ -247,14 +246,14 @@ fn relayed() -> Vec<Vec<u8>> {
     for command in [
         Command::Address { peer: ME, address: Some(address(1)) },
         Command::Install { peer: PEER, keys: session(false) },
-        Command::Measure { peer: PEER, paths: vec![path] },
+        Command::Measure { peer: PEER, paths: vec![path], other_site: false },
     ] {
         far.handle_command(command, now);
     }
     far.handle_timeout(now);
     let mut sent = Vec::new();
     while let Some(output) = far.poll_output() {
-        if let Output::Transmit(batch) = output {
+        if let Output::Transmit(batch, _) = output {
             sent.push(batch.seal().bytes);
         }
     }

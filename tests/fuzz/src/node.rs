@@ -169,7 +169,6 @@ impl World {
             }
             Output::Transport(_)
             | Output::Data(_)
-            | Output::OpenTunnel { .. }
             | Output::Names(..)
             | Output::Detached { .. }
             | Output::DnsClients(_)
@@ -296,7 +295,7 @@ impl World {
             4 => PathState::Trying,
             5 => return self.node.handle_data(Event::KeysWanted { peer }, self.now),
             _ => {
-                let reply_to = Destination::Hop(address(2).into());
+                let reply_to = Destination::Address(address(2));
                 return self.node.handle_data(Event::Handshake { reply_to, bytes: rest.to_vec() }, self.now);
             }
         };

@@ -44,7 +44,7 @@ fn endpoints(peer: usize) -> Result<Vec<(Mac, Endpoint)>> {
 /// Runs the router, starts the peers, and prints what it took.
 #[tokio::main(flavor = "current_thread")]
 pub(super) async fn router(count: usize) -> Result<()> {
-    let mut transport = Transport::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), None).await?;
+    let mut transport = Transport::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).await?;
     let config = MeshConfig {
         identity: Identity::from_secret([7; 32]),
         incarnation: Incarnation(1),

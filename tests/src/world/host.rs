@@ -14,7 +14,6 @@ use weft_router::carrier::Size;
 use weft_router::dataplane::{self, Dataplane};
 use weft_router::node::{CallId, Node, Output, State};
 use weft_router::sleeve::crypt::Datagrams;
-use weft_router::sleeve::hop::Hop;
 
 use super::disk::Disk;
 use super::frame::Arp;
@@ -240,7 +239,6 @@ impl Host {
                 self.trace(&command);
                 self.later(QUEUE, |host| host.data(|data, time| data.handle_command(command, time)));
             }
-            Output::OpenTunnel { .. } => {} // all hosts are in one site
             Output::Names(..) | Output::Detached { .. } | Output::DnsClients(_) => {} // nobody asks for names or events
             Output::Persist => self.write(),
             Output::Wish(wish) => self.order(Job::Wish(wish)),
@@ -281,10 +279,8 @@ impl Host {
         let mut injected = Vec::new();
         while let Some(output) = router.data.poll_output() {
             match output {
-                dataplane::Output::Transmit(batch) => {
+                dataplane::Output::Transmit(batch, _) => {
                     let Datagrams { to, segment, bytes } = batch.seal();
-                    // All hosts are in one site, so there is no tunnel.
-                    let Hop::Udp(to) = to else { continue };
                     self.effects.extend(bytes.chunks(segment).map(|one| Effect::Datagram(to, one.to_vec())));
                 }
                 dataplane::Output::Inject { frame, .. } => injected.push(frame),

@@ -73,9 +73,8 @@ impl Cluster {
         machine.launch.peers = self.companions.keys().copied().collect();
         let internal = Some(machine.launch.address(host).ip());
         self.nodes.insert(node_name(host), Node { internal, ..Node::labelled(|_| None) });
-        let Ports { mesh, quic, .. } = Ports::default();
-        let settings =
-            Settings { port: mesh, quic_port: quic, site: "default".to_owned(), others: Vec::new() };
+        let Ports { mesh, .. } = Ports::default();
+        let settings = Settings { port: mesh, site: "default".to_owned(), others: Vec::new() };
         let companion = Companion::new(node_name(host), settings, String::new(), BTreeSet::new());
         self.companions.insert(host, companion);
         self.world.power_on(host);

@@ -231,7 +231,7 @@ fn a_pod_reaches_no_port_of_the_mesh_on_its_own_host_or_another() -> Result<()> 
         let village = village(fabric)?;
         let evil = village.evil.netns();
         for host in &village.hosts {
-            for port in [6783, 6784, 6785] {
+            for port in [6783, 6784] {
                 for _ in 0..50 {
                     // Refused or swallowed: both are well.
                     let _ = udp_send(evil, (host.address(), port).into(), &[0; 64]);

@@ -125,7 +125,7 @@ fn iptables_is_named(program: &str) -> Result<()> {
     scenario(|fabric| {
         let site = Site::exposed(fabric)?;
         let input = ":INPUT DROP [0:0]\n-A INPUT -m state --state ESTABLISHED -j ACCEPT\n-A INPUT -p tcp --dport 6783 -j ACCEPT\n\
-                     -A INPUT -p udp -m multiport --dports 123,6783:6785 -j ACCEPT\n-A INPUT -i lo -j ACCEPT";
+                     -A INPUT -p udp -m multiport --dports 123,6783:6784 -j ACCEPT\n-A INPUT -i lo -j ACCEPT";
         let forward = ":LAST - [0:0]\n-A FORWARD -j LAST\n-A LAST -i eth+ -j RETURN\n-A LAST -j REJECT";
         let program6 = program.replace("ip", "ip6");
         for (program, table, rules, chain) in [

@@ -20,10 +20,10 @@ fn two_gateways_have_a_session_over_quic_and_one_that_ends_is_missed_at_once() -
             let session = connection(&status, hosts[other].name()).context("no session")?;
             ensure!(session["transport"] == "quic", "{session:#}");
             let checks = hosts[host].weft(&["doctor"])?.stdout;
-            ensure!(checks.contains("UDP 6785 is used by this router"), "{checks}");
+            ensure!(checks.contains("UDP 6783 is used by this router"), "{checks}");
         }
         let status = hosts[1].status()?;
-        ensure!(status["targets"][0] == format!("{target}:6785"), "{}", status["targets"]);
+        ensure!(status["targets"][0] == format!("{target}:6783"), "{}", status["targets"]);
         hosts[0].terminate()?;
         let lost = |host: &str| Ok(connection(&hosts[1].status()?, host).is_none().then_some(()));
         deadline::until("the session has ended", Duration::from_secs(2), || lost(hosts[0].name()))?;

@@ -213,8 +213,6 @@ fn gateways_without_ipv4_join_their_sites() -> Result<()> {
         let status = hosts[1].status()?;
         let session = connection(&status, "host1").context("no session")?;
         ensure!(session["transport"] == "quic" && session["carrier"] == "sleeve", "{session:#}");
-        // Also with nothing but the QUIC port open.
-        fabric.block_udp(&[6783])?;
         wait_reaches(containers[0].netns(), containers[1].address(), SOON).map(drop)
     })
 }

@@ -10,21 +10,20 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use weft_tests::host::{attach_each, connection, peer};
+use weft_tests::host::{attach_each, connection, peer, settle};
 use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{
     Copies, Echo, Flow, Torrent, multicast, pattern, ping, tcp_round_trip, udp_round_trip, wait_reaches,
 };
 use weft_tests::wan::{Sites, Wan, two_sites};
-use weft_tests::{Container, Fabric, Host, deadline, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, kernel, scenario};
 
 const SECRET: &str = "a secret of some length";
 const SECOND: Duration = Duration::from_secs(1);
-const QUIC: u16 = 6785;
-const SLEEVE: u16 = 6783;
+const OPEN_PORT: u16 = 6783;
 
-fn sites(hosts: usize, udp: &[u16]) -> Sites<'_> {
-    Sites { hosts, gateways: 2, udp, distance: Duration::ZERO }
+fn sites(hosts: usize) -> Sites<'static> {
+    Sites { hosts, gateways: 2, udp: &[OPEN_PORT], distance: Duration::ZERO }
 }
 
 fn soon(from: &Container, to: &Container) -> Result<()> {
@@ -45,10 +44,10 @@ fn way(from: &Host, to: &Host) -> Result<Vec<String>> {
 }
 
 #[test]
-fn with_only_the_quic_port_open_everybody_reaches_everybody_and_nothing_is_readable() -> Result<()> {
+fn with_one_port_open_everybody_reaches_everybody_and_nothing_is_readable() -> Result<()> {
     const MARKER: &[u8] = b"these words must not be seen between the sites";
     scenario(|fabric| {
-        let (hosts, _wan) = two_sites(fabric, SECRET, sites(3, &[QUIC]))?;
+        let (hosts, _wan) = two_sites(fabric, SECRET, sites(3))?;
         let containers = attach_each(fabric, &hosts)?;
         let _echoes = containers.iter().map(|one| Echo::start(one.netns())).collect::<Result<Vec<_>>>()?;
         let sniffer = Sniffer::start(fabric.netns(), MARKER)?;
@@ -66,7 +65,7 @@ fn with_only_the_quic_port_open_everybody_reaches_everybody_and_nothing_is_reada
         let large = ping(containers[2].netns(), containers[5].address(), 2, 10_000)?;
         ensure!(large.received == 2, "10,000-byte pings: {large:?}");
         let seen = sniffer.finish()?;
-        ensure!(seen.marked == 0 && seen.udp.contains_key(&QUIC), "{seen:?}");
+        ensure!(seen.marked == 0 && seen.udp.contains_key(&OPEN_PORT), "{seen:?}");
         for (from, to) in [(&hosts[2], &hosts[5]), (&hosts[5], &hosts[2])] {
             let way = way(from, to)?;
             ensure!(
@@ -83,7 +82,7 @@ fn with_only_the_quic_port_open_everybody_reaches_everybody_and_nothing_is_reada
 
 /// Traffic leaves a killed gateway within two seconds.
 pub(crate) fn killed_gateway(fabric: &Fabric) -> Result<()> {
-    let (mut hosts, _wan) = two_sites(fabric, SECRET, sites(3, &[QUIC, SLEEVE]))?;
+    let (mut hosts, _wan) = two_sites(fabric, SECRET, sites(3))?;
     let containers = attach_each(fabric, &hosts)?;
     let (from, to) = (&containers[2], &containers[5]);
     soon(from, to)?;
@@ -105,7 +104,7 @@ pub(crate) fn killed_gateway(fabric: &Fabric) -> Result<()> {
 #[test]
 fn the_public_address_of_a_site_changes_and_no_stream_breaks() -> Result<()> {
     scenario(|fabric| {
-        let (hosts, wan) = two_sites(fabric, SECRET, sites(2, &[QUIC, SLEEVE]))?;
+        let (hosts, wan) = two_sites(fabric, SECRET, sites(2))?;
         let containers = attach_each(fabric, &hosts)?;
         let (from, to) = (&containers[1], &containers[3]);
         soon(from, to)?;
@@ -122,10 +121,45 @@ fn the_public_address_of_a_site_changes_and_no_stream_breaks() -> Result<()> {
     })
 }
 
+/// Joins two gateways, of which the second dials `target`, and waits until their containers talk.
+fn join_at(fabric: &Fabric, hosts: &mut [Host; 2], target: &str) -> Result<()> {
+    hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
+    hosts[0].launch(&["--site", "east", "--gateway"])?;
+    hosts[1].launch(&["--site", "west", "--gateway", target])?;
+    settle(hosts)?;
+    let containers = attach_each(fabric, hosts)?;
+    soon(&containers[0], &containers[1])
+}
+
+#[test]
+fn frames_follow_quic_through_a_forwarded_port() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = [fabric.host_on("east1", &[0])?, fabric.host_on("west1", &[1])?];
+        let wan = Wan::new(fabric, &hosts)?;
+        wan.allow_only(&[4433])?;
+        let forwarded = "table ip forwarded { chain prerouting {
+            type nat hook prerouting priority -100; udp dport 4433 redirect to 6783; }; }\n";
+        kernel::nft(hosts[0].netns(), forwarded)?;
+        let target = format!("quic://{}:4433", hosts[0].address());
+        join_at(fabric, &mut hosts, &target)
+    })
+}
+
+#[test]
+fn a_gateway_that_is_dialled_at_its_second_address_sends_frames_from_there() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = [fabric.host_on("east1", &[0])?, fabric.host_on("west1", &[1])?];
+        let wan = Wan::new(fabric, &hosts)?;
+        wan.allow_only(&[OPEN_PORT])?;
+        hosts[0].netns().ip("addr add 10.99.0.200/32 dev lo")?;
+        join_at(fabric, &mut hosts, "quic://10.99.0.200")
+    })
+}
+
 #[test]
 fn a_narrow_way_between_the_sites_carries_large_packets() -> Result<()> {
     scenario(|fabric| {
-        let (hosts, wan) = two_sites(fabric, SECRET, sites(2, &[QUIC, SLEEVE]))?;
+        let (hosts, wan) = two_sites(fabric, SECRET, sites(2))?;
         let containers = attach_each(fabric, &hosts)?;
         let (from, to) = (&containers[1], &containers[3]);
         soon(from, to)?;
@@ -166,7 +200,7 @@ fn multicast_arrives_once_in_both_sites() -> Result<()> {
     const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
     const PORT: u16 = 7400;
     scenario(|fabric| {
-        let (hosts, wan) = two_sites(fabric, SECRET, sites(2, &[QUIC, SLEEVE]))?;
+        let (hosts, wan) = two_sites(fabric, SECRET, sites(2))?;
         wan.set_distance(Duration::from_millis(20), 0);
         let containers = attach_each(fabric, &hosts)?;
         for to in &containers[1..] {

@@ -25,14 +25,14 @@ fn a_router_serves_containers_without_its_ports_and_takes_them_back() -> Result<
             let claim = socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
             bind(claim.as_raw_fd(), &UnixAddr::new_abstract(b"weft-bridge-weft")?)?;
             let tcp = [TcpListener::bind("0.0.0.0:6783")?, TcpListener::bind("127.0.0.1:6782")?];
-            Ok((claim, tcp, UdpSocket::bind("0.0.0.0:6783")?, UdpSocket::bind("0.0.0.0:6785")?))
+            Ok((claim, tcp, UdpSocket::bind("0.0.0.0:6783")?))
         })?;
         hosts[0].launch(&ARGUMENTS)?;
         host::settle(&mut hosts)?;
         hosts[0].attach(&mut near)?;
         wait_reaches(near.netns(), far.address(), SOON)?;
         let doctor = hosts[0].weft(&["doctor"])?.stdout;
-        ensure!(doctor.matches("another program has").count() == 4, "{doctor}");
+        ensure!(doctor.matches("another program has").count() == 3, "{doctor}");
 
         drop(taken);
         let mesh = (hosts[0].address(), 6783).into();

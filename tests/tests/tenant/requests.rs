@@ -99,7 +99,7 @@ impl Tenant {
 
     fn port(&mut self) -> u16 {
         match self.below(8) {
-            0 => self.pick(&[1, 53, 6782, 6783, 6784, 6785, 65_535]),
+            0 => self.pick(&[1, 53, 6782, 6783, 6784, 65_535]),
             _ => self.0.random_range(1..=u16::MAX),
         }
     }

@@ -27,8 +27,7 @@ impl Scene {
         #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
         let now = Instant::now();
         let me = names[0];
-        let settings =
-            Settings { port: 6783, quic_port: 6785, site: "default".to_owned(), others: Vec::new() };
+        let settings = Settings { port: 6783, site: "default".to_owned(), others: Vec::new() };
         let status = serde_json::from_value(json!({
             "version": "test", "ready": true, "encryption": true, "targets": [], "connections": [], "attachments": [],
             "peer": {"name": peer(me), "nickname": me, "incarnation": 1, "site": "default"}, "peers": [],

@@ -38,7 +38,7 @@ impl Router {
     }
 
     async fn start_at(listen: SocketAddr, who: u8, psk: &Psk, targets: &[SocketAddr]) -> Self {
-        let transport = Transport::bind(listen, None).await.unwrap();
+        let transport = Transport::bind(listen).await.unwrap();
         Self::with(transport, who, psk, targets.iter().copied().map(Target::tcp).collect())
     }
 
@@ -176,7 +176,7 @@ async fn a_router_that_leaves_has_told_everybody_before_it_ends() {
 #[tokio::test(flavor = "current_thread")]
 async fn a_peer_that_does_not_read_neither_blocks_us_nor_fills_the_memory() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut transport = Transport::bind("127.0.0.1:0".parse().unwrap(), None).await.unwrap();
+    let mut transport = Transport::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let connection = ConnectionId(1);
     transport.execute(Output::Dial { connection, target: Target::tcp(listener.local_addr().unwrap()) });
     let (_silent, _) = listener.accept().await.unwrap();
@@ -198,7 +198,7 @@ async fn a_peer_that_does_not_read_neither_blocks_us_nor_fills_the_memory() {
 #[tokio::test(flavor = "current_thread")]
 async fn what_was_sent_before_a_close_still_arrives() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut transport = Transport::bind("127.0.0.1:0".parse().unwrap(), None).await.unwrap();
+    let mut transport = Transport::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let connection = ConnectionId(1);
     transport.execute(Output::Dial { connection, target: Target::tcp(listener.local_addr().unwrap()) });
     let (mut far, _) = listener.accept().await.unwrap();
@@ -213,7 +213,7 @@ async fn what_was_sent_before_a_close_still_arrives() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_dial_that_leads_nowhere_says_why() {
-    let mut transport = Transport::bind("127.0.0.1:0".parse().unwrap(), None).await.unwrap();
+    let mut transport = Transport::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     for (number, target) in
         [Target::tcp(free), "no-such-host.invalid:1".parse().unwrap()].into_iter().enumerate()

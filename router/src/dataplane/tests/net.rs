@@ -9,7 +9,6 @@ use crate::{
         SessionCounters,
         crypt::Datagrams,
         handshake::{HandshakeConfig, HandshakeError, Handshakes, PROLOGUE},
-        hop::Hop,
         keys::{KeyLimits, SessionKeys},
         packet::{HEADER, Header, Kind, RelayHeader},
         path::{Path, PathState},
@@ -48,7 +47,7 @@ pub(super) struct Node {
     pub(super) data: Dataplane,
     pub(super) handshakes: Handshakes,
     /// On which paths a handshake with each other node is tried.
-    paths: BTreeMap<PeerName, Vec<Path>>,
+    pub(super) paths: BTreeMap<PeerName, Vec<Path>>,
     pub(super) injected: Vec<(Vec<u8>, Option<VnetHeader>)>,
     pub(super) events: Vec<(Instant, Event)>,
     pub(super) refused: Vec<HandshakeError>,
@@ -61,15 +60,9 @@ pub(super) struct Net {
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) now: Instant,
     pub(super) wire: Wire,
-    /// Between whom only tunnels work.
-    pub(super) udp_blocked: BTreeSet<(usize, usize)>,
-    /// The largest datagram that tunnels take, bytes.
-    pub(super) tunnel_limit: usize,
     /// Every datagram that was sent: from whom, to whom.
     pub(super) seen: Vec<(usize, usize, Vec<u8>)>,
-    /// How many datagrams took a tunnel.
-    pub(super) tunnelled: usize,
-    queue: BTreeMap<(Instant, u64), (usize, Hop, Vec<u8>)>,
+    queue: BTreeMap<(Instant, u64), (usize, SocketAddr, Vec<u8>)>,
     order: u64,
     nonces: BTreeSet<(u32, u64)>,
     limits: KeyLimits,
@@ -120,10 +113,7 @@ impl Net {
             addresses: (0..psks.len()).map(address).collect(),
             now: epoch(),
             wire: Box::new(|_, _, _| Fate::Arrives),
-            udp_blocked: BTreeSet::new(),
-            tunnel_limit: 1414,
             seen: Vec::new(),
-            tunnelled: 0,
             queue: BTreeMap::new(),
             order: 0,
             nonces: BTreeSet::new(),
@@ -180,7 +170,7 @@ impl Net {
 
     pub(super) fn measure(&mut self, node: usize, other: usize, paths: &[Path]) {
         self.nodes[node].paths.insert(name(other), paths.to_vec());
-        self.command(node, Command::Measure { peer: name(other), paths: paths.to_vec() });
+        self.command(node, Command::Measure { peer: name(other), paths: paths.to_vec(), other_site: false });
     }
 
     pub(super) fn use_path(&mut self, node: usize, other: usize, path: Option<Path>) {
@@ -212,9 +202,9 @@ impl Net {
         self.drain(node);
     }
 
-    pub(super) fn datagram(&mut self, node: usize, from: impl Into<Hop>, bytes: &[u8]) {
+    pub(super) fn datagram(&mut self, node: usize, from: SocketAddr, bytes: &[u8]) {
         let (data, mut bytes) = (&mut self.nodes[node].data, bytes.to_vec());
-        let arrived = data.find_keys(from.into(), bytes.len(), &mut bytes).open();
+        let arrived = data.find_keys(from, bytes.len(), &mut bytes).open();
         data.handle_datagrams(&arrived, self.now);
         self.drain(node);
     }
@@ -224,7 +214,7 @@ impl Net {
         loop {
             while let Some(output) = self.nodes[node].data.poll_output() {
                 match output {
-                    Output::Transmit(batch) => {
+                    Output::Transmit(batch, _) => {
                         let Datagrams { to, segment, bytes } = batch.seal();
                         sent.extend(bytes.chunks(segment).map(|datagram| (to, datagram.to_vec())));
                     }
@@ -266,25 +256,11 @@ impl Net {
         }
     }
 
-    fn transmit(&mut self, node: usize, to: Hop, bytes: Vec<u8>) {
+    fn transmit(&mut self, node: usize, to: SocketAddr, bytes: Vec<u8>) {
         self.check_nonce(node, &bytes);
-        let (target, from) = match to {
-            Hop::Udp(to) => {
-                (self.addresses.iter().position(|address| *address == to), Hop::Udp(self.addresses[node]))
-            }
-            Hop::Tunnel(_) if bytes.len() > self.tunnel_limit => {
-                return self.nodes[node].data.handle_too_large(to, bytes.len(), self.now);
-            }
-            Hop::Tunnel(peer) => {
-                self.tunnelled += 1;
-                ((0..self.nodes.len()).find(|other| name(*other) == peer), Hop::Tunnel(name(node)))
-            }
-        };
-        let Some(target) = target else { return };
+        let from = self.addresses[node];
+        let Some(target) = self.addresses.iter().position(|address| *address == to) else { return };
         self.seen.push((node, target, bytes.clone()));
-        if matches!(to, Hop::Udp(_)) && self.udp_blocked.contains(&(node, target)) {
-            return;
-        }
         match (self.wire)(node, target, &bytes) {
             Fate::Arrives => self.queue(LATENCY, target, from, bytes),
             Fate::Late(delay) => self.queue(LATENCY + delay, target, from, bytes),
@@ -312,7 +288,7 @@ impl Net {
         }
     }
 
-    fn queue(&mut self, delay: Duration, node: usize, from: Hop, bytes: Vec<u8>) {
+    fn queue(&mut self, delay: Duration, node: usize, from: SocketAddr, bytes: Vec<u8>) {
         self.order += 1;
         self.queue.insert((self.now + delay, self.order), (node, from, bytes));
     }
@@ -356,7 +332,6 @@ impl Net {
     /// Forgets what was seen so far.
     pub(super) fn clear(&mut self) {
         self.seen.clear();
-        self.tunnelled = 0;
         for node in &mut self.nodes {
             node.injected.clear();
             node.events.clear();

@@ -86,7 +86,7 @@ fn what_the_narrowest_hop_takes_is_found_through_the_relay() {
 
 /// What a data half sends now.
 fn all_sent(data: &mut Dataplane) -> Vec<Datagrams> {
-    let batch = |output| if let Output::Transmit(batch) = output { Some(batch.seal()) } else { None };
+    let batch = |output| if let Output::Transmit(batch, _) = output { Some(batch.seal()) } else { None };
     std::iter::from_fn(|| data.poll_output()).filter_map(batch).collect()
 }
 
@@ -97,10 +97,10 @@ fn a_relay_passes_on_a_whole_batch_as_it_is() {
     net.nodes[0].data.handle_captured(&frame(mac(0), mac(2), 60_000, 1), None, net.now);
     let Datagrams { segment, bytes: sent, .. } = all_sent(&mut net.nodes[0].data).remove(0);
     assert!(sent.len() / segment >= 6);
-    let to = net.addresses[2].into();
+    let to = net.addresses[2];
     let mut pass_on = |mut bytes: Vec<u8>| {
         let data = &mut net.nodes[1].data;
-        let arrived = data.find_keys(address.into(), segment, &mut bytes).open();
+        let arrived = data.find_keys(address, segment, &mut bytes).open();
         data.handle_datagrams(&arrived, net.now);
         all_sent(data)
     };

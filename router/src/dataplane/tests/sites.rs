@@ -6,7 +6,7 @@
 //!           ╰── gateway 2 ══════ gateway 4 ──╯            every gateway reaches both of the other site
 //! ```
 
-use super::net::{Fate, MILLI, Net, SECOND, Wire, frame, is_up, mac, name, path};
+use super::net::{Fate, MILLI, Net, SECOND, Wire, frame, mac, name, path};
 use crate::{
     carrier::{Carrier, Carriers, ClearText, Config, Facts, Fastpath, Offer, Output},
     dataplane::Command,
@@ -103,8 +103,9 @@ impl Sites {
         while let Some(output) = self.carriers[router].poll_output() {
             let other = |peer| (0..ROUTERS).find(|other| name(*other) == peer).unwrap();
             match output {
-                Output::Data(Command::Measure { peer, paths }) => {
-                    self.net.measure(router, other(peer), &paths);
+                Output::Data(Command::Measure { peer, paths, other_site }) => {
+                    self.net.nodes[router].paths.insert(peer, paths.clone());
+                    self.net.command(router, Command::Measure { peer, paths, other_site });
                 }
                 Output::Data(command) => self.net.command(router, command),
                 Output::FindRelays { peer } => {
@@ -146,12 +147,6 @@ impl Sites {
         path
     }
 
-    /// Between the sites, only tunnels work from now on.
-    fn block_udp(&mut self) {
-        let pairs = GATEWAYS.flat_map(|one| GATEWAYS.map(move |two| (one, two)));
-        self.net.udp_blocked = pairs.filter(|(one, two)| site(*one) != site(*two)).collect();
-    }
-
     /// A gateway goes on as if nothing were wrong, but passes nothing on.
     fn stop_forwarding(&mut self, gateway: usize) {
         self.net.wire = Box::new(move |from, _, bytes| {
@@ -189,9 +184,6 @@ fn frames_of_every_size_cross_and_no_datagram_goes_to_an_address_of_another_site
     }
     let sent: BTreeSet<_> = sites.net.seen.iter().map(|(from, to, _)| (*from, *to)).collect();
     assert!(sent.iter().all(|(from, to)| are_linked(*from, *to)), "{sent:?}");
-    for (from, to) in sent.iter().filter(|(from, to)| site(*from) != site(*to)) {
-        assert!(is_up(sites.net.state(*from, *to, Path::TUNNEL)), "the tunnel is measured, too");
-    }
 }
 
 #[test]
@@ -210,24 +202,6 @@ fn a_gateway_that_stops_forwarding_is_left_within_a_second_and_used_again_later(
     }
 }
 
-#[test]
-fn while_udp_is_blocked_between_gateways_their_tunnels_carry() {
-    let mut sites = Sites::settled();
-    sites.talk(1464, SECOND);
-    assert!(sites.net.tunnelled < 10, "only heartbeats: {}", sites.net.tunnelled);
-    sites.block_udp();
-    let lost = sites.talk(1464, SECOND * 5);
-    assert!(lost <= SECOND * 2, "{lost:?}");
-    sites.net.clear();
-    assert_eq!(sites.talk(1464, SECOND * 5), Duration::ZERO);
-    assert!(sites.net.tunnelled > 500);
-    let used = |sites: &Sites| sites.net.session(1, 3).used;
-    assert_eq!(used(&sites), Some(Path::TUNNEL));
-    sites.net.udp_blocked.clear();
-    assert_eq!(sites.talk(1464, SECOND * 6), Duration::ZERO);
-    assert_eq!(used(&sites), Some(Path::DIRECT));
-}
-
 /// The first packet of a TCP connection between two routers, which offers segments of 1,460 bytes.
 fn first_packet(from: usize, to: usize) -> Vec<u8> {
     let mut packet = [mac(to).octets(), mac(from).octets()].concat();
@@ -236,55 +210,45 @@ fn first_packet(from: usize, to: usize) -> Vec<u8> {
     packet
 }
 
+/// The sites are this far apart, and datagrams between them may have at most `limit` bytes.
+fn between_sites(distance: Duration, limit: usize) -> Wire {
+    Box::new(move |from, to, bytes| match site(from) == site(to) {
+        true => Fate::Arrives,
+        false if bytes.len() > limit => Fate::Lost,
+        false => Fate::Late(distance),
+    })
+}
+
 #[test]
-fn a_connection_that_begins_in_a_new_tunnel_has_segments_that_fit_soon() {
-    for (tunnel_limit, expected) in [(1162, 1300..1400), (1350, 1200..1300)] {
+fn a_connection_between_gateways_has_segments_that_fit_the_path() {
+    for (limit, expected) in [(1472, 1300..1400), (1350, 1200..1300)] {
         let mut sites = Sites::new();
-        sites.net.tunnel_limit = tunnel_limit;
-        sites.net.udp_blocked = GATEWAYS.flat_map(|one| GATEWAYS.map(move |two| (one, two))).collect();
+        sites.net.wire = between_sites(MILLI, limit);
         sites.pass(SECOND * 5);
         sites.net.clear();
         sites.net.capture(1, &first_packet(1, 3));
         sites.pass(MILLI * 100);
         let arrived = sites.net.frames(3).remove(0);
         let segment = u16::from_be_bytes([arrived[56], arrived[57]]);
-        assert!(expected.contains(&segment), "{segment} bytes where the tunnel takes {tunnel_limit}");
+        assert!(expected.contains(&segment), "{segment} bytes where the path takes {limit}");
     }
 }
 
 #[test]
 fn large_frames_pass_again_within_three_seconds_after_a_path_has_shrunk() {
     let distance = MILLI * 90;
-    for tunnel in [false, true] {
-        // The sites are so far apart, and between them datagrams may have so many bytes.
-        let wire = |limit: usize| -> Wire {
-            Box::new(move |from, to, bytes| match site(from) == site(to) {
-                true => Fate::Arrives,
-                false if bytes.len() > limit => Fate::Lost,
-                false => Fate::Late(distance),
-            })
-        };
-        let mut sites = Sites::new();
-        sites.net.wire = wire(1472);
-        if tunnel {
-            sites.block_udp();
-        }
-        sites.pass(SECOND * 5);
-        let under_way = distance + MILLI * 10;
-        assert!(sites.talk(1464, SECOND) <= under_way);
-        if tunnel {
-            sites.net.tunnel_limit = 1162;
-        } else {
-            sites.net.wire = wire(1200);
-        }
-        let lost = sites.talk(1464, SECOND * 4);
-        assert!(lost <= SECOND * 3, "{lost:?}");
-        let lost = sites.talk(1464, SECOND * 3);
-        assert!(lost <= under_way, "{lost:?}");
-        let PathState::Up { mtu, .. } = sites.net.state(0, 5, path(&[1, 3])) else { panic!("it works") };
-        let limit = 28 + if tunnel { 1162 } else { 1200 };
-        assert!((limit - 8..=limit).contains(&mtu), "{mtu} of {limit}, the relay header included");
-    }
+    let mut sites = Sites::new();
+    sites.net.wire = between_sites(distance, 1472);
+    sites.pass(SECOND * 5);
+    let under_way = distance + MILLI * 10;
+    assert!(sites.talk(1464, SECOND) <= under_way);
+    sites.net.wire = between_sites(distance, 1200);
+    let lost = sites.talk(1464, SECOND * 4);
+    assert!(lost <= SECOND * 3, "{lost:?}");
+    let lost = sites.talk(1464, SECOND * 3);
+    assert!(lost <= under_way, "{lost:?}");
+    let PathState::Up { mtu, .. } = sites.net.state(0, 5, path(&[1, 3])) else { panic!("it works") };
+    assert!((1220..=1228).contains(&mtu), "{mtu} of 1228, the relay header included");
 }
 
 #[test]

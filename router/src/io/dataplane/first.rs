@@ -2,15 +2,11 @@
 
 use super::{
     Command, DataplaneConfig, Event, ShellCounters, now,
-    tunnels::{AT_ONCE, Arrived},
     worker::{LONGEST_WAIT, Worker},
 };
-use crate::{
-    io::{
-        capture::{Capture, CaptureKind, filter},
-        sys,
-    },
-    sleeve::hop::Hop,
+use crate::io::{
+    capture::{Capture, CaptureKind, filter},
+    sys,
 };
 use std::{
     collections::VecDeque,
@@ -46,7 +42,6 @@ pub(super) struct FirstThread {
     kind: CaptureKind,
     config: DataplaneConfig,
     commands: Receiver<Command>,
-    arrived: Receiver<Arrived>,
     events: mpsc::Sender<Event>,
     backlog: VecDeque<Event>,
 }
@@ -58,7 +53,6 @@ impl FirstThread {
         config: DataplaneConfig,
         kind: CaptureKind,
         commands: Receiver<Command>,
-        arrived: Receiver<Arrived>,
         events: mpsc::Sender<Event>,
     ) -> Self {
         Self {
@@ -71,7 +65,6 @@ impl FirstThread {
             kind,
             config,
             commands,
-            arrived,
             events,
             backlog: VecDeque::new(),
         }
@@ -88,7 +81,6 @@ impl FirstThread {
             };
             if ready.wake {
                 self.take_commands();
-                self.take_arrived();
             }
             self.worker.traffic(ready);
             let lost = self.worker.access.shared.machine().capture_lost.take();
@@ -132,20 +124,6 @@ impl FirstThread {
         }
         self.worker.carry_out(ShellCounters::default());
         self.set_filter();
-    }
-
-    /// Takes what has arrived through tunnels.
-    fn take_arrived(&mut self) {
-        let mut taken = 0;
-        for Arrived { from, segment, mut bytes } in self.arrived.try_iter().take(AT_ONCE) {
-            self.worker.access.datagrams(Hop::Tunnel(from), segment, &mut bytes);
-            taken += 1;
-        }
-        if taken == AT_ONCE {
-            // There may be more, and this thread is woken only when something is added.
-            self.worker.access.shared.wake();
-        }
-        self.worker.carry_out(ShellCounters::default());
     }
 
     /// Captures frames only while some peer is on sleeve.
@@ -197,7 +175,6 @@ impl FirstThread {
         machine.counters.capture_dropped += own + others.sum::<u64>();
         counters.shell = ShellCounters {
             capture: self.worker.capture.as_ref().map(|_| self.kind.to_string()).unwrap_or_default(),
-            tunnel_full: shared.tunnel_full.load(Ordering::Relaxed),
             ..machine.counters.clone()
         };
         Event::Counters(counters)

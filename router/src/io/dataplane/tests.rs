@@ -20,12 +20,9 @@ use crate::{
     switch::offload::VnetHeader,
 };
 use nix::poll::poll;
-use std::{collections::BTreeMap, process::Command as Process, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, process::Command as Process, time::Duration};
 use weft_fastpath::MacAddr;
-use weft_gossip::{
-    ConnectionId, Entropy, Identity, Incarnation, Input, Psk, Target,
-    io::{Transport, TransportEvent},
-};
+use weft_gossip::{Entropy, Identity, Incarnation, Psk};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAC_A: MacAddr = MacAddr::new([2, 0, 0, 0, 0, 1]);
@@ -63,8 +60,6 @@ struct Host {
     handshakes: Handshakes,
     handle: DataplaneHandle,
     events: mpsc::Receiver<Event>,
-    /// The path to the other host.
-    path: Path,
     seen: Vec<Event>,
 }
 
@@ -78,12 +73,12 @@ impl Host {
         let identity = Identity::from_secret([number; 32]);
         let listen = "127.0.0.1:0".parse().unwrap();
         let threads = NonZero::new(threads).unwrap();
-        let config = DataplaneConfig { threads, ..config(&identity, listen, interface, capture) };
-        let handle = spawn(config, sender).unwrap();
+        let config = DataplaneConfig { threads, ..config(&identity, interface, capture) };
+        let handle = spawn(config, Sockets::bind(listen).unwrap(), sender).unwrap();
         let (psk, incarnation, suites) = (Psk::open(), Incarnation(1), accepted_suites());
         let config = HandshakeConfig { identity: identity.clone(), psk, incarnation, suites };
         let handshakes = Handshakes::new(config, Entropy::seeded(number.into()));
-        Self { identity, handshakes, handle, events, path: Path::DIRECT, seen: Vec::new() }
+        Self { identity, handshakes, handle, events, seen: Vec::new() }
     }
 
     fn send(&self, command: Command) {
@@ -93,10 +88,10 @@ impl Host {
     fn connect(&self, other: &Self) {
         let (peer, address) =
             (other.identity.name(), SocketAddr::from(([127, 0, 0, 1], other.handle.port())));
-        self.send(Command::Address { peer, address: Some(address).filter(|_| self.path == Path::DIRECT) });
+        self.send(Command::Address { peer, address: Some(address) });
         self.send(Command::Flood { peers: [peer].into() });
-        self.send(Command::Measure { peer, paths: vec![self.path] });
-        self.send(Command::Use { peer, path: Some(self.path) });
+        self.send(Command::Measure { peer, paths: vec![Path::DIRECT], other_site: false });
+        self.send(Command::Use { peer, path: Some(Path::DIRECT) });
     }
 
     /// Does what a control half does for its handshakes, and keeps the other events.
@@ -109,7 +104,7 @@ impl Host {
                     let _ = self.handshakes.handle_message(reply_to, &bytes, &known, now());
                 }
                 Event::KeysWanted { peer } => {
-                    self.handshakes.want(peer, *other.noise_key(), vec![self.path], now());
+                    self.handshakes.want(peer, *other.noise_key(), vec![Path::DIRECT], now());
                 }
                 event @ (Event::Path { .. } | Event::Answered { .. } | Event::Counters(_)) => {
                     self.seen.push(event)
@@ -133,16 +128,15 @@ impl Host {
     }
 
     fn is_up(&self) -> bool {
-        let least = if self.path == Path::TUNNEL { 1200 } else { 9000 };
-        let up = |event: &Event| matches!(event, Event::Path { state: PathState::Up { mtu, .. }, .. } if *mtu >= least);
+        let up = |event: &Event| matches!(event, Event::Path { state: PathState::Up { mtu, .. }, .. } if *mtu >= 9000);
         self.seen.iter().any(up)
     }
 }
 
-fn config(identity: &Identity, listen: SocketAddr, interface: &str, capture: CaptureMode) -> DataplaneConfig {
+fn config(identity: &Identity, interface: &str, capture: CaptureMode) -> DataplaneConfig {
     let (me, noise_key) = (identity.name(), *identity.noise_key());
     let threads = NonZero::<u8>::MIN;
-    DataplaneConfig { me, noise_key, listen, interface: interface.into(), mtu: 1450, capture, threads }
+    DataplaneConfig { me, noise_key, interface: interface.into(), mtu: 1450, capture, threads }
 }
 
 fn exchange(one: &mut Host, two: &mut Host) {
@@ -178,23 +172,6 @@ fn connect(one: &mut Host, two: &mut Host) {
         exchange(one, two);
         (one.is_up() && two.is_up()).then_some(())
     });
-}
-
-/// Two ends of a QUIC connection.
-async fn quic() -> [(Transport, ConnectionId); 2] {
-    let address = SocketAddr::from(([127, 0, 0, 1], 0));
-    let mut ends = Vec::new();
-    for number in 0..2 {
-        ends.push((Transport::bind(address, Some(address)).await.unwrap(), ConnectionId(number)));
-    }
-    let [mut one, mut two] = <[_; 2]>::try_from(ends).ok().unwrap();
-    let target = Target::quic(two.0.quic_addr().unwrap());
-    one.0.execute(weft_gossip::Output::Dial { connection: one.1, target });
-    assert!(matches!(one.0.next().await, TransportEvent::Input(Input::Dialed { .. })));
-    one.0.execute(weft_gossip::Output::Send { connection: one.1, bytes: b"hello".to_vec() });
-    let TransportEvent::Accepted { token, .. } = two.0.next().await else { panic!("it is accepted") };
-    two.0.adopt(token, two.1);
-    [one, two]
 }
 
 fn probe(interface: &str) -> VnetCapture {
@@ -240,41 +217,6 @@ fn frames_cross(one: CaptureMode, two: CaptureMode) {
         assert_eq!((counters.captured.frames, counters.injected.frames), (5, 5), "no injection is captured");
         assert_eq!((counters.drops, counters.refusals), ([].into(), [].into()));
     }
-}
-
-#[test]
-fn frames_cross_between_two_gateways_without_an_address_through_their_tunnel() {
-    in_namespace(|| {
-        port("a");
-        port("b");
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let [(near, to_two), (far, to_one)] = runtime.block_on(quic());
-        let (mut one, mut two) =
-            (Host::start(1, "sa", CaptureMode::Vnet), Host::start(2, "sb", CaptureMode::Vnet));
-        (one.path, two.path) = (Path::TUNNEL, Path::TUNNEL);
-        one.handle.open_tunnel(two.identity.name(), &near.tunnel(to_two).unwrap());
-        two.handle.open_tunnel(one.identity.name(), &far.tunnel(to_one).unwrap());
-        connect(&mut one, &mut two);
-        let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
-        let (sent, vnet) = super_frame();
-        for _ in 0..20 {
-            bridge_a.inject(&sent, Some(vnet)).unwrap();
-            assert_eq!(read(&mut bridge_b, 1, is_tcp)[0][54..], sent[54..]);
-            let back = frame(MAC_B, MAC_A, 1464, 1);
-            bridge_b.inject(&back, None).unwrap();
-            assert_eq!(read(&mut bridge_a, 1, is_test), [back]);
-        }
-        let counters = one.counters(&mut two);
-        assert_eq!((counters.shell.send_failed, counters.refusals), (0, [].into()));
-        drop(far);
-        let down = |event: &Event| matches!(event, Event::Path { state: PathState::Down, .. });
-        until(|| {
-            bridge_a.inject(&frame(MAC_A, MAC_B, 60, 1), None).unwrap();
-            exchange(&mut one, &mut two);
-            one.seen.iter().any(down).then_some(())
-        });
-        assert!(one.counters(&mut two).shell.send_failed > 0, "what finds no tunnel is counted");
-    });
 }
 
 #[test]
@@ -416,7 +358,7 @@ fn the_port_is_free_again_when_the_handle_is_dropped_and_not_before() {
             (host.identity.clone(), SocketAddr::from(([127, 0, 0, 1], host.handle.port())));
         let again = |interface: &str| {
             let (sender, _events) = mpsc::channel(1);
-            spawn(config(&identity, listen, interface, CaptureMode::Auto), sender)
+            spawn(config(&identity, interface, CaptureMode::Auto), Sockets::bind(listen)?, sender)
         };
         assert_eq!(again("sa").err().map(|error| error.kind()), Some(io::ErrorKind::AddrInUse));
         drop(host);

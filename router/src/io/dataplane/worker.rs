@@ -7,11 +7,12 @@ use crate::{
         capture::Capture,
         udp::{Sent, Sockets},
     },
-    sleeve::{crypt::Datagrams, hop::Hop},
+    sleeve::crypt::Datagrams,
 };
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::{
     io,
+    net::SocketAddr,
     os::fd::AsFd,
     sync::{Arc, MutexGuard, atomic::Ordering, mpsc::Receiver},
     time::{Duration, Instant},
@@ -71,7 +72,7 @@ impl Access {
     }
 
     /// Hands over datagrams. They are decrypted while others have their turns.
-    pub(super) fn datagrams(&mut self, from: Hop, segment: usize, bytes: &mut [u8]) {
+    fn datagrams(&mut self, from: SocketAddr, segment: usize, bytes: &mut [u8]) {
         let sealed = self.shared.machine().data.find_keys(from, segment, bytes);
         let opened = sealed.open();
         self.turn().with(|data, now| data.handle_datagrams(&opened, now));
@@ -175,7 +176,7 @@ impl Worker {
             let mut counters = ShellCounters::default();
             sockets.receive(
                 &mut ready.sockets,
-                &mut |from, segment, bytes| access.datagrams(from.into(), segment, bytes),
+                &mut |from, segment, bytes| access.datagrams(from, segment, bytes),
                 &mut counters,
             );
             self.carry_out(counters);
@@ -204,15 +205,12 @@ impl Worker {
     pub(super) fn carry_out(&mut self, mut counters: ShellCounters) {
         let (mut too_large, mut inject_failed) = (Vec::new(), 0);
         loop {
-            let Access { shared, outputs, used, .. } = &mut self.access;
+            let Access { outputs, used, .. } = &mut self.access;
             for output in outputs.drain(..) {
                 used.push(match output {
-                    Output::Transmit(batch) => {
+                    Output::Transmit(batch, source) => {
                         let Datagrams { to, segment, bytes } = batch.seal();
-                        let sent = match to {
-                            Hop::Udp(to) => self.sockets.send(to, segment, &bytes, &mut counters),
-                            Hop::Tunnel(peer) => shared.tunnels.send(peer, segment, &bytes, &mut counters),
-                        };
+                        let sent = self.sockets.send(source, to, segment, &bytes, &mut counters);
                         if sent == Sent::TooLarge {
                             too_large.push((to, segment.min(bytes.len())));
                         }

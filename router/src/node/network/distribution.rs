@@ -27,6 +27,8 @@ pub(super) struct Distribution {
     changed: BTreeSet<PeerName>,
     /// Where the data half sends the datagrams for each peer.
     addresses: BTreeMap<PeerName, SocketAddr>,
+    /// The ports at which QUIC reaches other gateways. Behind NAT, these are not the ports that they offer.
+    quic_ports: BTreeMap<PeerName, u16>,
     /// Peers whose MAC addresses the data half knows.
     located: BTreeSet<PeerName>,
     /// Peers to which the data half sends broadcasts.
@@ -34,6 +36,12 @@ pub(super) struct Distribution {
 }
 
 impl Distribution {
+    /// Notes the port of a peer's latest session if that runs over QUIC.
+    pub(super) fn set_quic_port(&mut self, peer: PeerName, port: Option<u16>) {
+        self.quic_ports.remove(&peer);
+        self.quic_ports.extend(port.map(|port| (peer, port)));
+    }
+
     /// Notes that a peer may have changed.
     pub(super) fn mark_changed(&mut self, peer: PeerName) {
         self.changed.insert(peer);
@@ -108,9 +116,10 @@ impl Distribution {
         outputs: &mut VecDeque<Output>,
     ) {
         let known = carriers.peer(peer).filter(|_| remote.is_some());
-        let address = known.and_then(|peer| {
-            let facts = peer.facts();
-            let port = facts.offer.as_ref().and_then(|offer| offer.sleeve)?;
+        let address = known.and_then(|known| {
+            let facts = known.facts();
+            let offered = facts.offer.as_ref().and_then(|offer| offer.sleeve)?;
+            let port = self.quic_ports.get(&peer).copied().unwrap_or(offered);
             Some(SocketAddr::new(facts.address?, port))
         });
         if self.addresses.get(&peer).copied() != address {

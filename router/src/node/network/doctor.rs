@@ -263,7 +263,7 @@ mod tests {
         let refusal = Some("refused: the sites a and b are joined only by gateways");
         assert_eq!(silent(false, refusal).2, SAME_SITE);
         assert!(unanswered("192.0.2.1:6783", refusal).2.starts_with(SAME_SITE));
-        assert!(unanswered("quic://192.0.2.1:6785", Some("no answer")).2.contains("UDP port"));
+        assert!(unanswered("quic://192.0.2.1:6783", Some("no answer")).2.contains("UDP port"));
         assert!(unanswered("192.0.2.1:6783", Some("no answer")).2.contains("TCP port"));
     }
 }

@@ -6,7 +6,7 @@
 //! nothing.
 
 use super::message::{Code, Message, NONCE, code, first_code, has_cookie, labelled};
-use crate::sleeve::{hop::Hop, packet::Destination};
+use crate::sleeve::packet::Destination;
 use chacha20poly1305::{AeadInOut, KeyInit, XChaCha20Poly1305};
 use std::{
     collections::BTreeMap,
@@ -97,11 +97,11 @@ fn cookie_key(noise_key: &[u8; 32]) -> [u8; 32] {
 /// All ports of an address count together.
 fn host(from: Destination) -> Destination {
     match from {
-        Destination::Hop(Hop::Udp(mut address)) => {
+        Destination::Address(mut address) => {
             address.set_port(0);
-            Destination::Hop(Hop::Udp(address))
+            Destination::Address(address)
         }
-        peer @ (Destination::Hop(Hop::Tunnel(_)) | Destination::Peer(..)) => peer,
+        peer @ Destination::Peer(..) => peer,
     }
 }
 

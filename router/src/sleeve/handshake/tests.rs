@@ -1,7 +1,7 @@
 //! Two handshake machines and what is between them.
 
 use super::{flood::COOKIE_LIFE, message::Message, *};
-use crate::sleeve::{hop::Hop, packet::Kind};
+use crate::sleeve::packet::Kind;
 
 const MILLI: Duration = Duration::from_millis(1);
 
@@ -37,7 +37,7 @@ fn want(machine: &mut Handshakes, other: usize, paths: &[Path], now: Instant) {
 }
 
 fn from(end: u8) -> Destination {
-    Destination::Hop(Hop::Udp(([10, 0, 0, end], 6783).into()))
+    Destination::Address(([10, 0, 0, end], 6783).into())
 }
 
 /// Takes what a machine wants done: messages and keys.

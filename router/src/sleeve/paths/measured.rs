@@ -8,7 +8,7 @@ use crate::sleeve::{
     path::{Path, PathState},
     piece::{Control, Heartbeat, Probe},
     pmtu::PathMtu,
-    route::Route,
+    route::{Route, udp_overhead},
 };
 use std::time::{Duration, Instant};
 
@@ -53,7 +53,7 @@ impl MeasuredPath {
         let Some(route) = &self.route else { return };
         if let Some(probes) = probes {
             for size in probes.sizes {
-                let length = usize::from(size.saturating_sub(route.to.overhead()));
+                let length = usize::from(size.saturating_sub(udp_overhead(route.to)));
                 let probe = Control::Probe(Probe { path, round: probes.round, size });
                 send_alone(keys, route, probe, length, out);
             }

@@ -1,15 +1,26 @@
-//! Gateways on the loopback: sessions and datagrams over QUIC, and who is kept out.
+//! Gateways on the loopback: sessions over QUIC, and who is kept out.
 
 use tokio::net::UdpSocket;
 
 use super::*;
-use crate::io::TunnelError;
+use crate::io::is_quic;
 
 const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
 async fn gateway_transport(ip: IpAddr) -> Transport {
-    let address = SocketAddr::new(ip, 0);
-    Transport::bind(address, Some(address)).await.unwrap()
+    let mut transport = Transport::bind(SocketAddr::new(ip, 0)).await.unwrap();
+    let socket = std::net::UdpSocket::bind((ip, 0)).unwrap();
+    let inbox = transport.start_quic(vec![socket.try_clone().unwrap()]).unwrap();
+    let socket = UdpSocket::from_std(socket).unwrap();
+    tokio::spawn(async move {
+        let mut buffer = [0; 2000];
+        while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
+            if is_quic(&buffer[..length]) {
+                inbox.deliver(from, Some(ip), &buffer[..length]);
+            }
+        }
+    });
+    transport
 }
 
 impl Router {
@@ -20,15 +31,6 @@ impl Router {
 
     fn quic(&self) -> SocketAddr {
         self.transport.quic_addr().unwrap()
-    }
-
-    /// The datagram side of the session that was reported last.
-    fn tunnel(&self) -> Tunnel {
-        let connection = self.reports.iter().rev().find_map(|output| match output {
-            Output::Established { connection, .. } => Some(*connection),
-            _ => None,
-        });
-        self.transport.tunnel(connection.unwrap()).expect("it is a QUIC connection")
     }
 
     fn has_heard(&self, from: PeerName, length: usize) -> bool {
@@ -96,26 +98,26 @@ async fn another_secret_is_refused_and_the_dialler_learns_why() {
     assert!(routers[0].mesh.counters().secret_mismatches > 0);
 }
 
-/// Dials `to` and returns the numbers of the connection at both ends.
-async fn connect(from: &mut Transport, to: &mut Transport) -> (ConnectionId, ConnectionId) {
-    let (near, far) = (ConnectionId(1), ConnectionId(2));
+/// Dials `to`, and returns the number of the connection here and what `to` needs to adopt it.
+async fn connect(from: &mut Transport, to: &mut Transport) -> (ConnectionId, AcceptToken) {
+    let near = ConnectionId(1);
     from.execute(Output::Dial { connection: near, target: Target::quic(to.quic_addr().unwrap()) });
     let event = from.next().await;
     assert!(matches!(event, TransportEvent::Input(Input::Dialed { .. })), "{event:?}");
     from.execute(Output::Send { connection: near, bytes: b"hello".to_vec() });
     let TransportEvent::Accepted { token, .. } = to.next().await else { panic!("it is accepted") };
-    to.adopt(token, far);
-    (near, far)
+    (near, token)
 }
 
 #[tokio::test(flavor = "current_thread")]
 async fn what_was_sent_before_a_close_still_arrives() {
     let (mut one, mut two) = (gateway_transport(LOOPBACK).await, gateway_transport(LOOPBACK).await);
-    let (near, _) = timeout(LIMIT, connect(&mut one, &mut two)).await.unwrap();
-    let length = 3_000_000; // more than fits into the window, so that a task has to write
+    let (near, token) = timeout(LIMIT, connect(&mut one, &mut two)).await.unwrap();
+    let length = 30_000; // more than fits into the window of a stranger, so that a task has to write
     one.execute(Output::Send { connection: near, bytes: vec![1; length] });
     one.execute(Output::Send { connection: near, bytes: b"last words".to_vec() });
     one.execute(Output::Close { connection: near });
+    two.adopt(token, ConnectionId(2));
     let mut heard = Vec::new();
     let end = async {
         loop {
@@ -129,81 +131,6 @@ async fn what_was_sent_before_a_close_still_arrives() {
     assert_eq!(timeout(LIMIT, end).await.unwrap(), None);
     assert!(heard.ends_with(b"last words"));
     assert_eq!(heard.len(), b"hello".len() + length + b"last words".len());
-}
-
-#[tokio::test(flavor = "current_thread")]
-async fn datagrams_travel_both_ways_beside_the_session() {
-    let mut routers = joined().await;
-    let (one, two) = (routers[0].tunnel(), routers[1].tunnel());
-    let echo = one.clone();
-    one.spawn(async move {
-        while let Some(datagram) = echo.receive().await {
-            echo.send(datagram.len(), &datagram).unwrap();
-            while let Some(datagram) = echo.try_receive() {
-                echo.send(datagram.len(), &datagram).unwrap();
-            }
-        }
-    });
-    let sender = two.clone();
-    std::thread::spawn(move || (0..100_u8).for_each(|number| sender.send(1000, &[number; 1000]).unwrap()))
-        .join()
-        .unwrap();
-    for number in 0..100 {
-        let datagram = timeout(LIMIT, two.receive()).await.unwrap().unwrap();
-        assert_eq!(datagram, vec![number; 1000]);
-    }
-    assert_eq!(two.send(60_000, &[0; 60_000]), Err(TunnelError::TooLarge));
-    talk(&mut routers, 0, 1, 10).await;
-    drop(routers);
-    assert_eq!(timeout(LIMIT, two.receive()).await.unwrap(), None);
-    assert_eq!(two.send(8, b"too late"), Err(TunnelError::Closed));
-}
-
-#[tokio::test(flavor = "current_thread")]
-async fn datagrams_are_thrown_away_until_somebody_asks_for_them() {
-    let (mut one, mut two) = (gateway_transport(LOOPBACK).await, gateway_transport(LOOPBACK).await);
-    let (near, far) = timeout(LIMIT, connect(&mut one, &mut two)).await.unwrap();
-    let sender = one.tunnel(near).unwrap();
-    (0..100).for_each(|_| sender.send(5, b"early").unwrap());
-    // Once these words have gone there, back and there again, the datagrams before them have been dealt with.
-    for _ in 0..2 {
-        pass(&mut one, near, &mut two).await;
-        pass(&mut two, far, &mut one).await;
-    }
-    let receiver = two.tunnel(far).unwrap();
-    assert_eq!(receiver.try_receive(), None);
-    sender.send(3, b"now").unwrap();
-    assert_eq!(timeout(LIMIT, receiver.receive()).await.unwrap().as_deref(), Some(&b"now"[..]));
-}
-
-/// Sends a word, and waits until it is there.
-async fn pass(from: &mut Transport, connection: ConnectionId, to: &mut Transport) {
-    from.execute(Output::Send { connection, bytes: b"word".to_vec() });
-    let arrives = async {
-        while !matches!(to.next().await, TransportEvent::Input(Input::Received { bytes, .. }) if bytes.ends_with(b"word"))
-        {
-        }
-    };
-    timeout(LIMIT, arrives).await.unwrap();
-}
-
-#[tokio::test(flavor = "current_thread")]
-async fn datagrams_grow_with_the_path_and_large_ones_arrive_in_bursts() {
-    let routers = joined().await;
-    let (one, two) = (routers[0].tunnel(), routers[1].tunnel());
-    let measured = async {
-        while one.largest() < 6_500 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(LIMIT, measured).await.expect("the loopback takes jumbo frames");
-    (0..100).for_each(|_| one.send(6_500, &[0; 6_500]).unwrap());
-    let arrives = async {
-        for _ in 0..50 {
-            two.receive().await.unwrap();
-        }
-    };
-    timeout(LIMIT, arrives).await.expect("most of them arrive");
 }
 
 /// A NAT on the way to `server`. It forgets its mapping, and so takes a new source port, whenever something is sent to it.
@@ -308,7 +235,7 @@ async fn strangers_that_stay_silent_do_not_keep_a_gateway_out() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn only_gateways_dial_over_quic() {
-    let mut transport = Transport::bind(SocketAddr::new(LOOPBACK, 0), None).await.unwrap();
+    let mut transport = Transport::bind(SocketAddr::new(LOOPBACK, 0)).await.unwrap();
     let connection = ConnectionId(1);
     transport.execute(Output::Dial { connection, target: "quic://far".parse().unwrap() });
     let TransportEvent::Input(Input::DialFailed { error, .. }) = transport.next().await else {

@@ -1,0 +1,122 @@
+//! The UDP port of QUIC, which belongs to another protocol as well.
+//!
+//! The owner of the port reads all datagrams, and puts those of QUIC into a [`QuicInbox`]. QUIC writes to the sockets itself.
+
+use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+
+use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
+use quinn::{AsyncUdpSocket, UdpPoller};
+use tokio::sync::mpsc::{self, Receiver, Sender};
+
+use crate::io::connection::canonical;
+
+/// The size of every QUIC datagram at most, in bytes. All paths that QUIC works on take it (RFC 9000, section 14).
+pub(super) const LARGEST_DATAGRAM: u16 = 1200;
+/// How many datagrams may wait for the thread of QUIC: 2.4 MB. Further ones are dropped, and their senders repeat them.
+const WAITING: usize = 2048;
+
+/// Whether a datagram is one of QUIC, which always sets the bit 0x40 of its first byte (RFC 9000, section 17).
+pub fn is_quic(datagram: &[u8]) -> bool {
+    datagram.first().is_some_and(|first| first & 0x40 != 0)
+}
+
+#[derive(Debug)]
+struct Datagram {
+    from: SocketAddr,
+    to: Option<IpAddr>,
+    bytes: Vec<u8>,
+}
+
+/// Takes the datagrams that have arrived for QUIC.
+#[derive(Debug, Clone)]
+pub struct QuicInbox(Sender<Datagram>);
+
+impl QuicInbox {
+    /// Hands over one datagram, from any thread and without waiting. `to` is the address of this host that it was sent to.
+    pub fn deliver(&self, from: SocketAddr, to: Option<IpAddr>, datagram: &[u8]) {
+        if datagram.len() <= LARGEST_DATAGRAM.into()
+            && let Ok(place) = self.0.try_reserve()
+        {
+            place.send(Datagram { from, to, bytes: datagram.to_vec() });
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Socket {
+    socket: UdpSocket,
+    state: UdpSocketState,
+    is_ipv4: bool,
+}
+
+/// The sockets of the port. To quinn they look like one IPv6 socket that also serves IPv4.
+#[derive(Debug)]
+pub(crate) struct Port {
+    pub(super) local: SocketAddr,
+    sockets: Vec<Socket>,
+    arrived: Mutex<Receiver<Datagram>>,
+}
+
+impl Port {
+    /// Takes one socket for each address family.
+    pub(crate) fn new(bound: Vec<UdpSocket>) -> io::Result<(Self, QuicInbox)> {
+        let local = bound.first().ok_or(io::ErrorKind::InvalidInput)?.local_addr()?;
+        let mut sockets = Vec::new();
+        for socket in bound {
+            let state = UdpSocketState::new((&socket).into())?;
+            sockets.push(Socket { is_ipv4: socket.local_addr()?.is_ipv4(), socket, state });
+        }
+        let (inbox, arrived) = mpsc::channel(WAITING);
+        Ok((Self { local, sockets, arrived: Mutex::new(arrived) }, QuicInbox(inbox)))
+    }
+}
+
+impl AsyncUdpSocket for Port {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(AlwaysWritable)
+    }
+
+    /// A datagram that cannot be sent counts as lost on the way.
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let destination = canonical(transmit.destination);
+        if let Some(own) = self.sockets.iter().find(|own| own.is_ipv4 == destination.is_ipv4()) {
+            let _ =
+                own.state.try_send((&own.socket).into(), &Transmit { destination, ecn: None, ..*transmit });
+        }
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        context: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        metas: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let arrived = self.arrived.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context);
+        // When the inbox is gone, connections can still send their last words.
+        let Poll::Ready(Some(Datagram { mut from, to, bytes })) = arrived else { return Poll::Pending };
+        if let IpAddr::V4(address) = from.ip() {
+            from.set_ip(address.to_ipv6_mapped().into());
+        }
+        buffers[0][..bytes.len()].copy_from_slice(&bytes);
+        metas[0] = RecvMeta { addr: from, len: bytes.len(), stride: bytes.len(), ecn: None, dst_ip: to };
+        Poll::Ready(Ok(1))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok((Ipv6Addr::UNSPECIFIED, self.local.port()).into())
+    }
+}
+
+#[derive(Debug)]
+struct AlwaysWritable;
+
+impl UdpPoller for AlwaysWritable {
+    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
