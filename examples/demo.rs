@@ -58,10 +58,10 @@ impl Voice {
     /// When standard output is closed.
     pub fn step(&mut self, title: &str) -> Result<()> {
         self.steps += 1;
-        deadline::pause(Duration::from_millis(600));
+        deadline::pause(Duration::from_millis(400));
         let heading = self.paint("1;36", &format!("{}  {title}", self.steps));
         self.line(&format!("\n{heading}"))?;
-        deadline::pause(Duration::from_millis(400));
+        deadline::pause(Duration::from_millis(200));
         Ok(())
     }
 
