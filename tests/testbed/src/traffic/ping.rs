@@ -4,10 +4,12 @@ use std::net::IpAddr;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Result, anyhow};
 
 use crate::deadline;
 use crate::netns::Netns;
+
+const INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many echo requests went out and how many answers came back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,25 +20,27 @@ pub struct Pings {
     pub received: u32,
 }
 
-/// Sends `count` echo requests with `size` bytes of payload.
+/// Sends `count` echo requests with `size` bytes of payload, five a second. Each has a second for its answer.
 ///
 /// # Errors
 /// When `ping` cannot run; lost answers are a result, not an error.
 pub fn ping(from: &Netns, to: impl Into<IpAddr>, count: u32, size: usize) -> Result<Pings> {
     let to = to.into();
-    let mut ping = Command::new("ping");
-    ping.args(["-n", "-q", "-i", "0.2", "-W", "1", "-c", &count.to_string(), "-s", &size.to_string()]);
-    let outcome = from.execute(ping.arg(to.to_string()), "", Duration::from_secs(u64::from(count) + 10))?;
-    let line = outcome.stdout.lines().find(|line| line.contains("packets transmitted"));
-    let Some(line) = line else {
-        // "Network is unreachable" ends ping before it sends anything.
-        return Ok(Pings { sent: count, received: 0 });
+    // One `ping` for all requests would wait only 200 ms for the last answer, which is too short on a busy machine.
+    let answered = |number: u32| {
+        deadline::pause(INTERVAL * number);
+        let mut ping = Command::new("ping");
+        ping.args(["-n", "-q", "-W", "1", "-c", "1", "-s", &size.to_string(), &to.to_string()]);
+        anyhow::Ok(from.execute(&mut ping, "", Duration::from_secs(11))?.stdout.contains(" 1 received"))
     };
-    let mut numbers =
-        line.split(',').map(|part| part.trim().split(' ').next().and_then(|word| word.parse().ok()));
-    let sent = numbers.next().flatten().with_context(|| format!("ping said: {line}"))?;
-    let received = numbers.next().flatten().with_context(|| format!("ping said: {line}"))?;
-    Ok(Pings { sent, received })
+    std::thread::scope(|scope| {
+        let requests: Vec<_> = (0..count).map(|number| scope.spawn(move || answered(number))).collect();
+        let mut received = 0;
+        for request in requests {
+            received += u32::from(request.join().map_err(|_| anyhow!("the thread of a ping panicked"))??);
+        }
+        Ok(Pings { sent: count, received })
+    })
 }
 
 /// Whether one ping is answered within a second.
