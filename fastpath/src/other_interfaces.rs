@@ -37,6 +37,19 @@ pub struct OtherInterfaces {
     pub entrances: BTreeSet<String>,
 }
 
+impl OtherInterfaces {
+    /// Returns the addresses of all containers on bridges of others.
+    pub fn addresses(&self) -> BTreeSet<IpAddr> {
+        let mut addresses = BTreeSet::new();
+        for interface in self.containers.values().flatten() {
+            if let OtherInterface::Bridged(port) = interface {
+                addresses.extend(&port.addresses);
+            }
+        }
+        addresses
+    }
+}
+
 /// An interface that another program has given to a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OtherInterface {

@@ -12,7 +12,7 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use weft_nftables::{Family, ForeignChain, Place, Table, TableChange};
 
@@ -57,6 +57,8 @@ pub struct Policy {
     pub unlocked: BTreeMap<String, MacAddr>,
     /// Interfaces of others by which packets of our containers arrive. They do not lead to the ports of the mesh.
     pub other_entrances: BTreeSet<String>,
+    /// The addresses of our containers on bridges of others. They get only a share of a crowded table of connections.
+    pub other_addresses: BTreeSet<IpAddr>,
     /// The IPv4 addresses behind this bridge on this host. An ARP request for one of them does not leave by an uplink.
     pub local_addresses: BTreeSet<Ipv4Addr>,
     /// The host's FORWARD chain accepts what our bridge forwards.

@@ -8,6 +8,7 @@
 //!   chain prerouting {
 //!     type filter hook prerouting priority -190; policy accept;
 //!     ct status & confirmed == 0 iifname <bridge> goto share
+//!     ct status & confirmed == 0 ip saddr @others4 goto share            our containers on other bridges
 //!   }
 //!   chain share {                                                       (and the same for IPv6)
 //!     update @rate4 { ip saddr limit rate over 546/second burst 8192 packets } counter drop
@@ -21,10 +22,13 @@
 //!
 //! **Why not always?** These rules would switch tracking on where nobody needs it, and slow down a busy proxy while there is room.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use weft_nftables::words::{Hook, IpVersion, drop, goto, is, rule};
-use weft_nftables::{Chain, Expression, Family, Key, Limit, Meta, Place, Set, Table, TableChange, Tracked};
+use weft_nftables::words::{Hook, IpVersion, drop, goto, is, rule, within};
+use weft_nftables::{
+    Chain, Element, Expression, Family, Key, Limit, Meta, Place, Set, Table, TableChange, Tracked,
+};
 
 use crate::names::BridgeName;
 use crate::problem::Problem;
@@ -78,7 +82,20 @@ impl Shares {
         )
     }
 
-    fn table(self, bridge: &BridgeName) -> Table {
+    fn table(self, bridge: &BridgeName, other_addresses: &BTreeSet<IpAddr>) -> Table {
+        let first_packet = vec![
+            Expression::Tracked(Tracked::Status),
+            Expression::Masked(CONFIRMED.to_ne_bytes().to_vec()),
+            is(&[0; 4]),
+        ];
+        let entrance = |from| {
+            rule(
+                "a container begins a connection",
+                [first_packet.clone(), from, vec![goto("share")]].concat(),
+            )
+        };
+        let mut entrances =
+            vec![entrance(vec![Expression::Meta(Meta::InterfaceIn), is(format!("{bridge}\0").as_bytes())])];
         let limit = Limit { packets: self.per_second().into(), seconds: 1, burst: self.open() };
         let (mut rules, mut sets) = (Vec::new(), BTreeMap::new());
         for (version, key, digit) in [(IpVersion::V4, Key::Ipv4, 4), (IpVersion::V6, Key::Ipv6, 6)] {
@@ -91,17 +108,13 @@ impl Shares {
             ));
             sets.insert(rate, Set::dynamic(key, TIME_WAIT.into(), ADDRESSES));
             sets.insert(open, Set::counting(key, ADDRESSES));
+
+            let others = format!("others{digit}");
+            let addresses = other_addresses.iter().filter(|address| address.is_ipv4() == (digit == 4));
+            entrances.push(entrance(sender(within(&others))));
+            sets.insert(others, Set::new(key, addresses.copied().map(Element::Address).collect()));
         }
-        let first_packet = vec![
-            Expression::Tracked(Tracked::Status),
-            Expression::Masked(CONFIRMED.to_ne_bytes().to_vec()),
-            is(&[0; 4]),
-            Expression::Meta(Meta::InterfaceIn),
-            is(format!("{bridge}\0").as_bytes()),
-            goto("share"),
-        ];
-        let entrance =
-            Hook::Prerouting.filter(PRIORITY, vec![rule("a container begins a connection", first_packet)]);
+        let entrance = Hook::Prerouting.filter(PRIORITY, entrances);
         let chains = [("prerouting".to_owned(), entrance), ("share".to_owned(), Chain { base: None, rules })];
         Table { flags: 0, chains: chains.into(), sets }
     }
@@ -113,8 +126,13 @@ pub(crate) fn place(bridge: &BridgeName) -> Place {
 }
 
 /// The changes to the table.
-pub(crate) fn plan(shares: Option<Shares>, bridge: &BridgeName, found: Option<&Table>) -> Vec<TableChange> {
-    let wanted = shares.map(|shares| shares.table(bridge));
+pub(crate) fn plan(
+    shares: Option<Shares>,
+    bridge: &BridgeName,
+    other_addresses: &BTreeSet<IpAddr>,
+    found: Option<&Table>,
+) -> Vec<TableChange> {
+    let wanted = shares.map(|shares| shares.table(bridge, other_addresses));
     Table::plan(wanted.as_ref().map(|table| (table, "limits for each container")), found, WHAT)
 }
 

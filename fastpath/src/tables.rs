@@ -56,7 +56,9 @@ pub fn tables<'a>(
         table(Part::PortRules, policy::ports_place(bridge), |found| policy.plan_ports(bridge, found)),
         table(Part::PortRules, other_interfaces::place(Family::Bridge, bridge), others),
         table(Part::PortRules, other_interfaces::place(Family::Inet, bridge), others),
-        table(Part::Shares, shares::place(bridge), move |found| shares::plan(shares, bridge, found)),
+        table(Part::Shares, shares::place(bridge), move |found| {
+            shares::plan(shares, bridge, &policy.other_addresses, found)
+        }),
     ]
 }
 

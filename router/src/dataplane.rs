@@ -43,6 +43,7 @@ use crate::{
     },
     switch::{
         Switch,
+        busiest::Busiest,
         distance::prepare,
         frame::Frame,
         limit::CopyLimit,
@@ -58,6 +59,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     time::Instant,
 };
+use weft_fastpath::MacAddr;
 use weft_gossip::PeerName;
 
 /// What the data half is told when it begins.
@@ -92,6 +94,11 @@ pub struct Dataplane {
     sessions: Sessions,
     /// Copies of flooded frames for other sites.
     copies: CopyLimit,
+    /// Who sends the most flooded frames.
+    flooding: Busiest,
+    /// Whether this batch of input comes from a crowded queue, and who sends the most frames to such queues.
+    is_crowded: bool,
+    crowding: Busiest,
     inject: VecDeque<(Vec<u8>, Option<VnetHeader>)>,
     events: VecDeque<Event>,
     /// Where frames for other sites are made.
@@ -110,12 +117,29 @@ impl Dataplane {
             switch: Switch::default(),
             sessions: Sessions::new(setup.me, setup.limits, now),
             copies: CopyLimit::new(now),
+            flooding: Busiest::new(now),
+            is_crowded: false,
+            crowding: Busiest::new(now),
             inject: VecDeque::new(),
             events: VecDeque::new(),
             scratch: Vec::new(),
             counters: Counters::default(),
             now,
         }
+    }
+
+    /// Says whether the input that follows comes from a queue that is about to overflow.
+    pub fn set_crowded(&mut self, is_crowded: bool) {
+        self.is_crowded = is_crowded;
+    }
+
+    /// Reads the addresses of a frame, unless it has to be dropped to make room for others.
+    fn admit(&mut self, frame: &[u8]) -> Result<Frame, DropReason> {
+        let addresses = Frame::parse(frame).ok_or(DropReason::Malformed)?;
+        if self.is_crowded && self.crowding.count(addresses.source, frame.len(), 1, self.now) {
+            return Err(DropReason::BusiestSender);
+        }
+        Ok(addresses)
     }
 
     /// A frame left this host's bridge on the sleeve port.
@@ -126,13 +150,16 @@ impl Dataplane {
         if frame.len() > MAX_FRAME {
             return self.counters.drop(DropReason::Oversized);
         }
-        let Some(addresses) = Frame::parse(frame) else { return self.counters.drop(DropReason::Malformed) };
+        let addresses = match self.admit(frame) {
+            Ok(addresses) => addresses,
+            Err(reason) => return self.counters.drop(reason),
+        };
         match self.switch.captured(&addresses) {
             Verdict::Forward(peer) => match self.forward(peer, frame, vnet, now) {
                 Ok(()) => self.counters.forwarded.add(frame.len()),
                 Err(reason) => self.counters.drop(reason),
             },
-            Verdict::Flood => self.flood(frame, vnet, now),
+            Verdict::Flood => self.flood(addresses.source, frame, vnet, now),
             Verdict::Drop(reason) => self.counters.drop(reason),
         }
     }
@@ -156,9 +183,10 @@ impl Dataplane {
     }
 
     /// Sends a copy to each peer of the flood set.
-    fn flood(&mut self, frame: &[u8], vnet: Option<VnetHeader>, now: Instant) {
+    fn flood(&mut self, sender: MacAddr, frame: &[u8], vnet: Option<VnetHeader>, now: Instant) {
         self.counters.flooded.add(frame.len());
-        let limited = self.copies.is_reached(now);
+        let by_busiest = self.flooding.count(sender, frame.len(), self.switch.flood().len(), now);
+        let limited = self.copies.is_reached(by_busiest, now);
         for peer in self.switch.flood() {
             let distant = self.sessions.leads_to_other_site(*peer);
             if distant && limited {
@@ -307,8 +335,7 @@ impl Dataplane {
 
     /// Hands a frame to this host's bridge.
     fn deliver(&mut self, frame: Vec<u8>, vnet: Option<VnetHeader>) {
-        let addresses = Frame::parse(&frame).ok_or(DropReason::Malformed);
-        match addresses.and_then(|addresses| self.switch.arrived(&addresses)) {
+        match self.admit(&frame).and_then(|addresses| self.switch.arrived(&addresses)) {
             Ok(()) => {
                 self.counters.injected.add(frame.len());
                 self.inject.push_back((frame, vnet));

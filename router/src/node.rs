@@ -455,7 +455,7 @@ impl Node {
     pub fn desired_host(&self) -> DesiredHost {
         DesiredHost {
             links: self.containers.desired_links(),
-            policy: self.containers.firewall(self.traffic.other_entrances()),
+            policy: self.containers.firewall(self.traffic.other_interfaces()),
             isolation: self.traffic.isolation(),
         }
     }

@@ -9,6 +9,7 @@
 //! The control half says which addresses are behind which peer, because every router announces its own. Nothing is
 //! ever learned from a frame, so no late or forged frame can turn traffic elsewhere.
 
+pub mod busiest;
 pub mod distance;
 pub mod frame;
 pub mod limit;

@@ -24,6 +24,7 @@ fn wish() -> Policy {
         locks: BTreeMap::from([("wv01".to_owned(), lock(1))]),
         unlocked: BTreeMap::new(),
         other_entrances: BTreeSet::new(),
+        other_addresses: BTreeSet::new(),
         local_addresses: BTreeSet::new(),
         forward: true,
         forward6: true,

@@ -46,6 +46,9 @@ pub trait Capture: Send {
     /// When the interface did not take it.
     fn inject(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> io::Result<()>;
 
+    /// Whether the frames that wait fill more than half of the room for them.
+    fn is_crowded(&mut self) -> bool;
+
     /// How many frames the kernel dropped since it was last asked.
     fn dropped(&mut self) -> u64;
 }

@@ -49,6 +49,9 @@ pub(super) fn compile(expression: &str) -> io::Result<Vec<Instruction>> {
 pub struct PcapCapture {
     handle: pcap::Capture<Active>,
     scratch: Vec<u8>,
+    /// About how many frames the ring holds, and how many were read from it.
+    slots: u32,
+    read: u32,
     reported: u32,
     truncated: u64,
 }
@@ -70,7 +73,8 @@ impl PcapCapture {
         handle.direction(Direction::In).map_err(failed)?;
         ignore_own(handle.as_fd())?;
         filter(handle.as_fd(), false)?;
-        Ok(Self { handle, scratch: Vec::new(), reported: 0, truncated: 0 })
+        let slots = (RING / (i32::from(mtu) + AROUND)).unsigned_abs();
+        Ok(Self { handle, scratch: Vec::new(), slots, read: 0, reported: 0, truncated: 0 })
     }
 }
 
@@ -80,8 +84,9 @@ impl Capture for PcapCapture {
     }
 
     fn receive(&mut self, take: Take<'_>) -> io::Result<bool> {
-        let truncated = &mut self.truncated;
+        let (read, truncated) = (&mut self.read, &mut self.truncated);
         let taken = self.handle.dispatch(Some(BATCH), |packet| {
+            *read = read.wrapping_add(1);
             // Longer than the MTU: somebody switched the offloads of the port on again.
             if packet.header.caplen < packet.header.len {
                 *truncated += 1;
@@ -102,6 +107,12 @@ impl Capture for PcapCapture {
         });
         finished.map_err(|_| io::Error::from(io::ErrorKind::InvalidData))?;
         sent
+    }
+
+    fn is_crowded(&mut self) -> bool {
+        let Ok(counted) = self.handle.stats() else { return false };
+        let waiting = counted.received.wrapping_sub(counted.dropped).wrapping_sub(self.read);
+        waiting > self.slots / 2
     }
 
     fn dropped(&mut self) -> u64 {

@@ -78,7 +78,7 @@ pub(super) fn share_frames(sockets: &[impl AsFd]) -> io::Result<()> {
     const NEW_GROUP: u32 = libc::PACKET_FANOUT_FLAG_UNIQUEID << 16;
     let Some((first, others)) = sockets.split_first() else { return Ok(()) };
     set(first, PacketOption::Group, BY_FLOW | NEW_GROUP)?;
-    let group = get::<u32>(first, PacketOption::Group as libc::c_int)? & 0xffff;
+    let group = get::<u32>(first, libc::SOL_PACKET, PacketOption::Group as libc::c_int)? & 0xffff;
     others.iter().try_for_each(|other| set(other, PacketOption::Group, BY_FLOW | group))
 }
 
@@ -195,24 +195,24 @@ fn vlan(message: &libc::msghdr) -> Option<(u16, u16)> {
 /// # Errors
 /// What the kernel says.
 pub(super) fn dropped(socket: impl AsFd) -> io::Result<u64> {
-    let statistics: libc::tpacket_stats = get(socket, libc::PACKET_STATISTICS)?;
+    let statistics: libc::tpacket_stats = get(socket, libc::SOL_PACKET, libc::PACKET_STATISTICS)?;
     Ok(statistics.tp_drops.into())
 }
 
-/// Asks for an option of a packet socket. `T` must be a plain C structure or number.
-fn get<T: Copy>(socket: impl AsFd, option: libc::c_int) -> io::Result<T> {
+/// Whether more than half of the receive buffer of a socket is in use.
+pub(super) fn is_half_full(socket: impl AsFd) -> bool {
+    const SO_MEMINFO: libc::c_int = 55;
+    get::<[u32; 2]>(socket, libc::SOL_SOCKET, SO_MEMINFO).is_ok_and(|[used, size]| used > size / 2)
+}
+
+/// Asks for an option of a socket. `T` must be a plain C structure or number.
+fn get<T: Copy>(socket: impl AsFd, level: libc::c_int, option: libc::c_int) -> io::Result<T> {
     // SAFETY: all bytes zero are a valid value of what this file asks for.
     let mut value: T = unsafe { std::mem::zeroed() };
     let mut length = length_of::<T>();
     // SAFETY: pointer and length describe `value`, and `length` itself outlives the call.
     let result = unsafe {
-        libc::getsockopt(
-            socket.as_fd().as_raw_fd(),
-            libc::SOL_PACKET,
-            option,
-            (&raw mut value).cast(),
-            &raw mut length,
-        )
+        libc::getsockopt(socket.as_fd().as_raw_fd(), level, option, (&raw mut value).cast(), &raw mut length)
     };
     check(result.into()).map(|_| value)
 }

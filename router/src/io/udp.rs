@@ -110,6 +110,11 @@ impl Sockets {
         self.sockets.iter().map(|socket| socket.socket.as_fd())
     }
 
+    /// Whether the datagrams that wait fill more than half of the room for them.
+    pub fn are_crowded(&self) -> bool {
+        self.fds().any(super::sys::is_half_full)
+    }
+
     /// Reads once from every socket that is `ready`. Afterwards, only sockets that may have more are still marked as ready.
     pub fn receive(&mut self, ready: &mut [bool; 2], take: Take<'_>, counters: &mut ShellCounters) {
         for (socket, ready) in self.sockets.iter().zip(ready).filter(|(_, ready)| **ready) {

@@ -131,6 +131,10 @@ impl Capture for VnetCapture {
         Ok(())
     }
 
+    fn is_crowded(&mut self) -> bool {
+        sys::is_half_full(&self.socket)
+    }
+
     fn dropped(&mut self) -> u64 {
         sys::dropped(&self.socket).unwrap_or_default()
     }

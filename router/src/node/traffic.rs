@@ -147,9 +147,9 @@ impl Traffic {
         changed
     }
 
-    /// Returns the interfaces of others by which packets of our containers arrive.
-    pub(super) fn other_entrances(&self) -> BTreeSet<String> {
-        self.others.entrances.clone()
+    /// Returns the interfaces that our containers have besides ours.
+    pub(super) fn other_interfaces(&self) -> &OtherInterfaces {
+        &self.others
     }
 
     /// Notes that containers have other names, by which policies may select them.

@@ -25,8 +25,9 @@ impl CopyLimit {
     }
 
     /// Whether the next frame must not be copied. One that may be is copied for every peer, so that all see the same frames.
-    pub fn is_reached(&self, now: Instant) -> bool {
-        self.used_until >= now + BURST
+    /// The busiest senders reach the limit first, which leaves room for the others.
+    pub fn is_reached(&self, by_busiest: bool, now: Instant) -> bool {
+        self.used_until >= now + if by_busiest { BURST } else { 2 * BURST }
     }
 
     /// Counts one copy.
@@ -46,7 +47,7 @@ mod tests {
         let mut limit = CopyLimit::new(start);
         let sent = |frame: &u32| {
             let now = start + Duration::from_millis(1) * *frame;
-            let passes = !limit.is_reached(now);
+            let passes = !limit.is_reached(true, now);
             (0..peers).filter(|_| passes).for_each(|_| limit.count(now));
             passes
         };

@@ -31,6 +31,8 @@ pub enum DropReason {
     NoKey,
     /// A copy of a broadcast for another site, beyond the limit (`switch/limit.rs`).
     SiteLimit,
+    /// The router does not keep up, and this container sends most (`switch/busiest.rs`).
+    BusiestSender,
     /// The capture interface did not take it.
     InjectFailed,
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   near ─┬─ host1 ──── host2 ── far        near and far flood host1; user connects to it
-//!   user ─┘
+//!   user ─┘                                 near also has a port on another bridge, as with Docker
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weft_tests::host::{attach_each, first_address, mesh};
 use weft_tests::traffic::wait_reaches;
-use weft_tests::{Container, deadline, kernel, scenario};
+use weft_tests::{Container, Netns, deadline, kernel, scenario};
 
 use super::conntrack::{LARGEST, setting};
 
@@ -26,6 +26,16 @@ fn flood(from: &Container, to: IpAddr) -> Result<()> {
     Ok((10_000..10_000 + FLOOD).try_for_each(|port| socket.send_to(&[], (to, port)).map(drop))?)
 }
 
+/// Connects a container to another bridge of its host, and returns the address of the host there.
+fn second_bridge(host: &Netns, container: &Netns) -> Result<IpAddr> {
+    host.ip("link add second up type bridge")?;
+    host.ip("address add 172.18.0.1/16 dev second")?;
+    host.ip(&format!("link add port up master second type veth peer name eth1 netns {}", container.name()))?;
+    container.ip("address add 172.18.0.2/16 dev eth1")?;
+    container.ip("link set eth1 up")?;
+    Ok(Ipv4Addr::new(172, 18, 0, 1).into())
+}
+
 #[test]
 fn a_container_that_opens_connections_without_end_costs_only_itself() -> Result<()> {
     scenario(|fabric| {
@@ -37,6 +47,7 @@ fn a_container_that_opens_connections_without_end_costs_only_itself() -> Result<
         let (near, far) = (&greedy[0], &greedy[1]);
         hosts[0].attach(&mut user)?;
         wait_reaches(far.netns(), four, SOON)?;
+        let second = second_bridge(host, near.netns())?;
         let entries = setting(host, "max")?;
         ensure!(entries <= LARGEST, "lower nf_conntrack_max from {entries} to run this test");
         host.run(|| Ok(std::fs::write("/proc/sys/net/netfilter/nf_conntrack_udp_timeout", "600")?))?;
@@ -48,7 +59,8 @@ fn a_container_that_opens_connections_without_end_costs_only_itself() -> Result<
             Ok(setting(host, "count")? > entries / 2)
         })?;
         hosts[0].wait_status("warns", SOON, |status| status["problems"].to_string().contains("crowded"))?;
-        for (from, to) in [(near, four.into()), (near, six), (far, four.into())] {
+        deadline::until_true("the other port is known", SOON, || Ok(rules()?.contains("172.18.0.2")))?;
+        for (from, to) in [(near, four.into()), (near, six), (near, second), (far, four.into())] {
             let before = setting(host, "count")?;
             flood(from, to)?;
             deadline::pause(Duration::from_secs(4)); // Now the limit on the rate allows 2,000 more.

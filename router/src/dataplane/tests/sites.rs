@@ -303,6 +303,12 @@ fn a_storm_of_broadcasts_is_limited_between_sites_and_not_within_one() {
     assert!(arrived[0] == 5000 && (1950..=2050).contains(&arrived[1]), "{arrived:?}");
     let drops = sites.net.nodes[0].data.counters().drops;
     assert_eq!(drops[&DropReason::SiteLimit], 3 * (5000 - arrived[1] as u64));
+    let modest = frame(mac(9), MacAddr::BROADCAST, 60, 0);
+    let mut mixed = vec![frame(mac(0), MacAddr::BROADCAST, 60, 0); 100];
+    mixed.push(modest.clone());
+    sites.net.capture_all(0, &mixed);
+    sites.pass(MILLI * 10);
+    assert!(sites.net.frames(5).contains(&modest), "the broadcasts of another container pass");
     let sent = sites.send(0, mac(5), 60);
     sites.pass(MILLI * 10);
     assert_eq!(sites.net.frames(5).last(), Some(&sent), "what is for one container is not limited");

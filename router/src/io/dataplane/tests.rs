@@ -17,7 +17,7 @@ use crate::{
         handshake::{HandshakeConfig, Handshakes},
         path::{Path, PathState},
     },
-    switch::offload::VnetHeader,
+    switch::{offload::VnetHeader, verdict::DropReason},
 };
 use nix::poll::poll;
 use std::{collections::BTreeMap, net::SocketAddr, process::Command as Process, time::Duration};
@@ -462,4 +462,35 @@ fn captures_share_the_frames_of_an_interface_by_flow() {
         }
         assert_eq!(total, 64);
     });
+}
+
+/// Fills a queue of one host while its thread is held up. Every hundredth frame is from a modest container.
+fn only_the_busiest_sender_loses_frames(mode: CaptureMode, held_up: usize, frames: u64) {
+    const MODEST: MacAddr = MacAddr::new([2, 0, 0, 0, 0, 3]);
+    let (mut one, mut two) = pair(mode, CaptureMode::Vnet);
+    let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
+    let shared = Arc::clone(&[&one, &two][held_up].handle.shared);
+    let turn = shared.machine();
+    for number in 1..=frames {
+        let sender = if number % 100 == 0 { MODEST } else { MAC_A };
+        bridge_a.inject(&frame(sender, MAC_B, 1400, 1), None).unwrap();
+        if held_up == 1 && number % 1000 == 0 {
+            until(|| (one.handle.shared.machine().data.counters().captured.frames == number).then_some(()));
+        }
+    }
+    drop(turn);
+    read(&mut bridge_b, usize::try_from(frames / 100).unwrap(), |frame| frame[6..12] == MODEST.octets());
+    let drops = &[one.counters(&mut two).drops, two.counters(&mut one).drops][held_up];
+    assert!(drops.contains_key(&DropReason::BusiestSender), "{drops:?}");
+}
+
+#[test]
+fn the_busiest_sender_makes_room_among_frames_that_wait_to_be_encrypted() {
+    in_namespace(|| only_the_busiest_sender_loses_frames(CaptureMode::Vnet, 0, 11_000));
+    in_namespace(|| only_the_busiest_sender_loses_frames(CaptureMode::Pcap, 0, 2400));
+}
+
+#[test]
+fn the_busiest_sender_makes_room_among_frames_that_wait_to_be_decrypted() {
+    in_namespace(|| only_the_busiest_sender_loses_frames(CaptureMode::Vnet, 1, 14_000));
 }

@@ -28,6 +28,9 @@ pub(super) struct Worker {
     sockets: Sockets,
     /// `None` while the interface is missing.
     pub(super) capture: Option<Box<dyn Capture>>,
+    /// Whether these were about to overflow when [`Worker::traffic`] last ended.
+    sockets_crowded: bool,
+    capture_crowded: bool,
 }
 
 /// One thread's access to the data half.
@@ -72,10 +75,13 @@ impl Access {
     }
 
     /// Hands over datagrams. They are decrypted while others have their turns.
-    fn datagrams(&mut self, from: SocketAddr, segment: usize, bytes: &mut [u8]) {
+    fn datagrams(&mut self, from: SocketAddr, segment: usize, bytes: &mut [u8], is_crowded: bool) {
         let sealed = self.shared.machine().data.find_keys(from, segment, bytes);
         let opened = sealed.open();
-        self.turn().with(|data, now| data.handle_datagrams(&opened, now));
+        self.turn().with(|data, now| {
+            data.set_crowded(is_crowded);
+            data.handle_datagrams(&opened, now);
+        });
     }
 }
 
@@ -105,7 +111,7 @@ impl Drop for Turn<'_> {
 impl Worker {
     pub(super) fn new(number: usize, shared: Arc<Shared>, sockets: Sockets) -> Self {
         let access = Access { number, shared, outputs: Vec::new(), used: Vec::new() };
-        Self { access, sockets, capture: None }
+        Self { access, sockets, capture: None, sockets_crowded: false, capture_crowded: false }
     }
 
     /// Carries traffic until the data half ends. The first thread opens the captures.
@@ -172,11 +178,11 @@ impl Worker {
             self.lose_capture(io::Error::from_raw_os_error(libc::ENETDOWN));
         }
         for _ in 0..ROUNDS {
-            let Self { access, sockets, .. } = self;
+            let Self { access, sockets, sockets_crowded, .. } = self;
             let mut counters = ShellCounters::default();
             sockets.receive(
                 &mut ready.sockets,
-                &mut |from, segment, bytes| access.datagrams(from, segment, bytes),
+                &mut |from, segment, bytes| access.datagrams(from, segment, bytes, *sockets_crowded),
                 &mut counters,
             );
             self.carry_out(counters);
@@ -186,7 +192,10 @@ impl Worker {
                 let more = capture.receive(&mut |frame, vnet| {
                     turn = turn.take().or_else(|| access.take().map(Access::turn));
                     let Some(turn) = &mut turn else { return };
-                    turn.with(|data, now| data.handle_captured(frame, vnet, now));
+                    turn.with(|data, now| {
+                        data.set_crowded(self.capture_crowded);
+                        data.handle_captured(frame, vnet, now);
+                    });
                 });
                 drop(turn);
                 self.carry_out(ShellCounters::default());
@@ -199,6 +208,10 @@ impl Worker {
                 break;
             }
         }
+        // The kernel is asked only about queues that are still not empty.
+        self.sockets_crowded = ready.sockets != [false; 2] && self.sockets.are_crowded();
+        self.capture_crowded =
+            ready.capture && self.capture.as_mut().is_some_and(|capture| capture.is_crowded());
     }
 
     /// Does what the data half wants done, and tells it what went wrong. `counters` is what was counted before.

@@ -27,6 +27,7 @@ pub async fn apply(
     cut_off(fastpath, changed, &mut outcome.problems).await;
     let mut compare_links = changed.links;
     let other_shares = changed.settings && fastpath.firewall.update_shares();
+    fastpath.survey.is_due |= other_shares;
     if changed.tables || changed.links || other_shares {
         write_tables(fastpath, desired, &mut outcome.problems);
         if let Err(error) = fastpath.firewall.flows.delete_stale(&desired.local.policy.nat).await {
@@ -52,16 +53,18 @@ pub async fn apply(
     keep_surroundings(fastpath, desired, changed, &mut outcome.problems).await;
 }
 
-/// Looks for other interfaces of containers when links have changed. While there are policies, it looks again at the next poll.
+/// Looks for other interfaces of containers when links have changed. Policies and shares need their addresses, which come later,
+/// so it then looks again at the next poll.
 async fn survey(fastpath: &mut Fastpath, desired: &DesiredKernel, changed: &Changed, outcome: &mut Outcome) {
-    let (survey, isolates) = (&mut fastpath.survey, !desired.local.isolation.is_empty());
+    let needs_addresses = !desired.local.isolation.is_empty() || fastpath.firewall.shares().is_some();
+    let survey = &mut fastpath.survey;
     if changed.links || (changed.settings && std::mem::take(&mut survey.is_due)) {
-        match survey.look(isolates).await {
+        match survey.look(needs_addresses).await {
             Ok(found) => outcome.others = found,
             Err(error) => tracing::warn!(%error, "the other interfaces of containers cannot be read"),
         }
     }
-    survey.is_due |= isolates && (changed.links || changed.tables);
+    survey.is_due |= needs_addresses && (changed.links || changed.tables);
 }
 
 async fn keep_surroundings(

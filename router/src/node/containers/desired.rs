@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use ipnet::{IpNet, Ipv4Net};
 use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::{
-    ContainerLink, ContainerPort, DefaultRoute, Desired, LocalPorts, Lock, Masquerade, Policy, Sleeve,
+    ContainerLink, ContainerPort, DefaultRoute, Desired, LocalPorts, Lock, Masquerade, OtherInterfaces,
+    Policy, Sleeve,
 };
 
 use super::{Containers, PodOptions};
@@ -65,7 +66,7 @@ impl Containers {
     }
 
     /// Returns the firewall rules for this host.
-    pub(in crate::node) fn firewall(&self, other_entrances: BTreeSet<String>) -> Policy {
+    pub(in crate::node) fn firewall(&self, others: &OtherInterfaces) -> Policy {
         let settings = &self.settings;
         let locks = self.iter().filter_map(|attachment| {
             Some((settings.host_end(&attachment.key)?, self.lock(&attachment.key)?))
@@ -76,7 +77,8 @@ impl Containers {
         let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
         let (masquerade, masquerade6) = self.masquerades();
         Policy {
-            other_entrances,
+            other_entrances: others.entrances.clone(),
+            other_addresses: others.addresses(),
             masquerade,
             masquerade6,
             nat: self.nat(),
