@@ -105,9 +105,8 @@ impl Entry {
     /// About the memory that it takes, without encoding it.
     pub(crate) fn size(&self) -> usize {
         let Self::Record(Signed { record, .. }) = self else { return 300 };
-        let addresses: usize = record.endpoints.values().map(|endpoint| endpoint.addresses.len()).sum();
         let lists = record.no_session.len() + record.no_frames.len();
-        300 + record.offer.len() + 16 * record.endpoints.len() + 17 * addresses + 8 * lists
+        300 + record.facts.size() + 8 * lists
     }
 
     fn is_valid(&self, scheme: Scheme) -> bool {

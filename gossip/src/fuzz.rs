@@ -80,7 +80,8 @@ pub fn overheard(start: Instant) -> Vec<Vec<u8>> {
     let (peer, now) = (Identity::simulated([1; 32]).name(), visit.now);
     visit.mesh.publish(IPAM, Some(b"change".to_vec()), b"state".to_vec(), now);
     visit.mesh.unicast(IPAM, peer, b"letter".to_vec(), now);
-    visit.mesh.set_endpoints([([2, 0, 0, 0, 0, 1], Some(crate::Endpoint::default()))].into(), now);
+    visit.mesh.set(&1, Some(&crate::SampleFact(0)), now);
+    visit.mesh.handle_timeout(now);
     visit.wait(Duration::from_secs(30));
     visit.say(&Message::Want(vec![visit.mesh.name(), peer]));
     visit.wait(Duration::from_secs(30));
@@ -131,8 +132,6 @@ impl Visit {
             discovery: true,
             targets: Vec::new(),
             channels: [IPAM].into(),
-            offer: Vec::new(),
-            endpoints: [].into(),
             directory: Vec::new(),
         }
     }
@@ -143,7 +142,8 @@ impl Visit {
         let connected = Connected::tcp(SocketAddr::from(([10, 0, 0, 1], 40_000)), local);
         let connection = mesh.accept(connected, now);
         let identity = Identity::simulated([1; 32]);
-        let mut peer = ScriptedPeer::new(&identity, Psk::open(), [].into(), &mut Entropy::seeded(8));
+        let mut peer =
+            ScriptedPeer::new(&identity, Psk::open(), crate::Facts::default(), &mut Entropy::seeded(8));
         peer.listens = true;
         let mut visit = Self { mesh, peer, connection, now, reports: Vec::new() };
         visit.carry();

@@ -10,10 +10,6 @@
 //! The highest version that both speak decides what is sent in the session. Both hellos are part of the encrypted
 //! handshake (its prologue), so nobody on the path can lower a version unnoticed. The introduction travels encrypted:
 //! the initiator's in its last handshake message, the responder's in the first message of the session.
-//!
-//! | feature | what both then know |
-//! |---|---|
-//! | 1 | after its introduction, the initiator names its [`Cluster`] |
 
 use serde::{Deserialize, Serialize};
 
@@ -25,16 +21,15 @@ use crate::record::{Place, Record, Signature};
 /// The length of a clear hello.
 pub(crate) const HELLO_LENGTH: usize = 12;
 const MAGIC: [u8; 4] = *b"WEFT";
-/// The version of the protocol that this build speaks. Earlier ones had less to protect them, so they are not spoken any more.
-pub(crate) const VERSION: u16 = 3;
-/// The feature "the initiator names its cluster".
-const CLUSTERS: u32 = 1;
+/// The version of the protocol that this build speaks.
+pub(crate) const VERSION: u16 = 4;
 
 /// The clear hello: the versions and features of one end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Hello {
     pub(crate) lowest: u16,
     pub(crate) highest: u16,
+    /// No feature is defined yet.
     pub(crate) features: u32,
 }
 
@@ -55,7 +50,7 @@ pub(crate) enum HelloError {
 
 impl Hello {
     /// What this build speaks.
-    pub(crate) const OURS: Self = Self { lowest: VERSION, highest: VERSION, features: CLUSTERS };
+    pub(crate) const OURS: Self = Self { lowest: VERSION, highest: VERSION, features: 0 };
 
     pub(crate) fn encode(self) -> [u8; HELLO_LENGTH] {
         let mut bytes = [0; HELLO_LENGTH];
@@ -92,11 +87,6 @@ impl Hello {
             return Err(HelloError::Newer { theirs: theirs.lowest, ours: self.highest });
         }
         Ok(self.highest.min(theirs.highest))
-    }
-
-    /// Says whether both ends know that the initiator names its cluster.
-    pub(crate) fn names_clusters(self, theirs: Self) -> bool {
-        self.features & theirs.features & CLUSTERS != 0
     }
 }
 
@@ -137,8 +127,7 @@ pub(crate) struct Introduction {
     pub(crate) gateway: Option<u16>,
     /// What the operator has signed about it, if it knows. A newcomer cannot have heard of it otherwise.
     pub(crate) admission: Option<Statement>,
-    /// Its cluster, if that has given out addresses. Only the initiator says so, after the rest.
-    #[serde(skip)]
+    /// Its cluster, if that has given out addresses.
     pub(crate) cluster: Option<Cluster>,
 }
 
@@ -230,7 +219,7 @@ mod tests {
         let here = Hello::OURS.common(old).unwrap_err().to_string();
         assert!(here.contains("older weft (protocol 1") && here.contains("upgrade the other host"), "{here}");
         let there = old.common(Hello::OURS).unwrap_err().to_string();
-        assert!(there.contains("newer weft (protocol 3") && there.contains("upgrade this host"), "{there}");
+        assert!(there.contains("newer weft (protocol 4") && there.contains("upgrade this host"), "{there}");
     }
 
     #[test]

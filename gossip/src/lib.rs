@@ -20,6 +20,7 @@ pub mod codec;
 mod dialer;
 mod directory;
 mod event;
+mod facts;
 #[cfg(feature = "sim")]
 pub mod fuzz;
 mod hello;
@@ -48,12 +49,13 @@ pub mod io;
 pub mod sim;
 
 pub use event::{ChannelName, Connected, ConnectionId, DeliverKind, Input, Output, UNREPORTED};
+pub use facts::{Fact, Facts};
 pub use hello::Cluster;
 pub use identity::{Entropy, Identity, Psk};
 pub use members::Statement;
 pub use mesh::{ConnectionState, ConnectionView, Counters, Mesh, MeshConfig, PeerView};
 pub use peer::{BootId, Incarnation, PeerName, PeerNameError};
-pub use record::{Endpoint, Mac, Record, Signature};
+pub use record::Record;
 #[cfg(feature = "sim")]
-pub use script::ScriptedPeer;
+pub use script::{SampleFact, ScriptedPeer};
 pub use target::{DEFAULT_PORT, Target, TargetError, TransportKind};

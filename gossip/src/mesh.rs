@@ -36,12 +36,13 @@ use crate::channels::Channels;
 use crate::dialer::Dialer;
 use crate::directory::{Directory, Entry};
 use crate::event::{ChannelName, ConnectionId, Input, Output};
+use crate::facts::{Fact, Facts};
 use crate::hello::{Cluster, Hello, Introduction};
 use crate::identity::Entropy;
 use crate::members::MEMBERS;
 use crate::peer::{Incarnation, PeerName};
 use crate::reach::Reach;
-use crate::record::{self, ADDRESS_LIMIT, Endpoint, Mac, NAME_LIMIT, Record, Signed};
+use crate::record::{ADDRESS_LIMIT, NAME_LIMIT, Record, Signed};
 use crate::repair::Repair;
 use crate::session::Credentials;
 use crate::target::Target;
@@ -103,8 +104,7 @@ impl Mesh {
             site: cut(config.site),
             gateway: config.gateway,
             addresses: config.addresses,
-            offer: config.offer,
-            endpoints: config.endpoints,
+            facts: Facts::default(),
             no_session: BTreeSet::new(),
             no_frames: BTreeSet::new(),
         };
@@ -282,24 +282,23 @@ impl Mesh {
         &self.counters
     }
 
-    /// Publishes what this router can carry.
-    pub fn set_offer(&mut self, offer: Vec<u8>, now: Instant) {
-        self.publisher.record.offer = offer;
+    /// Tells all routers a fact about this one; `None` withdraws it. Facts that are set together are sent together, by
+    /// [`Self::handle_timeout`]. All of them must stay below 1 MiB, or other routers refuse the record.
+    pub fn set<F: Fact>(&mut self, id: &F::Id, fact: Option<&F>, now: Instant) {
+        self.publisher.record.facts.set(id, fact);
         self.publisher.changed(now);
-        self.settle(now);
+    }
+
+    /// The facts of a router, which may be this one.
+    pub fn facts(&self, peer: PeerName) -> Option<&Facts> {
+        let record = if peer == self.me { &self.publisher.record } else { self.directory.record(peer)? };
+        Some(&record.facts)
     }
 
     /// Sets the cluster of this router, once that has given out addresses. Routers of clusters that cannot be joined are
     /// refused from now on; sessions that exist stay.
     pub fn set_cluster(&mut self, cluster: Option<Cluster>) {
         Arc::make_mut(&mut self.credentials).introduction.cluster = cluster;
-    }
-
-    /// Publishes new and changed endpoints; `None` removes one.
-    pub fn set_endpoints(&mut self, changed: BTreeMap<Mac, Option<Endpoint>>, now: Instant) {
-        record::change_endpoints(&mut self.publisher.record.endpoints, changed);
-        self.publisher.changed(now);
-        self.settle(now);
     }
 
     /// Publishes the peers to which this router cannot send frames directly.

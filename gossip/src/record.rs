@@ -3,13 +3,14 @@
 //! A signature covers the digest of the whole record. When a record changes, its owner sends only the difference with
 //! the signature of the result; a receiver that arrives at another result asks for the whole record.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use blake2::{Blake2s256, Digest as _};
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
+use crate::facts::{Changes, Facts};
 use crate::identity::{Identity, SIGNATURE, Scheme};
 use crate::peer::{BootId, Incarnation, PeerName};
 
@@ -17,24 +18,10 @@ use crate::peer::{BootId, Incarnation, PeerName};
 pub(crate) const NAME_LIMIT: usize = 256;
 /// The most addresses that a router publishes for its mesh port.
 pub(crate) const ADDRESS_LIMIT: usize = 16;
-/// The longest record, in encoded bytes: about 30,000 endpoints.
+/// The longest record, in encoded bytes: about 30,000 small facts.
 pub(crate) const RECORD_LIMIT: usize = 1 << 20;
 /// Counters of honest routers stay far below this, so there is always room to count on.
 const COUNTER_LIMIT: u64 = 1 << 62;
-
-/// An Ethernet address.
-pub type Mac = [u8; 6];
-
-/// A container or another device behind a router, found by its MAC address.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Endpoint {
-    /// Its IP addresses.
-    pub addresses: BTreeSet<IpAddr>,
-    /// Counts how often this MAC address moved between routers: the highest counter says where it is.
-    pub moves: u32,
-    /// Whether a container with this address is attached; otherwise the bridge learned it on a local port.
-    pub attached: bool,
-}
 
 /// What a router publishes about itself. Nobody else can write it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,10 +46,8 @@ pub struct Record {
     pub gateway: Option<u16>,
     /// Where its mesh port answers.
     pub addresses: Vec<SocketAddr>,
-    /// What it can carry, in the words of the application.
-    pub offer: Vec<u8>,
-    /// What is behind this router.
-    pub endpoints: BTreeMap<Mac, Endpoint>,
+    /// Everything that the mesh itself does not need to know.
+    pub facts: Facts,
     /// Peers that answered through somebody else but have no session with this router.
     pub no_session: BTreeSet<PeerName>,
     /// Peers to which this router cannot send frames directly.
@@ -94,7 +79,7 @@ pub(crate) struct Stamp {
 
 /// An Ed25519 signature: 64 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Signature([[u8; 32]; SIGNATURE / 32]);
+pub(crate) struct Signature([[u8; 32]; SIGNATURE / 32]);
 
 impl Signature {
     pub(crate) fn new(identity: &Identity, bytes: &[u8]) -> Self {
@@ -166,10 +151,9 @@ impl Signed {
 /// What changed between two versions of one record.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Difference {
-    /// Addresses and offer, if one of them changed.
-    facts: Option<(Vec<SocketAddr>, Vec<u8>)>,
-    /// New and changed endpoints; none: it is gone.
-    endpoints: BTreeMap<Mac, Option<Endpoint>>,
+    facts: Changes,
+    /// All addresses, if they have changed.
+    addresses: Option<Vec<SocketAddr>>,
     /// Peers that entered or left the list.
     no_session: BTreeSet<PeerName>,
     no_frames: BTreeSet<PeerName>,
@@ -178,16 +162,9 @@ pub(crate) struct Difference {
 impl Difference {
     /// Compares two versions of one incarnation.
     pub(crate) fn between(old: &Record, new: &Record) -> Self {
-        let facts = |record: &Record| (record.addresses.clone(), record.offer.clone());
-        let changed =
-            new.endpoints.iter().filter(|(mac, endpoint)| old.endpoints.get(*mac) != Some(*endpoint));
-        let gone = old.endpoints.keys().filter(|mac| !new.endpoints.contains_key(*mac));
         Self {
-            facts: (facts(old) != facts(new)).then(|| facts(new)),
-            endpoints: changed
-                .map(|(mac, endpoint)| (*mac, Some(endpoint.clone())))
-                .chain(gone.map(|mac| (*mac, None)))
-                .collect(),
+            facts: new.facts.changes_since(&old.facts),
+            addresses: (old.addresses != new.addresses).then(|| new.addresses.clone()),
             no_session: &old.no_session ^ &new.no_session,
             no_frames: &old.no_frames ^ &new.no_frames,
         }
@@ -203,25 +180,14 @@ impl Difference {
     }
 
     pub(crate) fn apply(self, record: &mut Record) {
-        if let Some((addresses, offer)) = self.facts {
-            (record.addresses, record.offer) = (addresses, offer);
+        for (key, value) in self.facts {
+            record.facts.change(key, value);
         }
-        change_endpoints(&mut record.endpoints, self.endpoints);
+        if let Some(addresses) = self.addresses {
+            record.addresses = addresses;
+        }
         record.no_session = &record.no_session ^ &self.no_session;
         record.no_frames = &record.no_frames ^ &self.no_frames;
-    }
-}
-
-/// Puts in, replaces and removes endpoints.
-pub(crate) fn change_endpoints(
-    endpoints: &mut BTreeMap<Mac, Endpoint>,
-    changed: BTreeMap<Mac, Option<Endpoint>>,
-) {
-    for (mac, endpoint) in changed {
-        match endpoint {
-            Some(endpoint) => endpoints.insert(mac, endpoint),
-            None => endpoints.remove(&mac),
-        };
     }
 }
 
@@ -233,7 +199,7 @@ pub(crate) mod tests {
 
     pub(crate) fn record(identity: &Identity) -> Record {
         let addresses = vec!["10.0.0.1:6783".parse().unwrap()];
-        Record { addresses, offer: vec![1, 2, 3], ..crate::script::record(identity) }
+        Record { addresses, ..crate::script::record(identity) }
     }
 
     #[test]
@@ -258,13 +224,12 @@ pub(crate) mod tests {
         assert!(stamp(1, true, 0) > stamp(1, false, 99) && stamp(1, true, 0) < stamp(2, false, 0));
     }
 
-    fn endpoints() -> impl Strategy<Value = BTreeMap<Mac, Endpoint>> {
-        let endpoint = (any::<u32>(), any::<bool>()).prop_map(|(moves, attached)| Endpoint {
-            moves,
-            attached,
-            addresses: BTreeSet::new(),
-        });
-        proptest::collection::btree_map((0u8..20).prop_map(|last| [2, 0, 0, 0, 0, last]), endpoint, 0..12)
+    fn facts() -> impl Strategy<Value = Facts> {
+        proptest::collection::vec((0u64..20, 0u64..3), 0..12).prop_map(|samples| {
+            let mut facts = Facts::default();
+            samples.iter().for_each(|(id, value)| facts.set(id, Some(&crate::SampleFact(*value))));
+            facts
+        })
     }
 
     fn names() -> impl Strategy<Value = BTreeSet<PeerName>> {
@@ -272,8 +237,8 @@ pub(crate) mod tests {
     }
 
     prop_compose! {
-        fn records()(endpoints in endpoints(), no_session in names(), no_frames in names(), offer in any::<Vec<u8>>()) -> Record {
-            Record { endpoints, no_session, no_frames, offer, ..record(&Identity::simulated([1; 32])) }
+        fn records()(facts in facts(), no_session in names(), no_frames in names()) -> Record {
+            Record { facts, no_session, no_frames, ..record(&Identity::simulated([1; 32])) }
         }
     }
 

@@ -2,14 +2,15 @@
 //!
 //! It stands in for thousands of routers around a real one, and lets fuzzers say anything inside a session.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::directory::Entry;
+use crate::facts::{Fact, Facts};
 use crate::hello::{Hello, Introduction};
 use crate::identity::{Entropy, Identity, Psk};
 use crate::peer::{BootId, Incarnation};
-use crate::record::{Endpoint, Mac, Record, Signed};
+use crate::record::{Record, Signed};
 use crate::session::{Credentials, Event, Role, Session};
 use crate::wire::Message;
 
@@ -26,8 +27,7 @@ pub(crate) fn record(identity: &Identity) -> Record {
         site: "default".into(),
         gateway: None,
         addresses: Vec::new(),
-        offer: Vec::new(),
-        endpoints: BTreeMap::new(),
+        facts: Facts::default(),
         no_session: BTreeSet::new(),
         no_frames: BTreeSet::new(),
     }
@@ -45,13 +45,8 @@ pub struct ScriptedPeer {
 
 impl ScriptedPeer {
     /// Begins a session with the router that was dialled.
-    pub fn new(
-        identity: &Identity,
-        psk: Psk,
-        endpoints: BTreeMap<Mac, Endpoint>,
-        entropy: &mut Entropy,
-    ) -> Self {
-        let record = Record { endpoints, ..record(identity) };
+    pub fn new(identity: &Identity, psk: Psk, facts: Facts, entropy: &mut Entropy) -> Self {
+        let record = Record { facts, ..record(identity) };
         let introduction = Introduction::new(identity, &record, 0);
         let entry = Entry::Record(Signed::new(record, identity));
         let credentials = Credentials { identity: identity.clone(), psk, hello: Hello::OURS, introduction };
@@ -105,4 +100,13 @@ impl ScriptedPeer {
     pub fn changes(&self) -> usize {
         self.changes
     }
+}
+
+/// A fact without a meaning, for simulations and measurements.
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+pub struct SampleFact(pub u64);
+
+impl Fact for SampleFact {
+    const KIND: u16 = u16::MAX;
+    type Id = u64;
 }

@@ -23,7 +23,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::codec;
-use crate::hello::{Cluster, HELLO_LENGTH, Hello, HelloError, Introduction, Refusal};
+use crate::hello::{HELLO_LENGTH, Hello, HelloError, Introduction, Refusal};
 use crate::identity::{Identity, Psk};
 use crate::noise::{self, Handshake, Pattern, Sealer, TAG};
 use crate::wire::{MESSAGE_LIMIT, Message};
@@ -117,8 +117,6 @@ pub(crate) struct Session {
     credentials: Arc<Credentials>,
     state: State,
     version: u16,
-    /// Whether the initiator names its cluster.
-    names_cluster: bool,
     id: u64,
     inbox: Vec<u8>,
     /// The records of a message that is not complete yet.
@@ -145,7 +143,6 @@ impl Session {
             credentials,
             state: State::Hello { seed: Box::new(seed), binding },
             version: 0,
-            names_cluster: false,
             id: 0,
             inbox: Vec::new(),
             partial: Vec::new(),
@@ -299,7 +296,6 @@ impl Session {
             self.outbox.extend_from_slice(&ours.encode()); // also if it is refused: so both ends know why
         }
         self.version = ours.common(theirs)?;
-        self.names_cluster = ours.names_clusters(theirs);
         let initiator = self.role == Role::Initiator;
         let mut prologue = if initiator { [ours.encode(), *head] } else { [*head, ours.encode()] }.concat();
         prologue.extend(binding.iter().flatten());
@@ -356,27 +352,14 @@ impl Session {
         }
         let key = handshake.remote_key().ok_or(SessionError::Protocol("no key"))?;
         if matches!(step, Step::Second) {
-            let introduction = &self.credentials.introduction;
-            let mut payload = codec::encode(introduction);
-            if self.names_cluster {
-                payload.extend(codec::encode(&introduction.cluster));
-            }
-            let third = handshake.write(&payload);
+            let third = handshake.write(&codec::encode(&self.credentials.introduction));
             self.put(&third);
             let (sealer, id) = handshake.finish();
             self.id = id;
             self.state = State::Awaiting { sealer, key };
             return Ok(());
         }
-        let introduction = if self.names_cluster {
-            let both = codec::decode::<(Introduction, Option<Cluster>), HANDSHAKE_LIMIT>(&payload);
-            both.map(|(mut introduction, cluster)| {
-                introduction.cluster = cluster;
-                introduction
-            })
-        } else {
-            codec::decode::<Introduction, HANDSHAKE_LIMIT>(&payload)
-        };
+        let introduction = codec::decode::<Introduction, HANDSHAKE_LIMIT>(&payload);
         let introduction =
             introduction.map_err(|_| SessionError::Protocol("the introduction is malformed"))?;
         let (sealer, id) = handshake.finish();

@@ -168,8 +168,6 @@ impl Sim {
             discovery: options.discovery,
             targets: options.targets.iter().map(|node| Target::tcp(Self::address(*node))).collect(),
             channels: options.channels.iter().copied().collect(),
-            offer: Vec::new(),
-            endpoints: [].into(),
             directory: directory.clone(),
         };
         let highest = if options.successor { SUCCESSOR } else { Hello::OURS.highest };

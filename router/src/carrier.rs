@@ -4,7 +4,7 @@
 //! nobody else and loses nothing.
 //!
 //! ```text
-//!  record, session ──► Facts ──────┐
+//!  record, session ──► Profile ────┐
 //!  kernel's answers ─► probe.rs ───┼──► Peer::choose ──► Changed: the node updates the kernel and the data half
 //!  data half's events ► paths.rs ──┘       (carrier and reason)
 //! ```
@@ -32,7 +32,7 @@ use weft_gossip::PeerName;
 
 pub use offer::{ClearText, Fastpath, Offer};
 pub use paths::RELAY_PATHS;
-pub use peer::{Carrier, Choice, Facts, Peer};
+pub use peer::{Carrier, Choice, Peer, Profile};
 pub use probe::Size;
 pub use reason::Reason;
 
@@ -153,12 +153,12 @@ impl Carriers {
     }
 
     /// A peer became known, or something about it changed.
-    pub fn set_peer(&mut self, name: PeerName, facts: Facts, now: Instant) {
+    pub fn set_peer(&mut self, name: PeerName, profile: Profile, now: Instant) {
         self.devices.insert(MacAddr::vxlan_of(name.as_u64()), name);
-        let peer = self.peers.entry(name).or_insert_with(|| Peer::new(facts.clone()));
+        let peer = self.peers.entry(name).or_insert_with(|| Peer::new(profile.clone()));
         peer.other_cluster = self.other_cluster.contains(&name);
-        let has_moved = peer.facts.other_site != facts.other_site;
-        peer.facts = facts;
+        let has_moved = peer.profile.other_site != profile.other_site;
+        peer.profile = profile;
         if has_moved && peer.paths.is_some() {
             self.measure(name);
         }
@@ -350,7 +350,7 @@ impl Carriers {
             }
         }
         let needed = peer.needs_sleeve(&self.here);
-        let straight = peer.facts.address.is_some();
+        let straight = peer.profile.address.is_some();
         let started = needed && peer.paths.as_ref().is_none_or(|paths| paths.has_straight() != straight);
         if started {
             peer.paths = Some(Paths::new(straight, now));
@@ -392,7 +392,7 @@ impl Carriers {
     /// Has heartbeats sent on all paths to a peer.
     fn measure(&mut self, name: PeerName) {
         let paths = self.paths(name);
-        let other_site = self.peer(name).is_some_and(|peer| peer.facts.other_site);
+        let other_site = self.peer(name).is_some_and(|peer| peer.profile.other_site);
         self.outputs.push_back(Output::Data(Command::Measure { peer: name, paths, other_site }));
     }
 

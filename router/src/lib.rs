@@ -21,6 +21,7 @@ pub mod daemon;
 pub mod dataplane;
 pub mod dns;
 pub mod exit_code;
+pub mod facts;
 pub mod io;
 pub mod ipam;
 pub mod node;

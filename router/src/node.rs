@@ -130,8 +130,7 @@ impl Node {
         };
         let handshakes = Handshakes::new(handshakes, config.sleeve_entropy);
         let mut mesh = config.mesh;
-        mesh.offer = carriers.offer().encode();
-        mesh.channels.extend([lookup::CHANNEL, names::CHANNEL]);
+        mesh.channels.insert(lookup::CHANNEL);
         mesh.channels.extend(config.ipam.is_some().then_some(ADDRESSES));
         let settings = Arc::new(Settings {
             kernel: config.kernel,
@@ -402,10 +401,8 @@ impl Node {
 
     /// Takes over the names of our containers from the last run.
     pub fn load_names(&mut self, bytes: &[u8], now: Instant) {
-        if !bytes.is_empty() {
-            self.merge_names(bytes, now);
-            self.settle(now);
-        }
+        self.names.load(bytes, &self.containers, &mut self.network.mesh, now);
+        self.settle(now);
     }
 
     /// Returns the names of our containers for the next start, if they have changed since the last call.

@@ -1,12 +1,11 @@
 //! What a mesh is made from, and what it counts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use crate::event::ChannelName;
 use crate::identity::{Identity, Psk};
 use crate::peer::{BootId, Incarnation};
-use crate::record::{Endpoint, Mac};
 use crate::target::Target;
 
 /// What a router tells its mesh at the start.
@@ -38,10 +37,6 @@ pub struct MeshConfig {
     pub targets: Vec<Target>,
     /// The channels that the application takes part in.
     pub channels: BTreeSet<ChannelName>,
-    /// What this router can carry, in the words of the application.
-    pub offer: Vec<u8>,
-    /// What is behind this router.
-    pub endpoints: BTreeMap<Mac, Endpoint>,
     /// What [`Mesh::directory`](crate::Mesh::directory) returned before the restart; may be empty or damaged.
     pub directory: Vec<u8>,
 }

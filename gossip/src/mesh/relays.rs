@@ -128,14 +128,8 @@ impl Mesh {
         self.settle(now);
     }
 
-    /// Signs something that other routers keep and pass on. The bytes must begin with a word for their kind, so that nobody can use
-    /// the signature for something of another kind.
-    pub fn sign(&self, bytes: &[u8]) -> Signature {
-        Signature::new(&self.credentials.identity, bytes)
-    }
-
     /// Says whether a peer has signed these bytes; false if its record is not known.
-    pub fn has_signed(&self, peer: PeerName, signature: &Signature, bytes: &[u8]) -> bool {
+    fn has_signed(&self, peer: PeerName, signature: &Signature, bytes: &[u8]) -> bool {
         let scheme = self.credentials.identity.scheme();
         self.directory
             .record(peer)

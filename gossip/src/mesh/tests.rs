@@ -23,8 +23,9 @@ fn identity(who: u8) -> Identity {
     Identity::simulated([who; 32])
 }
 
-fn endpoint(last: u8) -> BTreeMap<Mac, Option<Endpoint>> {
-    [([2, 0, 0, 0, 0, last], Some(Endpoint::default()))].into()
+fn tell(visit: &mut Visit, id: u64) {
+    visit.mesh.set(&id, Some(&crate::SampleFact(0)), visit.now);
+    visit.mesh.handle_timeout(visit.now);
 }
 
 #[test]
@@ -115,7 +116,7 @@ fn a_peer_that_reads_too_slowly_gets_no_changes_but_a_repair_once_it_has_caught_
     let (connection, peer, now) = (visit.connection.unwrap(), identity(1).name(), visit.now);
     visit.mesh.unicast(IPAM, peer, vec![0; 1 << 20], now);
     let heard = visit.peer.changes();
-    visit.mesh.set_endpoints(endpoint(1), now);
+    tell(&mut visit, 1);
     visit.carry();
     assert_eq!((visit.peer.changes(), visit.mesh.counters().slow_peer_drops), (heard, 1));
     visit.peer.heard.clear();
@@ -123,7 +124,7 @@ fn a_peer_that_reads_too_slowly_gets_no_changes_but_a_repair_once_it_has_caught_
     visit.carry();
     assert_eq!(visit.peer.heard.len(), 2, "our record, and the hash of everything");
     visit.wait(Duration::from_secs(1));
-    visit.mesh.set_endpoints(endpoint(2), visit.now);
+    tell(&mut visit, 2);
     visit.carry();
     assert_eq!(visit.peer.changes(), heard + 1);
 }
@@ -132,7 +133,7 @@ fn a_peer_that_reads_too_slowly_gets_no_changes_but_a_repair_once_it_has_caught_
 fn changes_that_follow_each_other_quickly_are_published_together() {
     let mut visit = Visit::new(origin());
     for last in 0..100 {
-        visit.mesh.set_endpoints(endpoint(last), visit.now);
+        tell(&mut visit, last);
         visit.wait(Duration::from_millis(1));
     }
     visit.wait(Duration::from_millis(100));

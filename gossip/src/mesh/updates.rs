@@ -101,7 +101,8 @@ impl Mesh {
             Content::Update(Update { owner: self.me, incarnation, base, version, difference, signature })
         };
         self.directory.keep(Entry::Record(signed));
-        self.publisher.published = Some(now);
+        // Without a session, later changes need not wait. So the first record that anybody gets after a start is complete.
+        self.publisher.published = Some(now).filter(|_| !self.peers.is_empty());
         self.publish_change(&change, now);
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{NodeId, NodeOptions, Sim};
 use crate::event::Output;
-use crate::record::{Endpoint, Mac};
+use crate::script::SampleFact;
 
 /// The gateways of each site.
 const GATEWAYS: usize = 2;
@@ -69,8 +69,8 @@ pub fn change(sim: &mut Sim, peers: usize, limit: Duration) -> Change {
     let (name, start) = (sim.name(owner), sim.now());
     let changes = |sim: &Sim| (0..peers).map(|node| sim.mesh(node).counters().changes).sum::<u64>();
     let before = changes(sim);
-    let mac: Mac = sim.entropy.bytes();
-    sim.act(owner, |mesh, now| mesh.set_endpoints([(mac, Some(Endpoint::default()))].into(), now));
+    let id = u64::from_le_bytes(sim.entropy.bytes());
+    sim.act(owner, |mesh, now| mesh.set(&id, Some(&SampleFact(0)), now));
     let (mut heard, mut slowest, until) = (1, Duration::ZERO, start + limit);
     while heard < peers
         && let Some((_, output)) = sim.step(until)

@@ -9,7 +9,7 @@ mod sites;
 use super::*;
 use crate::event::DeliverKind;
 use crate::mesh::ConnectionState;
-use crate::record::Endpoint;
+use crate::script::SampleFact;
 
 const IPAM: ChannelName = ChannelName::new("ipam");
 const SECOND: Duration = Duration::from_secs(1);
@@ -73,16 +73,39 @@ fn delivered(reports: &[(NodeId, Output)], wanted: DeliverKind) -> Vec<(NodeId, 
     reports.iter().filter_map(bytes).collect()
 }
 
-/// Publishes one more endpoint.
-fn attach(sim: &mut Sim, node: NodeId, last: u8) {
-    let endpoint = Endpoint { attached: true, ..Endpoint::default() };
-    sim.act(node, |mesh, now| mesh.set_endpoints([([2, 0, 0, 0, 0, last], Some(endpoint))].into(), now));
+/// Publishes one more fact.
+fn tell(sim: &mut Sim, node: NodeId, id: u8) {
+    sim.act(node, |mesh, now| mesh.set(&id.into(), Some(&SampleFact(0)), now));
 }
 
-fn knows_endpoint(sim: &Sim, at: NodeId, of: NodeId, last: u8) -> bool {
-    sim.mesh(at)
-        .record(sim.name(of))
-        .is_some_and(|record| record.endpoints.contains_key(&[2, 0, 0, 0, 0, last]))
+fn knows_fact(sim: &Sim, at: NodeId, of: NodeId, id: u8) -> bool {
+    sim.mesh(at).facts(sim.name(of)).is_some_and(|facts| facts.get::<SampleFact>(&id.into()).is_some())
+}
+
+/// All that a new feature needs is in this test. The router in the middle has never heard of racks.
+#[test]
+fn a_new_kind_of_fact_travels_through_a_router_that_does_not_know_it() {
+    #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+    struct Rack(String);
+    impl crate::Fact for Rack {
+        const KIND: u16 = 1000;
+        type Id = ();
+    }
+    let mut sim = sim(1);
+    let nodes = chain(&mut sim, 2);
+    let (first, rack) = (sim.name(0), Rack("B7".to_owned()));
+    sim.run_until(5 * SECOND, |sim| full(sim, &nodes)).unwrap();
+    sim.act(0, |mesh, now| mesh.set(&(), Some(&rack), now));
+    tell(&mut sim, 0, 1);
+    sim.run_until(SECOND, |sim| knows_fact(sim, 1, 0, 1)).expect("it reads the facts that it knows");
+    assert_eq!(sim.mesh(1).facts(first).unwrap().all::<SampleFact>().count(), 1);
+
+    let third = sim.add(only_towards(&[1]));
+    let heard = |sim: &Sim| sim.mesh(third).facts(first)?.get::<Rack>(&());
+    sim.run_until(20 * SECOND, |sim| heard(sim).as_ref() == Some(&rack)).expect("the third hears of it");
+    sim.act(0, |mesh, now| mesh.set::<Rack>(&(), None, now));
+    sim.run_until(20 * SECOND, |sim| heard(sim).is_none()).expect("and of its end");
+    assert!(!sim.mesh(third).has_session(first));
 }
 
 #[test]
@@ -138,14 +161,14 @@ fn in_a_chain_others_relay_messages_and_forward_changes() {
     assert_eq!(relays, [1, 2, 3].map(|node| sim.name(node)));
     sim.act(0, |mesh, now| mesh.unicast(IPAM, last, b"to the end".to_vec(), now));
     sim.act(1, |mesh, now| mesh.publish(IPAM, Some(b"delta".to_vec()), b"state".to_vec(), now));
-    attach(&mut sim, 0, 7);
+    tell(&mut sim, 0, 7);
     let reports = sim.run_for(SECOND / 10);
     assert_eq!(delivered(&reports, DeliverKind::Unicast), [(4, b"to the end".to_vec())]);
     let mut heard: Vec<_> =
         delivered(&reports, DeliverKind::Delta).into_iter().map(|(node, _)| node).collect();
     heard.sort_unstable();
     assert_eq!(heard, [0, 2, 3, 4], "each of them once");
-    assert!((1..5).all(|node| knows_endpoint(&sim, node, 0, 7)));
+    assert!((1..5).all(|node| knows_fact(&sim, node, 0, 7)));
 }
 
 #[test]
@@ -222,9 +245,9 @@ fn a_doubted_peer_that_does_not_answer_is_lost_and_then_reached_through_others()
     let lists =
         |sim: &Sim, at, of| sim.mesh(2).record(sim.name(of)).unwrap().no_session.contains(&sim.name(at));
     assert!(lists(&sim, 0, 1) && lists(&sim, 1, 0));
-    attach(&mut sim, 0, 7);
+    tell(&mut sim, 0, 7);
     sim.run_for(10 * MILLISECOND);
-    assert!(knows_endpoint(&sim, 1, 0, 7));
+    assert!(knows_fact(&sim, 1, 0, 7));
     // When the path works again, there is a session, and nobody is listed any more.
     sim.heal();
     sim.run_for(10 * SECOND);
@@ -249,13 +272,13 @@ fn after_a_partition_everybody_learns_what_changed_on_the_other_side() {
     sim.partition(left, right);
     sim.run_for(100 * SECOND);
     assert!(left.iter().all(|one| right.iter().all(|two| !sim.mesh(*one).reaches(sim.name(*two)))));
-    attach(&mut sim, 0, 1);
-    attach(&mut sim, 8, 2);
+    tell(&mut sim, 0, 1);
+    tell(&mut sim, 8, 2);
     sim.heal();
     let knows = |sim: &Sim| {
-        nodes.iter().all(|at| {
-            (*at == 0 || knows_endpoint(sim, *at, 0, 1)) && (*at == 8 || knows_endpoint(sim, *at, 8, 2))
-        })
+        nodes
+            .iter()
+            .all(|at| (*at == 0 || knows_fact(sim, *at, 0, 1)) && (*at == 8 || knows_fact(sim, *at, 8, 2)))
     };
     let took = sim.run_until(20 * SECOND, |sim| full(sim, &nodes) && knows(sim)).expect("one mesh again");
     assert!(took < 7 * SECOND, "{took:?}");
@@ -270,8 +293,8 @@ fn a_change_that_was_missed_is_repaired() {
     let one = sim.name(1);
     sim.act(0, |mesh, now| mesh.verify(one, now));
     sim.run_for(SECOND / 2);
-    attach(&mut sim, 0, 7);
-    let took = sim.run_until(15 * SECOND, |sim| nodes[1..].iter().all(|at| knows_endpoint(sim, *at, 0, 7)));
+    tell(&mut sim, 0, 7);
+    let took = sim.run_until(15 * SECOND, |sim| nodes[1..].iter().all(|at| knows_fact(sim, *at, 0, 7)));
     assert!(took.is_some());
 }
 
@@ -280,7 +303,7 @@ fn a_restarted_node_is_back_with_a_session_to_everyone() {
     for with_memory in [true, false] {
         let mut sim = sim(11);
         let nodes = mesh_of(&mut sim, 6);
-        attach(&mut sim, 3, 7);
+        tell(&mut sim, 3, 7);
         sim.run_for(SECOND);
         sim.restart(3, with_memory);
         let took = sim.run_until(20 * SECOND, |sim| full(sim, &nodes)).expect("a full mesh again");
@@ -288,7 +311,7 @@ fn a_restarted_node_is_back_with_a_session_to_everyone() {
         sim.run_for(5 * SECOND);
         assert!(full(&sim, &nodes));
         assert_eq!(sim.mesh(3).incarnation(), Incarnation(2), "memory {with_memory}");
-        assert!(!knows_endpoint(&sim, 0, 3, 7), "its new record replaces the old one");
+        assert!(!knows_fact(&sim, 0, 3, 7), "its new record replaces the old one");
         assert_eq!(sim.mesh(0).counters().clones, 0);
     }
 }
@@ -424,12 +447,10 @@ fn two_versions_of_the_protocol_work_side_by_side() {
     let (this, next) = (Hello::OURS.highest, SUCCESSOR);
     assert_eq!((versions(0), versions(3)), (vec![this; 3], vec![this, this, next]));
     for node in nodes {
-        attach(&mut sim, node, 7);
+        tell(&mut sim, node, 7);
     }
     sim.run_for(SECOND / 10);
-    assert!(
-        nodes.iter().all(|one| nodes.iter().all(|two| one == two || knows_endpoint(&sim, *one, *two, 7)))
-    );
+    assert!(nodes.iter().all(|one| nodes.iter().all(|two| one == two || knows_fact(&sim, *one, *two, 7))));
     assert!(nodes.iter().all(|node| sim.mesh(*node).counters().unreadable == 0));
 }
 

@@ -5,10 +5,6 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weft_fastpath::MacAddr;
-use weft_gossip::codec;
-
-/// The most bytes a decoded offer may claim.
-const OFFER_LIMIT: usize = 64 << 10;
 
 /// The part of a record that says which carriers can reach its owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +16,6 @@ pub struct Offer {
     /// Where frames may travel unencrypted.
     pub clear_text: ClearText,
     /// Its network card, if it takes packets from neighbours without a tunnel (`--direct`).
-    #[serde(skip)]
     pub direct: Option<MacAddr>,
 }
 
@@ -54,43 +49,9 @@ impl ClearText {
     }
 }
 
-impl Offer {
-    /// The bytes for the record. A network card stands at the end, and only where there is one: older versions do not expect it.
-    pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = codec::encode(self);
-        bytes.extend(self.direct.iter().flat_map(|card| card.octets()));
-        bytes
-    }
-
-    /// Reads what a record holds; `None` if it is not an offer that this version understands.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let plain = |bytes: &[u8]| codec::decode::<Self, OFFER_LIMIT>(bytes).ok();
-        plain(bytes).or_else(|| {
-            let (rest, card) = bytes.split_last_chunk()?;
-            Some(Self { direct: Some(MacAddr::new(*card)), ..plain(rest)? })
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_offer_survives_its_encoding_and_damaged_bytes_are_no_offer() {
-        let offer = Offer {
-            sleeve: Some(6783),
-            fastpath: Fastpath::Impossible("no VXLAN".into()),
-            clear_text: ClearText::Within(vec!["192.0.2.0/24".parse().unwrap()]),
-            direct: None,
-        };
-        let bytes = offer.encode();
-        assert_eq!(Offer::decode(&bytes), Some(offer.clone()));
-        assert_eq!(Offer::decode(&bytes[1..]), None);
-        let direct = Offer { direct: Some(MacAddr::new([2, 0, 0, 0, 0, 7])), ..offer };
-        assert_eq!(direct.encode()[..bytes.len()], bytes, "without a card, older versions can read it");
-        assert_eq!(Offer::decode(&direct.encode()), Some(direct));
-    }
 
     #[test]
     fn clear_text_is_allowed_inside_the_trusted_subnets_only() {

@@ -37,7 +37,7 @@ pub struct Choice {
 
 /// Where a peer is and what it offers, as its record and its session say.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Facts {
+pub struct Profile {
     /// The address of the peer on the underlay. `None` for a peer of another site, unless both are gateways: its address
     /// may belong to somebody else here, so nothing is ever sent there.
     pub address: Option<IpAddr>,
@@ -55,7 +55,7 @@ pub struct Facts {
 /// Everything known of one peer.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    pub(super) facts: Facts,
+    pub(super) profile: Profile,
     /// Its range of addresses was divided separately from ours.
     pub(super) other_cluster: bool,
     /// Probes of the VXLAN path, while fastpath is permitted.
@@ -75,9 +75,9 @@ pub struct Peer {
 }
 
 impl Peer {
-    pub(super) fn new(facts: Facts) -> Self {
+    pub(super) fn new(profile: Profile) -> Self {
         Self {
-            facts,
+            profile,
             other_cluster: false,
             probe: None,
             direct_probe: None,
@@ -147,9 +147,9 @@ impl Peer {
             Some(Err(why)) => return Err(Reason::DirectImpossible(why.clone())),
             None => return Err(Reason::DirectImpossible("--direct is not set".to_owned())),
         };
-        let offered = self.facts.offer.as_ref().and_then(|offer| offer.direct);
+        let offered = self.profile.offer.as_ref().and_then(|offer| offer.direct);
         let offered = offered.ok_or(Reason::DirectOffThere)?;
-        let near = match self.facts.address.map(|address| address.to_canonical()) {
+        let near = match self.profile.address.map(|address| address.to_canonical()) {
             Some(IpAddr::V4(address)) => card.subnets.iter().any(|subnet| subnet.contains(&address)),
             Some(IpAddr::V6(_)) | None => false,
         };
@@ -167,14 +167,14 @@ impl Peer {
         if self.other_cluster {
             return Err(Reason::OtherCluster);
         }
-        if self.facts.other_site {
+        if self.profile.other_site {
             return Err(Reason::OtherSite);
         }
         if here.config.fastpath.is_none() {
             return Err(Reason::FastpathOffHere);
         }
         let allows = |address| here.config.clear_text.allows(address);
-        let trusted = self.facts.confirmed && self.facts.address.is_some_and(allows);
+        let trusted = self.profile.confirmed && self.profile.address.is_some_and(allows);
         if here.config.clear_text != ClearText::Everywhere && !trusted {
             return Err(Reason::NotTrustedHere);
         }
@@ -183,13 +183,13 @@ impl Peer {
             Some(Err(why)) => return Err(Reason::FastpathImpossibleHere(why.clone())),
             Some(Ok(())) => {}
         }
-        let offer = self.facts.offer.as_ref().ok_or(Reason::NoOffer)?;
+        let offer = self.profile.offer.as_ref().ok_or(Reason::NoOffer)?;
         let port = match &offer.fastpath {
             offer::Fastpath::SwitchedOff => return Err(Reason::FastpathOffThere),
             offer::Fastpath::Impossible(why) => return Err(Reason::FastpathImpossibleThere(why.clone())),
             offer::Fastpath::Port(port) => *port,
         };
-        let allowed = match (self.facts.our_address, &offer.clear_text) {
+        let allowed = match (self.profile.our_address, &offer.clear_text) {
             (_, ClearText::Everywhere) => true,
             (Some(address), within) => within.allows(address),
             (None, ClearText::Within(_)) => false,
@@ -229,10 +229,10 @@ impl Peer {
     #[must_use]
     pub fn report(&self) -> serde_json::Value {
         serde_json::json!({
-            "address": self.facts.address,
-            "address_is_confirmed": self.facts.confirmed,
-            "our_address": self.facts.our_address,
-            "offer": self.facts.offer,
+            "address": self.profile.address,
+            "address_is_confirmed": self.profile.confirmed,
+            "our_address": self.profile.our_address,
+            "offer": self.profile.offer,
             "fastpath_probes": self.probe.as_ref().map(Probe::state),
             "direct_probes": self.direct_probe.as_ref().map(Probe::state),
             "its_probes_arrive": self.hears_probes,
@@ -248,7 +248,7 @@ impl Peer {
         if here.sleeve.is_none() {
             return Err(Reason::SleeveOffHere);
         }
-        let offer = self.facts.offer.as_ref().ok_or(Reason::NoOffer)?;
+        let offer = self.profile.offer.as_ref().ok_or(Reason::NoOffer)?;
         offer.sleeve.ok_or(Reason::SleeveOffThere)
     }
 
@@ -263,7 +263,7 @@ impl Peer {
 
     /// Bytes of the largest IP packet that VXLAN makes of a container's.
     fn largest_packet(&self, here: &Config) -> u16 {
-        here.mtu.saturating_add(self.facts.address.map_or(Underlay::V4, Underlay::of).overhead())
+        here.mtu.saturating_add(self.profile.address.map_or(Underlay::V4, Underlay::of).overhead())
     }
 
     /// The port of the bridge by which frames to this peer leave; `None` while nothing could take them.
@@ -282,8 +282,8 @@ impl Peer {
 
     /// Where the peer is and what it offers.
     #[must_use]
-    pub fn facts(&self) -> &Facts {
-        &self.facts
+    pub fn profile(&self) -> &Profile {
+        &self.profile
     }
 
     /// Whether the peer belongs to another cluster, so that no frames are exchanged with it.

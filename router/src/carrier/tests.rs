@@ -48,14 +48,14 @@ impl Scene {
         };
         scene.carriers.handle_kernel(Ok(()), now);
         let address = |last| IpAddr::from([192, 0, 2, last]);
-        let facts = Facts {
+        let profile = Profile {
             address: Some(address(2)),
             other_site: false,
             confirmed: true,
             our_address: Some(address(1)),
             offer: Some(offer),
         };
-        scene.carriers.set_peer(PEER, facts, now);
+        scene.carriers.set_peer(PEER, profile, now);
         scene
     }
 
@@ -159,11 +159,11 @@ fn without_vxlan_nothing_travels_without_a_tunnel_either() {
 #[test]
 fn a_tunnel_is_needed_into_another_subnet_and_where_either_end_wants_one() {
     let mut scene = neighbours();
-    let near = scene.carriers.peer(PEER).unwrap().facts().clone();
-    let far = Facts { address: Some(IpAddr::from([198, 51, 100, 2])), ..near.clone() };
-    let unwilling = Facts { offer: Some(offer()), ..near };
-    for (facts, words) in [(far, "in another subnet"), (unwilling, "--direct is not set there")] {
-        scene.carriers.set_peer(PEER, facts, scene.now);
+    let near = scene.carriers.peer(PEER).unwrap().profile().clone();
+    let far = Profile { address: Some(IpAddr::from([198, 51, 100, 2])), ..near.clone() };
+    let unwilling = Profile { offer: Some(offer()), ..near };
+    for (profile, words) in [(far, "in another subnet"), (unwilling, "--direct is not set there")] {
+        scene.carriers.set_peer(PEER, profile, scene.now);
         scene.pass(Duration::from_secs(1));
         let (carrier, reason) = scene.shown();
         assert_eq!((carrier, scene.carriers.hop(PEER)), (Some(Carrier::Fastpath), None));
@@ -275,8 +275,8 @@ fn nothing_is_sent_in_clear_to_an_address_that_the_peer_does_not_call_its_own() 
     let mut scene = Scene::new(within(), Offer { clear_text: within(), ..offer() });
     scene.pass(Duration::from_secs(1));
     assert_eq!(scene.shown().0, Some(Carrier::Fastpath));
-    let facts = scene.carriers.peer(PEER).unwrap().facts().clone();
-    scene.carriers.set_peer(PEER, Facts { confirmed: false, ..facts }, scene.now);
+    let profile = scene.carriers.peer(PEER).unwrap().profile().clone();
+    scene.carriers.set_peer(PEER, Profile { confirmed: false, ..profile }, scene.now);
     scene.pass(Duration::from_secs(1));
     assert_eq!(
         scene.shown(),

@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn every_flag_changes_its_setting() {
         let flags = "--nickname h --listen 10.0.0.1 --port 7000 --vxlan-port 4789 \
-            --trusted-subnets 10.0.0.0/8,fd00::1/64 --range none --init seed=a,b --no-fastpath --no-sleeve --operator OP \
+            --trusted-subnets 10.0.0.0/8,fd00::1/64 --range none --init seed=a,b --no-fastpath --operator OP \
             --capture pcap --threads 4 --mtu 1400 --no-dns --no-discovery --resume --site west --gateway --bridge br9 \
             --state-dir /s --socket /x.sock --metrics none --log weft=debug --log-format json \
             host2 host2:6783 [fd00::2]:7000 quic://far";
@@ -210,7 +210,9 @@ mod tests {
         assert_eq!(config.trusted_subnets, ["10.0.0.0/8".parse().unwrap(), "fd00::/64".parse().unwrap()]);
         assert_eq!(config.range, None);
         assert_eq!(config.init.to_string(), "seed=a,b");
-        assert!(!config.fastpath && !config.sleeve && !config.dns && !config.discovery);
+        assert!(!config.fastpath && !config.dns && !config.discovery);
+        assert!(!parse(&["--no-sleeve"], None).unwrap().sleeve);
+        assert!(parse(&["--no-sleeve", "--gateway"], None).is_err());
         assert!(config.resume && config.gateway);
         assert_eq!(config.capture, Capture::Pcap);
         assert_eq!((config.threads.unwrap().get(), config.mtu.unwrap().get()), (4, 1400));

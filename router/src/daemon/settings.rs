@@ -1,6 +1,6 @@
 //! What the parts of a router must know at its start, made from the configuration and the saved state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZero;
 
@@ -142,8 +142,6 @@ pub(super) fn node_config(
         discovery: config.discovery,
         targets,
         channels: BTreeSet::new(),
-        offer: Vec::new(),
-        endpoints: BTreeMap::new(),
         directory: Vec::new(),
     };
     let ipam = config.range.map(|range| ipam::AllocatorConfig {

@@ -7,7 +7,7 @@
 //! state.previous  the state before it
 //! state.new       a write that was not finished; never read
 //! directory       the records of the other peers, with the same header; peers send them again if it is lost
-//! names           the names of the containers, with the same header; other routers know them, too
+//! names           the names of the containers, with the same header
 //! pods            what Kubernetes calls the pods, with the same header
 //! policies        network policies, with the same header
 //! state.damaged   a `state` that was found damaged, kept for inspection

@@ -1,12 +1,9 @@
 //! The names of containers: kept for their attachments, told to all routers, and handed to the name server.
 //!
 //! ```text
-//!  attach, `SetNames` ──► Shared ◄──► the other routers
-//!                           │
-//!  records, locations ──────┴──► containers with their names and addresses ──► name server
+//!  attach, `SetNames` ──► facts in our record
+//!  records, locations ──► containers with their names and addresses ──► name server
 //! ```
-
-mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,7 +12,7 @@ use std::time::Instant;
 
 use weft_api::{ApiError, DOCKER_NETNS, container_name, parse_full_name, split_name};
 use weft_fastpath::MacAddr;
-use weft_gossip::{ChannelName, PeerName};
+use weft_gossip::{Mesh, PeerName, codec};
 use weft_policy::Policies;
 
 use super::attachments::Attachment;
@@ -24,11 +21,15 @@ use super::containers::Containers;
 use super::network::Network;
 use super::traffic::Traffic;
 use crate::dns::{Client, Clients, Named};
-pub(super) use shared::Names;
-use shared::{Part, Shared};
+use crate::facts::ContainerNames;
 
-/// The gossip channel for names.
-pub(super) const CHANNEL: ChannelName = ChannelName::new("names");
+/// The names of one container.
+pub(super) type Names = BTreeSet<String>;
+
+/// The most bytes of names that one host publishes: enough for thousands of usual ones. The rest of its record needs room, too.
+const PUBLISHED_LIMIT: usize = 128 << 10;
+/// The most memory that the saved names may claim, in bytes.
+const SAVED_LIMIT: usize = 32 << 20;
 
 /// The most names that one container can have.
 const NAMES_LIMIT: usize = 32;
@@ -40,11 +41,11 @@ const NAMED_NAMESPACES: &str = "/run/netns";
 #[derive(Debug)]
 pub(super) struct Directory {
     settings: Arc<Settings>,
-    shared: Shared,
+    own: BTreeMap<MacAddr, ContainerNames>,
     /// Whether the names of our own containers differ from those on disk.
     unsaved: bool,
-    /// Peers whose names have changed since the name server was told.
-    changed: BTreeSet<PeerName>,
+    /// Whether they have changed since the name server was told.
+    own_changed: bool,
     told: BTreeMap<PeerName, Vec<Named>>,
     /// The policies that the name server was given with its clients. Empty if the clients have changed since.
     told_policies: Weak<Policies>,
@@ -83,96 +84,84 @@ pub(super) fn of_namespace(netns: &str) -> Names {
     name.and_then(|name| container_name(name.to_str()?)).into_iter().collect()
 }
 
+/// Returns the names that a router has published for one of its containers.
+pub(super) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String> {
+    let names = mesh.facts(peer).and_then(|facts| facts.get::<ContainerNames>(&mac));
+    names.into_iter().flat_map(|names| names.0).collect()
+}
+
 impl Directory {
     pub(super) fn new(settings: Arc<Settings>) -> Self {
         Self {
             settings,
-            shared: Shared::default(),
+            own: BTreeMap::new(),
             unsaved: false,
-            changed: BTreeSet::new(),
+            own_changed: false,
             told: BTreeMap::new(),
             told_policies: Weak::new(),
         }
     }
 
-    /// Returns the names of our containers for the next start, if they have changed since the last call. They are in a file of
-    /// their own, so the state keeps its format, and an update of the router can be taken back.
+    /// Returns the names of our containers for the next start, if they have changed since the last call.
     pub(super) fn save(&mut self) -> Option<Vec<u8>> {
-        let changed = std::mem::take(&mut self.unsaved);
-        changed.then(|| self.shared.encode_part(self.settings.me))
+        std::mem::take(&mut self.unsaved).then(|| codec::encode(&self.own))
+    }
+
+    /// Takes over the names of the last run, without those of containers that are gone.
+    pub(super) fn load(&mut self, bytes: &[u8], containers: &Containers, mesh: &mut Mesh, now: Instant) {
+        let Ok(saved) = codec::decode::<_, SAVED_LIMIT>(bytes) else { return };
+        let attached: BTreeSet<MacAddr> = containers.iter().map(|attachment| attachment.mac).collect();
+        self.own = saved;
+        self.own.retain(|mac, _| attached.contains(mac));
+        self.publish(mesh, now);
     }
 
     /// Changes the names of one of our containers, and tells all routers; returns false if it has these already.
-    pub(super) fn set(&mut self, mac: MacAddr, names: Names, network: &mut Network, now: Instant) -> bool {
-        let incarnation = network.mesh.incarnation().0;
-        let changed = self.shared.set(self.settings.me, incarnation, mac.octets(), names);
-        if changed {
-            self.publish(network, now);
+    pub(super) fn set(&mut self, mac: MacAddr, names: Names, mesh: &mut Mesh, now: Instant) -> bool {
+        if names.iter().eq(&self.own(mac)) {
+            return false;
         }
-        changed
-    }
-
-    /// Returns the names of the container with this MAC address.
-    pub(super) fn get(&self, peer: PeerName, mac: MacAddr) -> Vec<String> {
-        self.shared.get(peer, mac.octets()).into_iter().flatten().cloned().collect()
-    }
-
-    fn publish(&mut self, network: &mut Network, now: Instant) {
-        let me = self.settings.me;
-        self.unsaved = true;
-        self.changed.insert(me);
-        self.shared.sign(me, |bytes| network.mesh.sign(bytes));
-        network.mesh.publish(CHANNEL, Some(self.shared.encode_part(me)), self.shared.encode(), now);
-    }
-
-    /// Takes over the names that another router has sent, or those of the last run. Returns whether the names of our own containers
-    /// must be saved; `None` if the bytes cannot be decoded.
-    pub(super) fn merge(
-        &mut self,
-        bytes: &[u8],
-        containers: &Containers,
-        network: &mut Network,
-        now: Instant,
-    ) -> Option<bool> {
-        let genuine = |peer, part: &Part| {
-            part.signature.is_some_and(|signature| network.mesh.has_signed(peer, &signature, &part.signed()))
-        };
-        let changed = self.shared.merge(bytes, self.settings.me, genuine)?;
-        if changed.is_empty() {
-            return Some(false);
-        }
-        let about_us = changed.contains(&self.settings.me);
-        self.changed.extend(changed);
-        if about_us {
-            self.drop_old(containers, network.mesh.incarnation().0);
-            self.publish(network, now);
+        if names.is_empty() {
+            self.own.remove(&mac);
+            mesh.set::<ContainerNames>(&mac, None, now);
         } else {
-            network.mesh.publish(CHANNEL, None, self.shared.encode(), now);
+            self.own.insert(mac, ContainerNames(names));
         }
-        Some(about_us)
+        self.publish(mesh, now);
+        true
     }
 
-    /// Drops names that we gave in an earlier run to containers that are gone.
-    fn drop_old(&mut self, containers: &Containers, incarnation: u64) {
-        let attached: BTreeSet<MacAddr> = containers.iter().map(|attachment| attachment.mac).collect();
-        let me = self.settings.me;
-        let named = self.shared.of(me).map(|(mac, _)| mac);
-        for mac in named.filter(|mac| !attached.contains(&MacAddr::new(*mac))).collect::<Vec<_>>() {
-            self.shared.set(me, incarnation, mac, Names::new());
-        }
+    /// Returns the names of one of our containers.
+    pub(super) fn own(&self, mac: MacAddr) -> Vec<String> {
+        self.own.get(&mac).into_iter().flat_map(|names| &names.0).cloned().collect()
     }
 
-    /// Forgets the names of a peer that was removed from the cluster.
-    pub(super) fn forget(&mut self, peer: PeerName, network: &mut Network, now: Instant) {
-        if self.shared.forget(peer) {
-            network.mesh.publish(CHANNEL, None, self.shared.encode(), now);
+    /// Puts the names into our record. If there is no room for all, the containers with the longest lists are left out.
+    fn publish(&mut self, mesh: &mut Mesh, now: Instant) {
+        (self.unsaved, self.own_changed) = (true, true);
+        let size = |names: &ContainerNames| names.0.iter().map(String::len).sum::<usize>();
+        let mut all: Vec<_> = self.own.iter().collect();
+        all.sort_by_cached_key(|(_, names)| size(names));
+        let mut total = 0;
+        for (mac, names) in all {
+            total += size(names);
+            mesh.set(mac, Some(names).filter(|_| total <= PUBLISHED_LIMIT), now);
+        }
+        if total > PUBLISHED_LIMIT {
+            tracing::warn!(
+                bytes = total,
+                limit = PUBLISHED_LIMIT,
+                "too many names on this host: the containers with the most cannot be found by name"
+            );
         }
     }
 
     /// Returns what the name server must know of the peers that have changed: the containers of each that have names.
     pub(super) fn update(&mut self, network: &Network) -> Vec<(PeerName, Vec<Named>)> {
-        let mut changed = std::mem::take(&mut self.changed);
-        changed.extend(network.changed());
+        let mut changed: BTreeSet<PeerName> = network.changed().collect();
+        if std::mem::take(&mut self.own_changed) {
+            changed.insert(self.settings.me);
+        }
         if changed.contains(&self.settings.me) {
             self.told_policies = Weak::new();
         }
@@ -201,7 +190,7 @@ impl Directory {
         }
         self.told_policies = Arc::downgrade(policies);
         let client = |attachment: &Attachment| {
-            let names = self.get(self.settings.me, attachment.mac);
+            let names = self.own(attachment.mac);
             let pod = containers.pod_name(&attachment.key);
             Client {
                 addresses: attachment.addresses.iter().map(|address| address.addr().into()).collect(),
@@ -226,13 +215,19 @@ impl Directory {
         }
         // The carrier decides and not the session: the kernel of a host goes on forwarding while its router is away.
         let unreachable = network.carriers.peer(peer).is_some_and(|peer| peer.choice().carrier.is_none());
-        let container = |(mac, names): (weft_gossip::Mac, &Names)| {
-            let addresses = network.endpoint(peer, MacAddr::new(mac))?.addresses.clone();
+        let container = |(mac, ContainerNames(names))| {
+            let addresses = network.endpoint(peer, mac)?.addresses;
             // Another router may have sent anything.
             let names = names.iter().take(NAMES_LIMIT).filter_map(|name| parse_full_name(name)).collect();
             Some(Named { names, addresses, unreachable })
         };
-        self.shared.of(peer).filter_map(container).collect()
+        network
+            .mesh
+            .facts(peer)
+            .into_iter()
+            .flat_map(|facts| facts.all::<ContainerNames>())
+            .filter_map(container)
+            .collect()
     }
 }
 

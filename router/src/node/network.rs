@@ -20,15 +20,16 @@ use std::time::Instant;
 use weft_api::ApiError;
 use weft_fastpath::{MacAddr, Remote};
 use weft_gossip::{
-    ChannelName, ConnectionState, ConnectionView, DeliverKind, Endpoint, Input, Mesh, PeerName, Record,
-    Target, TransportKind,
+    ChannelName, ConnectionState, ConnectionView, DeliverKind, Input, Mesh, PeerName, Record, Target,
+    TransportKind,
 };
 
 use super::Output;
 use super::config::Settings;
 use super::wishes::Wishes;
-use crate::carrier::{self, Carriers, Facts, Offer, Peer};
+use crate::carrier::{self, Carriers, Offer, Peer, Profile};
 use crate::dataplane::Command;
+use crate::facts::Endpoint;
 use crate::sleeve::handshake::Handshakes;
 use crate::sleeve::packet::Destination;
 use crate::sleeve::path::Path;
@@ -46,7 +47,7 @@ pub(super) enum Event {
     /// Peers or their records have changed.
     Changed,
     /// A peer was removed from the cluster.
-    Removed(PeerName),
+    Removed,
     /// Handle a message of another router.
     Delivered { channel: ChannelName, source: PeerName, kind: DeliverKind, bytes: Vec<u8> },
 }
@@ -100,7 +101,7 @@ impl Network {
 
     /// Finds out which address of ours each peer sees, until a session shows it.
     pub(super) fn find_own_addresses(&mut self, towards: impl Fn(IpAddr) -> Option<IpAddr>, now: Instant) {
-        let address = |peer: PeerName| self.carriers.peer(peer)?.facts().address;
+        let address = |peer: PeerName| self.carriers.peer(peer)?.profile().address;
         let peers = self.mesh.records().map(|record| record.name);
         let ours = peers.filter_map(|peer| Some((peer, towards(address(peer)?)?)));
         for (peer, own) in ours.collect::<Vec<_>>() {
@@ -228,21 +229,20 @@ impl Network {
                 self.distribution.mark_changed(peer);
                 self.mesh.set_no_frames(self.carriers.relayed(), now);
             }
-            Carriers::OfferChanged => self.mesh.set_offer(self.carriers.offer().encode(), now),
+            Carriers::OfferChanged => self.mesh.set(&(), Some(&self.carriers.offer()), now),
         }
     }
 
     /// Handles a new record of a peer, or a new session with it.
     fn record_changed(&mut self, name: PeerName, now: Instant) {
         let Some(record) = self.mesh.record(name) else { return };
-        let claims =
-            record.endpoints.iter().map(|(mac, endpoint)| (MacAddr::new(*mac), endpoints::claim(endpoint)));
-        let claims = claims.collect();
+        let claims = record.facts.all().map(|(mac, endpoint)| (mac, endpoints::claim(&endpoint))).collect();
         let other_site = record.site != self.settings.site;
         let session = self.mesh.session_address(name).map(|address| address.ip().to_canonical());
         let stated = |address: &IpAddr| record.addresses.iter().any(|known| known.ip() == *address);
-        let facts = self.carriers.peer(name).map(Peer::facts).filter(|facts| facts.other_site == other_site);
-        let known = facts.and_then(|facts| facts.address);
+        let profile =
+            self.carriers.peer(name).map(Peer::profile).filter(|profile| profile.other_site == other_site);
+        let known = profile.and_then(|profile| profile.address);
         let address = if !other_site {
             let stated = known.filter(stated).or_else(|| record.addresses.first().map(SocketAddr::ip));
             session.or(stated)
@@ -252,14 +252,14 @@ impl Network {
             None
         };
         if address.is_some() || other_site {
-            let facts = Facts {
+            let profile = Profile {
                 address,
                 other_site,
                 confirmed: address.as_ref().is_some_and(stated),
                 our_address: self.our_addresses.get(&name).copied(),
-                offer: Offer::decode(&record.offer),
+                offer: record.facts.get::<Offer>(&()),
             };
-            self.carriers.set_peer(name, facts, now);
+            self.carriers.set_peer(name, profile, now);
         }
         self.distribution.mark_changed(name);
         self.locate(name, claims, now);
@@ -274,7 +274,7 @@ impl Network {
         self.distribution.set_quic_port(peer, None);
         self.distribution.mark_changed(peer);
         self.locate(peer, BTreeMap::new(), now);
-        self.events.extend([Event::Removed(peer), Event::Changed]);
+        self.events.extend([Event::Removed, Event::Changed]);
     }
 
     /// Updates which peer each address is behind. Addresses that were learned here may turn out to be elsewhere.
@@ -310,8 +310,9 @@ impl Network {
             return;
         }
         self.locate(me, self.endpoints.claims(), now);
-        let changed = changed.into_iter().map(|(mac, endpoint)| (mac.octets(), endpoint)).collect();
-        self.mesh.set_endpoints(changed, now);
+        for (mac, endpoint) in changed {
+            self.mesh.set(&mac, endpoint.as_ref(), now);
+        }
     }
 
     /// Tells the kernel and the data half about all peers that have changed; returns false if there are none.
@@ -331,19 +332,17 @@ impl Network {
     }
 
     /// Returns what the router that a MAC address is behind has announced about it; `None` if it is behind another one.
-    pub(super) fn endpoint(&self, peer: PeerName, mac: MacAddr) -> Option<&Endpoint> {
-        let endpoint = match peer == self.settings.me {
-            true => self.endpoints.get(mac),
-            false => self.mesh.record(peer)?.endpoints.get(&mac.octets()),
-        };
+    pub(super) fn endpoint(&self, peer: PeerName, mac: MacAddr) -> Option<Endpoint> {
+        let endpoint = self.mesh.facts(peer)?.get(&mac);
         endpoint.filter(|_| self.locations.owner(mac) == Some(peer))
     }
 
     /// Returns every MAC address that this host has announced, and then those behind the other peers.
-    pub(super) fn all_endpoints(&self) -> impl Iterator<Item = (PeerName, MacAddr, &Endpoint)> {
-        let here = self.endpoints.announced().map(|(mac, endpoint)| (self.settings.me, *mac, endpoint));
+    pub(super) fn all_endpoints(&self) -> impl Iterator<Item = (PeerName, MacAddr, Endpoint)> {
+        let here =
+            self.endpoints.announced().map(|(mac, endpoint)| (self.settings.me, *mac, endpoint.clone()));
         let elsewhere = self.mesh.records().flat_map(|record| {
-            let known = |mac: MacAddr| Some((record.name, mac, record.endpoints.get(&mac.octets())?));
+            let known = |mac: MacAddr| Some((record.name, mac, record.facts.get(&mac)?));
             self.locations.behind(record.name).filter_map(known)
         });
         here.chain(elsewhere)
@@ -451,7 +450,7 @@ impl Network {
             IpAddr::V4(four) => Some(*four).filter(|four| range.contains(four)),
             IpAddr::V6(_) => None,
         };
-        let (four, there) = record.endpoints.values().find_map(|endpoint| {
+        let (four, there) = record.facts.all::<Endpoint>().find_map(|(_, endpoint)| {
             let all = &endpoint.addresses;
             Some((all.iter().find_map(given_out)?, all.iter().copied().find(IpAddr::is_ipv6)))
         })?;

@@ -8,7 +8,7 @@ use weft_fastpath::MacAddr;
 use weft_gossip::DeliverKind;
 
 use super::attachments::Attachment;
-use super::names::{self, Names};
+use super::names::Names;
 use super::traffic::Local;
 use super::wishes::Pending;
 use super::{ADDRESSES, CallId, Deferred, Node, Output, containers, lookup, network};
@@ -53,17 +53,9 @@ impl Node {
         match event {
             network::Event::Do(output) => self.outputs.push_back(output),
             network::Event::Changed => self.peers_changed(now),
-            network::Event::Removed(peer) => {
-                self.follow_operator();
-                self.names.forget(peer, &mut self.network, now);
-            }
+            network::Event::Removed => self.follow_operator(),
             network::Event::Delivered { channel, source, bytes, .. } if channel == lookup::CHANNEL => {
                 self.handle_lookup(source, &bytes, now);
-            }
-            network::Event::Delivered { channel, kind, bytes, .. } if channel == names::CHANNEL => {
-                if kind != DeliverKind::Unicast {
-                    self.merge_names(&bytes, now);
-                }
             }
             network::Event::Delivered { source, kind, bytes, .. } => {
                 let Some(ipam) = &mut self.addresses.allocator else { return };
@@ -186,16 +178,9 @@ impl Node {
 
     /// Changes the names of one of our containers, and tells all routers.
     pub(super) fn name_container(&mut self, mac: MacAddr, names: Names, now: Instant) {
-        if self.names.set(mac, names, &mut self.network, now) {
+        if self.names.set(mac, names, &mut self.network.mesh, now) {
+            self.traffic.names_changed(); // Policies also select by names for which our record has no room.
             self.durability.change();
-        }
-    }
-
-    pub(super) fn merge_names(&mut self, bytes: &[u8], now: Instant) {
-        match self.names.merge(bytes, &self.containers, &mut self.network, now) {
-            Some(true) => self.durability.change(),
-            Some(false) => {}
-            None => self.counted.undecodable += 1,
         }
     }
 
@@ -211,7 +196,7 @@ impl Node {
     pub(super) fn here(&self) -> Vec<Local> {
         let local = |attachment: &Attachment| Local {
             id: attachment.key.id.clone(),
-            names: self.names.get(self.settings.me, attachment.mac),
+            names: self.names.own(attachment.mac),
             pod: self.containers.pod_name(&attachment.key),
             host_end: self.settings.host_end(&attachment.key),
             addresses: self.containers.all_addresses(attachment),

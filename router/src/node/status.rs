@@ -131,7 +131,7 @@ impl Node {
             addresses: endpoint.addresses.iter().map(ToString::to_string).collect(),
             peer: peer.to_string(),
             nickname: self.network.nickname(peer),
-            names: self.names.get(peer, mac),
+            names: super::names::published(&self.network.mesh, peer, mac),
         });
         endpoints.collect()
     }
@@ -161,7 +161,7 @@ impl Node {
             default_route: attachment.wiring.default_route
                 && !self.containers.pods().links.contains_key(&attachment.key),
             pod: self.containers.pod_name(&attachment.key),
-            names: self.names.get(self.settings.me, attachment.mac),
+            names: self.names.own(attachment.mac),
         }
     }
 

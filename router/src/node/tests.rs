@@ -86,8 +86,6 @@ impl Bench {
             discovery: true,
             targets: Vec::new(),
             channels: BTreeSet::new(),
-            offer: Vec::new(),
-            endpoints: BTreeMap::new(),
             directory: Vec::new(),
         };
         let range = "10.32.0.0/24".parse().unwrap();

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use weft_api::{Attach, Request};
 use weft_gossip::PeerName;
-use weft_gossip::fuzz as gossip;
+use weft_gossip::{codec, fuzz as gossip};
 use weft_router::carrier::Offer;
 use weft_router::dns::{Named, Reply, Transport, Zone};
 use weft_router::io::store::Store;
@@ -22,8 +22,9 @@ pub(super) fn ipam_wire(bytes: &[u8]) {
 
 /// What a router can carry, in its record.
 pub(super) fn offer(bytes: &[u8]) {
-    if let Some(offer) = Offer::decode(bytes) {
-        assert_eq!(Offer::decode(&offer.encode()), Some(offer), "an offer reads otherwise");
+    let decode = |bytes: &[u8]| codec::decode::<Offer, { 64 << 10 }>(bytes).ok();
+    if let Some(offer) = decode(bytes) {
+        assert_eq!(decode(&codec::encode(&offer)), Some(offer), "an offer reads otherwise");
     }
 }
 
@@ -156,7 +157,7 @@ pub(super) fn offers() -> Vec<Vec<u8>> {
             direct: None,
         },
     ];
-    offers.iter().map(Offer::encode).collect()
+    offers.iter().map(codec::encode).collect()
 }
 
 pub(super) fn requests() -> Vec<Vec<u8>> {

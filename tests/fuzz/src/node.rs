@@ -8,11 +8,12 @@ use weft_api::Request;
 use weft_fastpath::ProbeEvent;
 use weft_fastpath::{BridgeName, Card, MacAddr, Part, Problem};
 use weft_gossip::{
-    BootId, ChannelName, Connected, ConnectionId, Endpoint, Entropy, Identity, Incarnation, Input, Mesh,
-    MeshConfig, Output as Wants, PeerName, Psk, Target,
+    BootId, ChannelName, Connected, ConnectionId, Entropy, Fact, Identity, Incarnation, Input, Mesh,
+    MeshConfig, Output as Wants, PeerName, Psk, Target, codec,
 };
 use weft_router::carrier::{self, ClearText};
 use weft_router::dataplane::Event;
+use weft_router::facts::{ContainerNames, Endpoint};
 use weft_router::ipam::{AllocatorConfig, InitMode};
 use weft_router::node::{CallId, KernelConfig, KernelReport, Node, NodeConfig, Outcome, Output, State};
 use weft_router::sleeve::packet::Destination;
@@ -46,9 +47,7 @@ fn mesh_config(number: u8, targets: Vec<Target>) -> MeshConfig {
         gateway: None,
         discovery: true,
         targets,
-        channels: ["ipam", "lookup", "names"].into_iter().map(ChannelName::new).collect(),
-        offer: carrier::Carriers::new(carriers()).offer().encode(),
-        endpoints: BTreeMap::new(),
+        channels: ["ipam", "lookup"].into_iter().map(ChannelName::new).collect(),
         directory: Vec::new(),
     }
 }
@@ -110,6 +109,7 @@ impl World {
             kernel_fails: false,
             disk_fails: false,
         };
+        world.peer.set(&(), Some(&carrier::Carriers::new(carriers()).offer()), now);
         let outcome = Outcome { has_vxlan: true, links: Some(Vec::new()), ..Outcome::default() };
         world.node.handle_kernel(KernelReport::Applied(outcome), now);
         world.pump();
@@ -247,7 +247,7 @@ impl World {
                     self.node.handle_call(CallId(self.calls), request, now);
                 }
             }
-            2 => self.peer.set_offer(rest.to_vec(), now),
+            2 => self.tell::<carrier::Offer>(&(), rest),
             3 => self.announce(rest),
             4 => self.peer.publish(ChannelName::new("ipam"), Some(rest.to_vec()), rest.to_vec(), now),
             5 => self.peer.unicast(ChannelName::new("ipam"), me, rest.to_vec(), now),
@@ -267,10 +267,16 @@ impl World {
             11 => self.kernel_fails = !self.kernel_fails,
             12 => self.disk_fails = !self.disk_fails,
             13 => self.cut(),
-            15 => self.peer.publish(ChannelName::new("names"), Some(rest.to_vec()), rest.to_vec(), now),
+            15 => self.tell::<ContainerNames>(&MacAddr::new([0x0a, 0x58, 10, 32, 0, 2]), rest),
             _ => self.wait(Duration::from_millis(u64::from(first) * 20)),
         }
         self.pump();
+    }
+
+    /// The peer tells the fact that these bytes encode, or withdraws it if they encode none.
+    fn tell<F: Fact>(&mut self, id: &F::Id, bytes: &[u8]) {
+        self.peer.set(id, codec::decode::<F, { 64 << 10 }>(bytes).ok().as_ref(), self.now);
+        self.peer.handle_timeout(self.now);
     }
 
     /// The peer announces or withdraws addresses, perhaps those of the node's own containers.
@@ -279,9 +285,11 @@ impl World {
             let (moves, attached) = (u32::from(byte >> 4), byte & 2 != 0);
             (byte & 1 == 0).then(|| Endpoint { moves, attached, ..Endpoint::default() })
         };
-        let mac = |byte: &u8| [0x0a, 0x58, 10, 32, 0, byte & 15];
-        let changed = rest.iter().map(|byte| (mac(byte), endpoint(byte)));
-        self.peer.set_endpoints(changed.collect(), self.now);
+        for byte in rest {
+            let mac = MacAddr::new([0x0a, 0x58, 10, 32, 0, byte & 15]);
+            self.peer.set(&mac, endpoint(byte).as_ref(), self.now);
+        }
+        self.peer.handle_timeout(self.now);
     }
 
     fn data(&mut self, first: u8, rest: &[u8]) {

@@ -3,7 +3,7 @@
 //! The peers live in a process of their own, so that the router's memory can be told apart. They connect from many loopback
 //! addresses, as peers on many hosts would.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Command, Stdio};
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -16,7 +16,7 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::timeout;
 use weft_gossip::io::Transport;
 use weft_gossip::{
-    BootId, Endpoint, Entropy, Identity, Incarnation, Mac, Mesh, MeshConfig, Psk, ScriptedPeer,
+    BootId, Entropy, Facts, Identity, Incarnation, Mesh, MeshConfig, Psk, SampleFact, ScriptedPeer,
 };
 
 use super::{clock, sys};
@@ -32,13 +32,11 @@ fn microseconds() -> Result<u128> {
     Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros())
 }
 
-fn endpoints(peer: usize) -> Result<Vec<(Mac, Endpoint)>> {
-    let [a, b, c, d] = u32::try_from(peer)?.to_be_bytes();
-    let endpoint = |last: u8| {
-        let addresses = [IpAddr::from([10, b, c, d])].into();
-        ([2, a, b, c, d, last], Endpoint { addresses, moves: 0, attached: true })
-    };
-    Ok((0..ENDPOINTS).map(endpoint).collect())
+/// One fact for each container of a peer, about as long as a real one.
+fn endpoints() -> Facts {
+    let mut facts = Facts::default();
+    (0..ENDPOINTS).for_each(|id| facts.set(&id.into(), Some(&SampleFact(u64::MAX))));
+    facts
 }
 
 /// Runs the router, starts the peers, and prints what it took.
@@ -59,8 +57,6 @@ pub(super) async fn router(count: usize) -> Result<()> {
         discovery: true,
         targets: Vec::new(),
         channels: [].into(),
-        offer: Vec::new(),
-        endpoints: [].into(),
         directory: Vec::new(),
     };
     let mut mesh = Mesh::new(config, Entropy::seeded(1), clock());
@@ -82,10 +78,10 @@ pub(super) async fn router(count: usize) -> Result<()> {
         serve(&mut mesh, &mut transport, quiet).await;
     }
     let (published, worked) = (microseconds()?, sys::processor_time()?);
-    mesh.set_endpoints(
-        endpoints(0)?.into_iter().map(|(mac, endpoint)| (mac, Some(endpoint))).collect(),
-        clock(),
-    );
+    for (id, fact) in endpoints().all::<SampleFact>() {
+        mesh.set(&id, Some(&fact), clock());
+    }
+    mesh.handle_timeout(clock());
     while let Some(output) = mesh.poll_output() {
         transport.execute(output);
     }
@@ -100,7 +96,7 @@ pub(super) async fn router(count: usize) -> Result<()> {
     peers.wait()?;
     println!(
         "{count} peers with {} endpoints: joined in {:.1} s; a change was written after {written} µs ({} µs of processor time) and reached the last peer after {} µs; {} MB in use, {} MB resident",
-        mesh.records().map(|record| record.endpoints.len()).sum::<usize>(),
+        mesh.records().map(|record| record.facts.all::<SampleFact>().count()).sum::<usize>(),
         joined.as_secs_f64(),
         worked.as_micros(),
         last.saturating_sub(published),
@@ -146,8 +142,7 @@ async fn run_peer(router: SocketAddr, number: usize, room: Rc<Semaphore>) -> Res
     let mut permit = Some(room.acquire().await?);
     let identity = Identity::from_secret(secret);
     let mut entropy = Entropy::seeded(number as u64);
-    let mut peer =
-        ScriptedPeer::new(&identity, Psk::open(), endpoints(number)?.into_iter().collect(), &mut entropy);
+    let mut peer = ScriptedPeer::new(&identity, Psk::open(), endpoints(), &mut entropy);
     let socket = TcpSocket::new_v4()?;
     let [_, _, high, low] = u32::try_from(number % 60_000)?.to_be_bytes();
     socket.bind(SocketAddr::from(([127, 1, high, low], 0)))?;

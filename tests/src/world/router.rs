@@ -160,8 +160,6 @@ fn node_config(
         discovery: true,
         targets: state.targets.iter().filter_map(|target| target.parse::<Target>().ok()).collect(),
         channels: BTreeSet::new(),
-        offer: Vec::new(),
-        endpoints: BTreeMap::new(),
         directory,
     };
     NodeConfig {

@@ -175,7 +175,7 @@ pub(super) fn attach_in_a_flood(fabric: &Fabric) -> Result<()> {
     times_to_attach(fabric, &host, "first")?;
     let before = Counters::of(&host)?;
     // Each begins a handshake, for which the router would have to compute keys.
-    let words = [&b"WEFT\0\x03\0\x03\0\0\0\0\0\x20"[..], &[9; 32]].concat();
+    let words = [&b"WEFT\0\x04\0\x04\0\0\0\0\0\x20"[..], &[9; 32]].concat();
     let (mut calm, mut flooded, mut attempts) = (Vec::new(), Vec::new(), 0);
     let measure = |flooded: &Host, round: usize, times: &mut Vec<Duration>| {
         let flood = Callers::start(stranger.netns(), mesh_port(flooded), words.clone())?;

@@ -58,8 +58,6 @@ impl Router {
             discovery: true,
             targets,
             channels: [IPAM].into(),
-            offer: Vec::new(),
-            endpoints: [].into(),
             directory: Vec::new(),
         };
         let mesh = Mesh::new(config, Entropy::seeded(who.into()), now());

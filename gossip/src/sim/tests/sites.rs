@@ -46,10 +46,10 @@ fn a_change_crosses_between_two_sites_once() {
     two_sites(&mut sim);
     for owner in 0..6 {
         let before: u64 = (0..6).map(|node| sim.mesh(node).counters().changes).sum();
-        attach(&mut sim, owner, 7);
+        tell(&mut sim, owner, 7);
         sim.act(owner, |mesh, now| mesh.publish(IPAM, Some(vec![1]), vec![1], now));
         let reports = sim.run_for(SECOND / 10);
-        assert!((0..6).all(|at| at == owner || knows_endpoint(&sim, at, owner, 7)));
+        assert!((0..6).all(|at| at == owner || knows_fact(&sim, at, owner, 7)));
         assert_eq!(delivered(&reports, DeliverKind::Delta).len(), 5);
         let after: u64 = (0..6).map(|node| sim.mesh(node).counters().changes).sum();
         assert_eq!(after - before, 10, "each of the others gets the endpoint and the delta once");
@@ -64,9 +64,9 @@ fn a_dead_gateway_is_replaced_and_a_dead_peer_is_known_in_the_other_site() {
     sim.kill(0);
     sim.run_for(5 * SECOND);
     assert!(!sim.mesh(5).reaches(gateway) && sim.mesh(5).reaches(peer));
-    attach(&mut sim, 2, 7);
+    tell(&mut sim, 2, 7);
     sim.run_for(SECOND / 10);
-    assert!((3..6).all(|at| knows_endpoint(&sim, at, 2, 7)));
+    assert!((3..6).all(|at| knows_fact(&sim, at, 2, 7)));
     sim.kill(2);
     let took = sim.run_until(10 * SECOND, |sim| !sim.mesh(5).reaches(peer)).expect("noticed");
     assert!(took < 4 * SECOND, "{took:?}");
@@ -115,10 +115,10 @@ fn a_router_that_leaves_is_forgotten_in_all_sites_and_nothing_is_sent_through_it
         assert_eq!(rest.iter().filter(knows).collect::<Vec<_>>(), Vec::<&NodeId>::new());
         sim.run_for(5 * SECOND);
         for owner in &rest {
-            attach(&mut sim, *owner, 7);
+            tell(&mut sim, *owner, 7);
             sim.run_for(SECOND / 10);
             assert!(
-                rest.iter().all(|at| at == owner || knows_endpoint(&sim, *at, *owner, 7)),
+                rest.iter().all(|at| at == owner || knows_fact(&sim, *at, *owner, 7)),
                 "{leaver}, {owner}"
             );
         }
@@ -138,16 +138,15 @@ fn a_site_that_was_cut_off_for_an_hour_agrees_five_seconds_after_it_returns() {
     assert!(!sim.mesh(rest[0]).reaches(sim.name(alone[0])));
     let changed: Vec<_> = all.iter().copied().filter(|node| node % 2 == 0).collect();
     for node in &changed {
-        attach(&mut sim, *node, 7);
+        tell(&mut sim, *node, 7);
     }
     sim.run_for(SECOND);
     sim.heal();
     let met =
         |sim: &Sim| rest.iter().any(|one| alone.iter().any(|two| sim.mesh(*one).has_session(sim.name(*two))));
     sim.run_until(120 * SECOND, met).expect("the gateways find each other again");
-    let agree = |sim: &Sim| {
-        all.iter().all(|at| changed.iter().all(|of| at == of || knows_endpoint(sim, *at, *of, 7)))
-    };
+    let agree =
+        |sim: &Sim| all.iter().all(|at| changed.iter().all(|of| at == of || knows_fact(sim, *at, *of, 7)));
     let took = sim.run_until(30 * SECOND, agree).expect("everybody agrees");
     assert!(took < 5 * SECOND, "{took:?}");
 }

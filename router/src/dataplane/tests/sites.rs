@@ -8,7 +8,7 @@
 
 use super::net::{Fate, MILLI, Net, SECOND, Wire, frame, mac, name, path};
 use crate::{
-    carrier::{Carrier, Carriers, ClearText, Config, Facts, Fastpath, Offer, Output},
+    carrier::{Carrier, Carriers, ClearText, Config, Fastpath, Offer, Output, Profile},
     dataplane::Command,
     sleeve::{
         keys::KeyLimits,
@@ -55,7 +55,7 @@ impl Sites {
                 continue;
             }
             let address = are_linked(one, two).then_some(sites.net.addresses[two]);
-            let facts = Facts {
+            let profile = Profile {
                 address: address.map(|address| address.ip()),
                 other_site: site(one) != site(two),
                 confirmed: true,
@@ -65,7 +65,7 @@ impl Sites {
             let peer = name(two);
             sites.net.command(one, Command::Address { peer, address });
             sites.net.command(one, Command::Endpoints { peer, macs: [mac(two)].into() });
-            sites.carriers[one].set_peer(peer, facts, sites.net.now);
+            sites.carriers[one].set_peer(peer, profile, sites.net.now);
         }
         for router in 0..ROUTERS {
             let peers = (0..ROUTERS).filter(|other| *other != router).map(name).collect();
@@ -317,9 +317,9 @@ fn a_storm_of_broadcasts_is_limited_between_sites_and_not_within_one() {
 #[test]
 fn a_peer_that_no_gateway_leads_to_says_so() {
     let mut sites = Sites::settled();
-    let facts = sites.carriers[0].peer(name(5)).unwrap().facts().clone();
+    let profile = sites.carriers[0].peer(name(5)).unwrap().profile().clone();
     sites.carriers[0].remove_peer(name(5));
-    sites.carriers[0].set_peer(name(5), facts, sites.net.now);
+    sites.carriers[0].set_peer(name(5), profile, sites.net.now);
     let choice = sites.carriers[0].peer(name(5)).unwrap().choice();
     assert_eq!(choice.reason.to_string(), "no gateway leads there");
 }

@@ -17,6 +17,7 @@ use weft_gossip::{Mesh, PeerName};
 use super::locations::Locations;
 use crate::carrier::Carriers;
 use crate::dataplane::Command;
+use crate::facts::Endpoint;
 use crate::node::Output;
 use crate::node::wishes::Wishes;
 
@@ -95,11 +96,11 @@ impl Distribution {
             mesh.record(name).zip(carriers.peer(name)).filter(|(_, peer)| !peer.is_other_cluster())?;
         let port = carriers.permitted_port(name);
         let endpoints = locations.behind(name).map(|mac| {
-            let endpoint = record.endpoints.get(&mac.octets());
-            (mac, endpoint.map(|endpoint| endpoint.addresses.clone()).unwrap_or_default())
+            let endpoint = record.facts.get::<Endpoint>(&mac);
+            (mac, endpoint.map(|endpoint| endpoint.addresses).unwrap_or_default())
         });
         Some(Remote {
-            address: peer.facts().address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+            address: peer.profile().address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
             port: port.unwrap_or_default(),
             probed: port.is_some(),
             carrier: carriers.uplink(name),
@@ -117,10 +118,10 @@ impl Distribution {
     ) {
         let known = carriers.peer(peer).filter(|_| remote.is_some());
         let address = known.and_then(|known| {
-            let facts = known.facts();
-            let offered = facts.offer.as_ref().and_then(|offer| offer.sleeve)?;
+            let profile = known.profile();
+            let offered = profile.offer.as_ref().and_then(|offer| offer.sleeve)?;
             let port = self.quic_ports.get(&peer).copied().unwrap_or(offered);
-            Some(SocketAddr::new(facts.address?, port))
+            Some(SocketAddr::new(profile.address?, port))
         });
         if self.addresses.get(&peer).copied() != address {
             match address {

@@ -10,9 +10,10 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weft_fastpath::MacAddr;
-use weft_gossip::{Endpoint, PeerName};
+use weft_gossip::PeerName;
 
 use super::locations::{Claim, Locations};
+use crate::facts::Endpoint;
 
 /// How often an address may be announced again within [`MOVE_PERIOD`] after another peer has announced it.
 const MOVE_LIMIT: u32 = 5;
@@ -80,11 +81,6 @@ impl Endpoints {
     /// Returns the announced addresses.
     pub(super) fn announced(&self) -> impl Iterator<Item = (&MacAddr, &Endpoint)> {
         self.announced.iter()
-    }
-
-    /// Returns what is announced for one address.
-    pub(super) fn get(&self, mac: MacAddr) -> Option<&Endpoint> {
-        self.announced.get(&mac)
     }
 
     /// Returns the announced addresses as [`Locations`] takes them.

@@ -53,3 +53,17 @@ fn a_container_keeps_its_names_over_a_restart_and_one_that_is_gone_does_not() {
     again.node.load_names(b"damaged", again.now);
     assert_eq!(again.node.status(again.now).attachments[0].names, ["web"]);
 }
+
+#[test]
+fn containers_with_many_long_names_leave_room_in_the_record_for_the_others() {
+    let mut bench = Bench::new();
+    for number in 0..80 {
+        let id = format!("greedy{number}");
+        bench.attached(&id);
+        bench.call(Request::SetNames { id, names: (0..32).map(|name| format!("n{name:062}")).collect() });
+        bench.quiet();
+    }
+    bench.attach("c1");
+    let told = told(bench.quiet()).unwrap();
+    assert!(told.len() < 70 && told.iter().any(|container| container.starts_with("c1 ")), "{}", told.len());
+}

@@ -1,0 +1,42 @@
+//! The kinds of fact that routers tell each other. A new feature adds its kind here, calls `Mesh::set`, and reads `Mesh::facts`.
+//!
+//! The shape of a kind never changes, and its number is never used again.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use weft_fastpath::MacAddr;
+use weft_gossip::Fact;
+
+use crate::carrier::Offer;
+
+impl Fact for Offer {
+    const KIND: u16 = 1;
+    type Id = ();
+}
+
+/// A container or another device behind a router.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// Its IP addresses.
+    pub addresses: BTreeSet<IpAddr>,
+    /// Counts how often this MAC address moved between routers: the highest counter says where it is.
+    pub moves: u32,
+    /// Whether a container with this address is attached; otherwise the bridge learned it on a local port.
+    pub attached: bool,
+}
+
+impl Fact for Endpoint {
+    const KIND: u16 = 2;
+    type Id = MacAddr;
+}
+
+/// The full names of one container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerNames(pub BTreeSet<String>);
+
+impl Fact for ContainerNames {
+    const KIND: u16 = 3;
+    type Id = MacAddr;
+}
