@@ -272,12 +272,17 @@ impl Carriers {
 
     /// Time has passed.
     pub fn handle_timeout(&mut self, now: Instant) {
+        if self.alarms.next().is_none_or(|due| now < due) {
+            return;
+        }
         let interval = self.probe_interval();
-        for name in self.alarms.due(now) {
+        for name in self.alarms.due(now + probe::EARLY) {
             let Some(peer) = self.peers.get_mut(&name) else { continue };
             peer.hears_probes = peer.heard_at.is_some_and(|at| now < at + HEARD_LATELY);
             for (way, probe) in [(Way::Tunnel, &mut peer.probe), (Way::Direct, &mut peer.direct_probe)] {
-                if let Some(size) = probe.as_mut().and_then(|probe| probe.handle_timeout(interval, now)) {
+                let Some(probe) = probe else { continue };
+                probe.advance(now);
+                if let Some(size) = probe.handle_timeout(interval, now) {
                     self.outputs.push_back(Output::Probe { peer: name, size, way });
                 }
             }

@@ -18,6 +18,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// So many unanswered probes in a row mean that the path does not work.
 const MISSES: u8 = 3;
+/// A path that works may be probed this much too early, so that the probes of many peers wake the router only once.
+pub(super) const EARLY: Duration = Duration::from_millis(200);
 /// How often a path is probed that does not work.
 const SILENT_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a path is probed while it recovers.
@@ -107,6 +109,13 @@ impl Probe {
     /// When [`Probe::handle_timeout`] wants to be called.
     pub(super) fn deadline(&self) -> Instant {
         self.asked.map_or(self.next, |(_, sent)| sent + self.timeout())
+    }
+
+    /// Makes the next probe due now if the path works and it would be due soon.
+    pub(super) fn advance(&mut self, now: Instant) {
+        if self.state == State::Works && self.asked.is_none() && self.next <= now + EARLY {
+            self.next = now;
+        }
     }
 
     /// Time has passed. Returns the probe to be sent now, if there is one; a path that works is probed every
