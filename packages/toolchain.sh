@@ -57,4 +57,5 @@ export LIBPCAP_LIBDIR="$work/lib"
 # No path of this machine gets into a program. The last prefix that fits counts.
 flags="-C linker=$gcc -C target-feature=+crt-static --remap-path-prefix=$root=/weft --remap-path-prefix=$static=/build"
 flags="$flags --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo"
-export RUSTFLAGS="$flags -C link-arg=$work/lib/static.o"
+# The linker sees static.o after the C library, so it is told beforehand which function that file needs.
+export RUSTFLAGS="$flags -C link-arg=$work/lib/static.o -C link-arg=-Wl,-u,__nss_configure_lookup"
