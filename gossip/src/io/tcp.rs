@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -16,6 +17,8 @@ use crate::target::Target;
 
 /// Accepting pauses after an error (most often there are no file descriptors left).
 const PAUSE: Duration = Duration::from_millis(100);
+/// Inbound connections leave this many file descriptors free, so that strangers cannot keep the router from writing its state.
+const RESERVED_DESCRIPTORS: RawFd = 12;
 
 /// Connects to the first of a target's addresses that answers, from `source` unless that is unspecified. They share the time
 /// that a dial may take, because an address that leads nowhere is silent.
@@ -51,8 +54,16 @@ async fn connect(address: SocketAddr, source: IpAddr) -> io::Result<NewConnectio
 
 /// Accepts until the transport is gone. The queue limits how many connections wait for the mesh's decision.
 pub(super) async fn accept(listener: TcpListener, reports: Sender<Report>) {
+    let limit = descriptor_limit().unwrap_or(RawFd::MAX);
     loop {
         let connection = match listener.accept().await {
+            // The kernel gives out the lowest free number, so a high one means that few are left.
+            Ok((stream, remote)) if stream.as_raw_fd() >= limit - RESERVED_DESCRIPTORS => {
+                tracing::debug!(%remote, "a connection is closed, because few file descriptors are left");
+                drop(stream);
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            }
             Ok((stream, remote)) => opened(stream, remote),
             Err(error) => {
                 tracing::debug!(%error, "accept failed");
@@ -64,6 +75,13 @@ pub(super) async fn accept(listener: TcpListener, reports: Sender<Report>) {
             return;
         }
     }
+}
+
+/// How many files this process may have open.
+fn descriptor_limit() -> Option<RawFd> {
+    let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
+    let (_, rest) = limits.split_once("Max open files")?;
+    rest.split_whitespace().next()?.parse().ok()
 }
 
 fn opened(stream: TcpStream, remote: SocketAddr) -> NewConnection {
