@@ -2,7 +2,8 @@
 //!
 //! Two halves of a partition must never take over the same addresses, so at most one of them may remove a peer: the one
 //! with more than half of the routers. But a router believes in its sessions for some seconds after a cut. So it asks the
-//! others, and only answers count. The peer is removed at the moment when enough of them have come.
+//! others, and only answers count. The peer is removed at the moment when enough of them have come. Each router supports
+//! only one asker at a time, because when a partition heals, one router of each half asks.
 //!
 //! ```text
 //!   WhoIsLost{ticket, peers} ──► every reachable peer ──► Lost{ticket, peers}
@@ -23,6 +24,9 @@ use super::network::Network;
 
 /// How long the others may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a router supports nobody else: until the vote has ended, and the news of the removal has spread.
+const SUPPORT_TIME: Duration = Duration::from_secs(2);
 
 /// Where there is an operator, a peer can be removed without him when it was silent for so long.
 const LOST_AFTER: Duration = Duration::from_secs(60);
@@ -53,6 +57,8 @@ pub(super) struct Decision {
 pub(super) struct Votes {
     votes: BTreeMap<u64, Vote>,
     last: u64,
+    /// For each lost peer, the router that may remove it with our support, and until when.
+    supported: BTreeMap<PeerName, (PeerName, Instant)>,
 }
 
 impl Votes {
@@ -60,10 +66,11 @@ impl Votes {
     pub(super) fn begin(
         &mut self,
         call: CallId,
-        gone: BTreeSet<PeerName>,
+        mut gone: BTreeSet<PeerName>,
         network: &mut Network,
         now: Instant,
     ) -> Option<Decision> {
+        gone.retain(|peer| self.support(network.mesh.name(), *peer, now));
         self.last += 1;
         let ticket = self.last;
         let question =
@@ -75,6 +82,16 @@ impl Votes {
         let vote = Vote { call, deadline: now + ANSWER_TIMEOUT, gone, answers: BTreeMap::new() };
         self.votes.insert(ticket, vote);
         self.count(ticket, network, now) // a router that is alone needs nobody's answer
+    }
+
+    /// Promises to support the removal of a peer by this router and no other. Returns false if another one has that promise.
+    pub(super) fn support(&mut self, remover: PeerName, peer: PeerName, now: Instant) -> bool {
+        self.supported.retain(|_, (_, until)| now < *until);
+        let is_free = self.supported.get(&peer).is_none_or(|(supported, _)| *supported == remover);
+        if is_free {
+            self.supported.insert(peer, (remover, now + SUPPORT_TIME));
+        }
+        is_free
     }
 
     /// Notes what another router has lost. Returns the peers to remove, if a majority has lost some now.
@@ -144,6 +161,18 @@ fn has_lost(network: &Network, peer: PeerName, now: Instant) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_one_router_at_a_time_is_supported_in_removing_a_peer() {
+        #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
+        let now = Instant::now();
+        let [one, two, lost, also_lost] = [1, 2, 3, 4].map(PeerName::from_u64);
+        let mut votes = Votes::default();
+        assert!(votes.support(one, lost, now) && votes.support(one, lost, now));
+        assert!(!votes.support(two, lost, now + ANSWER_TIMEOUT));
+        assert!(votes.support(two, also_lost, now + ANSWER_TIMEOUT));
+        assert!(votes.support(two, lost, now + SUPPORT_TIME));
+    }
 
     const NOBODY: [u64; 0] = [];
 

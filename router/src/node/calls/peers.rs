@@ -139,7 +139,10 @@ impl Node {
         peers: Vec<PeerName>,
         now: Instant,
     ) {
-        let peers = lost_among(&peers.into_iter().collect(), &mut self.network, now);
+        let mut peers = lost_among(&peers.into_iter().collect(), &mut self.network, now);
+        // A peer without a record may have been removed by another router already.
+        peers
+            .retain(|peer| self.network.mesh.record(*peer).is_some() && self.votes.support(from, *peer, now));
         self.network.mesh.unicast(CHANNEL, from, Message::Lost { ticket, peers }.encode(), now);
     }
 
