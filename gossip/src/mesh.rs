@@ -283,10 +283,18 @@ impl Mesh {
     }
 
     /// Tells all routers a fact about this one; `None` withdraws it. Facts that are set together are sent together, by
-    /// [`Self::handle_timeout`]. All of them must stay below 1 MiB, or other routers refuse the record.
+    /// [`Self::send_facts`] or the next timeout. All of them must stay below 1 MiB, or other routers refuse the record.
     pub fn set<F: Fact>(&mut self, id: &F::Id, fact: Option<&F>, now: Instant) {
         self.publisher.record.facts.set(id, fact);
         self.publisher.changed(now);
+    }
+
+    /// Sends the facts that were set, unless others were sent a moment ago. Returns whether there are outputs to be polled.
+    pub fn send_facts(&mut self, now: Instant) -> bool {
+        if !self.left {
+            self.publish_record(now);
+        }
+        !self.outputs.is_empty()
     }
 
     /// The facts of a router, which may be this one.

@@ -24,7 +24,7 @@ impl Node {
                 self.handle_allocator_output(output, now);
             } else if let Some(output) = self.containers.poll_output() {
                 self.handle_container_output(output, now);
-            } else {
+            } else if !self.network.mesh.send_facts(now) {
                 self.update_name_server();
                 let told = self.network.distribute(&mut self.wishes, &mut self.outputs);
                 if !told && !self.addresses.update_peers(&self.network, now) {
