@@ -15,7 +15,7 @@ const MESH: u16 = 6783;
 /// How soon it must be clear what comes of a launch.
 const PROMPT: Duration = Duration::from_secs(10);
 /// Descriptors a router may have, and connections of strangers: of six, so that no limit for one address helps.
-const DESCRIPTORS: usize = 64;
+const DESCRIPTORS: usize = 96;
 const STRANGERS: usize = 6;
 const EACH: usize = 40;
 
