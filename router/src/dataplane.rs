@@ -133,6 +133,11 @@ impl Dataplane {
         self.is_crowded = is_crowded;
     }
 
+    /// The containers that send most to crowded queues.
+    pub fn busiest_senders(&self) -> impl Iterator<Item = MacAddr> {
+        self.crowding.senders()
+    }
+
     /// Reads the addresses of a frame, unless it has to be dropped to make room for others.
     fn admit(&mut self, frame: &[u8]) -> Result<Frame, DropReason> {
         let addresses = Frame::parse(frame).ok_or(DropReason::Malformed)?;

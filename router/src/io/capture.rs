@@ -13,6 +13,7 @@ use super::{
 };
 use crate::switch::offload::VnetHeader;
 use std::{fmt, io, os::fd::BorrowedFd, str::FromStr};
+use weft_fastpath::MacAddr;
 
 /// What sleeve carries, in the language of libpcap. It leaves out
 /// - frames that must stay on their link (spanning tree, pause frames, LLDP),
@@ -59,6 +60,20 @@ pub trait Capture: Send {
 /// What libpcap or the kernel says.
 pub(super) fn filter(socket: BorrowedFd<'_>, frames: bool) -> io::Result<()> {
     sys::attach_filter(socket, &pcap::compile(if frames { CARRIED } else { NOTHING })?)
+}
+
+/// Lets frames into a capture, except those of these senders.
+///
+/// # Errors
+/// What libpcap or the kernel says.
+pub(super) fn filter_without(socket: BorrowedFd<'_>, senders: &[MacAddr]) -> io::Result<()> {
+    sys::attach_filter(socket, &pcap::compile(&carried_without(senders))?)
+}
+
+fn carried_without(senders: &[MacAddr]) -> String {
+    let mut expression = CARRIED.to_owned();
+    expression.extend(senders.iter().map(|sender| format!(" and not ether src {sender}")));
+    expression
 }
 
 /// What the user asked for.
@@ -193,6 +208,8 @@ mod tests {
         ];
         assert!(passed.iter().all(|frame| carried.filter(frame)));
         assert!(!rejected.iter().any(|frame| carried.filter(frame)));
+        let others = pcap::program(&carried_without(&[MacAddr::new([2, 0, 0, 0, 0, 1])])).unwrap();
+        assert!(!others.filter(&passed[0]) && others.filter(&frame(container, 6, &[8, 0, 0x45])));
         let nothing = pcap::program(NOTHING).unwrap();
         assert!(!passed.iter().chain(&rejected).any(|frame| nothing.filter(frame)));
     }

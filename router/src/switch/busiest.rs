@@ -38,8 +38,17 @@ impl Busiest {
         let cost = self.costs.entry(sender).or_default();
         *cost += (length + FRAME_COST) * copies;
         self.highest = self.highest.max(*cost);
-        *cost > MODEST.max(self.highest / 2)
+        *cost > threshold(self.highest)
     }
+
+    /// The senders that are among the busiest now.
+    pub fn senders(&self) -> impl Iterator<Item = MacAddr> {
+        self.costs.iter().filter(|(_, cost)| **cost > threshold(self.highest)).map(|(sender, _)| *sender)
+    }
+}
+
+fn threshold(highest: usize) -> usize {
+    MODEST.max(highest / 2)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use super::{Machine, Shared, now};
 use crate::{
     dataplane::{Dataplane, Output, ShellCounters},
     io::{
-        capture::Capture,
+        capture::{Capture, filter, filter_without},
         udp::{Sent, Sockets},
     },
     sleeve::crypt::Datagrams,
@@ -17,9 +17,12 @@ use std::{
     sync::{Arc, MutexGuard, atomic::Ordering, mpsc::Receiver},
     time::{Duration, Instant},
 };
+use weft_fastpath::MacAddr;
 
 /// Reads from each source before the others get their turn.
 const ROUNDS: usize = 8;
+/// The most senders that the filter of a capture names.
+const MOST_EXCLUDED: usize = 16;
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
 /// One thread's sockets and capture.
@@ -31,6 +34,8 @@ pub(super) struct Worker {
     /// Whether these were about to overflow when [`Worker::traffic`] last ended.
     sockets_crowded: bool,
     capture_crowded: bool,
+    /// The senders whose frames the kernel keeps out of the capture.
+    excluded: Vec<MacAddr>,
 }
 
 /// One thread's access to the data half.
@@ -111,7 +116,14 @@ impl Drop for Turn<'_> {
 impl Worker {
     pub(super) fn new(number: usize, shared: Arc<Shared>, sockets: Sockets) -> Self {
         let access = Access { number, shared, outputs: Vec::new(), used: Vec::new() };
-        Self { access, sockets, capture: None, sockets_crowded: false, capture_crowded: false }
+        Self {
+            access,
+            sockets,
+            capture: None,
+            sockets_crowded: false,
+            capture_crowded: false,
+            excluded: Vec::new(),
+        }
     }
 
     /// Carries traffic until the data half ends. The first thread opens the captures.
@@ -212,6 +224,30 @@ impl Worker {
         self.sockets_crowded = ready.sockets != [false; 2] && self.sockets.are_crowded();
         self.capture_crowded =
             ready.capture && self.capture.as_mut().is_some_and(|capture| capture.is_crowded());
+        if (self.capture_crowded || !self.excluded.is_empty())
+            && let Err(error) = self.exclude_busiest()
+        {
+            self.lose_capture(error);
+        }
+    }
+
+    /// Has the kernel drop the frames of the busiest senders while the capture is crowded. With segmentation offload, a
+    /// container can make frames faster than this thread can read them.
+    fn exclude_busiest(&mut self) -> io::Result<()> {
+        let machine = self.access.shared.machine();
+        let mut busiest = Vec::new();
+        if self.capture_crowded {
+            busiest.extend(machine.data.busiest_senders().take(MOST_EXCLUDED));
+        }
+        if busiest == self.excluded {
+            return Ok(());
+        }
+        self.excluded = busiest;
+        match &self.capture {
+            Some(capture) if machine.data.wants_frames() => filter_without(capture.fd(), &self.excluded),
+            Some(capture) => filter(capture.fd(), false),
+            None => Ok(()),
+        }
     }
 
     /// Does what the data half wants done, and tells it what went wrong. `counters` is what was counted before.
