@@ -26,6 +26,7 @@ script='cd tests; uname -sr; code=0'
 for program in "${!filters_of[@]}"; do
   script+="; ${path_of[$program]@Q} --test-threads=2 ${filters_of[$program]} || code=1"
 done
+[ -n "${QUICK:-}" ] || script+="; kernels/neighbours.sh '${CARGO_TARGET_DIR:-$PWD/target}/debug/weft' || code=1"
 code=0
 for release; do
   "$here/run.sh" "$release" bash -c "$script; exit \$code" || code=1
