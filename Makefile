@@ -13,7 +13,7 @@ BUILT := $(TARGET)/quick/debug
 # Tests on real hosts mostly wait, so more of them run at once than there are processors.
 THREADS ?= 10
 
-.PHONY: help build packages image demo demo-sites test tested unit e2e e2e-kernel e2e-package e2e-kubernetes e2e-admission bench sim fuzz fuzz-tenant check audit reproducible setup setup-test setup-check
+.PHONY: help build packages image demo demo-sites test tested unit e2e e2e-kernel e2e-package e2e-kubernetes e2e-admission e2e-internet bench bench-internet sim fuzz fuzz-tenant check audit reproducible setup setup-test setup-check
 
 help: ## this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -70,6 +70,10 @@ e2e: tested ## the programs on real hosts: network namespaces joined by a real u
 	RUST_LIB_BACKTRACE=0 $(AS_ROOT) test $(TESTED) --test e2e --test fault --test cni --no-fail-fast -- \
 	  --test-threads=$(THREADS) $(ONLY)
 
+# SEED=1: which faults.
+e2e-internet: tested ## three sites for an hour on an internet that breaks at random
+	WEFT_IN_FULL=1 WEFT_SEED=$(SEED) RUST_LIB_BACKTRACE=0 $(AS_ROOT) test $(TESTED) --test e2e -- --nocapture ::lasting_
+
 # DEBIAN=12: only this release. QUICK=1: only the part that CI runs.
 e2e-kernel: tested ## the important tests of real hosts on the kernels of Debian 12 and 13, in a virtual machine
 	@tests/setup.sh kernels
@@ -96,6 +100,12 @@ bench: setup ## what this build reaches beside the kernel and other tunnels; doc
 	@tests/bench/peers.sh $(TARGET)/bench $(or $(PEERS),apt)
 	@tests/as-root.sh $(TARGET)/release/bench whom=$(PEERS) peers=$(TARGET)/bench json=$(TARGET)/bench.json \
 	  rounds=$(ROUNDS) quick=$(QUICK) only=$(ONLY) seconds=$(TCP_SECONDS)
+
+# MBITS=100: the speed of the link. ROUNDS and TCP_SECONDS as above.
+bench-internet: build ## links that are long and lose packets, beside wireguard-go and the bare path
+	$(BUILD) --bin bench
+	@tests/bench/peers.sh $(TARGET)/bench apt
+	@tests/as-root.sh $(BUILT)/bench peers=$(TARGET)/bench internet=$(or $(MBITS),100) rounds=$(ROUNDS) seconds=$(TCP_SECONDS)
 
 # SIZES="100 1000": how many peers; 1,000 take a quarter of an hour.
 sim: ## how a mesh behaves as it grows, in virtual time; docs/scale.md

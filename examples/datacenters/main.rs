@@ -64,7 +64,8 @@ fn play(fabric: &Fabric, voice: &mut Voice) -> Result<()> {
     let stream = Torrent::start(near, far, Duration::from_millis(10))?;
     deadline::pause(Duration::from_secs(1));
     let moved = deadline::now();
-    wan.move_public_address()?;
+    wan.move_public_address(1)?;
+    wan.restart_nat(1)?;
     deadline::pause(Duration::from_secs(6));
     let end = deadline::now();
     let pause = stream.finish()?.longest_gap(moved, end);

@@ -50,6 +50,8 @@ tests:
       - {series: 'weft_peers{instance="a", reachable="false"}', values: 2x60}
       - {series: 'weft_peer_carriers{instance="a", carrier="none"}', values: 1x60}
       - {series: 'weft_last_contact_age_seconds{instance="a"}', values: 90x60}
+      - {series: 'weft_site_reachable{instance="a", site="paris"}', values: 0x60}
+      - {series: 'weft_bad_link{instance="a", site="oslo", to="oslo1"}', values: 1x60}
       - {series: 'weft_mesh_sessions_lost_total{instance="a"}', values: 0+1x60}
       - {series: 'weft_ipam_free_addresses{instance="a"}', values: 64x60}
       - {series: 'weft_ipam_range_addresses{instance="a"}', values: 1024x60}
@@ -69,6 +71,8 @@ tests:
           - {labels: '{alertname="WeftNotReady", severity="critical"}', value: 1}
           - {labels: '{alertname="WeftPeersUnreachable", severity="warning"}', value: 1}
           - {labels: '{alertname="WeftPeersWithoutCarrier", severity="critical"}', value: 1}
+          - {labels: '{alertname="WeftSiteCutOff", severity="critical"}', value: 1}
+          - {labels: '{alertname="WeftLinkBad", severity="warning"}', value: 1}
           - {labels: '{alertname="WeftIsolated", severity="critical"}', value: 1}
           - {labels: '{alertname="WeftSessionsUnstable", severity="warning"}', value: 1}
           - {labels: '{alertname="WeftAddressesRunOut", severity="warning"}', value: 1}

@@ -30,8 +30,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach {{ $value }} other hosts"
           description: >-
-            `weft status peers` names them. If a host is gone for good, run `weft peer remove NAME` on one live host, which
-            frees its addresses. Otherwise check the network between the hosts: TCP 6783, UDP 6783 and 6784.
+            `weft status` names them and says what to do. Check the network between the hosts: TCP 6783, UDP 6783 and 6784.
+            A host that does not answer may still run and give out its addresses.
+
+      - alert: WeftSiteCutOff
+        expr: min by (job, site) (weft_site_reachable) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The link to site {{ $labels.site }} is down
+          description: >-
+            Check that the gateways of both sites run, and that UDP 6783 gets from one to the other. Both sites go on working,
+            and join again by themselves.
+
+      - alert: WeftLinkBad
+        expr: weft_bad_link == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The link from {{ $labels.instance }} to {{ $labels.to }} in site {{ $labels.site }} loses packets or is slow
+          description: >-
+            `weft status` has the figures. Check the uplinks of both gateways. Frames take a better link meanwhile, if there is one.
 
       - alert: WeftPeersWithoutCarrier
         expr: weft_peer_carriers{carrier="none"} > 0

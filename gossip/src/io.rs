@@ -18,5 +18,5 @@ mod resolve;
 mod tcp;
 mod transport;
 
-pub use quic::port::{QuicInbox, is_quic};
+pub use quic::port::{OpenPort, QuicInbox, is_quic};
 pub use transport::{AcceptToken, Transport, TransportEvent};

@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 pub(crate) const VERIFY_TIMEOUT: Duration = Duration::from_millis(400);
 /// …or within so many of its round trips, if that is longer.
 const ROUND_TRIPS: u32 = 4;
+/// Between sites packets get lost, so there must be time to repeat the question and the answer.
+const BETWEEN_SITES: Duration = Duration::from_secs(2);
 /// A peer that sends other messages meanwhile must answer within this time.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Who looks this much after a deadline was late itself.
@@ -45,6 +47,7 @@ struct Ping {
 /// Watches one session.
 #[derive(Debug)]
 pub(crate) struct Liveness {
+    shortest_timeout: Duration,
     heard: Instant,
     nonce: u64,
     ping: Option<Ping>,
@@ -53,7 +56,11 @@ pub(crate) struct Liveness {
 
 impl Liveness {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { heard: now, nonce: 0, ping: None, rtt: None }
+        Self { shortest_timeout: VERIFY_TIMEOUT, heard: now, nonce: 0, ping: None, rtt: None }
+    }
+
+    pub(crate) fn between_sites(now: Instant) -> Self {
+        Self { shortest_timeout: BETWEEN_SITES, ..Self::new(now) }
     }
 
     /// The last measured round trip.
@@ -101,7 +108,7 @@ impl Liveness {
 
     /// How long an answer may take.
     pub(crate) fn timeout(&self) -> Duration {
-        (self.rtt.unwrap_or_default() * ROUND_TRIPS).clamp(VERIFY_TIMEOUT, SILENCE_LIMIT)
+        (self.rtt.unwrap_or_default() * ROUND_TRIPS).clamp(self.shortest_timeout, SILENCE_LIMIT)
     }
 
     /// Looks whether anything is due.

@@ -16,6 +16,7 @@
 //! With `--direct`, neighbours in one subnet that use fastpath are probed in a second way: without a tunnel. While the
 //! network lets that through, it carries their IPv4 packets (`weft_fastpath::direct`), and VXLAN everything else.
 
+mod links;
 mod offer;
 mod paths;
 mod peer;
@@ -30,8 +31,8 @@ use std::time::{Duration, Instant};
 use weft_fastpath::{Card, Hop, MacAddr, Uplink};
 use weft_gossip::PeerName;
 
+pub use links::{BadLinks, SteadyQuality};
 pub use offer::{ClearText, Fastpath, Offer};
-pub use paths::RELAY_PATHS;
 pub use peer::{Carrier, Choice, Peer, Profile};
 pub use probe::Size;
 pub use reason::Reason;
@@ -260,6 +261,14 @@ impl Carriers {
         paths.find_relays(&unreached, find);
         if paths.all() != before {
             self.measure(name);
+            self.update(name, now);
+        }
+    }
+
+    /// A peer answers again, so a path to it is looked for at once, and as eagerly as at first.
+    pub fn handle_return(&mut self, name: PeerName, now: Instant) {
+        if let Some(paths) = self.peers.get_mut(&name).and_then(|peer| peer.paths.as_mut()) {
+            paths.search_anew(now);
             self.update(name, now);
         }
     }

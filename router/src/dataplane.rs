@@ -39,7 +39,7 @@ use crate::{
         packet::{Destination, Kind, RelayHeader},
         path::Path,
         piece::{MAX_FRAME, Piece, Pieces},
-        route::Route,
+        route::{Route, Source},
     },
     switch::{
         Switch,
@@ -54,11 +54,7 @@ use crate::{
 };
 use relay::pass_on;
 use sessions::Sessions;
-use std::{
-    collections::VecDeque,
-    net::{IpAddr, SocketAddr},
-    time::Instant,
-};
+use std::{collections::VecDeque, net::SocketAddr, time::Instant};
 use weft_fastpath::MacAddr;
 use weft_gossip::PeerName;
 
@@ -75,8 +71,8 @@ pub struct Setup {
 
 /// What the data half wants done.
 pub enum Output {
-    /// Encrypt these datagrams and send them, from this address of ours if one is given.
-    Transmit(Batch, Option<IpAddr>),
+    /// Encrypt these datagrams and send them, from this source if one is given.
+    Transmit(Batch, Option<Source>),
     /// Hand this frame to the bridge.
     Inject {
         /// The frame.

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_fastpath::MacAddr;
-use weft_gossip::Fact;
+use weft_gossip::{Fact, PeerName};
 
 use crate::carrier::Offer;
 
@@ -39,4 +39,27 @@ pub struct ContainerNames(pub BTreeSet<String>);
 impl Fact for ContainerNames {
     const KIND: u16 = 3;
     type Id = MacAddr;
+}
+
+/// How good the link from a gateway to a gateway of another site is. Small changes are not published.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct LinkQuality {
+    /// The round trip in milliseconds.
+    pub round_trip: u16,
+    /// Per cent of the round trips that are lost; 0 while that is too little to be measured quickly.
+    pub loss: u16,
+}
+
+impl Fact for LinkQuality {
+    const KIND: u16 = 4;
+    type Id = PeerName;
+}
+
+/// The targets that a router was told to join and has not reached. Nobody divides the range of addresses meanwhile.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Awaited(pub Vec<String>);
+
+impl Fact for Awaited {
+    const KIND: u16 = 5;
+    type Id = ();
 }

@@ -177,6 +177,7 @@ impl Node {
             outputs: VecDeque::new(),
         };
         node.follow_operator();
+        node.addresses.peers_changed(&node.network, now);
         node.durability.change();
         node.announce(now);
         node.settle(now);
@@ -208,7 +209,7 @@ impl Node {
 
     /// Handles an event of the data half.
     pub fn handle_data(&mut self, event: Event, now: Instant) {
-        self.network.carriers.handle_data(&event, now);
+        self.network.handle_data(&event, now);
         match event {
             Event::Handshake { reply_to, bytes } => {
                 let accepted = self.network.handle_handshake(reply_to, &bytes, now);

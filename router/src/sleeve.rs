@@ -24,6 +24,7 @@ pub mod counters;
 pub mod crypt;
 pub mod echo;
 pub mod handshake;
+pub mod history;
 pub mod join;
 pub mod keys;
 pub mod liveness;
@@ -135,6 +136,9 @@ impl Session {
     pub fn measure(&mut self, paths: Vec<Path>, other_site: bool, addresses: &Addresses, now: Instant) {
         self.other_site = other_site;
         self.paths.measure(paths, addresses, now);
+        if let Some(straight) = self.paths.straight() {
+            straight.live.is_site_link = other_site;
+        }
     }
 
     /// Frames take this path from now on; `None`: they are dropped.
@@ -209,7 +213,7 @@ impl Session {
     /// one of our own heartbeats has shown that address. So the path counts as busy, which makes heartbeats frequent.
     pub fn passed_on(&mut self, now: Instant) {
         if self.leads_to_other_site()
-            && let Some(path) = self.paths.in_use()
+            && let Some(path) = self.paths.straight()
         {
             path.live.frame_sent(now);
         }
@@ -335,9 +339,11 @@ impl Session {
     }
 
     /// Answers on the way the question came, and by the path in use if that is another one. One of them may be broken
-    /// in this direction, which says nothing about the direction that was asked about.
+    /// in this direction, which says nothing about the direction that was asked about. But a link between sites is judged by its
+    /// answers, so they take no other way.
     fn answer(&mut self, answer: Control, arrival: &Arrival, out: &mut Outbox, now: Instant) {
-        let used = self.paths.in_use().filter(|path| path.route.is_some());
+        let is_site_link = self.other_site && arrival.back.is_direct();
+        let used = self.paths.in_use().filter(|path| path.route.is_some() && !is_site_link);
         let used = used.map(|path| (path.path, path.mtu.room(path.mtu.usable())));
         if used.is_none_or(|(path, _)| path != arrival.back) {
             let route = Route::new(self.me, arrival.back, self.peer, arrival.from);

@@ -10,6 +10,7 @@
 //! The files in the order a figure travels: [`settings`] says what is wanted, [`system`] builds each contender on a
 //! [`stage`], [`measure`] takes samples, [`samples`] makes figures of them, [`targets`] judges, [`report`] prints.
 
+mod internet;
 mod measure;
 mod metric;
 mod programs;
@@ -61,6 +62,9 @@ fn run() -> Result<()> {
     );
     let mut samples = Samples::new(systems.iter().map(|one| one.description()).collect());
     let session = Session { iperf3: &iperf3, settings: &settings };
+    if let Some(megabits) = settings.internet {
+        return internet::run(&systems, &session, megabits);
+    }
     for round in 0..settings.rounds {
         play(round, &systems, &session, &mut samples, begin);
     }

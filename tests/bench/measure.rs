@@ -9,7 +9,7 @@ mod packets;
 mod pods;
 mod round_trip;
 mod sink;
-mod stream;
+pub(crate) mod stream;
 
 use std::time::Duration;
 
@@ -71,23 +71,11 @@ impl Session<'_> {
             }
             Ok(())
         });
-        let gone_far = if system.goes_far() { self.go_far(system, samples) } else { Ok(()) };
-        for error in [played, gone_far].into_iter().filter_map(Result::err) {
+        if let Err(error) = played {
             let reason = format!("{error:#}");
             report::note(&reason);
             samples.fail(name, reason);
         }
-    }
-
-    /// The same system once more, between hosts that are far apart.
-    fn go_far(&self, system: &dyn System, samples: &mut Samples) -> Result<()> {
-        scenario::perform(|fabric| {
-            let stage = reached(system.up(fabric, Stage::far(fabric)?)?)?;
-            let seconds = self.settings.far_seconds();
-            let (found, quiet) = Watch::begin()?.around(|| stream::run(self.iperf3, &stage, 1, seconds))?;
-            samples.add(system.name(), Metric::FarTcp, Sample { value: found.gigabits * 1e3, quiet });
-            Ok(())
-        })
     }
 
     /// Every measurement of a system that stands, in turn.
@@ -205,8 +193,6 @@ fn reached(stage: Stage) -> Result<Stage> {
     wait_reaches(stage.containers[0].netns(), stage.containers[1].address(), REACH)?;
     Ok(stage)
 }
-
-impl Session<'_> {}
 
 impl Session<'_> {
     /// A router that sends into a sink, with one thread and with two.

@@ -20,8 +20,6 @@ pub(crate) enum Metric {
     WireTcp1,
     /// TCP, four streams, underlay without segmentation offload.
     WireTcp4,
-    /// TCP, one stream, between hosts that are far apart.
-    FarTcp,
     /// What leaves a host whose datagrams nobody receives.
     Sink,
     /// Processor time of the whole machine for a gigabyte, one stream.
@@ -63,7 +61,7 @@ impl Metric {
     pub(crate) const STREAMS: [Self; 6] =
         [Self::Tcp1, Self::Tcp4, Self::WireTcp1, Self::WireTcp4, Self::Cpu, Self::DaemonCpu];
     /// What is measured between sites.
-    pub(crate) const SITES: [Self; 2] = [Self::Tcp1, Self::FarTcp];
+    pub(crate) const SITES: [Self; 1] = [Self::Tcp1];
     /// See [`Self::STREAMS`].
     pub(crate) const PACKETS: [Self; 5] =
         [Self::Packets, Self::RttTwoP50, Self::RttTwoP99, Self::RttOneP50, Self::RttOneP99];
@@ -100,7 +98,6 @@ impl Metric {
             Self::Tcp4 => ("tcp_4", "TCP 4", "Gbit/s", Higher),
             Self::WireTcp1 => ("wire_tcp_1", "wire TCP 1", "Gbit/s", Higher),
             Self::WireTcp4 => ("wire_tcp_4", "wire TCP 4", "Gbit/s", Higher),
-            Self::FarTcp => ("far_tcp", "TCP 1, 80 ms and 1 % loss", "Mbit/s", Higher),
             Self::Sink => ("sink", "into a sink", "Gbit/s", Higher),
             Self::Cpu => ("cpu", "CPU", "s/GB", Lower),
             Self::DaemonCpu => ("daemon_cpu", "daemon CPU", "s/GB", Lower),

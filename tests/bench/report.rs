@@ -19,7 +19,7 @@ use crate::targets::Verdict;
 use table::Table;
 
 /// A line for people; when nobody reads on, the JSON file is still worth writing.
-fn say(line: &str) {
+pub(crate) fn say(line: &str) {
     let _ = writeln!(std::io::stdout(), "{}", line.trim_end());
 }
 
@@ -86,12 +86,12 @@ fn measured(samples: &Samples, title: &str, metrics: &[Metric]) {
     show(&table);
 }
 
-/// Gateways, and whom they are compared with.
+/// Gateways.
 fn sites(samples: &Samples) {
     let mut table =
         Table::new("Between sites", Metric::SITES.iter().map(|metric| heading(*metric)).collect());
     let belongs = |row: &&Row| row.description.role == Role::Gateway;
-    for row in samples.rows().filter(|row| belongs(row) || row.figure(Metric::FarTcp).is_some()) {
+    for row in samples.rows().filter(belongs) {
         table.row(
             row.description.name,
             Metric::SITES.iter().map(|metric| cell(row.figure(*metric))).collect(),

@@ -27,6 +27,8 @@ pub(crate) struct Settings {
     pub(crate) quick: bool,
     /// How long each TCP run lasts; none is the default of each.
     pub(crate) seconds: Option<u64>,
+    /// Measures long links of this many Mbit/s instead of everything else.
+    pub(crate) internet: Option<u32>,
     /// Only these systems; empty is all.
     pub(crate) only: Vec<String>,
     /// Whom to compare with.
@@ -38,13 +40,14 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Reads `rounds=`, `quick=`, `seconds=`, `only=`, `whom=`, `peers=` and `json=`; an empty value is the default.
+    /// Reads `rounds=`, `quick=`, `seconds=`, `internet=`, `only=`, `whom=`, `peers=` and `json=`; an empty value is the default.
     pub(crate) fn from_arguments(arguments: impl Iterator<Item = String>) -> Result<Self> {
         let mut rounds = None;
         let mut settings = Self {
             rounds: 0,
             quick: false,
             seconds: None,
+            internet: None,
             only: Vec::new(),
             whom: Peers::Packages,
             peers: "target/bench".into(),
@@ -60,6 +63,7 @@ impl Settings {
                 ("seconds", count) => {
                     settings.seconds = Some(count.parse().context("TCP_SECONDS is a number")?)
                 }
+                ("internet", speed) => settings.internet = Some(speed.parse().context("MBITS is a number")?),
                 ("only", names) => settings.only = names.split(',').map(str::to_owned).collect(),
                 ("whom", "none") => settings.whom = Peers::None,
                 ("whom", "apt") => settings.whom = Peers::Packages,
@@ -86,11 +90,6 @@ impl Settings {
         // The one that CPU figures and most targets are made of is worth more time.
         let default = if metric == Metric::Tcp1 && !self.quick { 3 } else { 2 };
         self.seconds.unwrap_or(default)
-    }
-
-    /// How long a TCP run takes between hosts that are far apart: losses are few, so it needs some time to meet them.
-    pub(crate) fn far_seconds(&self) -> u64 {
-        self.seconds.unwrap_or(if self.quick { 10 } else { 20 })
     }
 
     /// How many rates the search for the highest packet rate tries, after the first blast.

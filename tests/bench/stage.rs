@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
 use weft_tests::process::Process;
-use weft_tests::wan::Wan;
+use weft_tests::wan::{Edge, Wan};
 use weft_tests::{Container, Fabric, Host, deadline};
 
 /// What the cable between the hosts does with packets larger than its MTU.
@@ -45,11 +45,8 @@ pub(crate) struct Stage {
     pub(crate) hosts: Vec<Host>,
     pub(crate) containers: Vec<Container>,
     /// What lies between hosts that are far apart.
-    _wan: Option<Wan>,
+    wan: Option<Wan>,
 }
-
-/// What lies between two sites: the time a packet takes in one direction, and how many of a thousand are lost.
-const DISTANCE: (Duration, u32) = (Duration::from_millis(40), 10);
 
 impl Stage {
     /// Two hosts on a direct cable, two containers connected with nothing.
@@ -67,17 +64,22 @@ impl Stage {
         Self::between(fabric, hosts, None)
     }
 
-    /// Two hosts far apart, [`DISTANCE`] between them.
+    /// Two hosts with public addresses in two sites.
     pub(crate) fn far(fabric: &Fabric) -> Result<Self> {
         let hosts = vec![fabric.host_on("host1", &[0])?, fabric.host_on("host2", &[1])?];
         let wan = Wan::new(fabric, &hosts)?;
-        wan.set_distance(DISTANCE.0, DISTANCE.1);
+        wan.set_edge(1, Edge::Public)?;
         Self::between(fabric, hosts, Some(wan))
     }
 
     fn between(fabric: &Fabric, hosts: Vec<Host>, wan: Option<Wan>) -> Result<Self> {
         let containers = vec![fabric.container("c1")?, fabric.container("c2")?];
-        Ok(Self { daemons: Vec::new(), hosts, containers, _wan: wan })
+        Ok(Self { daemons: Vec::new(), hosts, containers, wan })
+    }
+
+    /// What lies between hosts in two sites.
+    pub(crate) fn wan(&self) -> Result<&Wan> {
+        self.wan.as_ref().context("the hosts are on one cable")
     }
 
     /// Changes the cable under what runs.

@@ -62,11 +62,6 @@ pub(crate) trait System {
         None
     }
 
-    /// Whether it is also measured over a long way that loses packets.
-    fn goes_far(&self) -> bool {
-        false
-    }
-
     /// Builds it up on a fresh stage until the two containers can reach each other; dropping the stage takes it down.
     fn up(&self, fabric: &Fabric, stage: Stage) -> Result<Stage>;
 

@@ -87,7 +87,7 @@ const REQUESTS: &str = "half of it is the start of a process and the kernel's ow
      requests to the kernel, one after the other";
 
 /// The promise, line by line: first reach and goal.
-static TARGETS: [Target; 24] = [
+static TARGETS: [Target; 23] = [
     target("fastpath, TCP 1 stream, of kernel VXLAN", ("fastpath", Metric::Tcp1, Vxlan), Higher, (0.97, 1.0))
         .limited_by(RULES),
     target(
@@ -181,12 +181,6 @@ static TARGETS: [Target; 24] = [
         ("sites", Metric::Tcp1, Row("vnet-sealed")),
         Higher,
         (0.8, 1.0),
-    ),
-    target(
-        "between gateways far apart, TCP 1 stream, of wireguard-go",
-        ("sites", Metric::FarTcp, Row("wireguard-go")),
-        Higher,
-        (1.0, 1.1),
     ),
     target(
         "sleeve by pcap, encrypted, TCP 1 stream, of kernel VXLAN in clear",

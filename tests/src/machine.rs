@@ -41,13 +41,19 @@ impl Machine {
     /// # Errors
     /// When the kernel refuses something.
     pub fn several(fabric: &Fabric, count: usize) -> Result<Vec<Self>> {
-        let hosts = (1..).zip(fabric.hosts(count)?);
-        hosts.map(|(number, host)| Self::start(fabric, host, &format!("192.0.2.{number}"))).collect()
+        let machine = |(number, host): (u8, Host)| {
+            host.netns().ip("addr flush dev eth0")?;
+            host.netns().ip(&format!("addr add 192.0.2.{number}/24 dev eth0"))?;
+            Self::start(fabric, host)
+        };
+        (1..).zip(fabric.hosts(count)?).map(machine).collect()
     }
 
-    fn start(fabric: &Fabric, host: Host, address: &str) -> Result<Self> {
-        host.netns().ip("addr flush dev eth0")?;
-        host.netns().ip(&format!("addr add {address}/24 dev eth0"))?;
+    /// Makes a machine of a host.
+    ///
+    /// # Errors
+    /// When the kernel refuses something.
+    pub fn start(fabric: &Fabric, host: Host) -> Result<Self> {
         let mut first = Command::new("unshare");
         first.args(["--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]);
         first.args(["sh", "-c", SETUP, "sh", host.name()]);

@@ -32,6 +32,9 @@ const DIFFERENT: u32 = 20;
 /// Hashes of all private keys that were drawn so far; the keys themselves are nowhere but where the router keeps them.
 static DRAWN: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
 
+/// A search copies memory into its buffer, keys included, where the other test would find them. So the tests take turns.
+static ALONE: Mutex<()> = Mutex::new(());
+
 fn hash(key: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     key.hash(&mut hasher);
@@ -83,6 +86,7 @@ fn opens(key: &[u8; KEY], datagram: &[u8]) -> bool {
 
 #[test]
 fn five_minutes_later_no_key_of_recorded_traffic_is_left_in_memory() -> Result<()> {
+    let _alone = ALONE.lock();
     let drawn_then = Mutex::new(BTreeSet::new());
     let look = |datagram: &[u8], is_there: bool| -> Result<()> {
         ensure!(!datagram.is_empty(), "nothing was recorded");
@@ -129,6 +133,7 @@ fn session() -> Result<(Sealer, Sealer)> {
 
 #[test]
 fn what_two_routers_said_is_forgotten_with_the_next_word() -> Result<()> {
+    let _alone = ALONE.lock();
     // The nonce of a record counts from the other end than that of a datagram.
     let opens = |key: &[u8; KEY], number: u64, record: &[u8]| {
         Cipher::new(Suite::ChaCha, key).open(number.swap_bytes(), &[], &mut record[2..].to_vec()).is_ok()

@@ -5,6 +5,9 @@
 //!
 //! A stranger costs little before the mesh has decided about it: few handshakes run at once, and when there are many a source must
 //! first prove its address. It gets one stream with a small window.
+//!
+//! A NAT may go on translating an old flow to an address that it no longer has, and each retry keeps that mapping alive. So a dial
+//! that is not answered soon is also tried from a *spare port*, which is new to the NAT and lives as long as its connection.
 
 mod handshakes;
 pub(super) mod port;
@@ -23,7 +26,7 @@ use quinn::{
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::mpsc::Sender;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::connection::{NewConnection, ReadHalf, WriteHalf, canonical};
 use super::resolve::resolve;
@@ -32,7 +35,7 @@ use crate::event::Connected;
 use crate::mesh::source_key;
 use crate::target::Target;
 use handshakes::{Decision, Handshake, Handshakes, LIMIT};
-use port::{LARGEST_DATAGRAM, Port};
+use port::{LARGEST_DATAGRAM, OpenPort, Port};
 use tls::{Configs, NAME};
 
 /// After this silence a connection has ended. The sessions notice a silent peer long before.
@@ -45,6 +48,8 @@ const WINDOW: u32 = 1 << 20;
 
 /// An inbound handshake, the begin of the stream included, ends within this time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a dial waits for an answer at the router's own port before it also tries a spare one.
+const SPARE_PORT_AFTER: Duration = Duration::from_secs(1);
 /// How long the end may take, in which the peers are told that their connections are closed.
 const END_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -58,7 +63,7 @@ pub(super) struct Quic {
 
 impl Quic {
     /// Listens at a port; dials leave from there, too.
-    pub(super) fn start(port: Port, reports: Sender<Report>) -> io::Result<Self> {
+    pub(super) fn start(port: Port, open_port: OpenPort, reports: Sender<Report>) -> io::Result<Self> {
         let local = port.local;
         let Configs { server, client } = Configs::new().map_err(io::Error::other)?;
         let transport = Arc::new(transport_config().map_err(io::Error::other)?);
@@ -69,18 +74,15 @@ impl Quic {
         server.incoming_buffer_size_total(LIMIT as u64 * u64::from(STRANGER_WINDOW));
         let mut client = ClientConfig::new(client);
         client.transport_config(transport);
-        let mut config = EndpointConfig::default();
-        config.max_udp_payload_size(LARGEST_DATAGRAM).map_err(io::Error::other)?;
-        config.grease_quic_bit(false); // `is_quic` relies on this bit.
 
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let endpoint = {
             let _there = handle.enter(); // the endpoint starts its tasks where it is made
-            Endpoint::new_with_abstract_socket(config, Some(server), Arc::new(port), Arc::new(TokioRuntime))?
+            endpoint(port, Some(server))?
         };
         handle.spawn(accept(endpoint.clone(), local.port(), reports));
-        let dialer = Dialer { endpoint: endpoint.clone(), client, local };
+        let dialer = Dialer { endpoint: endpoint.clone(), client, local, open_port };
         let (end, ended) = oneshot::channel::<()>();
         let serve = async move {
             let _ = ended.await;
@@ -116,6 +118,13 @@ impl Drop for Quic {
     }
 }
 
+fn endpoint(port: Port, server: Option<ServerConfig>) -> io::Result<Endpoint> {
+    let mut config = EndpointConfig::default();
+    config.max_udp_payload_size(LARGEST_DATAGRAM).map_err(io::Error::other)?;
+    config.grease_quic_bit(false); // `is_quic` relies on this bit.
+    Endpoint::new_with_abstract_socket(config, server, Arc::new(port), Arc::new(TokioRuntime))
+}
+
 fn transport_config() -> Result<TransportConfig, quinn::VarIntBoundsExceeded> {
     let mut config = TransportConfig::default(); // its congestion control is Cubic
     config
@@ -137,6 +146,7 @@ pub(super) struct Dialer {
     endpoint: Endpoint,
     client: ClientConfig,
     local: SocketAddr,
+    open_port: OpenPort,
 }
 
 impl Dialer {
@@ -156,12 +166,26 @@ impl Dialer {
     }
 
     async fn connect(&self, address: SocketAddr) -> Result<NewConnection, String> {
-        let connecting = self.endpoint.connect_with(self.client.clone(), address, NAME);
+        tokio::select! {
+            result = self.connect_from(&self.endpoint, address) => result,
+            Ok(connection) = self.connect_from_spare_port(address) => Ok(connection),
+        }
+    }
+
+    async fn connect_from_spare_port(&self, address: SocketAddr) -> Result<NewConnection, String> {
+        sleep(SPARE_PORT_AFTER).await;
+        let spare = Port::spare(&self.open_port, address).and_then(|port| endpoint(port, None));
+        self.connect_from(&spare.map_err(|error| error.to_string())?, address).await
+    }
+
+    async fn connect_from(&self, endpoint: &Endpoint, address: SocketAddr) -> Result<NewConnection, String> {
+        let port = endpoint.local_addr().map_err(|error| error.to_string())?.port();
+        let connecting = endpoint.connect_with(self.client.clone(), address, NAME);
         let connection = connecting.map_err(|error| error.to_string())?.await;
         let connection = QuicConnection { connection: connection.map_err(|error| error.to_string())? };
         let stream = connection.connection.open_bi().await.map_err(|error| error.to_string())?;
         let local = source_towards(address, self.local.ip());
-        connection.opened(stream, local.map(|ip| SocketAddr::new(ip, self.local.port())))
+        connection.opened(stream, local.map(|ip| SocketAddr::new(ip, port)))
     }
 }
 

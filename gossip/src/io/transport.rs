@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::connection::{self, NewConnection, WriteHalf, reason};
-use super::quic::port::{Port, QuicInbox};
+use super::quic::port::{OpenPort, Port, QuicInbox};
 use super::quic::{Quic, QuicConnection};
 use super::tcp;
 use crate::event::{Connected, ConnectionId, Input, Output, UNREPORTED};
@@ -129,13 +129,14 @@ impl Transport {
     }
 
     /// Accepts and dials QUIC connections from now on, as a gateway does. It sends through these sockets, one for each address
-    /// family. The caller goes on reading them, and puts QUIC's datagrams into the returned inbox.
+    /// family. The caller goes on reading them, and puts QUIC's datagrams into the returned inbox. `open_port` is called for a
+    /// dial that gets no answer at these sockets.
     ///
     /// # Errors
     /// If there is no socket, or the thread of QUIC cannot be started.
-    pub fn start_quic(&mut self, sockets: Vec<UdpSocket>) -> io::Result<QuicInbox> {
+    pub fn start_quic(&mut self, sockets: Vec<UdpSocket>, open_port: OpenPort) -> io::Result<QuicInbox> {
         let (port, inbox) = Port::new(sockets)?;
-        self.quic = Some(Quic::start(port, self.reporter.clone())?);
+        self.quic = Some(Quic::start(port, open_port, self.reporter.clone())?);
         Ok(inbox)
     }
 

@@ -20,16 +20,23 @@ use crate::wire::{Content, Delta, Message, Relayed, State, letter};
 const COPIES: usize = 2;
 
 impl Mesh {
-    /// Up to `limit` ways for frames through relays, best first, none of them through a peer in `avoid`.
+    /// Up to `limit` ways for frames through relays, best first, none of them through a peer in `avoid`, and only over
+    /// pairs of neighbours that are `usable`.
     ///
     /// No relay occurs twice, so that one failure does not break two of them. Directions count: a relay is used if neither
     /// of two neighbours on the way lists the other as one to whom it cannot send frames.
-    pub fn relay_paths(&self, to: PeerName, avoid: &BTreeSet<PeerName>, limit: usize) -> Vec<Vec<PeerName>> {
+    pub fn relay_paths(
+        &self,
+        to: PeerName,
+        avoid: &BTreeSet<PeerName>,
+        usable: impl Fn(PeerName, PeerName) -> bool,
+        limit: usize,
+    ) -> Vec<Vec<PeerName>> {
         let lists = |one, two| self.frames_blocked(one, two);
         // Between sites, frames go where sessions go; within one, a session is not needed.
         let leads = |one, two| self.site(one) == self.site(two) || self.connected(one, two);
         self.ways(to, avoid.clone(), limit, 0, |one, two| {
-            !lists(one, two) && !lists(two, one) && leads(one, two)
+            !lists(one, two) && !lists(two, one) && leads(one, two) && usable(one, two)
         })
     }
 
@@ -74,7 +81,7 @@ impl Mesh {
     }
 
     /// Says whether two peers have a session with each other, as far as their records tell.
-    pub(super) fn connected(&self, one: PeerName, two: PeerName) -> bool {
+    pub fn connected(&self, one: PeerName, two: PeerName) -> bool {
         if one == self.me || two == self.me {
             return self.peers.contains_key(if one == self.me { &two } else { &one });
         }

@@ -271,7 +271,9 @@ impl Mesh {
         let peer = introduction.name();
         self.held.remove(&(peer, connection));
         let result = session.accept();
-        link.phase = Phase::Live(Live { session, peer, liveness: Liveness::new(now) });
+        let elsewhere = introduction.site != self.publisher.record.site;
+        let liveness = if elsewhere { Liveness::between_sites(now) } else { Liveness::new(now) };
+        link.phase = Phase::Live(Live { session, peer, liveness });
         link.deadline = Some(now + HANDSHAKE_TIMEOUT);
         let (remote, local, key) = (link.remote(), link.local(), link.key.clone());
         if let Some(remote) = remote.filter(|_| key.is_none()) {
@@ -281,7 +283,6 @@ impl Mesh {
             self.dialer.succeeded(&key, peer);
         }
         self.dialer.peer_connected(peer, now);
-        let elsewhere = introduction.site != self.publisher.record.site;
         if let Some(remote) = remote.filter(|_| self.discovery) {
             let at = |port| SocketAddr::new(remote.ip().to_canonical(), port);
             let place = match introduction.gateway {

@@ -421,7 +421,8 @@ fn frames_take_relays_that_can_reach_both_ends() {
     sim.act(5, |mesh, now| mesh.set_no_frames([names[2]].into(), now));
     sim.run_for(SECOND);
     let ways = |avoid: &[PeerName], limit| {
-        let mut ways = sim.mesh(0).relay_paths(names[5], &avoid.iter().copied().collect(), limit).concat();
+        let mut ways =
+            sim.mesh(0).relay_paths(names[5], &avoid.iter().copied().collect(), |_, _| true, limit).concat();
         ways.sort_unstable();
         ways
     };

@@ -45,6 +45,24 @@ pub struct Status {
     /// The address at which containers of this host ask for names; `None` if the router does not answer there.
     #[serde(default)]
     pub dns: Option<String>,
+    /// The links from this site to others that frames avoid if they can.
+    #[serde(default)]
+    pub bad_links: Vec<BadLink>,
+}
+
+/// A link between two sites that loses packets, or is much slower than another one between them.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BadLink {
+    /// The nickname of the gateway in this site.
+    pub from: String,
+    /// The nickname of the gateway in the other site.
+    pub to: String,
+    /// The other site.
+    pub site: String,
+    /// The round trip in microseconds.
+    pub rtt_us: u64,
+    /// The share of round trips that are lost, from 0 to 1. Less than 0.1 is given as 0.
+    pub loss: f64,
 }
 
 /// The router that sent this document.

@@ -2,10 +2,11 @@
 //!
 //! | the peer | a straight path | paths through relays |
 //! |---|---|---|
-//! | in this site; or a gateway of another site, and so is this router | one | while the straight one is silent |
+//! | in this site; or a gateway of another site, and so is this router | one | while the straight one is silent or bad |
 //! | another one of another site | none | always two, through different gateways |
 //!
-//! The data half sends heartbeats on exactly the paths named here and reports which of them are answered.
+//! The data half sends heartbeats on exactly the paths named here and reports which of them are answered. Their order
+//! comes from `links.rs`, which knows loss and round trips.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -25,7 +26,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a better path must have worked again before the one in use is left.
 const RECOVERY: Duration = Duration::from_secs(3);
 /// How many paths through relays are tried at a time.
-pub const RELAY_PATHS: usize = 2;
+pub(super) const RELAY_PATHS: usize = 2;
 
 #[derive(Clone, Copy, Debug)]
 struct Measured {
@@ -59,7 +60,7 @@ impl Measured {
 /// The paths to one peer.
 #[derive(Clone, Debug)]
 pub(super) struct Paths {
-    /// In the order in which they are preferred: the straight one first.
+    /// In the order in which they are preferred.
     measured: Vec<Measured>,
     used: Option<Path>,
     /// Since when no heartbeat is answered, unless one is.
@@ -97,9 +98,9 @@ impl Paths {
         self.measured.iter().find(|measured| Some(measured.path) == self.used)?.quality
     }
 
-    /// Whether frames go through relays although there is a straight path, because that does not work.
+    /// Whether frames go through relays although the straight path is preferred, because that does not work.
     pub(super) fn is_relayed(&self) -> bool {
-        self.has_straight() && self.used.is_some_and(|used| !used.is_direct())
+        self.used.is_some() && self.better().any(|known| known.path.is_direct())
     }
 
     /// Since when no heartbeat is answered, if none is.
@@ -114,7 +115,7 @@ impl Paths {
 
     /// Whether one of the paths leads through no relay.
     pub(super) fn has_straight(&self) -> bool {
-        self.measured.first().is_some_and(|first| first.path.is_direct())
+        self.measured.iter().any(|known| known.path.is_direct())
     }
 
     /// The data half has measured a path.
@@ -132,34 +133,45 @@ impl Paths {
                 PathState::Trying | PathState::Down => measured.works_since = None,
             }
         }
-        if answered && !self.answers() {
+        if self.answers() {
+            self.silent_relays.clear();
+        } else if answered {
             self.since = now;
         }
         self.choose(now);
     }
 
-    /// Looks for paths through relays: `find` returns the best first, without the relays that it is told to avoid. These are the
-    /// `unreached` ones, and those that were tried without success until no others are left. The path in use stays as
-    /// long as it works.
+    /// Looks for paths through relays. `find` returns the best first; the straight path comes first unless it is listed later. It
+    /// is told to avoid the `unreached` relays, and also the silent ones as long as there are others. The path in use stays while it works.
     pub(super) fn find_relays(
         &mut self,
         unreached: &BTreeSet<PeerName>,
         find: impl Fn(&BTreeSet<PeerName>) -> Vec<Path>,
     ) {
         let mut found = find(&(unreached | &self.silent_relays));
-        if found.is_empty() {
+        if found.iter().all(Path::is_direct) {
             self.silent_relays.clear();
             found = find(unreached);
         }
         let before = std::mem::take(&mut self.measured);
         let known = |path: &Path| before.iter().find(|known| known.path == *path).copied();
-        let straight = before.iter().filter(|known| known.path.is_direct()).copied();
-        let relayed = found.iter().take(RELAY_PATHS).map(|path| known(path).unwrap_or(Measured::new(*path)));
-        self.measured = straight.chain(relayed).collect();
+        let relayed = found.iter().filter(|path| !path.is_direct()).take(RELAY_PATHS);
+        self.measured = relayed.map(|path| known(path).unwrap_or(Measured::new(*path))).collect();
+        if let Some(straight) = known(&Path::DIRECT) {
+            let place = found.iter().position(Path::is_direct).unwrap_or(0);
+            self.measured.insert(place.min(self.measured.len()), straight);
+        }
         let used = self.used.and_then(|used| known(&used)).filter(Measured::works);
         if let Some(used) = used.filter(|used| !self.all().contains(&used.path)) {
             self.measured.push(used);
         }
+    }
+
+    /// Forgets the searches so far, so that the next one is due at once.
+    pub(super) fn search_anew(&mut self, now: Instant) {
+        self.since = now;
+        self.searched = None;
+        self.silent_relays.clear();
     }
 
     /// When [`Paths::handle_timeout`] wants to be called.
@@ -174,9 +186,7 @@ impl Paths {
         let due = self.relays_needed_at().is_some_and(|at| at <= now);
         if due {
             self.searched = Some(now);
-            if self.answers() {
-                self.silent_relays.clear();
-            } else {
+            if !self.answers() {
                 let silent = self.measured.iter().filter(|measured| !measured.works());
                 self.silent_relays.extend(silent.flat_map(|measured| measured.path.relays()));
             }

@@ -1,10 +1,7 @@
 //! What the control half tells the data half.
 
-use crate::sleeve::{keys::SessionKeys, packet::Destination, path::Path};
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
-};
+use crate::sleeve::{keys::SessionKeys, packet::Destination, path::Path, route::Source};
+use std::{collections::BTreeSet, net::SocketAddr};
 use weft_fastpath::MacAddr;
 use weft_gossip::PeerName;
 
@@ -50,12 +47,12 @@ pub enum Command {
         /// Whether the peer is in another site.
         other_site: bool,
     },
-    /// Datagrams to the peer must leave from a certain address of this host.
+    /// Datagrams to the peer must leave from a certain address or port of this host.
     Source {
         /// The peer.
         peer: PeerName,
-        /// The address; `None` lets the kernel choose.
-        source: Option<IpAddr>,
+        /// Which; `None` lets the kernel choose.
+        source: Option<Source>,
     },
     /// Frames for the peer take this path. `None`: they are dropped and counted. While no peer has a path in use, the
     /// kernel hands over no frames at all, so `None` is right for a peer on fastpath.

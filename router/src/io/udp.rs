@@ -5,13 +5,17 @@
 //!
 //! On a gateway, QUIC uses the same sockets. Its datagrams are sorted out here, when they are read.
 
-use crate::dataplane::ShellCounters;
+mod spare;
+
+use crate::{dataplane::ShellCounters, sleeve::route::Source};
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, setsockopt, sockopt};
 use quinn_udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
+use spare::SparePorts;
 use std::{
     io::{self, IoSliceMut},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     os::fd::{AsFd, AsRawFd, BorrowedFd},
+    sync::Arc,
 };
 use weft_gossip::io::{QuicInbox, Transport, is_quic};
 
@@ -24,6 +28,9 @@ const RUN: usize = 65_536;
 /// Takes datagrams that came from one address: the bytes of each but the last, and all of them, one behind the other.
 pub type Take<'a> = &'a mut dyn FnMut(SocketAddr, usize, &mut [u8]);
 
+/// For each descriptor of [`Sockets::fds`], whether it has something to read.
+pub type Readable = [bool; 3];
+
 /// One socket of one address family.
 pub struct Socket {
     socket: UdpSocket,
@@ -35,8 +42,11 @@ pub struct Socket {
 pub struct Sockets {
     sockets: Vec<Socket>,
     buffers: Vec<Box<[u8]>>,
-    /// Only a gateway has it.
+    /// Only a gateway has these two.
     quic: Option<QuicInbox>,
+    spare: Option<Arc<SparePorts>>,
+    /// Only one thread reads the spare ports, so that their datagrams keep their order.
+    reads_spare: bool,
 }
 
 /// What became of a send.
@@ -66,7 +76,7 @@ impl Sockets {
         } else {
             sockets.push(Socket::bind(listen, false)?);
         }
-        Ok(Self::new(sockets, None))
+        Ok(Self::new(sockets))
     }
 
     /// More sockets on the same port, for another thread. The kernel spreads what arrives over all of them; datagrams from one
@@ -80,7 +90,8 @@ impl Sockets {
             setsockopt(&socket.socket, sockopt::ReusePort, &true)?;
             Socket::bind(socket.socket.local_addr()?, true)
         };
-        Ok(Self::new(self.sockets.iter().map(beside).collect::<io::Result<_>>()?, self.quic.clone()))
+        let sockets = self.sockets.iter().map(beside).collect::<io::Result<_>>()?;
+        Ok(Self { quic: self.quic.clone(), spare: self.spare.clone(), ..Self::new(sockets) })
     }
 
     /// Lets the transport of the mesh speak QUIC on these sockets.
@@ -89,12 +100,19 @@ impl Sockets {
     /// When QUIC cannot be started.
     pub fn start_quic(&mut self, transport: &mut Transport) -> io::Result<()> {
         let copies = self.sockets.iter().map(|socket| socket.socket.try_clone());
-        self.quic = Some(transport.start_quic(copies.collect::<io::Result<_>>()?)?);
+        let copies: Vec<UdpSocket> = copies.collect::<io::Result<_>>()?;
+        let listen = copies.first().ok_or(io::ErrorKind::InvalidInput)?.local_addr()?;
+        let spare = Arc::new(SparePorts::new(listen.ip())?);
+        self.spare = Some(Arc::clone(&spare));
+        self.reads_spare = true;
+        let open_port = Arc::new(move |remote, inbox| spare.open(remote, inbox));
+        self.quic = Some(transport.start_quic(copies, open_port)?);
         Ok(())
     }
 
-    fn new(sockets: Vec<Socket>, quic: Option<QuicInbox>) -> Self {
-        Self { sockets, quic, buffers: (0..RUNS).map(|_| vec![0; RUN].into()).collect() }
+    fn new(sockets: Vec<Socket>) -> Self {
+        let buffers = (0..RUNS).map(|_| vec![0; RUN].into()).collect();
+        Self { sockets, buffers, quic: None, spare: None, reads_spare: false }
     }
 
     /// The port that is listened on.
@@ -105,42 +123,51 @@ impl Sockets {
         self.sockets.first().map_or(Ok(0), |socket| socket.socket.local_addr().map(|address| address.port()))
     }
 
-    /// The descriptors to wait on.
+    /// The descriptors to wait on: one for each socket, and then one for all spare ports.
     pub fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.sockets.iter().map(|socket| socket.socket.as_fd())
+        let spare = self.spare.as_deref().filter(|_| self.reads_spare).map(SparePorts::fd);
+        self.sockets.iter().map(|socket| socket.socket.as_fd()).chain(spare)
     }
 
     /// Whether the datagrams that wait fill more than half of the room for them.
     pub fn are_crowded(&self) -> bool {
-        self.fds().any(super::sys::is_half_full)
+        let is_crowded = |socket: &Socket| super::sys::is_half_full(socket.socket.as_fd());
+        let mut spare = self.spare.iter().filter(|_| self.reads_spare).flat_map(|ports| ports.readable());
+        self.sockets.iter().any(is_crowded) || spare.any(|spare| is_crowded(&spare.socket))
     }
 
     /// Reads once from every socket that is `ready`. Afterwards, only sockets that may have more are still marked as ready.
-    pub fn receive(&mut self, ready: &mut [bool; 2], take: Take<'_>, counters: &mut ShellCounters) {
-        for (socket, ready) in self.sockets.iter().zip(ready).filter(|(_, ready)| **ready) {
-            *ready = match socket.receive(&mut self.buffers, self.quic.as_ref(), take) {
-                Ok(runs) => runs == RUNS,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
-                Err(_) => {
-                    counters.receive_failed += 1;
-                    false
-                }
+    pub fn receive(&mut self, ready: &mut Readable, take: Take<'_>, counters: &mut ShellCounters) {
+        for (socket, ready) in self.sockets.iter().zip(&mut *ready).filter(|(_, ready)| **ready) {
+            *ready = has_more(socket.receive(&mut self.buffers, self.quic.as_ref(), take), counters);
+        }
+        let ready = &mut ready[self.sockets.len()];
+        if std::mem::take(ready) {
+            for spare in self.spare.iter().flat_map(|ports| ports.readable()) {
+                *ready |=
+                    has_more(spare.socket.receive(&mut self.buffers, Some(&spare.quic), take), counters);
             }
         }
     }
 
-    /// Sends datagrams of `segment` bytes each. Without a `source`, the kernel chooses the address that they leave from.
+    /// Sends datagrams of `segment` bytes each.
     pub fn send(
         &self,
-        source: Option<IpAddr>,
+        source: Option<Source>,
         to: SocketAddr,
         segment: usize,
         bytes: &[u8],
         counters: &mut ShellCounters,
     ) -> Sent {
+        let (source, spare) = match source {
+            Some(Source::Address(address)) => (Some(address), None),
+            Some(Source::Port(port)) => (None, self.spare.as_ref().and_then(|ports| ports.get(port))),
+            None => (None, None),
+        };
+        let mut sockets = spare.iter().map(|spare| &spare.socket).chain(&self.sockets);
         // Port 0 would be answered by EINVAL, which quinn-udp takes for a lack of segmentation.
         let family = |socket: &&Socket| socket.ipv4 == to.is_ipv4() && to.port() != 0;
-        let Some(socket) = self.sockets.iter().find(family) else {
+        let Some(socket) = sockets.find(family) else {
             counters.send_failed += 1;
             return Sent::Done;
         };
@@ -165,6 +192,17 @@ impl Sockets {
 impl Sent {
     fn max(self, other: Self) -> Self {
         if other == Self::TooLarge { other } else { self }
+    }
+}
+
+/// Whether a socket may have more to read after a call that has received this many runs.
+fn has_more(received: io::Result<usize>, counters: &mut ShellCounters) -> bool {
+    match received {
+        Ok(runs) => runs == RUNS,
+        Err(error) => {
+            counters.receive_failed += u64::from(error.kind() != io::ErrorKind::WouldBlock);
+            false
+        }
     }
 }
 
@@ -256,7 +294,7 @@ mod tests {
             sender.send_to(payload, to).unwrap();
         }
         let (mut taken, mut counters) = (Vec::new(), ShellCounters::default());
-        let mut ready = [true, false];
+        let mut ready = [true, false, false];
         while ready[0] {
             sockets.receive(&mut ready, &mut |_, _, bytes| taken.push(bytes.to_vec()), &mut counters);
         }
@@ -273,7 +311,11 @@ mod tests {
         let (to, mut counters) = (transport.quic_addr().unwrap(), ShellCounters::default());
         sockets.send(None, to, 2, &[0x24, 1, 0x41, 2, 0x25, 3, 0xc0], &mut counters);
         let mut taken = Vec::new();
-        sockets.receive(&mut [true, false], &mut |_, _, bytes| taken.extend_from_slice(bytes), &mut counters);
+        sockets.receive(
+            &mut [true, false, false],
+            &mut |_, _, bytes| taken.extend_from_slice(bytes),
+            &mut counters,
+        );
         assert_eq!(taken, [0x24, 1, 0x25, 3]);
     }
 
@@ -289,7 +331,7 @@ mod tests {
         }
         let mut total = 0;
         for sockets in &mut all {
-            let (mut ready, mut from) = ([true, false], BTreeMap::<_, usize>::new());
+            let (mut ready, mut from) = ([true, false, false], BTreeMap::<_, usize>::new());
             while ready[0] {
                 let take: Take<'_> =
                     &mut |address, _, bytes| *from.entry(address).or_default() += bytes.len() / 8;

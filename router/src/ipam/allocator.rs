@@ -206,10 +206,16 @@ impl Allocator {
         self.settle(now);
     }
 
-    /// Notes how many of the peers that were given at launch are this peer itself or were forgotten since. Nobody waits
-    /// for them.
-    pub fn set_own_targets(&mut self, count: usize) {
-        self.election.own_targets = count;
+    /// Notes how many of the peers that were given at launch will never answer, and whether a router still waits for one that it
+    /// was told to join. `who_waits` says that for people.
+    pub fn set_expectations(&mut self, not_expected: usize, who_waits: Option<String>) {
+        self.election.not_expected = not_expected;
+        self.election.who_waits = who_waits;
+    }
+
+    /// Whether this peer knows of a division of the range.
+    pub fn is_divided(&self) -> bool {
+        self.pool.cluster.is_some()
     }
 
     /// Sets the incarnation for the next messages, which the mesh may have raised since the start.

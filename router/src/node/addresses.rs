@@ -142,13 +142,14 @@ impl Addresses {
     }
 
     /// Tells the allocator about the peers if they have changed; returns false if there was nothing to do.
-    pub(super) fn update_peers(&mut self, network: &Network, now: Instant) -> bool {
+    pub(super) fn update_peers(&mut self, network: &mut Network, now: Instant) -> bool {
         if self.peers_due.take_if(|due| *due <= now).is_none() {
             return false;
         }
         self.follow_operator(&network.mesh);
         if let Some(allocator) = &mut self.allocator {
-            allocator.set_own_targets(network.own_targets());
+            network.publish_awaited(allocator.is_divided(), now);
+            allocator.set_expectations(network.not_expected(), network.who_waits());
             allocator.set_incarnation(network.mesh.incarnation().0);
             let knowledge = network.mesh.peers().map(|peer| {
                 let knowledge = PeerKnowledge {

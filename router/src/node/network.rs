@@ -9,7 +9,9 @@
 mod distribution;
 mod doctor;
 mod endpoints;
+mod joining;
 mod locations;
+mod sites;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,22 +21,18 @@ use std::time::Instant;
 
 use weft_api::ApiError;
 use weft_fastpath::{MacAddr, Remote};
-use weft_gossip::{
-    ChannelName, ConnectionState, ConnectionView, DeliverKind, Input, Mesh, PeerName, Record, Target,
-    TransportKind,
-};
+use weft_gossip::{ChannelName, DeliverKind, Input, Mesh, PeerName, Record, TransportKind};
 
 use super::Output;
 use super::config::Settings;
 use super::wishes::Wishes;
-use crate::carrier::{self, Carriers, Offer, Peer, Profile};
+use crate::carrier::{self, BadLinks, Carriers, Offer, Peer, Profile, SteadyQuality};
 use crate::dataplane::Command;
 use crate::facts::Endpoint;
 use crate::sleeve::handshake::Handshakes;
 use crate::sleeve::packet::Destination;
-use crate::sleeve::path::Path;
+use crate::sleeve::route::Source;
 use distribution::Distribution;
-use doctor::is_secret;
 use endpoints::Endpoints;
 use locations::Locations;
 pub(super) use status::microseconds;
@@ -60,6 +58,9 @@ pub(super) struct Network {
     handshakes: Handshakes,
     /// Our own address as each peer sees it: from the last session with it, or as the routes of this host say.
     our_addresses: BTreeMap<PeerName, IpAddr>,
+    /// The links of this gateway to other sites.
+    own_links: BTreeMap<PeerName, SteadyQuality>,
+    bad_links: BadLinks,
     locations: Locations,
     endpoints: Endpoints,
     /// The addresses of our containers and of the host itself.
@@ -86,6 +87,8 @@ impl Network {
             carriers,
             handshakes,
             our_addresses: BTreeMap::new(),
+            own_links: BTreeMap::new(),
+            bad_links: BadLinks::default(),
             locations: Locations::default(),
             endpoints: Endpoints::default(),
             attached: BTreeMap::new(),
@@ -114,7 +117,8 @@ impl Network {
     pub(super) fn handle_transport(&mut self, input: Input, now: Instant) {
         let before = self.mesh.counters().ourselves;
         self.mesh.handle_input(input, now);
-        if self.mesh.counters().ourselves != before {
+        // A target may have turned out to be this router, or a peer that has a session already.
+        if self.mesh.counters().ourselves != before || self.awaited_by(self.settings.me).is_some() {
             self.events.push_back(Event::Changed);
         }
     }
@@ -176,7 +180,9 @@ impl Network {
                 let is_quic = transport == TransportKind::Quic;
                 self.distribution.set_quic_port(peer, is_quic.then_some(remote.port()));
                 if self.settings.gateway {
-                    let source = local.filter(|_| is_quic && !outbound).map(|local| local.ip());
+                    let source = local.filter(|_| is_quic).map(|local| {
+                        if outbound { Source::Port(local.port()) } else { Source::Address(local.ip()) }
+                    });
                     self.events.push_back(Event::Do(Output::Data(Command::Source { peer, source })));
                 }
                 tracing::info!(%peer, nickname = self.nickname(peer), %remote, "session established");
@@ -187,7 +193,7 @@ impl Network {
                 tracing::warn!(%peer, nickname = self.nickname(peer), reason, "session lost");
             }
             Mesh::RecordChanged { peer } => self.record_changed(peer, now),
-            Mesh::ReachabilityChanged { .. } => self.events.push_back(Event::Changed),
+            Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, now),
             Mesh::Removed { peer } => self.removed(peer, now),
             Mesh::Deliver { channel, source, kind, bytes } => {
                 self.events.push_back(Event::Delivered { channel, source, kind, bytes });
@@ -215,12 +221,7 @@ impl Network {
             Carriers::FindRelays { peer } => {
                 // Frames do not arrive: perhaps the whole host is silent, which its session would notice late.
                 self.mesh.verify(peer, now);
-                let find = |avoid: &BTreeSet<PeerName>| {
-                    let relays = self.mesh.relay_paths(peer, avoid, carrier::RELAY_PATHS);
-                    relays.iter().filter_map(|relays| Path::through(relays).ok()).collect()
-                };
-                self.carriers.find_relays(peer, find, now);
-                self.handshakes.set_paths(peer, self.carriers.paths(peer), now);
+                self.find_paths(peer, now);
             }
             Carriers::Changed { peer } => {
                 if self.carriers.peer(peer).is_some_and(|peer| peer.choice().carrier.is_none()) {
@@ -231,6 +232,11 @@ impl Network {
             }
             Carriers::OfferChanged => self.mesh.set(&(), Some(&self.carriers.offer()), now),
         }
+    }
+
+    fn find_paths(&mut self, peer: PeerName, now: Instant) {
+        self.carriers.find_relays(peer, |avoid| self.bad_links.paths(&self.mesh, peer, avoid), now);
+        self.handshakes.set_paths(peer, self.carriers.paths(peer), now);
     }
 
     /// Handles a new record of a peer, or a new session with it.
@@ -261,6 +267,9 @@ impl Network {
             };
             self.carriers.set_peer(name, profile, now);
         }
+        if record.gateway.is_some() {
+            self.judge_links(now);
+        }
         self.distribution.mark_changed(name);
         self.locate(name, claims, now);
         self.events.push_back(Event::Changed);
@@ -270,6 +279,7 @@ impl Network {
     fn removed(&mut self, peer: PeerName, now: Instant) {
         tracing::info!(%peer, "peer removed");
         self.carriers.remove_peer(peer);
+        self.forget_links(peer, now);
         self.our_addresses.remove(&peer);
         self.distribution.set_quic_port(peer, None);
         self.distribution.mark_changed(peer);
@@ -405,36 +415,6 @@ impl Network {
     /// Returns the peers that were given at launch.
     pub(super) fn launched_with(&self) -> &[String] {
         &self.launched_with
-    }
-
-    /// Returns how many of the peers that were given at launch are not to be expected: this router itself, because all
-    /// hosts may have the same list, and those that were forgotten since.
-    pub(super) fn own_targets(&self) -> usize {
-        let own =
-            |connection: &ConnectionView| connection.target && connection.state == ConnectionState::Failed;
-        let own: BTreeSet<String> =
-            self.mesh.connections().filter(own).map(|target| target.address).collect();
-        let targets: BTreeSet<Target> = self.mesh.targets().into_iter().collect();
-        let given = self.launched_with.iter().filter_map(|given| given.parse::<Target>().ok());
-        given.filter(|given| !targets.contains(given) || own.contains(&given.to_string())).count()
-    }
-
-    /// Says why the range of addresses cannot be divided yet, and names the peers that nobody has reached.
-    pub(super) fn waiting_reason(&self, reason: String) -> String {
-        let silent = |connection: &ConnectionView| connection.target && connection.peer.is_none();
-        let mut silent =
-            self.mesh.connections().filter(silent).filter(|target| target.state != ConnectionState::Failed);
-        match (silent.next(), silent.count()) {
-            (None, _) => reason,
-            (Some(one), 0) if one.error.as_deref().is_some_and(is_secret) => {
-                format!("waiting for {}, which has another secret", one.address)
-            }
-            (Some(one), 0) => format!("waiting for {}, which has not answered", one.address),
-            (Some(one), 1) => format!("waiting for {} and 1 other, which have not answered", one.address),
-            (Some(one), more) => {
-                format!("waiting for {} and {more} others, which have not answered", one.address)
-            }
-        }
     }
 
     /// Returns the reachable peers with another IPv6 prefix, and the address that shows it. A prefix is not announced: it can be

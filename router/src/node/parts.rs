@@ -27,7 +27,7 @@ impl Node {
             } else if !self.network.mesh.send_facts(now) {
                 self.update_name_server();
                 let told = self.network.distribute(&mut self.wishes, &mut self.outputs);
-                if !told && !self.addresses.update_peers(&self.network, now) {
+                if !told && !self.addresses.update_peers(&mut self.network, now) {
                     break;
                 }
             }

@@ -57,6 +57,7 @@ impl Node {
             warnings: self.warnings(),
             bridge: self.settings.kernel.bridge.to_string(),
             dns: self.answers_names().then(|| weft_api::DNS_ADDRESS.to_string()),
+            bad_links: self.network.bad_links(),
             problems: self
                 .doctor(now)
                 .into_iter()

@@ -156,6 +156,15 @@ impl Handshakes {
         }
     }
 
+    /// The peer answers again, so a handshake that is under way need not wait for its next try.
+    pub fn hurry(&mut self, peer: PeerName, now: Instant) {
+        if let Some(attempt) = self.attempts.get_mut(&peer).filter(|attempt| attempt.next > now + FIRST_RETRY)
+        {
+            attempt.tries = 0;
+            attempt.next = now + FIRST_RETRY;
+        }
+    }
+
     /// Sets the incarnation for the next initiations. The mesh raises it when peers remember a higher one, for example after the
     /// state was restored from a snapshot. Peers would refuse initiations with the old one as repetitions.
     pub fn set_incarnation(&mut self, incarnation: Incarnation) {

@@ -18,9 +18,13 @@
 //! Paths through relays share them: two gateways carry the heartbeats of all pairs of hosts in their two sites, which are
 //! 250,000 for 500 hosts in each. So these have one a minute when idle, and ever fewer while they are down.
 //!
+//! The link between two gateways is measured for all hosts behind them, so it has more heartbeats, and most while it loses some.
+//!
 //! Only echoes count as a sign of life. Datagrams that arrive from the peer say nothing about the other direction.
 
 use std::time::{Duration, Instant};
+
+use super::history::{History, SAMPLE, Summary};
 
 /// Between heartbeats while frames are sent.
 pub const BUSY_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,8 +46,14 @@ const SHORTEST_TIMEOUT: Duration = Duration::from_millis(150);
 const LONGEST_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a new path may stay unanswered before it is reported as down.
 const TRYING_FOR: Duration = Duration::from_millis(700);
-/// Heartbeats whose echo can still be timed.
-const REMEMBERED: usize = 8;
+/// Between heartbeats on a link between sites: while it is idle, while it is busy, and while it loses some.
+const LINK_IDLE_INTERVAL: Duration = Duration::from_millis(500);
+const LINK_BUSY_INTERVAL: Duration = Duration::from_millis(100);
+const LINK_LOSING_INTERVAL: Duration = Duration::from_millis(20);
+/// From this loss on, in per cent, a link counts as losing even if its latest heartbeats were answered.
+const LOSING: u8 = 7;
+/// On other paths, the loss is a share of at least this many heartbeats.
+const SMALL_SAMPLE: usize = 32;
 
 /// Where a path stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +70,8 @@ pub enum Stage {
 
 /// The heartbeats of one path.
 pub struct Liveness {
+    /// Whether the path joins two gateways of different sites, without relays.
+    pub is_site_link: bool,
     relayed: bool,
     stage: Stage,
     since: Instant,
@@ -68,9 +80,9 @@ pub struct Liveness {
     next: Instant,
     /// When the first heartbeat was sent that has not been answered.
     unanswered: Option<Instant>,
-    /// When the last heartbeats were sent, at their sequence modulo [`REMEMBERED`].
-    sent: [(u32, Option<Instant>); REMEMBERED],
-    sequence: u32,
+    history: History,
+    /// What the history said when the last heartbeat was sent.
+    summary: Summary,
     retries: u8,
     last_echo: Option<Instant>,
     last_frame: Option<Instant>,
@@ -78,29 +90,27 @@ pub struct Liveness {
     /// The round trip of the heartbeat that was answered last.
     latest_rtt: Duration,
     misses: u64,
-    /// What became of the last 32 heartbeats that could still be answered: a one for each that was lost.
-    lost: u32,
 }
 
 impl Liveness {
     /// A new path, which is tried at once. `epoch` must be the same for all paths of a router.
     pub fn new(relayed: bool, epoch: Instant, now: Instant) -> Self {
         Self {
+            is_site_link: false,
             relayed,
             stage: Stage::Trying,
             since: now,
             epoch,
             next: now,
             unanswered: None,
-            sent: [(0, None); REMEMBERED],
-            sequence: 0,
+            history: History::default(),
+            summary: Summary::default(),
             retries: 0,
             last_echo: None,
             last_frame: None,
             rtt: None,
             latest_rtt: Duration::ZERO,
             misses: 0,
-            lost: 0,
         }
     }
 
@@ -117,7 +127,8 @@ impl Liveness {
     /// The round trip that people are shown. Heartbeats that have waited in a queue while a link was down raise the
     /// smoothed one for minutes, so a faster echo counts at once.
     pub fn shown_rtt(&self) -> Duration {
-        self.rtt.unwrap_or_default().min(self.latest_rtt)
+        let shortest = self.summary.round_trip.filter(|_| self.is_site_link);
+        shortest.or(self.rtt).unwrap_or_default().min(self.latest_rtt)
     }
 
     /// How many heartbeats stayed unanswered while the path was up.
@@ -127,7 +138,8 @@ impl Liveness {
 
     /// Per cent of the last heartbeats that were lost.
     pub fn loss(&self) -> u8 {
-        u8::try_from(self.lost.count_ones() * 100 / u32::BITS).unwrap_or(100)
+        let fewest = if self.is_site_link { SAMPLE } else { SMALL_SAMPLE };
+        u8::try_from(self.summary.lost * 100 / self.summary.judged.max(fewest)).unwrap_or(100)
     }
 
     /// When [`Liveness::timeout`] is due.
@@ -154,17 +166,18 @@ impl Liveness {
 
     /// The echo of a heartbeat arrived. Returns its round trip, unless the echo comes again.
     pub fn echoed(&mut self, sequence: u32, now: Instant) -> Option<Duration> {
-        let place = &mut self.sent[place(sequence)];
-        let sent = if place.0 == sequence { place.1.take() } else { None };
         self.last_echo = Some(now);
-        let Some(sent) = sent else {
+        let Some(sample) = self.history.answer(sequence, now) else {
             // One that comes again: the peer is busy with our frames. Alone it does not bring a path back.
             if self.stage == Stage::Suspect {
                 self.enter(Stage::Up, now);
             }
             return None;
         };
-        let sample = now.saturating_duration_since(sent);
+        if matches!(self.stage, Stage::Trying | Stage::Down) {
+            self.history.begin_at(sequence); // What was lost while nothing passed says nothing about the path now.
+            self.summary = Summary::default();
+        }
         self.rtt = Some(self.rtt.map_or(sample, |rtt| (rtt * 7 + sample) / 8));
         self.latest_rtt = sample;
         self.unanswered = None;
@@ -194,6 +207,8 @@ impl Liveness {
             Stage::Suspect => self.retries += 1,
             Stage::Trying | Stage::Up | Stage::Down => {}
         }
+        let sequence = self.history.send(now);
+        self.summary = self.history.summary(self.echo_timeout(), now);
         self.next = match self.stage {
             // The first retry must have time to be answered before the last one is given up.
             Stage::Suspect => now + RETRY_INTERVAL.max(self.rtt.unwrap_or_default() / 2),
@@ -203,15 +218,22 @@ impl Liveness {
                 now + (silent / 4).clamp(DOWN_INTERVAL, LONGEST_DOWN_INTERVAL)
             }
             Stage::Down => now + DOWN_INTERVAL,
+            Stage::Up if self.is_site_link => now + self.link_interval(now),
             Stage::Up if self.is_busy(now) => now + BUSY_INTERVAL,
             Stage::Up => self.next_idle(now),
         };
-        self.sequence = self.sequence.wrapping_add(1);
-        let place = &mut self.sent[place(self.sequence)];
-        self.lost = self.lost << 1 | u32::from(place.1.is_some());
-        *place = (self.sequence, Some(now));
         self.unanswered = self.unanswered.or(Some(now));
-        Some(self.sequence)
+        Some(sequence)
+    }
+
+    fn link_interval(&self, now: Instant) -> Duration {
+        if self.summary.lost_recently || self.loss() >= LOSING {
+            LINK_LOSING_INTERVAL
+        } else if self.is_busy(now) {
+            LINK_BUSY_INTERVAL
+        } else {
+            LINK_IDLE_INTERVAL
+        }
     }
 
     fn is_busy(&self, now: Instant) -> bool {
@@ -233,10 +255,6 @@ impl Liveness {
         let rtt = self.rtt.unwrap_or_default();
         (rtt * 4).clamp(SHORTEST_TIMEOUT, LONGEST_TIMEOUT.max(rtt * 2))
     }
-}
-
-fn place(sequence: u32) -> usize {
-    sequence as usize % REMEMBERED
 }
 
 #[cfg(test)]
@@ -369,15 +387,53 @@ mod tests {
         assert_eq!(stages, [Stage::Up, Stage::Suspect, Stage::Up]);
         path.run(SECOND * 2, true, true);
         assert!((3..10).contains(&path.live.loss()), "{}", path.live.loss());
-        path.run(SECOND * 20, true, true);
+        path.run(SECOND * 30, true, true);
         assert_eq!(path.live.loss(), 0);
+    }
+
+    #[test]
+    fn a_path_that_is_back_shows_no_loss() {
+        let mut path = Path::new();
+        path.run(SECOND * 2, true, true);
+        path.run(SECOND * 20, true, false);
+        path.run(SECOND * 2, false, true);
+        assert_eq!((path.live.stage(), path.live.loss()), (Stage::Up, 0));
+    }
+
+    /// How long a busy link between sites takes to show a loss of 10 %, if it does within five minutes.
+    fn time_to_show_ten_per_cent(loss: f64, seed: u64) -> Option<Duration> {
+        use rand::{RngExt as _, SeedableRng as _};
+        let mut random = rand::rngs::StdRng::seed_from_u64(seed);
+        let mut path = Path::new();
+        path.live.is_site_link = true;
+        path.run(SECOND * 30, true, true);
+        let (mut live, mut now) = (path.live, path.now);
+        while live.loss() < 10 && now < path.now + SECOND * 300 {
+            now = live.deadline();
+            live.frame_sent(now);
+            if let Some(sequence) = live.timeout(now).filter(|_| !random.random_bool(loss)) {
+                live.echoed(sequence, now + RTT);
+            }
+        }
+        (live.loss() >= 10).then(|| now - path.now)
+    }
+
+    #[test]
+    fn a_link_between_sites_tells_much_loss_from_little() {
+        let shown = |loss, within| {
+            let times = (0..50).filter_map(|seed| time_to_show_ten_per_cent(loss, seed));
+            times.filter(|time| *time <= within).count()
+        };
+        assert_eq!(shown(0.28, SECOND * 5), 50, "15 % each way");
+        assert!(shown(0.15, SECOND * 7) >= 48, "15 % one way");
+        assert!(shown(0.04, SECOND * 300) <= 1, "2 % each way");
     }
 
     #[test]
     fn while_a_peer_takes_our_frames_lost_heartbeats_do_not_matter() {
         let mut path = Path::new();
         path.run(SECOND, true, true);
-        let last = path.live.sequence;
+        let last = u32::try_from(path.sent).unwrap();
         for _ in 0..100 {
             path.run(MILLI * 50, true, false);
             path.live.echoed(last, path.now);

@@ -90,6 +90,11 @@ impl Paths {
         self.all.get_mut(self.used_at?)
     }
 
+    /// The path without relays, if there is one.
+    pub fn straight(&mut self) -> Option<&mut MeasuredPath> {
+        self.all.iter_mut().find(|known| known.path.is_direct())
+    }
+
     /// All paths.
     pub fn iter(&self) -> impl Iterator<Item = &MeasuredPath> {
         self.all.iter()

@@ -21,6 +21,15 @@ pub struct Route {
     pub relays: Vec<u8>,
 }
 
+/// Where datagrams for a gateway of another site must leave. Only that way is known to the NATs and firewalls in between.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    /// From the address of this host that the other gateway has dialled.
+    Address(IpAddr),
+    /// From the port from which this gateway has dialled.
+    Port(u16),
+}
+
 /// The addresses of all peers, and the name of this one.
 #[derive(Debug)]
 pub struct Addresses {
@@ -29,8 +38,7 @@ pub struct Addresses {
     configured: BTreeMap<PeerName, SocketAddr>,
     /// The same, or the address that the peer used since.
     current: BTreeMap<PeerName, SocketAddr>,
-    /// The address of this host that a gateway of another site has dialled. Its NAT takes answers from no other.
-    sources: BTreeMap<PeerName, IpAddr>,
+    sources: BTreeMap<PeerName, Source>,
 }
 
 /// The bytes of the IP and UDP headers of a datagram to this address.
@@ -87,14 +95,14 @@ impl Addresses {
         self.current.get(&peer) != Some(&from) && self.current.insert(peer, from) != Some(from)
     }
 
-    /// Datagrams for this peer must leave from this address of ours; `None` lets the kernel choose.
-    pub fn set_source(&mut self, peer: PeerName, source: Option<IpAddr>) {
+    /// Datagrams for this peer must leave from there; `None` lets the kernel choose.
+    pub fn set_source(&mut self, peer: PeerName, source: Option<Source>) {
         self.sources.remove(&peer);
         self.sources.extend(source.map(|source| (peer, source)));
     }
 
-    /// The address of ours that datagrams to this address must leave from, if that matters.
-    pub fn source(&self, to: SocketAddr) -> Option<IpAddr> {
+    /// Where datagrams to this address must leave, if that matters.
+    pub fn source(&self, to: SocketAddr) -> Option<Source> {
         let is_there = |peer| self.current.get(peer) == Some(&to) || self.configured.get(peer) == Some(&to);
         self.sources.iter().find(|(peer, _)| is_there(*peer)).map(|(_, source)| *source)
     }

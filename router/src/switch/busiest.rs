@@ -12,7 +12,7 @@ use weft_fastpath::MacAddr;
 const PERIOD: Duration = Duration::from_millis(100);
 /// Each frame counts as its length plus this many bytes, because short frames are nearly as much work as long ones.
 const FRAME_COST: usize = 1000;
-/// What a container may always send in one period: about 1,200 short frames or 6 Mbit in a second.
+/// A container that sends no more than this in a period is never among the busiest: about 1,200 short frames or 6 Mbit in a second.
 const MODEST: usize = 128 << 10;
 
 /// What each container has sent in the current period.

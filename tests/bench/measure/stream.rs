@@ -16,23 +16,23 @@ const GIGA: f64 = 1e9;
 
 /// What one run of iperf3 found.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Found {
+pub(crate) struct Found {
     /// Gbit/s that arrived.
-    pub(super) gigabits: f64,
+    pub(crate) gigabits: f64,
     /// Processor seconds of the whole machine for a gigabyte, both ends of iperf3 included.
-    pub(super) machine: f64,
+    pub(crate) machine: f64,
     /// Processor seconds of the contender's processes for a gigabyte.
-    pub(super) daemon: Option<f64>,
+    pub(crate) daemon: Option<f64>,
 }
 
 /// One container sends to the other for this long.
-pub(super) fn run(iperf3: &Program, stage: &Stage, streams: u32, seconds: u64) -> Result<Found> {
+pub(crate) fn run(iperf3: &Program, stage: &Stage, streams: u32, seconds: u64) -> Result<Found> {
     let (from, to) = (&stage.containers[0], &stage.containers[1]);
     let mut server = iperf3.command();
     server.args(["--server", "--one-off"]);
     let log = stage.hosts[1].state_dir().with_file_name("iperf3.log");
     let _server = Process::start(to.netns(), server, &log)?;
-    let limit = Duration::from_secs(seconds + 10);
+    let limit = Duration::from_secs(seconds + 30);
     let begin = deadline::now();
     loop {
         let (machine, daemon) = (machine::busy()?, stage.daemon_time()?);

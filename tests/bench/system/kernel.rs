@@ -17,12 +17,13 @@ impl System for Raw {
         Description { name: "raw", role: Role::Limit, about: "the hosts route, no tunnel, MTU 1500" }
     }
 
-    fn up(&self, _fabric: &Fabric, mut stage: Stage) -> Result<Stage> {
+    fn up(&self, fabric: &Fabric, mut stage: Stage) -> Result<Stage> {
         stage.connect(Layer::Routed, 1500)?;
         for index in [0, 1] {
             let other = 1 - index;
             let via = stage.hosts[other].address();
-            stage.hosts[index].netns().ip(&format!("route add {} via {via}", Stage::subnet(other)))?;
+            let router = if stage.wan().is_ok() { fabric.netns() } else { stage.hosts[index].netns() };
+            router.ip(&format!("route add {} via {via}", Stage::subnet(other)))?;
         }
         Ok(stage)
     }

@@ -129,10 +129,6 @@ impl System for Gateways {
         version()
     }
 
-    fn goes_far(&self) -> bool {
-        true
-    }
-
     fn up(&self, _fabric: &Fabric, mut stage: Stage) -> Result<Stage> {
         let first = format!("quic://{}", stage.hosts[0].address());
         for (host, words) in stage.hosts.iter_mut().zip([&["east"][..], &["west", &first]]) {

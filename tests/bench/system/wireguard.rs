@@ -68,10 +68,6 @@ impl System for Wireguard {
         missing(&self.program).or_else(|| missing(&self.wg))
     }
 
-    fn goes_far(&self) -> bool {
-        true
-    }
-
     fn up(&self, fabric: &Fabric, mut stage: Stage) -> Result<Stage> {
         stage.connect(Layer::Routed, 1400)?;
         let keys = [self.pair(fabric.home(), 0)?, self.pair(fabric.home(), 1)?];

@@ -1,151 +1,163 @@
-//! Two sites and what lies between them: a long way, a firewall, and a router that hides one site behind its own address.
+//! Sites and the internet between them. Each segment of a fabric is a site, with a firewall and perhaps NAT at its edge.
 //!
 //! ```text
-//!   segment 0: 10.99.0.0/24 ── .254 ─┤ fabric ├─ .254 ── segment 1: 10.99.1.0/24
-//!                                    │        │
-//!                                   here ⇄ there          two TUN devices: a thread carries packets from one to the
-//!                                                         other, late, and loses some
+//!   site 0: 10.99.0.0/24 ── .254 ─┤        ├─ .254 ── site 1: 10.99.1.0/24, seen from outside as 198.18.1.254
+//!                                 │ fabric │
+//!                                  internet       a TUN device: a thread gives its packets back, late, and loses some
 //! ```
-//!
-//! What comes from segment 1 has the address 10.99.0.254 when it arrives on segment 0, as behind any home router.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
-use std::fs::File;
-use std::io::{ErrorKind, Read as _, Write as _};
-use std::os::fd::AsFd as _;
+mod edge;
+mod internet;
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::fabric::Fabric;
 use crate::host::{Host, settle};
 use crate::netns::Netns;
+use crate::sys;
 use crate::traffic::Background;
-use crate::{deadline, sys};
+pub use edge::Edge;
+use edge::Edges;
+use internet::Conditions;
+pub use internet::{Place, Trouble};
 
-/// How many packets may be on their way in one direction: half a second at a gigabit.
-const ON_THE_WAY: usize = 50_000;
-/// Packets read from one side before the other gets its turn.
-const AT_ONCE: usize = 64;
-
-/// A packet on its way: when it arrives, its number, at which end, and its bytes.
-type Packet = Reverse<(Instant, u64, usize, Vec<u8>)>;
-
-/// The way between segments 0 and 1 of a fabric.
+/// The internet between the segments of a fabric.
 #[derive(Debug)]
 pub struct Wan {
     netns: Netns,
-    distance: Arc<Distance>,
-    rules: Mutex<Rules>,
-    _relay: Background<()>,
+    conditions: Arc<Mutex<Conditions>>,
+    edges: Mutex<Edges>,
+    _carrier: Background<()>,
 }
 
-/// How far apart the sites are.
-#[derive(Debug, Default)]
-struct Distance {
-    microseconds: AtomicU32,
-    lost_per_mille: AtomicU32,
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What the firewall lets through, and behind which address.
-#[derive(Debug)]
-struct Rules {
-    udp: Option<Vec<u16>>,
-    public: u8,
-    /// Connections known before do not count after this number has changed.
-    zone: u16,
+/// The number of the site that a private or public address belongs to.
+fn site_of(address: Ipv4Addr) -> u8 {
+    address.octets()[2]
 }
 
 impl Wan {
-    /// Joins segments 0 and 1 of a fabric, on which these hosts stand.
+    /// Joins the segments on which these hosts stand. Site 0 has public addresses, and all others are behind NAT.
     ///
     /// # Errors
     /// When the kernel refuses a device, a route or a rule.
     pub fn new(fabric: &Fabric, hosts: &[Host]) -> Result<Self> {
         let netns = fabric.netns().clone();
-        let ends = netns.run(|| {
-            let here = sys::open_tun("here").context("no TUN device")?;
-            let there = sys::open_tun("there").context("no TUN device")?;
+        let device = netns.run(|| {
+            let device = sys::open_tun("internet").context("no TUN device")?;
             std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
-            for interface in ["all", "default", "here", "there", "seg0", "seg1"] {
-                std::fs::write(format!("/proc/sys/net/ipv4/conf/{interface}/rp_filter"), "0")?;
+            for interface in std::fs::read_dir("/proc/sys/net/ipv4/conf")? {
+                std::fs::write(interface?.path().join("rp_filter"), "0")?;
             }
-            Ok([here, there])
+            Ok(device)
         })?;
-        for (segment, device, other) in [(0, "here", 1), (1, "there", 0)] {
-            netns.ip(&format!("addr add 10.99.{segment}.254/24 dev seg{segment}"))?;
-            netns.ip(&format!("link set dev {device} up txqueuelen 10000"))?;
-            let table = 100 + segment;
-            netns.ip(&format!("route add default dev {device} table {table}"))?;
-            netns.ip(&format!("rule add iif seg{segment} to 10.99.{other}.0/24 lookup {table}"))?;
+        netns.ip("link set dev internet up txqueuelen 10000")?;
+        netns.ip("route add default dev internet table 100")?;
+        netns.ip("route add blackhole 198.18.0.0/16")?;
+        let sites: BTreeSet<u8> = hosts.iter().map(|host| site_of(host.address())).collect();
+        for site in &sites {
+            netns.ip(&format!("addr add 10.99.{site}.254/24 dev seg{site}"))?;
+            netns.ip(&format!("rule add iif seg{site} lookup 100"))?;
         }
         for host in hosts {
-            let [_, _, segment, _] = host.address().octets();
-            host.netns().ip(&format!("route add default via 10.99.{segment}.254"))?;
+            host.netns().ip(&format!("route add default via 10.99.{}.254", site_of(host.address())))?;
         }
-        let distance = Arc::new(Distance::default());
-        let far = Arc::clone(&distance);
-        let relay = Background::start(|stop| std::thread::spawn(move || carry(ends, &far, &stop)));
-        let rules = Mutex::new(Rules { udp: None, public: 254, zone: 1 });
-        let wan = Self { netns, distance, rules, _relay: relay };
+        let conditions = Arc::default();
+        let shared = Arc::clone(&conditions);
+        let carrier =
+            Background::start(|stop| std::thread::spawn(move || internet::carry(device, &shared, &stop)));
+        let wan = Self { netns, conditions, edges: Mutex::new(Edges::new(sites)), _carrier: carrier };
         wan.change(|_| {})?;
         Ok(wan)
     }
 
-    /// Lets only UDP to these ports through, and what answers it.
+    /// Lets only UDP to these ports into each site, and what answers its hosts.
     ///
     /// # Errors
     /// When `nft` refuses.
     pub fn allow_only(&self, udp: &[u16]) -> Result<()> {
-        self.change(|rules| rules.udp = Some(udp.to_vec()))
+        self.change(|edges| edges.open_ports = Some(udp.to_vec()))
     }
 
-    /// Gives the hidden site another public address, so that nobody knows its connections any more.
+    /// Says how the hosts of a site are seen from outside.
     ///
     /// # Errors
     /// When `nft` refuses.
-    pub fn move_public_address(&self) -> Result<()> {
-        let public = {
-            let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
-            rules.public -= 1;
-            rules.zone += 1;
-            rules.public
-        };
-        self.netns.ip(&format!("addr add 10.99.0.{public}/24 dev seg0"))?;
-        self.change(|_| {})
+    pub fn set_edge(&self, site: u8, edge: Edge) -> Result<()> {
+        self.change(|edges| edges.site(site).edge = edge)
     }
 
-    /// Moves the sites apart: so much time in each direction, and so many packets of a thousand lost.
-    pub fn set_distance(&self, time: Duration, lost_per_mille: u32) {
-        let microseconds = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
-        self.distance.microseconds.store(microseconds, Ordering::Relaxed);
-        self.distance.lost_per_mille.store(lost_per_mille, Ordering::Relaxed);
+    /// The address that other sites see of a host.
+    pub fn public_address(&self, host: &Host) -> Ipv4Addr {
+        lock(&self.edges).site(site_of(host.address())).outside(host.address())
     }
 
-    /// Makes the way too narrow for larger IP packets. Senders are told, as by any honest router.
+    /// The NAT of a site forgets all its mappings, and chooses other ports from now on.
+    ///
+    /// # Errors
+    /// When `nft` refuses.
+    pub fn restart_nat(&self, site: u8) -> Result<()> {
+        self.change(|edges| edges.site(site).restarts += 1)
+    }
+
+    /// The NAT of a site gets another public address. Its mappings keep the old one, for which nothing is carried any more.
+    ///
+    /// # Errors
+    /// When `nft` refuses.
+    pub fn move_public_address(&self, site: u8) -> Result<()> {
+        self.change(|edges| lock(&self.conditions).withdrawn.push(edges.site(site).renumber()))
+    }
+
+    /// Moves all sites apart: packets take this time in each direction, and this many of a thousand are lost.
+    pub fn set_distance(&self, delay: Duration, lost_per_mille: u32) {
+        lock(&self.conditions).everywhere = Trouble { delay, ..Trouble::losing(lost_per_mille) };
+    }
+
+    /// Adds trouble at one place.
+    pub fn disturb(&self, place: Place, trouble: Trouble) {
+        lock(&self.conditions).troubles.push((place, trouble));
+    }
+
+    /// Ends all that [`Self::disturb`] has added.
+    pub fn repair(&self) {
+        lock(&self.conditions).troubles.clear();
+    }
+
+    /// Makes the internet too narrow for larger IP packets. Senders are told, as by any honest router.
     ///
     /// # Errors
     /// When the kernel refuses.
     pub fn set_mtu(&self, mtu: u16) -> Result<()> {
-        ["here", "there"]
-            .iter()
-            .try_for_each(|device| self.netns.ip(&format!("link set dev {device} mtu {mtu}")).map(drop))
+        self.netns.ip(&format!("link set dev internet mtu {mtu}")).map(drop)
     }
 
-    fn change(&self, edit: impl FnOnce(&mut Rules)) -> Result<()> {
-        let text = {
-            let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
-            edit(&mut rules);
-            rules.text()
-        };
+    /// Limits what enters a site to this many Mbit/s, behind a queue of 50 ms.
+    ///
+    /// # Errors
+    /// When `tc` refuses.
+    pub fn limit_rate(&self, site: u8, megabits: u32) -> Result<()> {
+        let words =
+            format!("qdisc replace dev seg{site} root tbf rate {megabits}mbit burst 256k latency 50ms");
+        self.netns
+            .execute(Command::new("tc").args(words.split(' ')), "", Duration::from_secs(10))?
+            .success("tc")?;
+        Ok(())
+    }
+
+    fn change(&self, edit: impl FnOnce(&mut Edges)) -> Result<()> {
+        let mut edges = lock(&self.edges);
+        edit(&mut edges);
         let mut nft = Command::new("nft");
-        self.netns.execute(nft.args(["-f", "-"]), &text, Duration::from_secs(10))?.success("nft")?;
+        self.netns.execute(nft.args(["-f", "-"]), &edges.rules(), Duration::from_secs(10))?.success("nft")?;
         Ok(())
     }
 }
@@ -198,68 +210,4 @@ pub fn two_sites(fabric: &Fabric, secret: &str, sites: Sites<'_>) -> Result<(Vec
     }
     settle(&mut hosts)?;
     Ok((hosts, wan))
-}
-
-impl Rules {
-    /// The whole ruleset as one transaction. A packet passes this namespace twice, once on each side of the long way; only the
-    /// side of segment 0 knows connections. What stays within a segment may pass here, too, because bridges ask this filter.
-    fn text(&self) -> String {
-        let ports =
-            self.udp.as_ref().map(|ports| ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", "));
-        let firewall = ports.map(|ports| {
-            format!(
-                "meta iifname . meta oifname {{ \"seg0\" . \"seg0\", \"seg1\" . \"seg1\" }} accept\n\
-                 iifname \"there\" accept\noifname \"there\" accept\nct state established accept\n\
-                 udp dport {{ {ports} }} accept\nicmp type destination-unreachable accept\ndrop\n"
-            )
-        });
-        let Self { public, zone, .. } = self;
-        format!(
-            "add table ip wan\ndelete table ip wan\ntable ip wan {{\n\
-             chain first {{\ntype filter hook prerouting priority raw; policy accept;\n\
-             iifname {{ \"there\", \"seg1\" }} notrack\niifname {{ \"here\", \"seg0\" }} ct zone set {zone}\n}}\n\
-             chain public {{\ntype nat hook postrouting priority srcnat; policy accept;\n\
-             iifname \"here\" oifname \"seg0\" snat to 10.99.0.{public}\n}}\n\
-             chain between {{\ntype filter hook forward priority filter; policy accept;\n{}}}\n}}\n",
-            firewall.unwrap_or_default()
-        )
-    }
-}
-
-/// Carries packets between the two devices until it is told to stop.
-fn carry(mut ends: [File; 2], distance: &Distance, stop: &AtomicBool) -> Result<()> {
-    let mut random = StdRng::seed_from_u64(1);
-    let mut on_the_way: BinaryHeap<Packet> = BinaryHeap::new();
-    let (mut buffer, mut number) = (vec![0; 65_536], 0);
-    while !stop.load(Ordering::Relaxed) {
-        let due = on_the_way.peek().map(|Reverse((at, ..))| at.saturating_duration_since(deadline::now()));
-        let pause = due.unwrap_or(Duration::from_millis(50)).min(Duration::from_millis(50));
-        if !pause.is_zero() {
-            let mut fds = [0, 1].map(|end: usize| PollFd::new(ends[end].as_fd(), PollFlags::POLLIN));
-            poll(&mut fds, PollTimeout::try_from(pause)?)?;
-        }
-        let delay = Duration::from_micros(distance.microseconds.load(Ordering::Relaxed).into());
-        let lost = distance.lost_per_mille.load(Ordering::Relaxed);
-        for from in [0, 1] {
-            for _ in 0..AT_ONCE {
-                let length = match ends[from].read(&mut buffer) {
-                    Ok(length) => length,
-                    Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                    Err(error) => return Err(error.into()),
-                };
-                if random.random_range(0..1000) < lost || on_the_way.len() >= ON_THE_WAY {
-                    continue;
-                }
-                number += 1;
-                let packet = buffer[..length].to_vec();
-                on_the_way.push(Reverse((deadline::now() + delay, number, 1 - from, packet)));
-            }
-        }
-        let now = deadline::now();
-        while on_the_way.peek().is_some_and(|Reverse((at, ..))| *at <= now) {
-            let Some(Reverse((_, _, to, packet))) = on_the_way.pop() else { break };
-            let _ = ends[to].write(&packet); // a full queue is a loss like any other
-        }
-    }
-    Ok(())
 }

@@ -4,6 +4,7 @@
 
 mod moving;
 mod page;
+mod sites;
 
 use anyhow::Result;
 use weft_tests::{Machine, scenario};

@@ -5,6 +5,12 @@
 //!   east1 east2 east3 ── NAT ── west1 west2 west3       the first two of each are gateways
 //! ```
 
+mod bad_links;
+mod chaos;
+mod cuts;
+mod joining;
+mod nat;
+
 use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Duration;
@@ -28,6 +34,53 @@ fn sites(hosts: usize) -> Sites<'static> {
 
 fn soon(from: &Container, to: &Container) -> Result<()> {
     wait_reaches(from.netns(), to.address(), 10 * SECOND).map(drop)
+}
+
+/// Makes sites with these names and numbers of hosts, in which only one port is open. Nothing is launched yet.
+fn build(fabric: &Fabric, sites: &[(&str, usize)]) -> Result<(Vec<Host>, Wan)> {
+    let mut hosts = Vec::new();
+    for (segment, (site, count)) in (0..).zip(sites) {
+        for number in 1..=*count {
+            hosts.push(fabric.host_on(&format!("{site}{number}"), &[segment])?);
+        }
+    }
+    hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
+    let wan = Wan::new(fabric, &hosts)?;
+    wan.allow_only(&[OPEN_PORT])?;
+    Ok((hosts, wan))
+}
+
+/// Where other sites dial these gateways.
+fn targets(wan: &Wan, gateways: &[Host]) -> Vec<String> {
+    gateways.iter().map(|gateway| format!("quic://{}:{OPEN_PORT}", wan.public_address(gateway))).collect()
+}
+
+/// Launches the hosts of one site. The first ones are gateways, and dial the `far` targets.
+fn launch(hosts: &mut [Host], gateways: usize, far: &[String]) -> Result<()> {
+    let (first, site) = (hosts[0].address().to_string(), hosts[0].name().replace('1', ""));
+    for (place, host) in hosts.iter_mut().enumerate() {
+        let mut words = vec!["--site", &site, &first];
+        if place < gateways {
+            words.push("--gateway");
+            words.extend(far.iter().map(String::as_str));
+        }
+        host.launch(&words)?;
+    }
+    Ok(())
+}
+
+/// Waits until the problems of a host, each with its advice, are as `wanted`.
+fn wait_problems(host: &Host, wanted: impl Fn(&[String]) -> bool) -> Result<()> {
+    let holds = |status: &serde_json::Value| {
+        let problems = status["problems"].as_array().into_iter().flatten();
+        wanted(&problems.map(|line| format!("{} {}", line["message"], line["advice"])).collect::<Vec<_>>())
+    };
+    host.wait_status("it says what is true", 30 * SECOND, holds).map(drop)
+}
+
+/// How long a test lasts that `make e2e-internet` runs for much longer.
+fn duration(in_ci: u64, in_full: u64) -> Duration {
+    Duration::from_secs(if std::env::var_os("WEFT_IN_FULL").is_some() { in_full } else { in_ci })
 }
 
 /// The gateways on the way from one host to another, nearest first.
@@ -111,7 +164,8 @@ fn the_public_address_of_a_site_changes_and_no_stream_breaks() -> Result<()> {
         let stream = Torrent::start(from, to, Duration::from_millis(10))?;
         deadline::pause(SECOND);
         let moved = deadline::now();
-        wan.move_public_address()?;
+        wan.move_public_address(1)?;
+        wan.restart_nat(1)?;
         deadline::pause(8 * SECOND);
         let end = deadline::now();
         let carried = stream.finish()?;

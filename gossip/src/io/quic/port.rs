@@ -35,7 +35,15 @@ struct Datagram {
 #[derive(Debug, Clone)]
 pub struct QuicInbox(Sender<Datagram>);
 
+/// Binds a new UDP port for a connection to this address. Its owner reads it until the inbox is closed.
+pub type OpenPort = Arc<dyn Fn(SocketAddr, QuicInbox) -> io::Result<UdpSocket> + Send + Sync>;
+
 impl QuicInbox {
+    /// Whether QUIC has stopped using the port.
+    pub fn is_closed(&self) -> bool {
+        self.0.is_closed()
+    }
+
     /// Hands over one datagram, from any thread and without waiting. `to` is the address of this host that it was sent to.
     pub fn deliver(&self, from: SocketAddr, to: Option<IpAddr>, datagram: &[u8]) {
         if datagram.len() <= LARGEST_DATAGRAM.into()
@@ -64,14 +72,24 @@ pub(crate) struct Port {
 impl Port {
     /// Takes one socket for each address family.
     pub(crate) fn new(bound: Vec<UdpSocket>) -> io::Result<(Self, QuicInbox)> {
+        let (inbox, arrived) = mpsc::channel(WAITING);
+        Ok((Self::with(bound, arrived)?, QuicInbox(inbox)))
+    }
+
+    /// Has a spare port opened for a connection to `remote`.
+    pub(super) fn spare(open: &OpenPort, remote: SocketAddr) -> io::Result<Self> {
+        let (inbox, arrived) = mpsc::channel(WAITING);
+        Self::with(vec![open(remote, QuicInbox(inbox))?], arrived)
+    }
+
+    fn with(bound: Vec<UdpSocket>, arrived: Receiver<Datagram>) -> io::Result<Self> {
         let local = bound.first().ok_or(io::ErrorKind::InvalidInput)?.local_addr()?;
         let mut sockets = Vec::new();
         for socket in bound {
             let state = UdpSocketState::new((&socket).into())?;
             sockets.push(Socket { is_ipv4: socket.local_addr()?.is_ipv4(), socket, state });
         }
-        let (inbox, arrived) = mpsc::channel(WAITING);
-        Ok((Self { local, sockets, arrived: Mutex::new(arrived) }, QuicInbox(inbox)))
+        Ok(Self { local, sockets, arrived: Mutex::new(arrived) })
     }
 }
 

@@ -33,7 +33,7 @@ fn only_gateways_have_sessions_with_another_site_and_everybody_reaches_everybody
     assert!(connected(&sim, &nodes));
     assert_eq!([0, 1, 2, 3, 4, 5].map(|node| sessions(&sim, node)), [4, 4, 2, 4, 4, 2]);
     let far = sim.name(5);
-    let ways = sim.mesh(2).relay_paths(far, &BTreeSet::new(), 3);
+    let ways = sim.mesh(2).relay_paths(far, &BTreeSet::new(), |_, _| true, 3);
     assert!(ways.len() == 2 && ways.iter().all(|way| way.len() == 2), "over two pairs of gateways: {ways:?}");
     sim.act(2, |mesh, now| mesh.unicast(IPAM, far, b"hello".to_vec(), now));
     let reports = sim.run_for(SECOND);

@@ -5,7 +5,7 @@ use crate::{
     dataplane::{Dataplane, Output, ShellCounters},
     io::{
         capture::{Capture, filter, filter_without},
-        udp::{Sent, Sockets},
+        udp::{Readable, Sent, Sockets},
     },
     sleeve::crypt::Datagrams,
 };
@@ -67,7 +67,7 @@ pub(super) struct Ready {
     capture_lost: bool,
     /// Another thread wants something.
     pub(super) wake: bool,
-    sockets: [bool; 2],
+    sockets: Readable,
 }
 
 impl Access {
@@ -160,9 +160,9 @@ impl Worker {
         let pause =
             Duration::from_millis(u64::try_from(pause.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
         let readable = PollFlags::POLLIN;
-        // The wake-up, at most two sockets, and the capture, which stands first; unused places wait for no event.
+        // The wake-up, at most three for the sockets, and the capture, which stands first; unused places wait for no event.
         let wake = &self.access.shared.wakes[self.access.number];
-        let mut fds = [const { PollFlags::empty() }; 4].map(|nothing| PollFd::new(wake.as_fd(), nothing));
+        let mut fds = [const { PollFlags::empty() }; 5].map(|nothing| PollFd::new(wake.as_fd(), nothing));
         let capture = self.capture.as_ref().map(|capture| capture.fd());
         let used = capture.into_iter().chain([wake.as_fd()]).chain(self.sockets.fds());
         for (place, fd) in fds.iter_mut().zip(used) {
@@ -177,7 +177,7 @@ impl Worker {
         let mut said = fds.iter().map(|fd| fd.any().unwrap_or(true));
         let mut next = || said.next().unwrap_or_default();
         let capture = capture.is_some() && next();
-        let ready = Ready { capture, capture_lost, wake: next(), sockets: [next(), next()] };
+        let ready = Ready { capture, capture_lost, wake: next(), sockets: [next(), next(), next()] };
         if ready.wake {
             let _ = wake.read();
         }
@@ -216,12 +216,12 @@ impl Worker {
                     false
                 });
             }
-            if !ready.capture && ready.sockets == [false; 2] {
+            if !ready.capture && !ready.sockets.contains(&true) {
                 break;
             }
         }
         // The kernel is asked only about queues that are still not empty.
-        self.sockets_crowded = ready.sockets != [false; 2] && self.sockets.are_crowded();
+        self.sockets_crowded = ready.sockets.contains(&true) && self.sockets.are_crowded();
         self.capture_crowded =
             ready.capture && self.capture.as_mut().is_some_and(|capture| capture.is_crowded());
         if (self.capture_crowded || !self.excluded.is_empty())

@@ -139,6 +139,8 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
             "Round-trip times to the peers: their median, and the longest",
             round_trips(status),
         ),
+        ("site_reachable", "For a gateway: whether any router of another site answers", sites(status)),
+        ("bad_link", "The links of this gateway that lose packets or are slow", bad_links(status)),
         ("last_contact_age_seconds", "Time since a peer was heard last", contact.into_iter().collect()),
         ("ipam_state", "Which state the allocator is in", states.into()),
         ("ipam_range_addresses", "Addresses in the whole range", plain(size(addresses.range.as_deref()))),
@@ -159,6 +161,19 @@ fn round_trips(status: &Status) -> Vec<Sample> {
         trip.map(|trip| (labels([("quantile", name.to_owned())]), number(*trip) / 1e6))
     };
     [quantile("0.5", trips.get(trips.len() / 2)), quantile("1", trips.last())].into_iter().flatten().collect()
+}
+
+fn sites(status: &Status) -> Vec<Sample> {
+    let mut sites: BTreeMap<&String, bool> = BTreeMap::new();
+    for peer in status.peers.iter().filter(|peer| status.peer.gateway && peer.site != status.peer.site) {
+        *sites.entry(&peer.site).or_default() |= peer.reachable;
+    }
+    sites.into_iter().map(|(site, answers)| (labels([("site", site.clone())]), flag(answers))).collect()
+}
+
+fn bad_links(status: &Status) -> Vec<Sample> {
+    let own = status.bad_links.iter().filter(|link| link.from == status.peer.nickname);
+    own.map(|link| (labels([("site", link.site.clone()), ("to", link.to.clone())]), 1.0)).collect()
 }
 
 fn reachable(status: &Status) -> Vec<Sample> {

@@ -20,6 +20,9 @@ use crate::ipam::{
 /// How long a proposer that has a quorum waits for the promises of the other peers, so that they get a share too.
 const GATHERING_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// How long a proposer waits for the first message of a new peer, which may have a ring already. With `--range none` it sends none.
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How long the request of a peer that does not vote keeps this peer trying.
 const FOREIGN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -40,8 +43,10 @@ pub(super) struct Election {
     /// The peers that may vote. Until the range is divided, peers that go away remain in it. Otherwise both sides of a
     /// partition could have a quorum.
     pub(super) voters: BTreeSet<PeerName>,
-    /// How many of the peers that were given at launch are this peer itself.
-    pub(super) own_targets: usize,
+    /// How many of the peers that were given at launch will never answer.
+    pub(super) not_expected: usize,
+    /// Which router has not reached those that it was told to join, as a text for people.
+    pub(super) who_waits: Option<String>,
     /// Until when another peer needs addresses.
     requested_until: Option<Instant>,
     /// When to announce a ballot or to ask for a ring again.
@@ -57,7 +62,8 @@ impl Election {
             me,
             consensus: Consensus::new(me, None),
             voters: BTreeSet::new(),
-            own_targets: 0,
+            not_expected: 0,
+            who_waits: None,
             requested_until: None,
             next_attempt: None,
             gathering_until: None,
@@ -169,7 +175,7 @@ impl Allocator {
         match self.config.init {
             InitMode::Consensus(Some(given)) => (given.max(1), here),
             InitMode::Consensus(None) | InitMode::Seed(_) | InitMode::Observer => {
-                let given = self.config.peers_given.saturating_sub(self.election.own_targets);
+                let given = self.config.peers_given.saturating_sub(self.election.not_expected);
                 (known.max(given + me), here)
             }
         }
@@ -189,6 +195,9 @@ impl Allocator {
             let reason = "an observer waits for a peer that can divide the range, and none has been seen";
             return Some(format!("{reason}{}", self.other_ranges_text()));
         }
+        if let Some(reason) = self.who_waits() {
+            return Some(reason.clone());
+        }
         let ((voters, here), quorum) = (self.count_voters(), self.quorum());
         (here < quorum).then(|| {
             let others = self.other_ranges_text();
@@ -196,6 +205,11 @@ impl Allocator {
                 "{here} of {voters} expected peers are here, but dividing the range takes {quorum}{others}"
             )
         })
+    }
+
+    /// Whoever gives the number of voters has said whom to wait for, so this counts only without one.
+    fn who_waits(&self) -> Option<&String> {
+        self.election.who_waits.as_ref().filter(|_| self.config.init == InitMode::Consensus(None))
     }
 
     /// Which seeds a peer without a share of its own waits for. Before one of them has appeared, nobody can give it
@@ -233,6 +247,11 @@ impl Allocator {
     fn elect(&mut self, now: Instant) {
         if self.division_obstacle().is_some() {
             (self.election.next_attempt, self.election.gathering_until) = (None, None);
+            return;
+        }
+        if self.peers.unheard_since().is_some_and(|since| now < since + FIRST_MESSAGE_TIMEOUT) {
+            self.election.gathering_until = None;
+            self.election.next_attempt = Some(now + self.jitter(20, 100));
             return;
         }
         if self.is_attempt_due(now, 500, 1000) {
@@ -291,7 +310,7 @@ impl Allocator {
         if self.pool.cluster.is_some() {
             return self.sync.enqueue(voter);
         }
-        if !matches!(self.config.init, InitMode::Consensus(_)) {
+        if !matches!(self.config.init, InitMode::Consensus(_)) || self.who_waits().is_some() {
             return;
         }
         if self.election.consensus.receive(voter, vote) {

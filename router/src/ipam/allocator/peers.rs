@@ -64,6 +64,12 @@ impl Peers {
         self.reachable_since.get(&peer).copied()
     }
 
+    /// When the newest of those peers became reachable that have not said anything yet.
+    pub(super) fn unheard_since(&self) -> Option<Instant> {
+        let is_heard = |peer| self.headers.contains_key(peer) || self.other_ranges.contains_key(peer);
+        self.reachable_since.iter().filter(|(peer, _)| !is_heard(*peer)).map(|(_, since)| *since).max()
+    }
+
     /// All reachable peers.
     pub(super) fn reachable(&self) -> impl Iterator<Item = PeerName> {
         self.known.iter().filter(|(_, known)| known.reachable).map(|(name, _)| *name)

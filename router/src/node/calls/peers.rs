@@ -39,10 +39,10 @@ impl Node {
         }
         if replace {
             self.network.mesh.replace_targets(targets, now);
-            self.peers_changed(now);
         } else {
             self.network.mesh.add_targets(targets, now);
         }
+        self.peers_changed(now);
         self.durability.change();
         Ok(done())
     }
@@ -74,6 +74,14 @@ impl Node {
             Err(error) => return self.reply(call, Err(error), now),
         };
         let reachable = self.network.mesh.reaches(peer);
+        let site = self.network.mesh.record(peer).map(|record| record.site.as_str());
+        if let Some(site) = site.filter(|site| !force && self.network.cut_off_sites().contains_key(site)) {
+            let text = format!(
+                "the whole site {site} is cut off, so {name} may still run, and its addresses would be given out twice: \
+                 use --force only if that host is gone for good"
+            );
+            return self.reply(call, Err(ApiError::failed(text)), now);
+        }
         // Where there is an operator, the others have to agree, unless the peer has departed.
         if self.network.mesh.has_operator() && !self.network.mesh.departed().contains(&peer) {
             if !reachable {

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{DoctorLine, Severity};
-use weft_gossip::{ConnectionState, PeerName};
+use weft_gossip::{PeerName, Record, Target, TransportKind};
 
 use super::Network;
+use super::joining::is_unanswered;
 use crate::carrier::{self, Reason};
 use crate::node::SPLIT_ADVICE;
 
@@ -16,6 +17,7 @@ use crate::node::SPLIT_ADVICE;
 const NAMED: usize = 5;
 
 const SAME_SITE: &str = "if both hosts are in one place, launch both routers with the same --site";
+const CHECK_LINK: &str = "check that the gateways of both sites run, and that UDP gets from one to the other; both sites go on working, and join again by themselves";
 /// In advice, this stands for the name of the peer. It is replaced if the line is about a single peer.
 const PEER_NAME: &str = "NAME";
 const SAME_SECRET: &str = "launch both routers with the same secret (--secret-file or WEFT_SECRET)";
@@ -34,7 +36,9 @@ impl Network {
         let relayed = self.carriers.relayed();
         let mut lines = Vec::new();
         let mut problems: BTreeMap<Finding, (Vec<String>, Vec<PeerName>)> = BTreeMap::new();
-        let mut peers: Vec<_> = self.mesh.peers().collect();
+        let cut_off = self.cut_off_sites();
+        let mut peers: Vec<_> =
+            self.mesh.peers().filter(|peer| !cut_off.contains_key(peer.record.site.as_str())).collect();
         peers.sort_by_key(|peer| &peer.record.nickname);
         for peer in peers {
             let (id, name) = (peer.record.name, peer.record.nickname.clone());
@@ -58,7 +62,8 @@ impl Network {
                         )
                     };
                     let held = known.is_some_and(by_kernel);
-                    Some(silent(held, errors.get(id.to_string().as_str()).copied()))
+                    let site = self.is_elsewhere(id).then_some(peer.record.site.as_str());
+                    Some(silent(held, site, errors.get(id.to_string().as_str()).copied()))
                 }
                 Some(known) => obstacle(known, self.carriers.config(), relayed.contains(&id), now),
             };
@@ -72,8 +77,12 @@ impl Network {
             }
         }
         // A target that is this router itself is no problem: all hosts may have the same list.
-        let targets = self.mesh.connections();
-        for target in targets.filter(|one| one.peer.is_none() && one.state != ConnectionState::Failed) {
+        for target in self.mesh.connections().filter(is_unanswered) {
+            let is_cut_off =
+                |target: Target| cut_off.values().flatten().any(|record| self.is_at(record, &target));
+            if target.transport == TransportKind::Quic && target.address.parse().is_ok_and(is_cut_off) {
+                continue; // The line about its site says it.
+            }
             let error = target.error.filter(|_| target.unreachable);
             let problem = unanswered(&target.address, error.as_deref());
             problems.entry(problem).or_default().0.push(target.address);
@@ -92,6 +101,11 @@ impl Network {
             };
             line.about(peers)
         }));
+        for (site, routers) in &cut_off {
+            let error = routers.iter().find_map(|router| errors.get(router.name.to_string().as_str()));
+            lines.push(cut_off_line(site, routers, error.copied()));
+        }
+        lines.extend(self.link_lines());
         lines
     }
 
@@ -118,11 +132,27 @@ fn dialled() -> Finding {
     finding(Severity::Warning, "is being dialled", "wait a moment")
 }
 
-/// What is wrong with a peer that does not answer; `held` if the kernel there still takes frames.
-fn silent(held: bool, error: Option<&str>) -> Finding {
-    let advice = match error.and_then(refusal_advice) {
-        Some(advice) => advice.to_owned(),
-        None => format!(
+/// The one line about a site in which no router answers.
+fn cut_off_line(site: &str, routers: &[&Record], error: Option<&str>) -> DoctorLine {
+    let mut names: Vec<String> = routers.iter().map(|router| router.nickname.clone()).collect();
+    names.sort();
+    let text = format!("the link to site {site} is down, so there is no answer from {}", list(&names));
+    let line = match error.zip(error.and_then(refusal_advice)) {
+        Some((error, advice)) => DoctorLine::error("link", format!("{text} ({error})"), advice),
+        None => DoctorLine::error("link", text, CHECK_LINK),
+    };
+    line.about(routers.iter().map(|router| router.name))
+}
+
+/// What is wrong with a peer that does not answer; `held` if the kernel there still takes frames. Whether a host in an `other_site`
+/// is dead cannot be seen from here.
+fn silent(held: bool, other_site: Option<&str>, error: Option<&str>) -> Finding {
+    let advice = match (error.and_then(refusal_advice), other_site) {
+        (Some(advice), _) => advice.to_owned(),
+        (None, Some(site)) => {
+            format!("run `weft status` on a gateway of site {site}, which can see what is wrong")
+        }
+        (None, None) => format!(
             "start its router; or run `weft peer remove {PEER_NAME}`, but only if the host is gone for good"
         ),
     };
@@ -261,7 +291,7 @@ mod tests {
     #[test]
     fn the_advice_fits_the_cause() {
         let refusal = Some("refused: the sites a and b are joined only by gateways");
-        assert_eq!(silent(false, refusal).2, SAME_SITE);
+        assert_eq!(silent(false, None, refusal).2, SAME_SITE);
         assert!(unanswered("192.0.2.1:6783", refusal).2.starts_with(SAME_SITE));
         assert!(unanswered("quic://192.0.2.1:6783", Some("no answer")).2.contains("UDP port"));
         assert!(unanswered("192.0.2.1:6783", Some("no answer")).2.contains("TCP port"));

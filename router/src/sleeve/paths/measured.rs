@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 
 /// A changed round trip or loss is reported at most this often.
 const QUALITY_REPORTS: Duration = Duration::from_secs(10);
+/// A link between sites is reported this often, whether it has changed or not.
+const LINK_REPORTS: Duration = Duration::from_millis(500);
 
 /// One path from here to the peer.
 pub struct MeasuredPath {
@@ -76,7 +78,12 @@ impl MeasuredPath {
             (PathState::Up { rtt: old, mtu: from, loss: before }, PathState::Up { rtt, mtu, loss }) => {
                 let apart = |one, two| one > two * 2 + Duration::from_millis(1);
                 let other_quality = apart(rtt, old) || apart(old, rtt) || before != loss;
-                (self.mtu.is_settled() && from != mtu) || (other_quality && now >= at + QUALITY_REPORTS)
+                let is_due = if self.live.is_site_link {
+                    now >= at + LINK_REPORTS
+                } else {
+                    other_quality && now >= at + QUALITY_REPORTS
+                };
+                is_due || (self.mtu.is_settled() && from != mtu)
             }
             _ => before != state,
         };

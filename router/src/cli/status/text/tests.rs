@@ -121,6 +121,7 @@ pub(in crate::cli) fn status() -> Status {
         warnings: vec![],
         bridge: "weft".to_owned(),
         problems: vec![],
+        bad_links: vec![],
         dns: Some("169.254.32.53".to_owned()),
     }
 }

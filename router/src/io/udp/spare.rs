@@ -1,0 +1,76 @@
+//! The spare ports of a gateway: QUIC dials from them when the router's own port gets no answer, and frames follow it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
+use weft_gossip::io::QuicInbox;
+
+use super::Socket;
+
+/// How many ports are read in one round.
+const AT_ONCE: usize = 8;
+
+/// One spare port.
+pub(super) struct Spare {
+    pub(super) socket: Socket,
+    pub(super) quic: QuicInbox,
+}
+
+/// All spare ports, by their numbers. The thread of QUIC opens them, and the threads of the data half use them.
+pub(super) struct SparePorts {
+    /// The address that the router listens on.
+    listen: IpAddr,
+    ports: Mutex<BTreeMap<u16, Arc<Spare>>>,
+    /// One descriptor for all ports, so that a thread that waits for it need not be told about new ones.
+    epoll: Epoll,
+}
+
+impl SparePorts {
+    pub(super) fn new(listen: IpAddr) -> io::Result<Self> {
+        Ok(Self { listen, ports: Mutex::default(), epoll: Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)? })
+    }
+
+    /// Opens a port from which `remote` can be reached, and closes those that QUIC no longer uses. Returns a copy of the socket.
+    pub(super) fn open(&self, remote: SocketAddr, quic: QuicInbox) -> io::Result<UdpSocket> {
+        let address = match remote {
+            _ if !self.listen.is_unspecified() => self.listen,
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let socket = Socket::bind(SocketAddr::new(address, 0), false)?;
+        let copy = socket.socket.try_clone()?;
+        let number = copy.local_addr()?.port();
+        let mut ports = self.ports();
+        ports.retain(|_, spare| !spare.quic.is_closed());
+        if ports.contains_key(&number) {
+            return Err(io::ErrorKind::AddrInUse.into()); // A socket of the other address family has this number.
+        }
+        self.epoll.add(&socket.socket, EpollEvent::new(EpollFlags::EPOLLIN, number.into()))?;
+        ports.insert(number, Arc::new(Spare { socket, quic }));
+        Ok(copy)
+    }
+
+    pub(super) fn get(&self, number: u16) -> Option<Arc<Spare>> {
+        self.ports().get(&number).cloned()
+    }
+
+    /// A descriptor that is readable while one of the ports is.
+    pub(super) fn fd(&self) -> BorrowedFd<'_> {
+        self.epoll.0.as_fd()
+    }
+
+    /// Returns ports at which datagrams wait.
+    pub(super) fn readable(&self) -> impl Iterator<Item = Arc<Spare>> {
+        let mut events = [EpollEvent::empty(); AT_ONCE];
+        let count = self.epoll.wait(&mut events, EpollTimeout::ZERO).unwrap_or(0);
+        events.into_iter().take(count).filter_map(|event| self.get(u16::try_from(event.data()).ok()?))
+    }
+
+    fn ports(&self) -> MutexGuard<'_, BTreeMap<u16, Arc<Spare>>> {
+        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

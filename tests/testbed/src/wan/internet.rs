@@ -1,0 +1,132 @@
+//! The thread that carries packets between sites, and what happens to them on the way.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::Ipv4Addr;
+use std::os::fd::AsFd as _;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use nix::poll::{PollFd, PollFlags, poll};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+
+use super::{lock, site_of};
+use crate::deadline;
+
+/// How many packets may be on their way: half a second at a gigabit.
+const ON_THE_WAY: usize = 50_000;
+/// How many packets are read before those that are due are delivered.
+const AT_ONCE: usize = 64;
+
+/// Which packets meet some trouble. Addresses are public ones.
+#[derive(Debug, Clone, Copy)]
+pub enum Place {
+    /// All from and to a site.
+    Site(u8),
+    /// All between two sites.
+    Between(u8, u8),
+    /// All from and to an address.
+    Uplink(Ipv4Addr),
+    /// Only those to an address.
+    Towards(Ipv4Addr),
+}
+
+impl Place {
+    fn is_passed(self, from: Ipv4Addr, to: Ipv4Addr) -> bool {
+        let sites = [site_of(from), site_of(to)];
+        match self {
+            Self::Site(site) => sites.contains(&site),
+            Self::Between(one, two) => sites == [one, two] || sites == [two, one],
+            Self::Uplink(address) => address == from || address == to,
+            Self::Towards(address) => address == to,
+        }
+    }
+}
+
+/// What happens to packets. The default does nothing to them.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Trouble {
+    /// Each is late by this time.
+    pub delay: Duration,
+    /// Each is late by a random part of this time, so they overtake each other.
+    pub jitter: Duration,
+    /// How many of a thousand are lost.
+    pub lost_per_mille: u32,
+    /// Larger ones are lost, and nobody is told.
+    pub mtu: Option<usize>,
+}
+
+impl Trouble {
+    /// Loses this many packets of a thousand.
+    pub fn losing(lost_per_mille: u32) -> Self {
+        Self { lost_per_mille, ..Self::default() }
+    }
+
+    /// Loses everything.
+    pub fn cut() -> Self {
+        Self::losing(1000)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Conditions {
+    pub(super) everywhere: Trouble,
+    pub(super) troubles: Vec<(Place, Trouble)>,
+    /// Addresses that the provider has taken back.
+    pub(super) withdrawn: Vec<Ipv4Addr>,
+}
+
+impl Conditions {
+    /// How long an IPv4 packet takes; `None` if it is lost.
+    fn delay(&self, packet: &[u8], random: &mut StdRng) -> Option<Duration> {
+        let address = |at: usize| Some(Ipv4Addr::from(*packet.get(at..)?.first_chunk::<4>()?));
+        let (from, to) = (address(12)?, address(16)?);
+        if self.withdrawn.contains(&from) || self.withdrawn.contains(&to) {
+            return None;
+        }
+        let met = self.troubles.iter().filter(|(place, _)| place.is_passed(from, to));
+        let mut delay = Duration::ZERO;
+        for trouble in met.map(|(_, trouble)| trouble).chain([&self.everywhere]) {
+            if random.random_range(0..1000) < trouble.lost_per_mille
+                || trouble.mtu.is_some_and(|mtu| packet.len() > mtu)
+            {
+                return None;
+            }
+            delay += trouble.delay + trouble.jitter.mul_f64(random.random());
+        }
+        Some(delay)
+    }
+}
+
+/// Gives the packets of a TUN device back to it until told to stop.
+pub(super) fn carry(mut device: File, conditions: &Mutex<Conditions>, stop: &AtomicBool) -> Result<()> {
+    let mut random = StdRng::seed_from_u64(1);
+    let mut on_the_way: BTreeMap<(Instant, u64), Vec<u8>> = BTreeMap::new();
+    let (mut buffer, mut number) = (vec![0; 65_536], 0);
+    while !stop.load(Ordering::Relaxed) {
+        let due = on_the_way.keys().next().map(|(at, _)| at.saturating_duration_since(deadline::now()));
+        let milliseconds = due.map_or(50, |due| due.as_micros().div_ceil(1000).min(50));
+        poll(&mut [PollFd::new(device.as_fd(), PollFlags::POLLIN)], u8::try_from(milliseconds)?)?;
+        for _ in 0..AT_ONCE {
+            let packet = match device.read(&mut buffer) {
+                Ok(length) => &buffer[..length],
+                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error.into()),
+            };
+            if let Some(delay) =
+                lock(conditions).delay(packet, &mut random).filter(|_| on_the_way.len() < ON_THE_WAY)
+            {
+                number += 1;
+                on_the_way.insert((deadline::now() + delay, number), packet.to_vec());
+            }
+        }
+        let now = deadline::now();
+        while let Some(packet) = on_the_way.first_entry().filter(|packet| packet.key().0 <= now) {
+            let _ = device.write(&packet.remove()); // A full queue is a loss like any other.
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,58 @@
+//! The three networks of `docs/sites.md`, each behind the NATs and firewalls that the page describes.
+
+use anyhow::Result;
+use weft_tests::wan::{Edge, Wan};
+use weft_tests::{Machine, scenario};
+
+use super::page;
+
+/// What the page expects on each host. The names of the hosts come on the standard input.
+const PREPARE: &str = "set -e; ln -s $PWD/weft /usr/local/bin/; cat >> /etc/hosts";
+
+/// Follows a section on sites with these names, numbers of hosts, and edges.
+fn follow(heading: &str, sites: &[(&str, usize, Edge)]) -> Result<()> {
+    let steps = page::section("docs/sites.md", heading)?;
+    scenario(|fabric| {
+        let mut hosts = Vec::new();
+        for (segment, (site, count, _)) in (0..).zip(sites) {
+            for number in 1..=*count {
+                hosts.push(fabric.host_on(&format!("{site}{number}"), &[segment])?);
+            }
+        }
+        let wan = Wan::new(fabric, &hosts)?;
+        wan.allow_only(&[6783])?;
+        (0..).zip(sites).try_for_each(|(site, (_, _, edge))| wan.set_edge(site, *edge))?;
+        let mut names = String::new();
+        for host in &hosts {
+            let name = host.name();
+            names +=
+                &format!("\n{} {name}\n{} {name}.example.org\n", host.address(), wan.public_address(host));
+        }
+        let secret = hosts[0].expect(&["secret", "generate"])?;
+        let machines =
+            hosts.into_iter().map(|host| Machine::start(fabric, host)).collect::<Result<Vec<_>>>()?;
+        for machine in &machines {
+            machine.run(PREPARE, &names)?.success("installing the program")?;
+            machine.run("umask 077; cat > /etc/weft.secret", &secret)?.success("copying the secret")?;
+        }
+        steps.iter().try_for_each(|step| step.follow(&machines))
+    })
+}
+
+#[test]
+fn two_clouds() -> Result<()> {
+    follow("## Two clouds", &[("paris", 3, Edge::OneToOne), ("tokyo", 3, Edge::OneToOne)])
+}
+
+#[test]
+fn an_office_behind_nat() -> Result<()> {
+    follow("## An office behind NAT", &[("paris", 1, Edge::Public), ("office", 2, Edge::Nat)])
+}
+
+#[test]
+fn a_hub_with_spokes() -> Result<()> {
+    follow(
+        "## A hub with spokes",
+        &[("hub", 2, Edge::Public), ("shop", 1, Edge::Nat), ("depot", 1, Edge::Nat)],
+    )
+}

@@ -1,0 +1,51 @@
+//! What routers say while a link is cut, and afterwards.
+
+use weft_tests::counters::Counters;
+use weft_tests::wan::{Place, Trouble};
+
+use super::*;
+
+fn names_only_the_link(lines: &[String], site: &str) -> bool {
+    matches!(lines, [line] if line.contains(&format!("the link to site {site} is down")) && !line.contains("remove"))
+}
+
+#[test]
+fn a_spoke_that_is_cut_off_is_one_problem_everywhere_and_leaves_no_trace() -> Result<()> {
+    scenario(|fabric| {
+        let (mut hosts, wan) = build(fabric, &[("hub", 1), ("west", 2), ("north", 2)])?;
+        let hub = targets(&wan, &hosts[..1]);
+        launch(&mut hosts[..1], 1, &[])?;
+        launch(&mut hosts[1..3], 1, &hub)?;
+        launch(&mut hosts[3..], 1, &hub)?;
+        settle(&mut hosts)?;
+        wan.disturb(Place::Site(2), Trouble::cut());
+        for host in &hosts[..3] {
+            wait_problems(host, |lines| names_only_the_link(lines, "north"))?;
+        }
+        ensure!(Counters::of(&hosts[0])?.sum("weft_site_reachable") == 1.0, "no alert would name it");
+        let refused = hosts[2].weft(&["peer", "remove", "north2"])?;
+        ensure!(refused.stderr.contains("the whole site north is cut off"), "{refused:?}");
+        wan.repair();
+        for host in &hosts {
+            wait_problems(host, <[String]>::is_empty)?;
+        }
+        let is_clean =
+            |status: &serde_json::Value| peer(status, "north1").is_some_and(|peer| peer["loss"] == 0.0);
+        hosts[0].wait_status("no loss is shown", 5 * SECOND, is_clean).map(drop)
+    })
+}
+
+#[test]
+fn a_link_that_is_cut_one_way_is_one_problem_also_after_a_restart_of_its_gateway() -> Result<()> {
+    scenario(|fabric| {
+        let (mut hosts, wan) = two_sites(fabric, SECRET, Sites { gateways: 1, ..sites(2) })?;
+        let _containers = attach_each(fabric, &hosts)?;
+        wan.disturb(Place::Towards(hosts[0].address()), Trouble::cut());
+        hosts[2].terminate()?;
+        hosts[2].launch(&["--site", "west", "--gateway"])?;
+        for (host, site) in hosts.iter().zip(["west", "west", "east", "east"]) {
+            wait_problems(host, |lines| names_only_the_link(lines, site))?;
+        }
+        Ok(())
+    })
+}
