@@ -22,10 +22,12 @@ const LOSSY: u16 = 10;
 const STEP: u16 = 5;
 /// How long a link must have been better before that is published.
 const PROBATION: Duration = Duration::from_secs(30);
+/// How long a link counts as new.
+const NEW_FOR: Duration = Duration::from_secs(20);
 /// A per cent of loss is as bad as this many milliseconds of round trip.
 const COST_OF_LOSS: u32 = 20;
 /// A link is inferior if it costs half as much again as the best one, and this many milliseconds on top.
-const MARGIN: u32 = 20;
+const MARGIN: u32 = 40;
 
 /// A figure that follows large changes of a measurement: upwards at once, and downwards when they have lasted.
 #[derive(Debug, Default)]
@@ -35,13 +37,13 @@ struct Steady {
 }
 
 impl Steady {
-    fn follow(&mut self, measured: u16, now: Instant) {
+    fn follow(&mut self, measured: u16, probation: Duration, now: Instant) {
         let is_far_above = |high: u16, low: u16| high.saturating_sub(low) >= STEP.max(low / 4);
         let lower_since = self.lower_since.take().unwrap_or(now);
         if is_far_above(measured, self.value) {
             self.value = measured;
         } else if is_far_above(self.value, measured) {
-            if now >= lower_since + PROBATION {
+            if now >= lower_since + probation {
                 self.value = measured;
             } else {
                 self.lower_since = Some(lower_since);
@@ -53,6 +55,7 @@ impl Steady {
 /// Makes the fact about one link from its measurements.
 #[derive(Debug, Default)]
 pub struct SteadyQuality {
+    first_measured: Option<Instant>,
     round_trip: Steady,
     loss: Steady,
 }
@@ -60,8 +63,11 @@ pub struct SteadyQuality {
 impl SteadyQuality {
     /// Takes a measurement, with the loss in per cent, and returns what is to be published.
     pub fn follow(&mut self, round_trip: Duration, loss: u8, now: Instant) -> LinkQuality {
-        self.round_trip.follow(u16::try_from(round_trip.as_millis()).unwrap_or(u16::MAX), now);
-        self.loss.follow(loss.into(), now);
+        // The first heartbeats wait for routers that are busy starting, so a new link may get faster at once.
+        let is_new = now < *self.first_measured.get_or_insert(now) + NEW_FOR;
+        let milliseconds = u16::try_from(round_trip.as_millis()).unwrap_or(u16::MAX);
+        self.round_trip.follow(milliseconds, if is_new { Duration::ZERO } else { PROBATION }, now);
+        self.loss.follow(loss.into(), PROBATION, now);
         if self.loss.value < LOSSY {
             self.loss = Steady::default();
         }
@@ -183,13 +189,14 @@ mod tests {
                 steady.follow(Duration::from_millis(round_trip), loss, start + Duration::from_secs(second));
             (quality.round_trip, quality.loss)
         };
-        assert_eq!(at(0, 100, 9), (100, 0));
-        assert_eq!(at(1, 120, 10), (100, 10));
-        assert_eq!(at(2, 300, 28), (300, 28));
-        assert_eq!(at(3, 100, 0), (300, 28));
-        assert_eq!(at(20, 100, 27), (300, 28));
-        assert_eq!(at(33, 100, 0), (100, 28));
-        assert_eq!(at(63, 100, 2), (100, 0));
+        assert_eq!(at(0, 700, 0), (700, 0));
+        assert_eq!(at(1, 100, 9), (100, 0));
+        assert_eq!(at(31, 120, 10), (100, 10));
+        assert_eq!(at(32, 300, 28), (300, 28));
+        assert_eq!(at(33, 100, 0), (300, 28));
+        assert_eq!(at(50, 100, 27), (300, 28));
+        assert_eq!(at(63, 100, 0), (100, 28));
+        assert_eq!(at(93, 100, 2), (100, 0));
     }
 
     #[test]

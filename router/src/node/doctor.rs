@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use weft_api::{DoctorLine, IpamState};
+use weft_api::{DoctorLine, IpamState, Owner};
 use weft_fastpath::Part;
 use weft_gossip::PeerName;
 
@@ -85,14 +85,7 @@ impl Node {
         match ipam.state {
             IpamState::Off => DoctorLine::fine("addresses", "address allocation is off (--range none)"),
             IpamState::Ready if self.addresses.allocator.as_ref().is_some_and(Allocator::is_exhausted) => {
-                DoctorLine::error(
-                    "addresses",
-                    format!(
-                        "every address of {} is in use: new containers get none",
-                        ipam.range.unwrap_or_default()
-                    ),
-                    "detach containers that are not needed, or launch all routers with a larger --range",
-                )
+                exhausted_line(&ipam.range.unwrap_or_default(), &ipam.owners)
             }
             IpamState::Ready if ipam.owners.is_empty() => {
                 let range = ipam.range.unwrap_or_default();
@@ -102,6 +95,11 @@ impl Node {
                 let text = format!("{} of the {} addresses of this host are in use", ipam.used, ipam.owned);
                 DoctorLine::fine("addresses", text)
             }
+            IpamState::Waiting if self.network.who_waits().is_some() => DoctorLine::error(
+                "addresses",
+                format!("no address can be given out yet: {reason}"),
+                "open the way to those that are waited for; everything then goes on by itself",
+            ),
             IpamState::Waiting => DoctorLine::error(
                 "addresses",
                 format!("no address can be given out yet: {reason}"),
@@ -144,4 +142,22 @@ impl Node {
         );
         DoctorLine::fine("encryption", text)
     }
+}
+
+/// Says why no host that answers has a free address.
+fn exhausted_line(range: &str, owners: &[Owner]) -> DoctorLine {
+    let silent: u64 = owners.iter().filter(|owner| !owner.reachable).map(|owner| owner.addresses).sum();
+    if silent > 0 {
+        let text = format!(
+            "new containers get no address: hosts that do not answer own {silent} of {range}, and all others are in use"
+        );
+        return DoctorLine::error(
+            "addresses",
+            text,
+            "see to these hosts; `weft status ipam` says how many each owns",
+        );
+    }
+    let text = format!("every address of {range} is in use: new containers get none");
+    let advice = "detach containers that are not needed, or launch all routers with a larger --range";
+    DoctorLine::error("addresses", text, advice)
 }

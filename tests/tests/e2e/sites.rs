@@ -75,7 +75,7 @@ fn wait_problems(host: &Host, wanted: impl Fn(&[String]) -> bool) -> Result<()> 
         let problems = status["problems"].as_array().into_iter().flatten();
         wanted(&problems.map(|line| format!("{} {}", line["message"], line["advice"])).collect::<Vec<_>>())
     };
-    host.wait_status("it says what is true", 30 * SECOND, holds).map(drop)
+    host.wait_status("it says what is true", 60 * SECOND, holds).map(drop)
 }
 
 /// How long a test lasts that `make e2e-internet` runs for much longer.

@@ -26,8 +26,9 @@ const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the request of a peer that does not vote keeps this peer trying.
 const FOREIGN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a ballot is announced without success before the proposer opens a higher one.
-const ANNOUNCEMENT_LIMIT: u32 = 3;
+/// How often a ballot is announced without success before the proposer opens a higher one. A ballot needs two round trips and
+/// four writes to disks, which take seconds between busy hosts.
+const ANNOUNCEMENT_LIMIT: u32 = 10;
 
 /// Most peers that may vote.
 const VOTER_LIMIT: usize = 4096;
@@ -249,9 +250,7 @@ impl Allocator {
             (self.election.next_attempt, self.election.gathering_until) = (None, None);
             return;
         }
-        if self.peers.unheard_since().is_some_and(|since| now < since + FIRST_MESSAGE_TIMEOUT) {
-            self.election.gathering_until = None;
-            self.election.next_attempt = Some(now + self.jitter(20, 100));
+        if self.greet_unheard(now) {
             return;
         }
         if self.is_attempt_due(now, 500, 1000) {
@@ -271,6 +270,20 @@ impl Allocator {
         {
             self.found_cluster(decree.charter, ring, now);
         }
+    }
+
+    /// Asks the new peers that have not said yet whether they have a ring. Returns false if there are none.
+    fn greet_unheard(&mut self, now: Instant) -> bool {
+        let new = self.peers.unheard().filter(|(_, since)| now < *since + FIRST_MESSAGE_TIMEOUT);
+        let new: Vec<PeerName> = new.map(|(peer, _)| peer).collect();
+        if new.is_empty() {
+            return false;
+        }
+        if self.is_attempt_due(now, 100, 300) {
+            new.into_iter().for_each(|peer| self.outbox.send(peer, Body::Hello { reply: true }));
+        }
+        self.election.gathering_until = None;
+        true
     }
 
     fn announce_vote(&mut self) {

@@ -64,10 +64,11 @@ impl Peers {
         self.reachable_since.get(&peer).copied()
     }
 
-    /// When the newest of those peers became reachable that have not said anything yet.
-    pub(super) fn unheard_since(&self) -> Option<Instant> {
-        let is_heard = |peer| self.headers.contains_key(peer) || self.other_ranges.contains_key(peer);
-        self.reachable_since.iter().filter(|(peer, _)| !is_heard(*peer)).map(|(_, since)| *since).max()
+    /// The reachable peers that have not said anything yet, and since when each is reachable.
+    pub(super) fn unheard(&self) -> impl Iterator<Item = (PeerName, Instant)> {
+        let reachable = self.reachable_since.iter().map(|(peer, since)| (*peer, *since));
+        reachable
+            .filter(|(peer, _)| !self.headers.contains_key(peer) && !self.other_ranges.contains_key(peer))
     }
 
     /// All reachable peers.

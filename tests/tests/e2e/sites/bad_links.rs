@@ -99,7 +99,7 @@ fn a_gateway_that_has_become_slow_is_avoided() -> Result<()> {
     is_avoided(
         Place::Uplink,
         Trouble { delay: 100 * MILLISECOND, ..Trouble::default() },
-        20 * SECOND,
+        45 * SECOND,
         "much slower",
     )
 }
