@@ -21,7 +21,7 @@
 //! io                              netlink, ioctl and /proc/sys: read, change, attach, watch
 //! ```
 //!
-//! The nftables tables of `filter`, `direct`, `policy` and `isolation` are written by the crate `weft-nftables`.
+//! The nftables tables of `filter`, `direct`, `host_rules` and `isolation` are written by the crate `weft-nftables`.
 
 pub mod actual;
 pub mod blocking;
@@ -32,6 +32,7 @@ pub mod direct;
 pub mod error;
 pub mod filter;
 pub mod forwarding;
+pub mod host_rules;
 mod io;
 pub mod isolation;
 pub mod link;
@@ -40,7 +41,6 @@ pub mod names;
 pub mod nat;
 mod other_interfaces;
 pub mod plan;
-pub mod policy;
 pub mod problem;
 pub mod remote;
 mod shares;
@@ -58,6 +58,7 @@ pub use direct::{Card, Direct};
 pub use error::Error;
 pub use filter::{Filter, FilterChange, FilterState, plan_filter};
 pub use forwarding::{Entry, Forwarding, UplinkPort};
+pub use host_rules::{HostRules, LocalPorts, Lock, Masquerade};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
     ForwardReport, Monitor, News, OtherFirewalls, ProbeEvent, ProbeSocket, Report, Surroundings, Survey,
@@ -68,7 +69,6 @@ pub use mac::MacAddr;
 pub use names::{BridgeName, PortId};
 pub use other_interfaces::{BridgePort, OtherInterface, OtherInterfaces};
 pub use plan::{missing, obstacles, plan};
-pub use policy::{LocalPorts, Lock, Masquerade, Policy};
 pub use problem::{Part, Problem, Problems};
 pub use remote::{Hop, Remote, RemoteId, Uplink};
 pub use shares::Shares;

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use crate::desired::Desired;
+use crate::host_rules::HostRules;
 use crate::names::BridgeName;
-use crate::policy::Policy;
 use crate::problem::Problem;
 
 pub(crate) mod room;
@@ -34,15 +34,15 @@ pub struct Needs {
 
 impl Needs {
     /// Returns what these links and rules need in order to work.
-    pub fn of(links: &Desired, policy: &Policy) -> Self {
+    pub fn of(links: &Desired, rules: &HostRules) -> Self {
         Self {
             bridge: links.bridge.clone(),
             ranges: links.ranges.clone(),
             addresses: links.addresses.clone(),
             answers_without_route: links.answers_without_route(),
-            forwards: policy.nat.publishes()
-                || policy.masquerade.as_ref().is_some_and(|masquerade| masquerade.outward),
-            forwards6: policy.masquerade6.as_ref().is_some_and(|masquerade| masquerade.outward),
+            forwards: rules.nat.publishes()
+                || rules.masquerade.as_ref().is_some_and(|masquerade| masquerade.outward),
+            forwards6: rules.masquerade6.as_ref().is_some_and(|masquerade| masquerade.outward),
         }
     }
 

@@ -7,11 +7,11 @@
 use weft_nftables::{Family, Place, Table, TableChange};
 
 use crate::filter::{self, Filter};
+use crate::host_rules::{self, HostRules};
 use crate::isolation::{Isolation, Which};
 use crate::names::BridgeName;
 use crate::nat;
 use crate::other_interfaces;
-use crate::policy::{self, Policy};
 use crate::problem::Part;
 use crate::shares::{self, Shares};
 
@@ -34,30 +34,30 @@ pub struct OwnTable<'a> {
 pub fn tables<'a>(
     bridge: &'a BridgeName,
     filter: Option<&'a Filter>,
-    policy: &'a Policy,
+    rules: &'a HostRules,
     isolation: &'a Isolation,
     shares: Option<Shares>,
 ) -> Vec<OwnTable<'a>> {
-    let others = move |found: Option<&Table>| other_interfaces::plan(filter, &policy.other_entrances, found);
+    let others = move |found: Option<&Table>| other_interfaces::plan(filter, &rules.other_entrances, found);
     vec![
         table(Part::SourceFilter, filter::place(bridge), move |found| filter::plan_table(filter, found)),
         table(Part::Policies, Which::Packets.place(bridge), |found| isolation.plan(Which::Packets, found)),
         table(Part::Policies, Which::Frames.place(bridge), |found| isolation.plan(Which::Frames, found)),
-        table(Part::Translation, policy::masquerade_place(bridge), |found| {
-            policy.plan_masquerade(bridge, found)
+        table(Part::Translation, host_rules::masquerade_place(bridge), |found| {
+            rules.plan_masquerade(bridge, found)
         }),
-        table(Part::Translation, policy::masquerade6_place(bridge), |found| {
-            policy.plan_masquerade6(bridge, found)
+        table(Part::Translation, host_rules::masquerade6_place(bridge), |found| {
+            rules.plan_masquerade6(bridge, found)
         }),
         OwnTable {
-            only_beside_nat: policy.masquerade.is_none() && !policy.nat.publishes(),
-            ..table(Part::HostPorts, nat::place(bridge), |found| policy.nat.plan(found))
+            only_beside_nat: rules.masquerade.is_none() && !rules.nat.publishes(),
+            ..table(Part::HostPorts, nat::place(bridge), |found| rules.nat.plan(found))
         },
-        table(Part::PortRules, policy::ports_place(bridge), |found| policy.plan_ports(bridge, found)),
+        table(Part::PortRules, host_rules::ports_place(bridge), |found| rules.plan_ports(bridge, found)),
         table(Part::PortRules, other_interfaces::place(Family::Bridge, bridge), others),
         table(Part::PortRules, other_interfaces::place(Family::Inet, bridge), others),
         table(Part::Shares, shares::place(bridge), move |found| {
-            shares::plan(shares, bridge, &policy.other_addresses, found)
+            shares::plan(shares, bridge, &rules.other_addresses, found)
         }),
     ]
 }

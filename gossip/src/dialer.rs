@@ -266,7 +266,7 @@ impl Dialer {
         }
     }
 
-    /// Which of the valid secrets a dial uses: so many after the first.
+    /// Which of the valid secrets a dial uses: this many after the first.
     pub(crate) fn secret_turn(&self, key: &Key) -> usize {
         self.candidates.get(key).map_or(0, |candidate| candidate.wrong_secrets)
     }

@@ -165,7 +165,7 @@ impl Psk {
         self.0.len() > 1
     }
 
-    /// The same keys, but the one in use is so many places further on.
+    /// The same keys, but the one in use is this many places further on.
     pub(crate) fn turned(&self, turn: usize) -> Self {
         let mut keys = self.0.clone();
         keys.rotate_left(turn % self.0.len().max(1));

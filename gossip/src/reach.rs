@@ -22,9 +22,9 @@ const FIRST_WAIT: Duration = Duration::from_secs(1);
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 /// A peer that answered is asked again this soon if it did not answer the last question, and after its first answer.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
-/// So many questions without an answer mean that it is gone.
+/// After this many unanswered questions, the peer counts as gone.
 const UNANSWERED_LIMIT: u32 = 3;
-/// When so many questions were not answered, a gateway lists the peer.
+/// When this many questions were not answered, a gateway lists the peer.
 pub(crate) const SILENT_AFTER: u32 = 1;
 
 #[derive(Debug)]

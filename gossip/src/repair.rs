@@ -21,7 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_secs(1);
 /// A peer that sends nothing of what it was asked for within this time is left alone.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// So many peers can wait to be compared with; of more, the latest.
+/// This many peers can wait to be compared with; of more, the latest.
 const PREFERRED: usize = 4;
 /// Records asked for at once: about 30 ms of verifying signatures.
 pub(crate) const BATCH: usize = 256;

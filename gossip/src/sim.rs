@@ -119,7 +119,7 @@ impl Sim {
         self.latency = latency;
     }
 
-    /// Moves the sites apart: so much more time for each message between them, and this share of packets lost.
+    /// Moves the sites apart: this much more time for each message between them, and this share of packets lost.
     pub fn set_distance(&mut self, time: Duration, loss: f64) {
         self.distance = (time, loss);
     }

@@ -75,11 +75,11 @@ struct Here {
     direct: Option<Result<Card, String>>,
 }
 
-/// The ways that probes take.
+/// What carries a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum ProbeCarrier {
     /// VXLAN.
-    Tunnel,
+    Vxlan,
     /// The network itself.
     Direct,
 }
@@ -94,7 +94,7 @@ pub enum Output {
         /// How large it has to be.
         size: Size,
         /// Which way it has to take.
-        way: Way,
+        way: ProbeCarrier,
     },
     /// Tell the data half.
     Data(Command),
@@ -216,12 +216,12 @@ impl Carriers {
     }
 
     /// The kernel of the peer with this VXLAN device has answered a probe that took this way.
-    pub fn handle_answer(&mut self, device: MacAddr, way: Way, now: Instant) {
+    pub fn handle_answer(&mut self, device: MacAddr, way: ProbeCarrier, now: Instant) {
         let Some(name) = self.devices.get(&device).copied() else { return };
         let Some(peer) = self.peers.get_mut(&name) else { return };
         let probe = match way {
-            Way::Tunnel => &mut peer.probe,
-            Way::Direct => &mut peer.direct_probe,
+            ProbeCarrier::Vxlan => &mut peer.probe,
+            ProbeCarrier::Direct => &mut peer.direct_probe,
         };
         if let Some(probe) = probe {
             probe.handle_answer(now);
@@ -288,7 +288,9 @@ impl Carriers {
         for name in self.alarms.due(now + probe::EARLY) {
             let Some(peer) = self.peers.get_mut(&name) else { continue };
             peer.hears_probes = peer.heard_at.is_some_and(|at| now < at + HEARD_LATELY);
-            for (way, probe) in [(Way::Tunnel, &mut peer.probe), (Way::Direct, &mut peer.direct_probe)] {
+            for (way, probe) in
+                [(ProbeCarrier::Vxlan, &mut peer.probe), (ProbeCarrier::Direct, &mut peer.direct_probe)]
+            {
                 let Some(probe) = probe else { continue };
                 probe.advance(now);
                 if let Some(size) = probe.handle_timeout(interval, now) {

@@ -173,11 +173,11 @@ impl Dataplane {
         vnet: Option<VnetHeader>,
         now: Instant,
     ) -> Result<(), DropReason> {
-        let Some(way) = self.sessions.way_to_other_site(peer) else {
+        let Some(distance) = self.sessions.distance(peer) else {
             return self.sessions.send(peer, frame, vnet, now);
         };
         let mut sent = Ok(());
-        prepare(frame, vnet, way, &mut self.scratch, &mut |frame, vnet| {
+        prepare(frame, vnet, distance, &mut self.scratch, &mut |frame, vnet| {
             sent = sent.and(self.sessions.send(peer, frame, vnet, now));
         });
         sent
@@ -265,7 +265,7 @@ impl Dataplane {
         now: Instant,
     ) -> usize {
         self.counters.datagrams += 1;
-        let back = relayed.map_or(Path::DIRECT, |header| header.path.reversed());
+        let back = relayed.map_or(Path::STRAIGHT, |header| header.path.reversed());
         let relays = relayed.map_or(0, RelayHeader::length);
         let taken = match Kind::of(&datagram[relays..]) {
             Ok(Kind::Data) => {

@@ -10,7 +10,7 @@
 //! | `Containers` | the containers of this host: attached, detached, and in step with the kernel |
 //! | `Addresses` | what the allocator was asked for, and why |
 //! | `names::Directory` | the names of all containers |
-//! | `Traffic` | network policies: which connections are allowed |
+//! | `PolicyKeeper` | network policies: which connections are allowed |
 //! | `Wishes` | what the kernel must look like, and which calls wait for that |
 //! | `Durability` | what waits until the state is on disk |
 
@@ -30,9 +30,9 @@ mod network;
 mod output;
 mod parts;
 mod ping;
+mod policies;
 mod state;
 mod status;
-mod traffic;
 mod votes;
 mod wishes;
 
@@ -53,7 +53,7 @@ pub use state::State;
 pub(crate) use status::{SPLIT_ADVICE, without_secret};
 pub use wishes::{Outcome, Wish};
 
-use crate::carrier::{Carriers, Way};
+use crate::carrier::{Carriers, ProbeCarrier};
 use crate::dataplane::{Counters, Event};
 use crate::ipam::Allocator;
 use crate::sleeve::handshake::{HandshakeConfig, Handshakes};
@@ -65,7 +65,7 @@ use durability::Durability;
 use lookup::Lookups;
 use network::Network;
 use ping::Pings;
-use traffic::Traffic;
+use policies::PolicyKeeper;
 use votes::Votes;
 use wishes::Wishes;
 
@@ -90,7 +90,7 @@ pub struct Node {
     addresses: Addresses,
     containers: Containers,
     names: names::Directory,
-    traffic: Traffic,
+    policies: PolicyKeeper,
     wishes: Wishes,
     durability: Durability<Deferred>,
     lookups: Lookups,
@@ -160,7 +160,7 @@ impl Node {
             containers: Containers::new(shared(), journal, state.exposed, state.cni, now),
             names: names::Directory::new(shared()),
             settings,
-            traffic: Traffic::new(config.seed),
+            policies: PolicyKeeper::new(config.seed),
             durability: Durability::default(),
             lookups: Lookups::default(),
             votes: Votes::default(),
@@ -232,14 +232,14 @@ impl Node {
     /// Handles the answer to a probe of ours, or a probe of a peer.
     pub fn handle_probe(&mut self, probe: ProbeEvent, now: Instant) {
         match probe {
-            ProbeEvent::Answer(mac) => self.probe_answered(mac, Way::Tunnel, now),
-            ProbeEvent::Returned(mac) => self.probe_answered(mac, Way::Direct, now),
+            ProbeEvent::Answer(mac) => self.probe_answered(mac, ProbeCarrier::Vxlan, now),
+            ProbeEvent::Returned(mac) => self.probe_answered(mac, ProbeCarrier::Direct, now),
             ProbeEvent::Request(mac) => self.network.carriers.handle_heard(mac, now),
         }
         self.settle(now);
     }
 
-    fn probe_answered(&mut self, device: MacAddr, way: Way, now: Instant) {
+    fn probe_answered(&mut self, device: MacAddr, way: ProbeCarrier, now: Instant) {
         self.network.carriers.handle_answer(device, way, now);
         let answers = self.pings.probe_answered(device, &self.network, now);
         self.reply_all(answers, now);
@@ -255,7 +255,7 @@ impl Node {
                 }
                 self.containers.attached(call, result);
             }
-            KernelReport::Dropped(more) => self.traffic.count_dropped(more),
+            KernelReport::Dropped(more) => self.policies.count_dropped(more),
             KernelReport::Learned { mac, there } => self.network.learned(mac, there, now),
         }
         self.settle(now);
@@ -282,7 +282,7 @@ impl Node {
         }
         self.handle_other_interfaces(&outcome.others);
         let links = outcome.links.take();
-        for (call, answer) in self.wishes.applied(outcome, || self.traffic.caveats()) {
+        for (call, answer) in self.wishes.applied(outcome, || self.policies.caveats()) {
             match answer {
                 // A refusal does not wait for the disk, which may be its reason.
                 Err(_) if self.durability.is_failing() => self.outputs.push_back(Output::Reply(call, answer)),
@@ -297,7 +297,7 @@ impl Node {
 
     /// Handles the interfaces that containers have besides ours. Policies are not in force until they hold there, too.
     pub fn handle_other_interfaces(&mut self, others: &OtherInterfaces) {
-        if self.traffic.set_others(others) {
+        if self.policies.set_others(others) {
             self.wishes.postpone_policies();
         }
     }
@@ -345,7 +345,7 @@ impl Node {
         self.network.handle_timeout(now);
         self.addresses.handle_timeout(now);
         self.containers.handle_timeout(now);
-        self.traffic.handle_timeout(now);
+        self.policies.handle_timeout(now);
         for found in self.lookups.expired(now) {
             self.found(found, now);
         }
@@ -362,7 +362,7 @@ impl Node {
             self.network.poll_timeout(),
             self.addresses.poll_timeout(),
             self.containers.poll_timeout(),
-            self.traffic.poll_timeout(),
+            self.policies.poll_timeout(),
             self.durability.poll_timeout(),
             self.lookups.poll_timeout(),
             self.votes.poll_timeout(),
@@ -416,7 +416,7 @@ impl Node {
     /// # Errors
     /// When the bytes are no policies.
     pub fn load_policies(&mut self, bytes: &[u8], now: Instant) -> Result<(), serde_json::Error> {
-        self.traffic.load(bytes, now)?;
+        self.policies.load(bytes, now)?;
         self.wishes.change_host();
         self.settle(now);
         Ok(())
@@ -426,13 +426,13 @@ impl Node {
     pub fn started_without(&mut self, files: Vec<PathBuf>, policies: Option<PathBuf>) {
         self.left_out = files;
         if let Some(file) = policies {
-            self.traffic.leave_out(file);
+            self.policies.leave_out(file);
         }
     }
 
     /// Returns the network policies for the next start, if they have changed since the last call.
     pub fn changed_policies(&mut self) -> Option<Vec<u8>> {
-        self.traffic.save()
+        self.policies.save()
     }
 
     /// Returns what the kernel must have at start, for this host and for every peer. This replaces the wishes so far: those from
@@ -453,8 +453,8 @@ impl Node {
     pub fn desired_host(&self) -> DesiredHost {
         DesiredHost {
             links: self.containers.desired_links(),
-            policy: self.containers.firewall(self.traffic.other_interfaces()),
-            isolation: self.traffic.isolation(),
+            rules: self.containers.firewall(self.policies.other_interfaces()),
+            isolation: self.policies.isolation(),
         }
     }
 }

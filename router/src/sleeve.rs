@@ -44,7 +44,7 @@ pub use echo::Arrival;
 pub use refusal::Refusal;
 
 use crate::switch::{
-    distance::Way,
+    distance::Distance,
     offload::{VNET_HEADER, VnetHeader},
     verdict::DropReason,
 };
@@ -54,7 +54,7 @@ use keys::{KeyLimits, Keys, SessionKeys};
 use pack::{Outbox, Packer, send_alone};
 use packet::Header;
 use path::{Path, PathState};
-use paths::{MeasuredPath, Paths};
+use paths::{MeasuredPath, MeasuredPaths};
 use piece::{Control, FrameHead, Part, Piece};
 use route::{Addresses, Route, udp_overhead};
 use seal::Cipher;
@@ -98,7 +98,7 @@ pub struct Session {
     peer: PeerName,
     other_site: bool,
     keys: Keys,
-    paths: Paths,
+    paths: MeasuredPaths,
     packer: Packer,
     joiner: Joiner,
     /// The number of the last frame that was cut.
@@ -120,7 +120,7 @@ impl Session {
             peer,
             other_site: false,
             keys: Keys::new(limits),
-            paths: Paths::new(peer, epoch),
+            paths: MeasuredPaths::new(peer, epoch),
             packer: Packer::default(),
             joiner: Joiner::default(),
             frame_id: 0,
@@ -166,11 +166,11 @@ impl Session {
     }
 
     /// The way to another site. `None` within a site, and while it is unknown.
-    pub fn way_to_other_site(&mut self) -> Option<Way> {
+    pub fn distance(&mut self) -> Option<Distance> {
         let path = self.paths.in_use().filter(|path| path.mtu.is_settled())?;
         let room = path.mtu.room(path.mtu.usable()).saturating_sub(WHOLE_HEAD);
         let is_long = path.live.rtt().is_some_and(|rtt| rtt >= LONG_WAY);
-        self.leads_to_other_site().then_some(Way { room, is_long })
+        self.leads_to_other_site().then_some(Distance { room, is_long })
     }
 
     /// Some peer has another address. Returns whether that matters to this session.
@@ -342,7 +342,7 @@ impl Session {
     /// in this direction, which says nothing about the direction that was asked about. But a link between sites is judged by its
     /// answers, so they take no other way.
     fn answer(&mut self, answer: Control, arrival: &Arrival, out: &mut Outbox, now: Instant) {
-        let is_site_link = self.other_site && arrival.back.is_direct();
+        let is_site_link = self.other_site && arrival.back.is_straight();
         let used = self.paths.in_use().filter(|path| path.route.is_some() && !is_site_link);
         let used = used.map(|path| (path.path, path.mtu.room(path.mtu.usable())));
         if used.is_none_or(|(path, _)| path != arrival.back) {

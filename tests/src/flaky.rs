@@ -32,7 +32,7 @@ impl Flaky {
         Ok(Self { library })
     }
 
-    /// Makes one netlink call in so many fail, in later launches on a host.
+    /// Makes one netlink call in this many fail, in later launches on a host.
     pub fn afflict(&self, host: &mut Host, one_in: u32, seed: u64) {
         let tally = tally(host);
         let words = [

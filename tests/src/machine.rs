@@ -36,7 +36,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Makes so many machines, `host1` and so on, with the addresses 192.0.2.1 and so on.
+    /// Makes this many machines, `host1` and so on, with the addresses 192.0.2.1 and so on.
     ///
     /// # Errors
     /// When the kernel refuses something.

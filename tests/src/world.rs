@@ -67,7 +67,7 @@ const JOURNAL_LINES: usize = 60;
 /// The IP and UDP headers of a datagram, in bytes.
 const UDP_IPV4: usize = 28;
 const UDP_IPV6: usize = 48;
-/// A dial that gets no answer is repeated after this time, and given up after so many attempts.
+/// A dial that gets no answer is repeated after this time, and given up after this many attempts.
 const DIAL_PAUSE: Duration = Duration::from_secs(1);
 const DIAL_ATTEMPTS: u32 = 4;
 /// The port from which everybody dials.

@@ -2,7 +2,7 @@
 //!
 //! | variable | what it does |
 //! |---|---|
-//! | `WEFT_SEEDS=10000` | runs so many seeds of each kind of world |
+//! | `WEFT_SEEDS=10000` | runs this many seeds of each kind of world |
 //! | `WEFT_FIRST=500` | begins with this seed |
 //! | `WEFT_SEED=7` | runs only this seed, and prints everything that happens |
 
@@ -29,7 +29,7 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// The seeds to run: those that were asked for, or so many.
+/// The seeds to run: those that were asked for, or this many.
 fn seeds(count: u64) -> impl Iterator<Item = u64> {
     let alone = number("WEFT_SEED");
     let first = alone.or(number("WEFT_FIRST")).unwrap_or(0);

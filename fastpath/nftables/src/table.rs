@@ -280,9 +280,9 @@ impl Expression {
 /// How often packets may come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Limit {
-    /// So many packets ...
+    /// This many packets ...
     pub packets: u64,
-    /// ... in so many seconds.
+    /// ... in this many seconds.
     pub seconds: u64,
     /// How many may come at once after a pause.
     pub burst: u32,
@@ -403,7 +403,7 @@ impl Set {
         Self { flags: NFT_SET_INTERVAL, ..Self::new(Key::Port, ranges.iter().flat_map(ends).collect()) }
     }
 
-    /// A set to which rules add elements. The kernel removes each after so many seconds.
+    /// A set to which rules add elements. The kernel removes each after this many seconds.
     pub fn dynamic(key: Key, timeout: u64, size: u32) -> Self {
         Self { key, flags: Self::DYNAMIC, timeout, size, elements: BTreeSet::new() }
     }

@@ -9,9 +9,9 @@ use weft_nftables::{Connection, OwnTransactions, Place, Table, TableChange, Tabl
 
 use super::{Teardown, settings};
 use crate::error::Error;
+use crate::host_rules::HostRules;
 use crate::isolation::Isolation;
 use crate::names::BridgeName;
-use crate::policy::Policy;
 use crate::problem::Part;
 use crate::shares::Shares;
 use crate::tables::{OwnTable, tables};
@@ -35,7 +35,7 @@ pub struct Firewall {
 impl Firewall {
     pub(super) fn open(bridge: BridgeName) -> Self {
         let own = OwnTransactions::default();
-        let connections = tables(&bridge, None, &Policy::default(), &Isolation::default(), None)
+        let connections = tables(&bridge, None, &HostRules::default(), &Isolation::default(), None)
             .into_iter()
             .map(|table| (table.part, Connection::open(table.place).sharing(&own)))
             .collect();
@@ -129,7 +129,7 @@ impl Firewall {
                 Err(error) => done.errors.push(error.into()),
             }
         }
-        let report = self.forward.converge(&Policy::default()).await;
+        let report = self.forward.converge(&HostRules::default()).await;
         for change in report.changes {
             done.removed.push(format!("rule in the FORWARD chain of {}", change.backend()));
         }

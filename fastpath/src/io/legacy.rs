@@ -11,8 +11,8 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::error::Error;
+use crate::host_rules::{Accept, ForwardChain, ForwardChange, Found, Locator};
 use crate::names::BridgeName;
-use crate::policy::{Accept, ForwardChain, ForwardChange, Found, Locator};
 
 /// The legacy tables of one protocol.
 pub(super) struct Tables {

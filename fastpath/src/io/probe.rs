@@ -22,7 +22,7 @@
 //! Each has other UDP ports. So a network that lets only some ports through is not taken for one that passes everything.
 //!
 //! All are sent and received on the bridge. Local ports may not send from or to the address of a VXLAN device (see
-//! `policy`), so no container can forge an answer.
+//! `host_rules`), so no container can forge an answer.
 
 use std::io;
 use std::net::Ipv4Addr;

@@ -1,7 +1,7 @@
 //! The chains that judge the connections of containers.
 //!
 //! Containers with the same policies share their chains, so there are as many as there are different sets of policies on this
-//! host. Each set of policies needs one for every direction, address family and [`Way`], because a rule finds the two ends of a
+//! host. Each set of policies needs one for every direction, address family and [`PacketDirection`], because a rule finds the two ends of a
 //! connection at other places in each of them:
 //!
 //! ```text
@@ -44,7 +44,7 @@ pub(super) enum Ip {
 
 /// Which way a packet goes on its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Way {
+pub(super) enum PacketDirection {
     /// To the server.
     To,
     /// Back to the client.
@@ -81,8 +81,8 @@ impl Ip {
     }
 
     /// Takes the address of one end from a packet that goes this way.
-    pub(super) fn address(self, end: End, way: Way) -> Expression {
-        let source = (end == End::Client) == (way == Way::To);
+    pub(super) fn address(self, end: End, way: PacketDirection) -> Expression {
+        let source = (end == End::Client) == (way == PacketDirection::To);
         let (offset, length) = match (self, source) {
             (Self::V4, true) => (12, 4),
             (Self::V4, false) => (16, 4),
@@ -108,7 +108,7 @@ impl Ip {
 
     /// The rule by which a container always reaches itself.
     fn itself(self) -> Rule {
-        let source = self.address(End::Client, Way::To);
+        let source = self.address(End::Client, PacketDirection::To);
         let expressions =
             vec![source, self.with_destination(), Expression::In(self.itself_set()), Expression::Return];
         Rule { expressions, comment: "itself".to_owned() }
@@ -120,7 +120,7 @@ impl Ip {
     }
 }
 
-impl Way {
+impl PacketDirection {
     pub(super) const ALL: [Self; 2] = [Self::To, Self::Back];
 
     pub(super) fn word(self) -> &'static str {
@@ -268,7 +268,7 @@ impl<'a> Chains<'a> {
         &mut self,
         policy: &Policy,
         direction: Direction,
-        (ip, way): (Ip, Way),
+        (ip, way): (Ip, PacketDirection),
         pass: &Expression,
     ) -> Vec<Rule> {
         let mut rules = Vec::new();
@@ -297,8 +297,8 @@ impl<'a> Chains<'a> {
     }
 
     /// Adds a chain for each family and way, and returns the name that they have in common.
-    fn chain(&mut self, name: &str, rules: impl Fn(&mut Self, Ip, Way) -> Vec<Rule>) -> String {
-        let kinds = || Ip::ALL.into_iter().flat_map(|ip| Way::ALL.map(|way| (ip, way)));
+    fn chain(&mut self, name: &str, rules: impl Fn(&mut Self, Ip, PacketDirection) -> Vec<Rule>) -> String {
+        let kinds = || Ip::ALL.into_iter().flat_map(|ip| PacketDirection::ALL.map(|way| (ip, way)));
         // Without the family in each rule, `nft` would list addresses in a form that it cannot read again.
         let with_family =
             |ip, rule: Rule| Rule { expressions: [is_family(ip), rule.expressions].concat(), ..rule };
@@ -330,7 +330,7 @@ fn word(direction: Direction) -> &'static str {
 }
 
 /// The name of a chain for packets of one family that go one way.
-pub(super) fn full_name(name: &str, ip: Ip, way: Way) -> String {
+pub(super) fn full_name(name: &str, ip: Ip, way: PacketDirection) -> String {
     format!("{name}-{}-{}", ip.number(), way.word())
 }
 

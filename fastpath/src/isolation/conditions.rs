@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use weft_nftables::{Element, Expression, Header, Meta, Set};
 use weft_policy::{Block, Direction, Policies, PortSet, Rule, ranges};
 
-use super::chains::{End, Ip, Way, hash};
+use super::chains::{End, Ip, PacketDirection, hash};
 
 /// Writes conditions, and collects the sets that they use.
 pub(super) struct Conditions<'a> {
@@ -25,7 +25,13 @@ impl<'a> Conditions<'a> {
     }
 
     /// The conditions of a rule for packets of one family that go one way: it fits when one of these lists holds.
-    pub(super) fn of(&mut self, rule: &Rule, direction: Direction, ip: Ip, way: Way) -> Vec<Vec<Expression>> {
+    pub(super) fn of(
+        &mut self,
+        rule: &Rule,
+        direction: Direction,
+        ip: Ip,
+        way: PacketDirection,
+    ) -> Vec<Vec<Expression>> {
         let other = match direction {
             Direction::Ingress => End::Client,
             Direction::Egress => End::Server,
@@ -79,7 +85,7 @@ impl<'a> Conditions<'a> {
     }
 
     /// Holds for these ports of the server.
-    fn ports(&mut self, ports: &PortSet, ip: Ip, way: Way) -> Option<Vec<Expression>> {
+    fn ports(&mut self, ports: &PortSet, ip: Ip, way: PacketDirection) -> Option<Vec<Expression>> {
         let mut conditions = Vec::new();
         if let Some(at) = ports.at {
             conditions.extend([ip.address(End::Server, way), Expression::In(self.groups(&[at], ip)?)]);
@@ -103,7 +109,7 @@ impl<'a> Conditions<'a> {
 }
 
 /// Takes the port of one end from a packet that goes this way.
-pub(super) fn port(end: End, way: Way) -> Expression {
-    let source = (end == End::Client) == (way == Way::To);
+pub(super) fn port(end: End, way: PacketDirection) -> Expression {
+    let source = (end == End::Client) == (way == PacketDirection::To);
     Expression::Payload { header: Header::Transport, offset: if source { 0 } else { 2 }, length: 2 }
 }

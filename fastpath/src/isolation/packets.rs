@@ -63,7 +63,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_nftables::{Base, Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table, Tracked, state};
 
 use super::Isolated;
-use super::chains::{Chains, End, Ip, Way, full_name};
+use super::chains::{Chains, End, Ip, PacketDirection, full_name};
 use super::conditions::port;
 use crate::names::BridgeName;
 
@@ -106,7 +106,7 @@ pub(super) fn table(
     let mut add = |name: &str, rules| chains.insert(name.to_owned(), Chain { base: None, rules });
     add(JUDGE, judge());
     let mut doubt = Vec::new();
-    for way in Way::ALL {
+    for way in PacketDirection::ALL {
         add(&ends(way), [look_up(End::Client, way), look_up(End::Server, way)].concat());
         let servers = Ip::ALL.map(|ip| {
             let guarded = isolated.iter().filter(|one| one.ingress.is_some() && one.egress.is_some());
@@ -129,7 +129,7 @@ pub(super) fn table(
     for ip in Ip::ALL {
         add(&errors_name(ip), errors(ip));
         sets.insert(errors_name(ip), Set::dynamic(ip.pair(), 1, ERRORS));
-        for way in Way::ALL {
+        for way in PacketDirection::ALL {
             for (end, name) in [(End::Client, "egress"), (End::Server, "ingress")] {
                 sets.insert(full_name(name, ip, way), map(isolated, end, ip, way));
             }
@@ -203,7 +203,7 @@ fn interfaces(condition: &Expression) -> Vec<Expression> {
 }
 
 /// From each address of a container to its chain.
-fn map(isolated: &[Isolated<'_>], end: End, ip: Ip, way: Way) -> Set {
+fn map(isolated: &[Isolated<'_>], end: End, ip: Ip, way: PacketDirection) -> Set {
     let chains = isolated.iter().filter_map(|one| {
         let chain = if end == End::Client { &one.egress } else { &one.ingress };
         Some((one, full_name(chain.as_ref()?, ip, way)))
@@ -263,15 +263,18 @@ fn judge() -> Vec<Rule> {
         error(ICMP, Ip::V4),
         error(ICMPV6, Ip::V6),
         rule("an older connection", [is_state(state::NEW), is_protocol(TCP), no_beginning, label()].concat()),
-        rule("an older flow", [is_state(state::NEW), young, ports_are_reversed(Way::To), label()].concat()),
+        rule(
+            "an older flow",
+            [is_state(state::NEW), young, ports_are_reversed(PacketDirection::To), label()].concat(),
+        ),
         rule("either end may have begun", [labelled, goto(DOUBT)].concat()),
-        rule("an answer", [answer, goto(&ends(Way::Back))].concat()),
-        rule("to the server", goto(&ends(Way::To))),
+        rule("an answer", [answer, goto(&ends(PacketDirection::Back))].concat()),
+        rule("to the server", goto(&ends(PacketDirection::To))),
     ]
 }
 
 /// Holds if the supposed client has the port of a server, and the supposed server that of a client.
-fn ports_are_reversed(way: Way) -> Vec<Expression> {
+fn ports_are_reversed(way: PacketDirection) -> Vec<Expression> {
     let [below, first] = [CLIENT_PORTS - 1, CLIENT_PORTS].map(|port| port.to_be_bytes().to_vec());
     vec![
         port(End::Client, way),
@@ -282,7 +285,7 @@ fn ports_are_reversed(way: Way) -> Vec<Expression> {
 }
 
 /// Does not judge a container as a client if it looks like the server, and policies judge it as one (it is in the set).
-fn is_server(ip: Ip, way: Way, set: String) -> Rule {
+fn is_server(ip: Ip, way: PacketDirection, set: String) -> Rule {
     let guarded = vec![ip.address(End::Client, way), Expression::In(set), Expression::Return];
     rule("it is the server", [is_family(ip), ports_are_reversed(way), guarded].concat())
 }
@@ -298,7 +301,7 @@ fn errors(ip: Ip) -> Vec<Rule> {
     // The type and the code of "too big" (RFC 792, RFC 4443).
     let too_big = if ip == Ip::V4 { vec![3, 4] } else { vec![2, 0] };
     let sender = vec![
-        ip.address(End::Client, Way::To),
+        ip.address(End::Client, PacketDirection::To),
         ip.with_destination(),
         Expression::In(errors_name(ip)),
         Expression::Accept,
@@ -322,18 +325,18 @@ fn errors(ip: Ip) -> Vec<Rule> {
         other_end(false),
         other_end(true),
         rule("from the other end", [is_family(ip), sender].concat()),
-        rule("from somebody else", vec![Expression::Jump(ends(Way::To))]),
+        rule("from somebody else", vec![Expression::Jump(ends(PacketDirection::To))]),
         rule("allowed", vec![Expression::Accept]),
     ]
 }
 
 /// The name of the chain that judges both ends of a connection.
-fn ends(way: Way) -> String {
+fn ends(way: PacketDirection) -> String {
     format!("ends-{}", way.word())
 }
 
 /// Finds the chain for one end of a connection.
-fn look_up(end: End, way: Way) -> [Rule; 2] {
+fn look_up(end: End, way: PacketDirection) -> [Rule; 2] {
     let name = if end == End::Client { "egress" } else { "ingress" };
     Ip::ALL.map(|ip| {
         let chain = vec![ip.address(end, way), Expression::ChainOf(full_name(name, ip, way))];

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use weft_fastpath::{MacAddr, Policy, Underlay};
+use weft_fastpath::{HostRules, MacAddr, Underlay};
 
 use crate::firewall::dropped_at_ports;
 use crate::masquerade::converge;
@@ -30,9 +30,9 @@ fn request(sender: [u8; 4], target: [u8; 4]) -> Vec<u8> {
     arp_request(MacAddr::from_ip(HERE.into()).octets(), sender, target)
 }
 
-fn local(addresses: &[[u8; 4]]) -> Policy {
+fn local(addresses: &[[u8; 4]]) -> HostRules {
     let local_addresses: BTreeSet<Ipv4Addr> = addresses.iter().copied().map(Ipv4Addr::from).collect();
-    Policy { local_addresses, ..Policy::default() }
+    HostRules { local_addresses, ..HostRules::default() }
 }
 
 #[test]

@@ -253,7 +253,7 @@ fn a_transaction_that_is_refused_in_part_changes_nothing_and_says_what_was_refus
     });
 }
 
-/// The filter of the tests with so many sources.
+/// The filter of the tests with this many sources.
 fn many(count: u32) -> Filter {
     let sources = (0..count).map(|at| IpAddr::V4(Ipv4Addr::from(0x0a00_0001 + at))).collect();
     Filter { sources, ..filter() }

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use weft_fastpath::{Fastpath, Filter, FilterChange, FilterState, Isolation, Part, Policy, filter, tables};
+use weft_fastpath::{
+    Fastpath, Filter, FilterChange, FilterState, HostRules, Isolation, Part, filter, tables,
+};
 
 use crate::world::{Namespace, fastpath};
 
 /// Writes or removes the source filter; returns what was changed.
 pub(crate) fn write_filter(fastpath: &mut Fastpath, filter: Option<&Filter>) -> Vec<FilterChange> {
-    write(fastpath, filter, &Policy::default(), |part| part == Part::SourceFilter)
+    write(fastpath, filter, &HostRules::default(), |part| part == Part::SourceFilter)
 }
 
 /// Reads the source filter.
@@ -17,7 +19,7 @@ pub(crate) fn read_filter(fastpath: &Fastpath) -> FilterState {
 }
 
 /// Writes everything but the source filter; returns what was changed, in words.
-pub(crate) async fn write_policy(fastpath: &mut Fastpath, policy: &Policy) -> Vec<String> {
+pub(crate) async fn write_policy(fastpath: &mut Fastpath, policy: &HostRules) -> Vec<String> {
     let tables = write(fastpath, None, policy, |part| part != Part::SourceFilter);
     let forward = fastpath.firewall.forward.converge(policy).await;
     assert_eq!(forward.unmet, []);
@@ -27,7 +29,7 @@ pub(crate) async fn write_policy(fastpath: &mut Fastpath, policy: &Policy) -> Ve
 fn write(
     fastpath: &mut Fastpath,
     filter: Option<&Filter>,
-    policy: &Policy,
+    policy: &HostRules,
     chosen: fn(Part) -> bool,
 ) -> Vec<FilterChange> {
     tables(&fastpath.bridge().clone(), filter, policy, &Isolation::default(), None)
@@ -39,7 +41,7 @@ fn write(
 
 /// Returns what would be changed if no table were wanted.
 pub(crate) fn plan_removal(fastpath: &Fastpath) -> Vec<String> {
-    tables(fastpath.bridge(), None, &Policy::default(), &Isolation::default(), None)
+    tables(fastpath.bridge(), None, &HostRules::default(), &Isolation::default(), None)
         .iter()
         .flat_map(|table| fastpath.firewall.plan(table).unwrap())
         .map(|change| change.to_string())

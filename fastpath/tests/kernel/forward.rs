@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use weft_fastpath::policy::Backend;
-use weft_fastpath::{BridgeName, Fastpath, Policy};
+use weft_fastpath::host_rules::Backend;
+use weft_fastpath::{BridgeName, Fastpath, HostRules};
 
 use crate::filter::run;
 use crate::masquerade::{World, asks, converge, policy};
@@ -19,8 +19,8 @@ const NEVER: Duration = Duration::from_millis(200);
 const BOTH: [&str; 2] = ["iptables-nft", "iptables-legacy"];
 
 /// Containers speak to the world outside, and only FORWARD stands between.
-fn wish() -> Policy {
-    Policy { forward: true, ..policy() }
+fn wish() -> HostRules {
+    HostRules { forward: true, ..policy() }
 }
 
 /// A host whose bridged frames go through FORWARD, as Docker and Kubernetes have it.
@@ -162,8 +162,11 @@ fn the_chains_of_ipv6_get_the_same_rules_when_containers_have_such_addresses() {
     for program in ["ip6tables-nft", "ip6tables-legacy"] {
         let host = Namespace::new();
         host.run(|| run(program, "-P FORWARD DROP"));
-        assert_eq!(converge(&host, &Policy { forward: true, ..Policy::default() }), Vec::<String>::new());
-        let wish = Policy { forward6: true, ..Policy::default() };
+        assert_eq!(
+            converge(&host, &HostRules { forward: true, ..HostRules::default() }),
+            Vec::<String>::new()
+        );
+        let wish = HostRules { forward6: true, ..HostRules::default() };
         assert_eq!(converge(&host, &wish).len(), 2, "{program}");
         assert!(has_ours(&host, program), "{:?}", rules(&host, program));
         assert_eq!(converge(&host, &wish), Vec::<String>::new(), "{program}");
@@ -179,7 +182,7 @@ fn two_bridges_of_one_host_have_rules_of_their_own() {
     world.host.run(|| run("iptables-nft", "-P FORWARD DROP"));
     converge(&world.host, &wish());
     let other: BridgeName = "other".parse().unwrap();
-    let forward = Policy { forward: true, ..Policy::default() };
+    let forward = HostRules { forward: true, ..HostRules::default() };
     world.host.block_on(|| async {
         let mut second = Fastpath::new(other).unwrap();
         assert_eq!(second.firewall.forward.converge(&forward).await.changes.len(), 2);

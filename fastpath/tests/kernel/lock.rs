@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weft_fastpath::{Lock, MacAddr, Policy};
+use weft_fastpath::{HostRules, Lock, MacAddr};
 
 use crate::filter::{ip, run};
 use crate::firewall::dropped_at_ports;
@@ -32,9 +32,9 @@ fn lock(last: u8, more: &[&str]) -> Lock {
     Lock { mac: MacAddr::from_ip(address), addresses }
 }
 
-fn policy() -> Policy {
+fn policy() -> HostRules {
     let locks = [(host_end("c1"), lock(1, &["fd00::1"])), (host_end("c2"), lock(2, &[]))];
-    Policy { locks: BTreeMap::from(locks), ..Policy::default() }
+    HostRules { locks: BTreeMap::from(locks), ..HostRules::default() }
 }
 
 struct World {

@@ -10,7 +10,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use weft_fastpath::{DefaultRoute, Masquerade, Policy};
+use weft_fastpath::{DefaultRoute, HostRules, Masquerade};
 
 use crate::filter::{ip, run};
 use crate::firewall::{plan_removal, write_policy};
@@ -52,12 +52,12 @@ impl World {
     }
 }
 
-pub(crate) fn policy() -> Policy {
-    Policy { masquerade: Some(Masquerade::new("10.32.0.0/12".parse().unwrap())), ..Policy::default() }
+pub(crate) fn policy() -> HostRules {
+    HostRules { masquerade: Some(Masquerade::new("10.32.0.0/12".parse().unwrap())), ..HostRules::default() }
 }
 
 /// Converges as a router that has just started would, and expects that all could be had.
-pub(crate) fn converge(host: &Namespace, policy: &Policy) -> Vec<String> {
+pub(crate) fn converge(host: &Namespace, policy: &HostRules) -> Vec<String> {
     host.block_on(|| async { write_policy(&mut fastpath(), policy).await })
 }
 
@@ -99,7 +99,7 @@ fn what_leaves_the_range_has_the_hosts_address_and_finds_back() {
     assert_eq!(asker.ip(), ip("10.32.0.1"), "to the host itself");
 
     // Without the rule the world sees the container's address: it is the rule that does it.
-    assert_eq!(converge(&world.host, &Policy::default()), ["delete the masquerade"]);
+    assert_eq!(converge(&world.host, &HostRules::default()), ["delete the masquerade"]);
     let (asker, answered) = asks(&world.two, &world.world, "192.0.2.2", NEVER).expect("it arrives");
     assert_eq!((asker.ip(), answered), (ip("10.32.0.2"), false));
 }
@@ -181,7 +181,7 @@ fn nft_shows_the_masquerade_as_it_is_drawn_and_what_others_bend_comes_back() {
         assert_eq!(plan_removal(&fastpath), ["delete the masquerade"]);
         let done = fastpath.teardown().await;
         assert!(done.removed.contains(&"nftables table ip weft-weft".to_owned()), "{done:?}");
-        assert!(write_policy(&mut fastpath, &Policy::default()).await.is_empty());
+        assert!(write_policy(&mut fastpath, &HostRules::default()).await.is_empty());
     });
     assert_eq!(host.run(|| run("nft", "list ruleset")), "");
 }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weft_fastpath::{BridgeName, LocalPorts, MacAddr, Policy, ProbeEvent, ProbeSocket, Underlay};
+use weft_fastpath::{BridgeName, HostRules, LocalPorts, MacAddr, ProbeEvent, ProbeSocket, Underlay};
 
 use crate::firewall::dropped_at_ports;
 use crate::masquerade::converge;
@@ -21,9 +21,9 @@ const SHORT: Duration = Duration::from_millis(300);
 fn limited(broadcasts: u32, addresses: u32) -> (Mesh, Vec<Namespace>) {
     let mesh = mesh(2, Underlay::V4);
     let containers = containers(&mesh);
-    let policy = Policy {
+    let policy = HostRules {
         local_ports: Some(LocalPorts { broadcasts, addresses, name_server: None }),
-        ..Policy::default()
+        ..HostRules::default()
     };
     assert_eq!(converge(&mesh.hosts[0], &policy), ["create the port rules: 0 locked ports"]);
     assert_eq!(converge(&mesh.hosts[0], &policy), Vec::<String>::new());

@@ -83,7 +83,7 @@ enum Connection {
 
 /// Who writes to a connection.
 enum Writer {
-    /// The transport itself; so many bytes have been written since the mesh was told.
+    /// The transport itself; this many bytes have been written since the mesh was told.
     Direct { half: WriteHalf, unreported: usize },
     /// A task, because there was no room.
     Queued { queue: UnboundedSender<Vec<u8>>, queued: Arc<AtomicUsize>, task: Task },

@@ -14,7 +14,7 @@ use crate::record::{Record, keep_session};
 use crate::sites::Sites;
 use crate::wire::Content;
 
-/// So long after gateways or their sessions have changed, everybody knows of it.
+/// After a change of gateways or their sessions, everybody knows within this time.
 const SETTLED_AFTER: Duration = Duration::from_secs(3);
 
 /// What is known of the peers that need no session with us.

@@ -13,9 +13,9 @@ use crate::event::ConnectionId;
 /// Inbound connections in their handshake, about 1 KB each: in all, and from one source.
 const LIMIT: usize = 256;
 const SOURCE_LIMIT: usize = 32;
-/// New connections from one source: so many at once…
+/// How many new connections one source may open at once.
 const BUDGET: f64 = 128.0;
-/// …and so many in each second.
+/// How many it may open in each second.
 const RATE: f64 = 64.0;
 /// The same source is reported at most this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);

@@ -14,7 +14,7 @@ use crate::directory::{Entry, Merge};
 use crate::members::{MEMBERS, Members, Statement};
 use crate::peer::PeerName;
 
-/// Where there is an operator, a peer counts as lost when it was silent for so long: a restart takes less.
+/// Where there is an operator, a peer counts as lost when it was silent for this long: a restart takes less.
 const LOST_AFTER: Duration = Duration::from_secs(30);
 
 impl Mesh {

@@ -16,7 +16,7 @@ use crate::reach::{SILENT_AFTER, Step};
 use crate::record::{Signature, keep_session};
 use crate::wire::{Content, Delta, Message, Relayed, State, letter};
 
-/// What must not get lost is sent through so many relays at once.
+/// What must not get lost is sent through this many relays at once.
 const COPIES: usize = 2;
 
 impl Mesh {

@@ -24,9 +24,9 @@ const LIST_DELAY: Duration = Duration::from_secs(1);
 const RAISE_INTERVAL: Duration = Duration::from_secs(10);
 /// A peer known only from its record is given this long to get a session before it is asked through others.
 const DIAL_TIME: Duration = Duration::from_secs(3);
-/// So many peers are told that a repair changed something here.
+/// How many peers are told that a repair has changed something here.
 const REPAIR_FANOUT: usize = 3;
-/// A message with records is sent once they have about so many bytes.
+/// A message with records is sent once they have about this many bytes.
 const ENTRIES_SIZE: usize = 1 << 20;
 
 /// Our own record as it should be, and when it is published next.

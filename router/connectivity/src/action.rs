@@ -40,7 +40,7 @@ pub(crate) enum Action {
 pub(crate) enum Found {
     /// These servers have answered.
     Answers(Vec<Answer>),
-    /// So many connections each server has answered, how many failed, and why the first did.
+    /// How many connections each server has answered, how many failed, and why the first did.
     Many { answered: BTreeMap<String, u32>, failed: u32, why: Option<Trouble> },
     /// There was an answer, and nothing else is of interest.
     Done,
@@ -51,7 +51,7 @@ pub(crate) enum Found {
     Addresses(Vec<IpAddr>),
     /// How many packets were read, and how many contained the words.
     Watched { packets: u64, secret: u64, control: u64 },
-    /// It failed after so many milliseconds.
+    /// It failed after this many milliseconds.
     Failed { why: Trouble, after: u32 },
 }
 

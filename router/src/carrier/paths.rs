@@ -75,7 +75,7 @@ impl Paths {
     /// Begins with the straight path, if there is one.
     pub(super) fn new(has_straight: bool, now: Instant) -> Self {
         Self {
-            measured: if has_straight { vec![Measured::new(Path::DIRECT)] } else { Vec::new() },
+            measured: if has_straight { vec![Measured::new(Path::STRAIGHT)] } else { Vec::new() },
             used: None,
             since: now,
             searched: None,
@@ -100,7 +100,7 @@ impl Paths {
 
     /// Whether frames go through relays although the straight path is preferred, because that does not work.
     pub(super) fn is_relayed(&self) -> bool {
-        self.used.is_some() && self.better().any(|known| known.path.is_direct())
+        self.used.is_some() && self.better().any(|known| known.path.is_straight())
     }
 
     /// Since when no heartbeat is answered, if none is.
@@ -115,7 +115,7 @@ impl Paths {
 
     /// Whether one of the paths leads through no relay.
     pub(super) fn has_straight(&self) -> bool {
-        self.measured.iter().any(|known| known.path.is_direct())
+        self.measured.iter().any(|known| known.path.is_straight())
     }
 
     /// The data half has measured a path.
@@ -149,16 +149,16 @@ impl Paths {
         find: impl Fn(&BTreeSet<PeerName>) -> Vec<Path>,
     ) {
         let mut found = find(&(unreached | &self.silent_relays));
-        if found.iter().all(Path::is_direct) {
+        if found.iter().all(Path::is_straight) {
             self.silent_relays.clear();
             found = find(unreached);
         }
         let before = std::mem::take(&mut self.measured);
         let known = |path: &Path| before.iter().find(|known| known.path == *path).copied();
-        let relayed = found.iter().filter(|path| !path.is_direct()).take(RELAY_PATHS);
+        let relayed = found.iter().filter(|path| !path.is_straight()).take(RELAY_PATHS);
         self.measured = relayed.map(|path| known(path).unwrap_or(Measured::new(*path))).collect();
-        if let Some(straight) = known(&Path::DIRECT) {
-            let place = found.iter().position(Path::is_direct).unwrap_or(0);
+        if let Some(straight) = known(&Path::STRAIGHT) {
+            let place = found.iter().position(Path::is_straight).unwrap_or(0);
             self.measured.insert(place.min(self.measured.len()), straight);
         }
         let used = self.used.and_then(|used| known(&used)).filter(Measured::works);
@@ -252,15 +252,15 @@ mod tests {
     fn relays_are_looked_for_when_the_straight_path_misses_a_heartbeat_and_used_when_it_is_down() {
         let start = Instant::now();
         let mut paths = Paths::new(true, start);
-        paths.handle_path(Path::DIRECT, UP, start);
-        assert_eq!((paths.used(), paths.deadline()), (Some(Path::DIRECT), None));
-        paths.handle_path(Path::DIRECT, PathState::Suspect, start);
+        paths.handle_path(Path::STRAIGHT, UP, start);
+        assert_eq!((paths.used(), paths.deadline()), (Some(Path::STRAIGHT), None));
+        paths.handle_path(Path::STRAIGHT, PathState::Suspect, start);
         assert!(paths.handle_timeout(start));
         offer(&mut paths, &[7, 8, 9]);
-        assert_eq!(paths.all(), [Path::DIRECT, through(7), through(8)]);
+        assert_eq!(paths.all(), [Path::STRAIGHT, through(7), through(8)]);
         paths.handle_path(through(8), UP, start);
-        assert_eq!(paths.used(), Some(Path::DIRECT));
-        paths.handle_path(Path::DIRECT, PathState::Down, start);
+        assert_eq!(paths.used(), Some(Path::STRAIGHT));
+        paths.handle_path(Path::STRAIGHT, PathState::Down, start);
         assert!(paths.is_relayed() && paths.used() == Some(through(8)));
     }
 
@@ -270,10 +270,10 @@ mod tests {
         let mut paths = Paths::new(true, start);
         offer(&mut paths, &[7]);
         paths.handle_path(through(7), UP, start);
-        paths.handle_path(Path::DIRECT, UP, start);
+        paths.handle_path(Path::STRAIGHT, UP, start);
         assert_eq!((paths.used(), paths.deadline()), (Some(through(7)), Some(start + RECOVERY)));
         paths.handle_timeout(start + RECOVERY);
-        assert_eq!(paths.used(), Some(Path::DIRECT));
+        assert_eq!(paths.used(), Some(Path::STRAIGHT));
     }
 
     #[test]
@@ -285,7 +285,7 @@ mod tests {
         paths.handle_path(through(7), PathState::Down, start);
         assert!(paths.handle_timeout(start + RELAY_DELAY + SEARCH_INTERVAL));
         offer(&mut paths, &[9]);
-        assert_eq!(paths.all(), [Path::DIRECT, through(9)]);
+        assert_eq!(paths.all(), [Path::STRAIGHT, through(9)]);
     }
 
     #[test]

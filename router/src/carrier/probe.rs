@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 /// How long an answer may take, or twice the last round trip if that is longer…
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
-/// …but at most so long.
+/// …but at most this long.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// So many unanswered probes in a row mean that the path does not work.
+/// After this many unanswered probes in a row, the path counts as broken.
 const MISSES: u8 = 3;
 /// A path that works may be probed this much too early, so that the probes of many peers wake the router only once.
 pub(super) const EARLY: Duration = Duration::from_millis(200);
@@ -26,7 +26,7 @@ const SILENT_INTERVAL: Duration = Duration::from_millis(500);
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long every probe must have been answered before the path is used again…
 const FIRST_RECOVERY: Duration = Duration::from_secs(1);
-/// …and at most so long: the time doubles whenever the path has failed again soon.
+/// …and at most this long: the time doubles whenever the path has failed again soon.
 const LONGEST_RECOVERY: Duration = Duration::from_secs(30);
 /// A path that has worked for so long counts as reliable again.
 const STABLE: Duration = Duration::from_secs(60);

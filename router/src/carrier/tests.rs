@@ -76,7 +76,7 @@ impl Scene {
         while let Some(output) = self.carriers.poll_output() {
             match output {
                 Output::Probe { peer, way, .. }
-                    if if way == Way::Tunnel { self.vxlan } else { self.direct } =>
+                    if if way == ProbeCarrier::Vxlan { self.vxlan } else { self.direct } =>
                 {
                     self.carriers.handle_answer(MacAddr::vxlan_of(peer.as_u64()), way, self.now);
                 }
@@ -93,7 +93,7 @@ impl Scene {
     /// What the data half would report of each path.
     fn measure(&mut self) {
         for path in self.measured.clone() {
-            let works = if path.is_direct() { self.straight } else { self.relayed };
+            let works = if path.is_straight() { self.straight } else { self.relayed };
             if self.reported.contains(&(path, works)) {
                 continue;
             }
@@ -152,7 +152,7 @@ fn without_vxlan_nothing_travels_without_a_tunnel_either() {
     scene.pass(Duration::from_secs(1));
     scene.vxlan = false;
     scene.pass(Duration::from_secs(1));
-    assert_eq!(scene.shown().0, Some(Carrier::Sleeve(Path::DIRECT)));
+    assert_eq!(scene.shown().0, Some(Carrier::Sleeve(Path::STRAIGHT)));
     assert_eq!(scene.carriers.hop(PEER), Some(Hop { mac: CARD, used: false }));
 }
 
@@ -204,7 +204,7 @@ proptest! {
 fn with_a_secret_packets_travel_without_a_tunnel_only_where_both_ends_trust_the_network() {
     let within = |subnet: &str| ClearText::Within(vec![subnet.parse().unwrap()]);
     for (theirs, carrier) in
-        [("192.0.2.0/24", Carrier::Direct), ("198.51.100.0/24", Carrier::Sleeve(Path::DIRECT))]
+        [("192.0.2.0/24", Carrier::Direct), ("198.51.100.0/24", Carrier::Sleeve(Path::STRAIGHT))]
     {
         let offer = Offer { direct: Some(CARD), clear_text: within(theirs), ..offer() };
         let mut scene = Scene::new(within("192.0.2.0/24"), offer);
@@ -232,7 +232,7 @@ fn a_blocked_vxlan_port_leaves_the_peer_on_sleeve_within_a_second_and_back_when_
     scene.vxlan = false;
     scene.pass(Duration::from_millis(950));
     let (carrier, reason) = scene.shown();
-    assert_eq!(carrier, Some(Carrier::Sleeve(Path::DIRECT)));
+    assert_eq!(carrier, Some(Carrier::Sleeve(Path::STRAIGHT)));
     assert!(reason.contains("UDP 6784 blocked"), "{reason}");
     scene.vxlan = true;
     scene.pass(Duration::from_secs(4));
@@ -260,8 +260,8 @@ fn with_a_secret_both_ends_must_trust_the_network_between_them() {
     let trusting = |clear_text| Offer { clear_text, ..offer() };
     for (ours, theirs, carrier, words) in [
         (subnet(), subnet(), Carrier::Fastpath, "link trusted at both ends"),
-        (nowhere(), subnet(), Carrier::Sleeve(Path::DIRECT), "secret set and link not trusted"),
-        (subnet(), nowhere(), Carrier::Sleeve(Path::DIRECT), "secret set and link not trusted at the peer"),
+        (nowhere(), subnet(), Carrier::Sleeve(Path::STRAIGHT), "secret set and link not trusted"),
+        (subnet(), nowhere(), Carrier::Sleeve(Path::STRAIGHT), "secret set and link not trusted at the peer"),
     ] {
         let mut scene = Scene::new(ours, trusting(theirs));
         scene.pass(Duration::from_secs(1));
@@ -280,7 +280,7 @@ fn nothing_is_sent_in_clear_to_an_address_that_the_peer_does_not_call_its_own() 
     scene.pass(Duration::from_secs(1));
     assert_eq!(
         scene.shown(),
-        (Some(Carrier::Sleeve(Path::DIRECT)), "secret set and link not trusted".into())
+        (Some(Carrier::Sleeve(Path::STRAIGHT)), "secret set and link not trusted".into())
     );
 }
 

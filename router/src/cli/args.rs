@@ -206,7 +206,7 @@ pub(super) struct Capture {
     /// Write a file that Wireshark and tcpdump read; '-' is stdout
     #[arg(long, short, value_name = "FILE")]
     pub write: Option<PathBuf>,
-    /// End after so many frames
+    /// End after this many frames
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
     /// Which frames, in the language of tcpdump, such as 'icmp or port 80'

@@ -141,7 +141,7 @@ fn find(context: &Context<'_>, address: Ipv4Addr) -> Result<Endpoint, CliError> 
     found.ok_or_else(|| ApiError::failed(format!("no container has the address {address}")).into())
 }
 
-/// Asks an address so many times; returns the round trips in microseconds.
+/// Asks an address this many times; returns the round trips in microseconds.
 fn ask(address: Ipv4Addr, count: u32) -> std::io::Result<Vec<u64>> {
     let mut pinger = Pinger::new()?;
     for _ in 0..REHEARSALS {

@@ -12,7 +12,7 @@ use crate::{
         route::{Addresses, udp_overhead},
         seal::{Cipher, TAG},
     },
-    switch::{distance::Way, offload::VnetHeader, verdict::DropReason},
+    switch::{distance::Distance, offload::VnetHeader, verdict::DropReason},
 };
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -99,7 +99,7 @@ impl Sessions {
         let (session, out) = self.touch(peer).ok_or(Refusal::UnknownIndex)?;
         let newest = session.accept(header, datagram.len(), arrival, out, now)?;
         // Only the newest datagram moves the address: an older one may have been held back and sent from elsewhere.
-        if newest && arrival.back.is_direct() && self.addresses.follow(peer, arrival.from) {
+        if newest && arrival.back.is_straight() && self.addresses.follow(peer, arrival.from) {
             self.readdress(now);
         }
         Ok((peer, relays + HEADER..datagram.len() - TAG))
@@ -209,8 +209,8 @@ impl Sessions {
     }
 
     /// The way to a peer, if it is in another site.
-    pub(super) fn way_to_other_site(&mut self, peer: PeerName) -> Option<Way> {
-        self.all.get_mut(&peer)?.way_to_other_site()
+    pub(super) fn distance(&mut self, peer: PeerName) -> Option<Distance> {
+        self.all.get_mut(&peer)?.distance()
     }
 
     /// Whether frames for any peer take a path.

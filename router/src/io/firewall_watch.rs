@@ -63,7 +63,7 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
     let mut networks = networks.to_vec();
     if networks.is_empty() {
         // With `--range none`, the neighbours of some container stand for all.
-        let address = local.policy.local_addresses.iter().find(|address| **address != name_server);
+        let address = local.rules.local_addresses.iter().find(|address| **address != name_server);
         networks.extend(address.map(|address| IpNet::V4(Ipv4Net::new_assert(*address, 24))));
     }
     let peers = || desired.remotes.values().filter(|peer| !peer.address.is_unspecified());
@@ -76,7 +76,7 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
         addresses: local.links.addresses.clone(),
         name_server: local.links.addresses.contains(&name_server.into()).then_some(name_server),
         netfilter: !local.isolation.is_empty(),
-        published: local.policy.nat.is_public(),
+        published: local.rules.nat.is_public(),
         mesh: any_peer.map(|peer| (ports.mesh, peer)),
         sleeve: local.links.sleeve.and(any_peer).map(|peer| (ports.mesh, peer)),
         vxlan: over_vxlan.map(|peer| (ports.vxlan, peer)),

@@ -236,12 +236,12 @@ impl Task {
         if self.desired.local.isolation.isolates(&host_end) {
             self.outcome.problems.check(Part::Policies)?;
         }
-        if self.desired.local.policy.locks.contains_key(&host_end) {
+        if self.desired.local.rules.locks.contains_key(&host_end) {
             let locked = self.outcome.problems.check(Part::PortRules);
             locked
                 .map_err(|error| format!("the container cannot be limited to its own addresses: {error}"))?;
         }
-        if self.desired.local.policy.nat.containers.get(&host_end).is_some_and(|own| !own.ports.is_empty()) {
+        if self.desired.local.rules.nat.containers.get(&host_end).is_some_and(|own| !own.ports.is_empty()) {
             self.outcome.problems.check(Part::HostPorts)?;
         }
         let made = self.fastpath.attach(link, descriptors.netns.as_fd(), descriptors.netlink).await;

@@ -9,7 +9,7 @@ use ipnet::Ipv4Net;
 use tokio::time::sleep;
 use weft_fastpath::{BridgeName, Direct, MacAddr, ProbeEvent, ProbeSocket};
 
-use crate::carrier::Way;
+use crate::carrier::ProbeCarrier;
 
 /// How often the socket is opened again after an error. A bridge that was removed is made again in about 100 ms.
 const RETRY: Duration = Duration::from_millis(200);
@@ -49,10 +49,12 @@ impl Prober {
     }
 
     /// Sends a probe. If that fails, the probe counts as lost on the path.
-    pub fn send(&mut self, to: MacAddr, size: u16, way: Way) {
+    pub fn send(&mut self, to: MacAddr, size: u16, way: ProbeCarrier) {
         let sent = self.socket.as_mut().map(|socket| match (way, self.range) {
-            (Way::Direct, Some(range)) => socket.send_direct(to, size, Direct::probe_addresses(range)),
-            (Way::Direct, None) | (Way::Tunnel, _) => socket.send(to, size),
+            (ProbeCarrier::Direct, Some(range)) => {
+                socket.send_direct(to, size, Direct::probe_addresses(range))
+            }
+            (ProbeCarrier::Direct, None) | (ProbeCarrier::Vxlan, _) => socket.send(to, size),
         });
         if let Some(Err(error)) = sent {
             tracing::debug!(%error, "a probe cannot be sent");

@@ -22,7 +22,7 @@ use super::pcap::{failed, program};
 
 /// Longer frames are cut. The kernel joins packets of a stream to frames of up to this length.
 const LONGEST: i32 = 65_535;
-/// So many frames are taken before it is looked whether a signal has come.
+/// How many frames are taken between two checks for a signal.
 const BATCH: u64 = 64;
 
 /// An open interface.
@@ -56,7 +56,7 @@ impl Tap {
         Ok(Self { handle, signals })
     }
 
-    /// Writes at most so many frames to a file in pcap format; `-` is stdout. Returns their number.
+    /// Writes at most this many frames to a file in pcap format; `-` is stdout. Returns their number.
     ///
     /// # Errors
     /// When the file cannot be written or the interface is gone.
@@ -78,7 +78,7 @@ impl Tap {
         })
     }
 
-    /// Passes on at most so many frames, each with the time since the first, until `take` returns false. A frame may be
+    /// Passes on at most this many frames, each with the time since the first, until `take` returns false. A frame may be
     /// cut; its whole length stands beside it.
     ///
     /// # Errors

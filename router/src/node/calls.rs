@@ -107,7 +107,7 @@ impl Node {
             Request::CniAdd(add) => match AttachRequest::of_pod(*add, &self.settings) {
                 Ok(request) => {
                     let pod = request.options.as_ref().and_then(|options| options.name.as_ref());
-                    let known = pod.is_none_or(|pod| self.traffic.knows(pod));
+                    let known = pod.is_none_or(|pod| self.policies.knows(pod));
                     return self.containers.attach(call, request, known, now);
                 }
                 Err(error) => Err(error),
@@ -131,9 +131,9 @@ impl Node {
             }
             Request::SetPolicies { policies } => return self.set_policies(call, *policies, now),
             Request::PolicyApply { policies } => return self.apply_policies(call, policies, now),
-            Request::PolicyShow => Ok(Response::Policies(self.traffic.views(&self.here()))),
+            Request::PolicyShow => Ok(Response::Policies(self.policies.views(&self.here()))),
             Request::PolicyTest { from, to, port } => {
-                let judged = self.traffic.judge((&from, &to, &port), &self.here(), self.names.elsewhere());
+                let judged = self.policies.judge((&from, &to, &port), &self.here(), self.names.elsewhere());
                 judged.map(Response::Judgement)
             }
             Request::Stop => return self.outputs.extend([Output::Reply(call, Ok(done())), Output::Stop]),
@@ -349,7 +349,7 @@ impl Node {
 
     /// Takes the policies of Kubernetes. Pods may have waited for them.
     fn set_policies(&mut self, call: CallId, policies: Policies, now: Instant) {
-        match self.traffic.set_cluster(policies) {
+        match self.policies.set_cluster(policies) {
             Ok(changed) => {
                 self.enforce(call, changed, Vec::new());
                 self.containers.policies_changed();
@@ -360,9 +360,9 @@ impl Node {
 
     /// Takes the policies of this host.
     fn apply_policies(&mut self, call: CallId, policies: Vec<Object>, now: Instant) {
-        self.traffic.set_elsewhere(self.names.elsewhere());
+        self.policies.set_elsewhere(self.names.elsewhere());
         let here = self.here();
-        match self.traffic.set_host(policies, &here) {
+        match self.policies.set_host(policies, &here) {
             Ok((changed, lines)) => self.enforce(call, changed, lines),
             Err(error) => self.reply(call, Err(error), now),
         }

@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_fastpath::{
-    Desired, Direct, Filter, Forwarding, Isolation, MacAddr, Needs, News, Policy, PortId, Remote, RemoteId,
-    Vxlan,
+    Desired, Direct, Filter, Forwarding, HostRules, Isolation, MacAddr, Needs, News, PortId, Remote,
+    RemoteId, Vxlan,
 };
 use weft_gossip::PeerName;
 
@@ -37,7 +37,7 @@ pub struct DesiredHost {
     /// Bridge, sleeve port, container ports and addresses.
     pub links: Desired,
     /// What containers need in the host's firewall, and what they may not send.
-    pub policy: Policy,
+    pub rules: HostRules,
     /// Which connections network policies allow them.
     pub isolation: Arc<Isolation>,
 }
@@ -115,13 +115,13 @@ impl DesiredKernel {
     fn take_host(&mut self, host: DesiredHost, changed: &mut Changed) {
         let before = std::mem::replace(&mut self.local, host);
         let after = &self.local;
-        changed.tables |= before.policy != after.policy || before.isolation != after.isolation;
+        changed.tables |= before.rules != after.rules || before.isolation != after.isolation;
         // A link that comes or goes needs no comparison of all others.
         let bridge = |links: &Desired| Desired { ports: BTreeMap::new(), ..links.clone() };
         changed.links |= bridge(&before.links) != bridge(&after.links);
         changed.links |= before.isolation.is_empty() != after.isolation.is_empty();
-        changed.settings |= Needs::of(&before.links, &before.policy) != self.needs();
-        changed.links |= before.policy.nat.uses_loopback() != after.policy.nat.uses_loopback();
+        changed.settings |= Needs::of(&before.links, &before.rules) != self.needs();
+        changed.links |= before.rules.nat.uses_loopback() != after.rules.nat.uses_loopback();
         let down = after.links.ports.iter().filter(|(_, port)| !port.up);
         changed.down.extend(down.map(|(id, _)| id.clone()));
     }
@@ -176,7 +176,7 @@ impl DesiredKernel {
     /// Returns what all this relies on in the host.
     #[must_use]
     pub fn needs(&self) -> Needs {
-        Needs::of(&self.local.links, &self.local.policy)
+        Needs::of(&self.local.links, &self.local.rules)
     }
 
     /// Gives up what an earlier run has left for peers that are still unknown.
@@ -199,7 +199,7 @@ impl DesiredKernel {
         let inherited = self.inherited.clone();
         let netfilter = !self.local.isolation.is_empty();
         // Only the source filter keeps containers away from the loopback addresses then.
-        let routes_loopback = guarded && self.local.policy.nat.uses_loopback();
+        let routes_loopback = guarded && self.local.rules.nat.uses_loopback();
         Desired {
             vxlan,
             routes_loopback,

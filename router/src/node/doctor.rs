@@ -48,7 +48,7 @@ impl Node {
         }));
         lines.extend(self.name_server_line());
         lines.extend(self.wishes.outcome().into_iter().flat_map(Outcome::lines));
-        lines.extend(self.traffic.doctor(self.wishes.check(Part::Policies)));
+        lines.extend(self.policies.doctor(self.wishes.check(Part::Policies)));
         lines.extend(self.network.doctor(now));
         lines
     }

@@ -19,7 +19,7 @@ use super::attachments::Attachment;
 use super::config::Settings;
 use super::containers::Containers;
 use super::network::Network;
-use super::traffic::Traffic;
+use super::policies::PolicyKeeper;
 use crate::dns::{Client, Clients, Named};
 use crate::facts::ContainerNames;
 
@@ -183,8 +183,12 @@ impl Directory {
     }
 
     /// Returns the containers of this host as the name server sees them, if they or their policies have changed.
-    pub(super) fn changed_clients(&mut self, containers: &Containers, traffic: &Traffic) -> Option<Clients> {
-        let policies = traffic.policies();
+    pub(super) fn changed_clients(
+        &mut self,
+        containers: &Containers,
+        keeper: &PolicyKeeper,
+    ) -> Option<Clients> {
+        let policies = keeper.policies();
         if !self.settings.kernel.dns || self.told_policies.as_ptr() == Arc::as_ptr(policies) {
             return None;
         }
@@ -196,7 +200,7 @@ impl Directory {
                 addresses: attachment.addresses.iter().map(|address| address.addr().into()).collect(),
                 locked: attachment.wiring.locked,
                 awaits_names: names.is_empty() && attachment.netns.starts_with(DOCKER_NETNS),
-                awaits_policies: pod.as_ref().is_some_and(|pod| !traffic.knows(pod)),
+                awaits_policies: pod.as_ref().is_some_and(|pod| !keeper.knows(pod)),
                 group: group(&names).map(str::to_owned).or(pod.map(|pod| pod.namespace)),
             }
         };

@@ -8,7 +8,7 @@ use weft_fastpath::{ContainerLink, MacAddr};
 use weft_gossip::PeerName;
 
 use super::wishes::{Outcome, Wish};
-use crate::carrier::{Size, Way};
+use crate::carrier::{ProbeCarrier, Size};
 use crate::dataplane::Command;
 use crate::dns::{Clients, Named};
 
@@ -44,7 +44,7 @@ pub enum Output {
         /// The size of the probe.
         size: Size,
         /// Whether it travels by VXLAN.
-        way: Way,
+        way: ProbeCarrier,
     },
     /// Tell the name server all containers behind a peer, or on this host, that have names.
     Names(PeerName, Vec<Named>),

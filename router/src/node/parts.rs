@@ -9,7 +9,7 @@ use weft_gossip::DeliverKind;
 
 use super::attachments::Attachment;
 use super::names::Names;
-use super::traffic::Local;
+use super::policies::Local;
 use super::wishes::Pending;
 use super::{ADDRESSES, CallId, Deferred, Node, Output, containers, lookup, network};
 use crate::ipam::{self, Allocator};
@@ -32,14 +32,14 @@ impl Node {
                 }
             }
         }
-        if self.traffic.take_urgent() {
-            if self.traffic.set_elsewhere(self.names.elsewhere()) {
+        if self.policies.take_urgent() {
+            if self.policies.set_elsewhere(self.names.elsewhere()) {
                 self.durability.note(now);
             }
             self.wishes.change_host();
         }
         self.wish();
-        if let Some(clients) = self.names.changed_clients(&self.containers, &self.traffic) {
+        if let Some(clients) = self.names.changed_clients(&self.containers, &self.policies) {
             // At a start, the list from before the saved policies were loaded must never be used.
             self.outputs.retain(|output| !matches!(output, Output::DnsClients(_)));
             self.outputs.push_back(Output::DnsClients(clients));
@@ -156,7 +156,7 @@ impl Node {
 
     /// Tells the other routers, and the policies, which containers are here.
     pub(super) fn announce(&mut self, now: Instant) {
-        self.traffic.containers_changed();
+        self.policies.containers_changed();
         self.network.announce(self.containers.announced(), now);
     }
 
@@ -179,7 +179,7 @@ impl Node {
     /// Changes the names of one of our containers, and tells all routers.
     pub(super) fn name_container(&mut self, mac: MacAddr, names: Names, now: Instant) {
         if self.names.set(mac, names, &mut self.network.mesh, now) {
-            self.traffic.names_changed(); // Policies also select by names for which our record has no room.
+            self.policies.names_changed(); // Policies also select by names for which our record has no room.
             self.durability.change();
         }
     }
@@ -188,7 +188,7 @@ impl Node {
     fn update_name_server(&mut self) {
         for (peer, named) in self.names.update(&self.network) {
             self.outputs.push_back(Output::Names(peer, named));
-            self.traffic.names_changed();
+            self.policies.names_changed();
         }
     }
 
@@ -207,9 +207,9 @@ impl Node {
 
     /// Finds out what the kernel must enforce of the policies.
     pub(super) fn update_isolation(&mut self) {
-        if self.traffic.is_changed() {
+        if self.policies.is_changed() {
             let here = self.here();
-            self.traffic.update(&self.settings.kernel.bridge, &here);
+            self.policies.update(&self.settings.kernel.bridge, &here);
         }
     }
 

@@ -11,7 +11,7 @@ use weft_gossip::PeerName;
 
 use super::network::{Network, microseconds};
 use super::{CallId, Output};
-use crate::carrier::{Carrier, Size, Way};
+use crate::carrier::{Carrier, ProbeCarrier, Size};
 use crate::dataplane::Command;
 
 /// A call that waits for the answer of a peer.
@@ -43,8 +43,8 @@ impl Pings {
         let choice = network.carriers.peer(peer).map(|peer| peer.choice().clone());
         let probe = |way| Output::Probe { mac: MacAddr::vxlan_of(peer.as_u64()), size: Size::Full, way };
         let question = match choice.as_ref().and_then(|choice| choice.carrier.as_ref()) {
-            Some(Carrier::Direct) => probe(Way::Direct),
-            Some(Carrier::Fastpath) => probe(Way::Tunnel),
+            Some(Carrier::Direct) => probe(ProbeCarrier::Direct),
+            Some(Carrier::Fastpath) => probe(ProbeCarrier::Vxlan),
             Some(Carrier::Sleeve(_)) => Output::Data(Command::Ask { peer }),
             None => {
                 let reason = choice

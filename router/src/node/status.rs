@@ -85,7 +85,7 @@ impl Node {
     fn drops(&self) -> BTreeMap<String, u64> {
         let counted = serde_json::to_value(&self.counters.drops).and_then(serde_json::from_value);
         let mut drops: BTreeMap<String, u64> = counted.unwrap_or_default();
-        drops.extend(self.traffic.dropped().iter().map(|(reason, count)| (reason.clone(), *count)));
+        drops.extend(self.policies.dropped().iter().map(|(reason, count)| (reason.clone(), *count)));
         drops
     }
 

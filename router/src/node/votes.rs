@@ -28,7 +28,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a router supports nobody else: until the vote has ended, and the news of the removal has spread.
 const SUPPORT_TIME: Duration = Duration::from_secs(2);
 
-/// Where there is an operator, a peer can be removed without him when it was silent for so long.
+/// Where there is an operator, a peer can be removed without him when it was silent for this long.
 const LOST_AFTER: Duration = Duration::from_secs(60);
 
 /// The most peers that one question names. If more are gone, the next call asks about the rest.

@@ -35,7 +35,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Datagrams with room for their tags, to be encrypted with this key behind so many bytes of relay header.
+    /// Datagrams with room for their tags, to be encrypted with this key behind this many bytes of relay header.
     pub fn new(datagrams: Datagrams, cipher: Cipher, relays: usize) -> Self {
         Self { datagrams, key: Some((cipher, relays)) }
     }

@@ -148,7 +148,7 @@ impl Handshakes {
     }
 
     /// The peer may be reachable on these paths now. A handshake that is under way goes on with them at once, beginning with
-    /// the second: the first is the direct one, and others are only looked for when it is silent.
+    /// the second: the first is the straight one, and others are only looked for when it is silent.
     pub fn set_paths(&mut self, peer: PeerName, paths: Vec<Path>, now: Instant) {
         let attempt = self.attempts.get_mut(&peer).filter(|attempt| attempt.paths != paths);
         if let Some(attempt) = attempt.filter(|_| !paths.is_empty()) {

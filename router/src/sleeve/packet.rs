@@ -69,7 +69,7 @@ pub struct Header {
 pub struct RelayHeader {
     /// Who made the datagram.
     pub sender: PeerName,
-    /// Who passes it on; never direct.
+    /// Who passes it on; never straight.
     pub path: Path,
     /// Who can open it.
     pub receiver: PeerName,

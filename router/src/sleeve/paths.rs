@@ -19,7 +19,7 @@ use std::{
 use weft_gossip::PeerName;
 
 /// All measured paths to one peer.
-pub struct Paths {
+pub struct MeasuredPaths {
     peer: PeerName,
     /// When the data half began: idle heartbeats of all peers are counted from here.
     epoch: Instant,
@@ -31,7 +31,7 @@ pub struct Paths {
     next_number: u8,
 }
 
-impl Paths {
+impl MeasuredPaths {
     /// No paths yet.
     pub fn new(peer: PeerName, epoch: Instant) -> Self {
         Self { peer, epoch, all: Vec::new(), measured: Vec::new(), used: None, used_at: None, next_number: 0 }
@@ -92,7 +92,7 @@ impl Paths {
 
     /// The path without relays, if there is one.
     pub fn straight(&mut self) -> Option<&mut MeasuredPath> {
-        self.all.iter_mut().find(|known| known.path.is_direct())
+        self.all.iter_mut().find(|known| known.path.is_straight())
     }
 
     /// All paths.
@@ -142,7 +142,7 @@ impl Paths {
         self.all.iter_mut().filter(leads_there).for_each(|known| known.mtu.refused(size, now));
     }
 
-    /// When [`Paths::timeout`] is due.
+    /// When [`MeasuredPaths::timeout`] is due.
     pub fn deadline(&self) -> Option<Instant> {
         self.all.iter().map(MeasuredPath::deadline).min()
     }

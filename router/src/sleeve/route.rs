@@ -17,7 +17,7 @@ use weft_gossip::PeerName;
 pub struct Route {
     /// The first relay, or the peer itself.
     pub to: SocketAddr,
-    /// The relay header; empty on a direct path.
+    /// The relay header; empty on a straight path.
     pub relays: Vec<u8>,
 }
 
@@ -50,7 +50,7 @@ impl Route {
     /// The route from `sender` to `receiver` on a path whose first hop is `to`.
     pub fn new(sender: PeerName, path: Path, receiver: PeerName, to: SocketAddr) -> Self {
         let mut relays = Vec::new();
-        if !path.is_direct() {
+        if !path.is_straight() {
             RelayHeader { sender, path, receiver }.write(&mut relays);
         }
         Self { to, relays }
@@ -141,7 +141,7 @@ mod tests {
         let [me, peer] = [1, 2].map(PeerName::from_u64);
         let [one, two, three] = [1, 2, 3].map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
         let mut addresses = Addresses::new(me);
-        let to = |addresses: &Addresses| addresses.route(Path::DIRECT, peer).map(|route| route.to);
+        let to = |addresses: &Addresses| addresses.route(Path::STRAIGHT, peer).map(|route| route.to);
         assert!(addresses.configure(peer, Some(one)) && addresses.follow(peer, two));
         assert!(!addresses.configure(peer, Some(one)) && !addresses.follow(peer, two));
         assert_eq!(to(&addresses), Some(two));

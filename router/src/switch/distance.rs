@@ -12,7 +12,7 @@ use super::{
 
 /// The way to a peer in another site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Way {
+pub struct Distance {
     /// How long a frame may be to fit into one datagram.
     pub room: usize,
     /// Whether losses cost more than it does to cut frames into their segments.
@@ -30,16 +30,16 @@ const SEGMENT_SIZE: u8 = 2;
 pub fn prepare(
     frame: &[u8],
     vnet: Option<VnetHeader>,
-    way: Way,
+    distance: Distance,
     scratch: &mut Vec<u8>,
     take: &mut dyn FnMut(&[u8], Option<VnetHeader>),
 ) {
-    if let Some(vnet) = vnet.filter(|vnet| vnet.segmentation != 0 && way.is_long)
+    if let Some(vnet) = vnet.filter(|vnet| vnet.segmentation != 0 && distance.is_long)
         && finish(frame, &vnet, scratch, &mut |segment| take(segment, None)).is_ok()
     {
         return;
     }
-    match limit_segments(frame, vnet, way.room, scratch) {
+    match limit_segments(frame, vnet, distance.room, scratch) {
         Ok(true) => take(scratch, vnet),
         Ok(false) | Err(Unfinishable) => take(frame, vnet),
     }
@@ -109,16 +109,20 @@ mod tests {
     use proptest::prelude::*;
 
     fn prepared(frame: &[u8], vnet: Option<VnetHeader>, room: usize) -> Vec<(Vec<u8>, Option<VnetHeader>)> {
-        sent_over(Way { room, is_long: false }, frame, vnet)
+        sent_over(Distance { room, is_long: false }, frame, vnet)
     }
 
-    fn sent_over(way: Way, frame: &[u8], vnet: Option<VnetHeader>) -> Vec<(Vec<u8>, Option<VnetHeader>)> {
+    fn sent_over(
+        distance: Distance,
+        frame: &[u8],
+        vnet: Option<VnetHeader>,
+    ) -> Vec<(Vec<u8>, Option<VnetHeader>)> {
         let mut all = Vec::new();
-        prepare(frame, vnet, way, &mut Vec::new(), &mut |frame, vnet| all.push((frame.to_vec(), vnet)));
+        prepare(frame, vnet, distance, &mut Vec::new(), &mut |frame, vnet| all.push((frame.to_vec(), vnet)));
         all
     }
 
-    /// The first packet of a connection: its options begin with so many bytes of others.
+    /// The first packet of a connection: its options begin with this many bytes of others.
     fn first_packet(ipv6: bool, vlan: bool, before: usize) -> (Vec<u8>, VnetHeader, usize) {
         let mut options = vec![NO_OPERATION; before];
         options.extend([SEGMENT_SIZE, 4, 5, 0xb4]); // 1460
@@ -172,7 +176,7 @@ mod tests {
     fn segments_go_alone_over_a_long_way_and_together_over_a_short_one() {
         for (is_long, frames) in [(true, 3), (false, 1)] {
             let (frame, vnet) = packet(false, false, false, &[7; 2500]);
-            let sent = sent_over(Way { room: 1400, is_long }, &frame, Some(vnet));
+            let sent = sent_over(Distance { room: 1400, is_long }, &frame, Some(vnet));
             assert_eq!(sent.len(), frames);
             assert!(sent.iter().all(|(_, left)| left.is_some() == (frames == 1)));
         }

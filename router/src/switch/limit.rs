@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// The time in which one copy may be sent.
 const PER_COPY: Duration = Duration::from_micros(250);
-/// So many seconds' worth of copies may come at once after a pause.
+/// This many seconds' worth of copies may come at once after a pause.
 const BURST: Duration = Duration::from_secs(1);
 
 /// Counts copies.
@@ -40,7 +40,7 @@ impl CopyLimit {
 mod tests {
     use super::*;
 
-    /// How many of so many frames are copied, one each millisecond, for `peers` peers.
+    /// How many of this many frames are copied, one each millisecond, for `peers` peers.
     fn copied(frames: u32, peers: u32) -> u32 {
         #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
         let start = Instant::now();

@@ -1,9 +1,9 @@
 //! What the mesh costs as it grows (`make sim`).
 //!
 //! ```text
-//! weft-scale [100 300 1000 …]      so many meshes in virtual time
+//! weft-scale [100 300 1000 …]      this many meshes in virtual time
 //! weft-scale sites 8 100           eight sites of a hundred, 100 ms and 1 % loss between them
-//! weft-scale crowd 10000           one real router among so many scripted peers
+//! weft-scale crowd 10000           one real router among this many scripted peers
 //! ```
 //!
 //! A thousand peers are half a million sessions in one process: that takes minutes and several gigabytes.

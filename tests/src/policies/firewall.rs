@@ -1,4 +1,4 @@
-//! Runs the rules of an nftables table on a packet, as the kernel would: so many rules can be checked in a moment.
+//! Runs the rules of an nftables table on a packet, as the kernel would, so that many rules can be checked in a moment.
 
 #![expect(clippy::wildcard_enum_match_arm, reason = "what policies do not use is not understood here")]
 

@@ -74,7 +74,7 @@ impl World {
     }
 }
 
-/// Blocks all UDP between two of so many hosts, and measures how long their containers cannot talk.
+/// Blocks all UDP between two of this many hosts, and measures how long their containers cannot talk.
 ///
 /// # Errors
 /// When a rule is broken, or the containers never talk again.

@@ -31,7 +31,7 @@ type Task = Box<dyn FnOnce(&mut Host)>;
 
 /// What a host does to the world around it.
 pub(super) enum Effect {
-    /// Its router has this to do, after so long.
+    /// Its router has this to do, after this long.
     Later(Duration, Task),
     /// Its router wants this of a TCP connection.
     Transport(weft_gossip::Output),
@@ -69,7 +69,7 @@ pub(super) struct Host {
     pub(super) has_power: bool,
     /// Until then the router's process is stopped.
     pub(super) stopped_until: Duration,
-    /// After so many more outputs the router dies.
+    /// After this many more outputs the router dies.
     pub(super) dies_after: Option<u32>,
     /// How much longer than usual a job for the kernel takes.
     pub(super) kernel_delay: Duration,

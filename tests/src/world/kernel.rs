@@ -25,7 +25,7 @@ use weft_router::node::DesiredKernel;
 use super::container::number;
 use super::frame::{self, Arp};
 
-/// The bridge forgets an address, or an entry that ages, after so long without a frame or a refresh.
+/// The bridge forgets an address, or an entry that ages, after this long without a frame or a refresh.
 const AGE: Duration = Duration::from_secs(300);
 /// How often it looks for those.
 const AGING_INTERVAL: Duration = Duration::from_secs(10);

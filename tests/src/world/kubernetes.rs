@@ -40,7 +40,7 @@ fn node_name(host: HostId) -> String {
 }
 
 impl Cluster {
-    /// A cluster without nodes, and machines for so many.
+    /// A cluster without nodes, and machines for this many.
     fn new(machines: usize, range: &str) -> Self {
         let launch = Launch {
             range: range.parse().expect("this is a network"),
@@ -169,7 +169,7 @@ impl Cluster {
     }
 }
 
-/// Replaces the machines of a cluster of three nodes one after the other, so many times. Returns the longest time until the
+/// Replaces the machines of a cluster of three nodes one after the other, this many times. Returns the longest time until the
 /// addresses of a deleted node belonged to others, everywhere.
 ///
 /// # Errors

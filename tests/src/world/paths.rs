@@ -136,7 +136,7 @@ impl Paths {
     }
 }
 
-/// All ordered pairs of so many hosts.
+/// All ordered pairs of this many hosts.
 pub(super) fn pairs(hosts: usize) -> impl Iterator<Item = (HostId, HostId)> {
     (0..hosts).flat_map(move |from| (0..hosts).filter(move |to| *to != from).map(move |to| (from, to)))
 }

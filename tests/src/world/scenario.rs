@@ -19,9 +19,9 @@ use super::workload::Errand;
 
 /// After the last fault, all must be well within this time. A peer that did not answer for long is dialled once a minute.
 const RECOVERY: Duration = Duration::from_secs(120);
-/// Then nothing may be lost for so long, although carriers still change for better ones.
+/// Then nothing may be lost for this long, although carriers still change for better ones.
 const WELL: Duration = Duration::from_secs(40);
-/// One world of so many computes real handshakes and signatures.
+/// One world of this many computes real handshakes and signatures.
 const REAL_KEYS: u64 = 16;
 
 /// What worlds to draw.

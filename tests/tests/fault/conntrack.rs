@@ -7,7 +7,7 @@
 //! ```
 //!
 //! How many records there may be is a setting of the machine (`nf_conntrack_max`, which no namespace can change), but each
-//! namespace may have so many of its own. So the table is filled, not made small. What fills it are records of datagrams
+//! namespace may have this many of its own. So the table is filled, not made small. What fills it are records of datagrams
 //! that nobody answered: the kernel gives one of those up for a new connection, where it finds one nearby. A table full
 //! of connections that both sides have spoken on is not tried.
 

@@ -1,6 +1,6 @@
 //! Faults of the host under a real router: B7, E1 and E3 of the catalogue (`docs/faults.md`).
 //!
-//! The router that stands still does so for ten seconds, and so long another one is starved; `WEFT_LONG=60` makes it 60.
+//! The router that stands still does so for ten seconds, and another one is starved for as long; `WEFT_LONG=60` makes it 60.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

@@ -9,7 +9,7 @@ use weft_tests::traffic::{Pulse, wait_reaches};
 use weft_tests::{Netns, deadline, kernel, scenario};
 
 const BEAT: Duration = Duration::from_millis(20);
-/// One netlink call in so many fails.
+/// One netlink call in this many fails.
 const ONE_IN: u32 = 100;
 /// How soon what others delete must be back: a question that got no answer is asked again after 5 s, and what failed
 /// after 2 s more.

@@ -79,7 +79,7 @@ impl Backoff for Pause {
 }
 
 /// Reports every change of the objects of one kind, over expired watches and restarts of the API server. After an error it waits
-/// for so long.
+/// for this long.
 pub(crate) fn watch<P, U>(
     api: Api<Object<P, U>>,
     pause: Duration,

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use weft_nftables::{Family, ForeignChain, FoundChain};
 
 use crate::error::Error;
+use crate::host_rules::{
+    Accept, Backend, ForwardChain, ForwardChange, Found, HostRules, Locator, forward_chain, plan_forward,
+};
 use crate::io::{ROUNDS, legacy};
 use crate::names::BridgeName;
-use crate::policy::{
-    Accept, Backend, ForwardChain, ForwardChange, Found, Locator, Policy, forward_chain, plan_forward,
-};
 
 /// What converging did to the FORWARD chains.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -36,12 +36,12 @@ impl ForwardChains {
     ///
     /// # Errors
     /// As [`Self::chains`].
-    pub async fn plan(&self, desired: &Policy) -> Result<Vec<ForwardChange>, Error> {
+    pub async fn plan(&self, desired: &HostRules) -> Result<Vec<ForwardChange>, Error> {
         Ok(plan_forward(desired, &self.chains().await?))
     }
 
     /// Brings all chains to what is wanted. What is not possible does not prevent the rest.
-    pub async fn converge(&self, desired: &Policy) -> ForwardReport {
+    pub async fn converge(&self, desired: &HostRules) -> ForwardReport {
         let mut report = ForwardReport::default();
         for backend in Backend::ALL {
             if let Err(error) = self.converge_forward(backend, desired, &mut report).await {
@@ -55,7 +55,7 @@ impl ForwardChains {
     async fn converge_forward(
         &self,
         backend: Backend,
-        desired: &Policy,
+        desired: &HostRules,
         report: &mut ForwardReport,
     ) -> Result<(), Error> {
         let mut open = Error::Restless { rounds: ROUNDS, first: format!("FORWARD chain of {backend}") };

@@ -233,7 +233,7 @@ async fn largest(to: SocketAddr) -> io::Result<Found> {
     Ok(Found::Size { mtu, arrived, refused_beyond })
 }
 
-/// Sends to a group until so many members have answered.
+/// Sends to a group until this many members have answered.
 async fn group(to: SocketAddr, wanted: usize) -> io::Result<Found> {
     let socket = datagrams(to).await?;
     let end = tokio::time::Instant::now() + PATIENCE;

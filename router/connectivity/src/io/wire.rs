@@ -20,7 +20,7 @@ use crate::action::Found;
 const LENGTH: usize = 2048;
 const BUFFER: usize = 16 << 20;
 
-/// Watches the interface that has this address. Blocks the thread for so long.
+/// Watches the interface that has this address. Blocks the thread for this long.
 ///
 /// # Errors
 /// `PermissionDenied` without CAP_NET_RAW, `NotFound` when no interface has the address.

@@ -101,7 +101,7 @@ export function about(peer) {
     ["MTU", peer.mtu],
     ["Traffic", traffic(peer.name)],
     ["Last contact", isGone && `${duration(peer.last_contact_ms / 1000)} ago`],
-    ["No direct path", peer.relayed.length && list(peer.relayed.map(nickname))],
+    ["No straight path", peer.relayed.length && list(peer.relayed.map(nickname))],
     ["Containers", peer.isStranger ? null : list(containers(peer.name))],
   ];
 }

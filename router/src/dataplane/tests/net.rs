@@ -164,8 +164,8 @@ impl Net {
         let (peer, address) = (name(other), Some(self.addresses[other]));
         self.command(node, Command::Address { peer, address });
         self.command(node, Command::Endpoints { peer, macs: [mac(other)].into() });
-        self.measure(node, other, &[Path::DIRECT]);
-        self.use_path(node, other, Some(Path::DIRECT));
+        self.measure(node, other, &[Path::STRAIGHT]);
+        self.use_path(node, other, Some(Path::STRAIGHT));
     }
 
     pub(super) fn measure(&mut self, node: usize, other: usize, paths: &[Path]) {

@@ -254,7 +254,7 @@ fn large_frames_pass_again_within_three_seconds_after_a_path_has_shrunk() {
 #[test]
 fn a_path_that_shrank_while_nothing_took_it_loses_no_large_frames_when_it_is_used() {
     let mut sites = Sites::settled();
-    // Between the sites, datagrams may have so many bytes. While `gateway` is given, that one passes nothing on.
+    // Between the sites, datagrams may have this many bytes. While `gateway` is given, that one passes nothing on.
     let narrow = |broken: Option<usize>| -> Wire {
         Box::new(move |from, to, bytes| {
             let lost = site(from) != site(to) && (bytes.len() > 1200 || Some(from) == broken);

@@ -30,7 +30,7 @@ pub async fn apply(
     fastpath.survey.is_due |= other_shares;
     if changed.tables || changed.links || other_shares {
         write_tables(fastpath, desired, &mut outcome.problems);
-        if let Err(error) = fastpath.firewall.flows.delete_stale(&desired.local.policy.nat).await {
+        if let Err(error) = fastpath.firewall.flows.delete_stale(&desired.local.rules.nat).await {
             tracing::warn!(%error, "connections may outlive their container");
         }
         compare_links |= outcome.has_vxlan && outcome.problems.of(Part::SourceFilter).is_some();
@@ -46,7 +46,7 @@ pub async fn apply(
     if changed.direct() {
         write_direct(fastpath, desired, outcome).await;
     }
-    let policy = &desired.local.policy;
+    let policy = &desired.local.rules;
     if changed.other_firewalls {
         outcome.problems.set(Part::OtherFirewalls, fastpath.firewall.forward.converge(policy).await.unmet);
     }
@@ -104,7 +104,7 @@ fn write_tables(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: &mut
     for table in tables(
         &host.links.bridge,
         Some(&desired.filter()),
-        &host.policy,
+        &host.rules,
         &host.isolation,
         fastpath.firewall.shares(),
     ) {

@@ -40,7 +40,7 @@ async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String
     for table in tables(
         &host.links.bridge,
         Some(&desired.filter()),
-        &host.policy,
+        &host.rules,
         &host.isolation,
         fastpath.firewall.shares(),
     ) {
@@ -50,7 +50,7 @@ async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String
     // If the interface of `--direct` cannot be used, there are no rules to compare. `weft status` says why.
     let direct = fastpath.direct.plan(desired.direct().as_ref()).await.unwrap_or_default();
     lines.extend(direct.iter().map(ToString::to_string));
-    lines.extend(fastpath.firewall.forward.plan(&host.policy).await?.iter().map(ToString::to_string));
+    lines.extend(fastpath.firewall.forward.plan(&host.rules).await?.iter().map(ToString::to_string));
     Ok(lines)
 }
 

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use ipnet::{IpNet, Ipv4Net};
 use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::{
-    ContainerLink, ContainerPort, DefaultRoute, Desired, LocalPorts, Lock, Masquerade, OtherInterfaces,
-    Policy, Sleeve,
+    ContainerLink, ContainerPort, DefaultRoute, Desired, HostRules, LocalPorts, Lock, Masquerade,
+    OtherInterfaces, Sleeve,
 };
 
 use super::{Containers, PodOptions};
@@ -66,7 +66,7 @@ impl Containers {
     }
 
     /// Returns the firewall rules for this host.
-    pub(in crate::node) fn firewall(&self, others: &OtherInterfaces) -> Policy {
+    pub(in crate::node) fn firewall(&self, others: &OtherInterfaces) -> HostRules {
         let settings = &self.settings;
         let locks = self.iter().filter_map(|attachment| {
             Some((settings.host_end(&attachment.key)?, self.lock(&attachment.key)?))
@@ -76,7 +76,7 @@ impl Containers {
         let exposed = self.exposed.iter().flat_map(|exposed| &exposed.addresses);
         let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
         let (masquerade, masquerade6) = self.masquerades();
-        Policy {
+        HostRules {
             other_entrances: others.entrances.clone(),
             other_addresses: others.addresses(),
             masquerade,

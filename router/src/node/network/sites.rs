@@ -20,7 +20,7 @@ impl Network {
         let dataplane::Event::Path { peer, path, state: PathState::Up { rtt, loss, .. } } = event else {
             return;
         };
-        if !path.is_direct() || !self.is_elsewhere(*peer) {
+        if !path.is_straight() || !self.is_elsewhere(*peer) {
             return;
         }
         let quality = self.own_links.entry(*peer).or_default().follow(*rtt, *loss, now);

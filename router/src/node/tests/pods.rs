@@ -94,8 +94,8 @@ fn with_a_prefix_every_address_has_an_ipv6_address_beside_it() {
     assert_eq!(status.attachments[0].addresses, pod.addresses);
     let host = bench.node.desired_host();
     assert_eq!(host.links.addresses.len(), 3, "the third is that of the name server");
-    assert_eq!(host.policy.masquerade6.unwrap().range.to_string(), "fd00:32::a20:0/120");
-    let lock = host.policy.locks.into_values().next().unwrap();
+    assert_eq!(host.rules.masquerade6.unwrap().range.to_string(), "fd00:32::a20:0/120");
+    let lock = host.rules.locks.into_values().next().unwrap();
     assert!(lock.addresses.contains(&"fd00:32::a20:2".parse().unwrap()), "{lock:?}");
 
     // What Weft has not given out has no second address, and a gateway elsewhere is none for IPv6.
@@ -113,7 +113,7 @@ fn a_host_that_will_have_pods_is_prepared_for_them_but_founds_no_cluster_alone()
         assert_eq!(words(&bench.quiet()).last(), Some(&"no"), "the note stays until there is an address");
         assert!(!bench.node.addresses.awaits_gateway() && bench.node.status(bench.now).exposed.is_empty());
     }
-    assert!(bench.node.desired_host().policy.masquerade.is_some());
+    assert!(bench.node.desired_host().rules.masquerade.is_some());
     bench.wired(add("c1"));
     bench.call(Request::CniInstalled);
     assert_eq!(words(&bench.quiet()), ["yes"]);

@@ -15,7 +15,7 @@ const EACH: usize = 5;
 /// The first address of containers that do not exist. The routers give out none of these soon.
 const FAR: Ipv4Addr = Ipv4Addr::new(10, 47, 0, 0);
 
-/// Tells both routers so many policies. The containers of the stage may talk to each other by the first one.
+/// Tells both routers this many policies. The containers of the stage may talk to each other by the first one.
 pub(super) fn enforce(stage: &Stage, count: usize) -> Result<()> {
     let namespace = |at: usize| format!("n{at}");
     let pod = |at: usize| {

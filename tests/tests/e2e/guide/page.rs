@@ -96,7 +96,7 @@ fn named<'a>(machines: &'a [Machine], host: &str) -> Result<&'a Machine> {
 /// Whether a command printed this line. Numbers and spaces may differ, and `…` stands for anything.
 fn is_printed(line: &str, output: &str) -> bool {
     let plain = |text: &str| {
-        let digits = text.split(|c: char| c.is_ascii_digit()).filter(|part| !part.is_empty());
+        let digits = text.split(|c: char| c.is_ascii_digit() || c == '.').filter(|part| !part.is_empty());
         digits.collect::<Vec<_>>().join("0").split_whitespace().collect::<Vec<_>>().join(" ")
     };
     let parts: Vec<String> = line.split('…').map(plain).collect();
@@ -145,6 +145,7 @@ fn a_page_is_read_as_a_reader_reads_it() -> Result<()> {
     ensure!(steps(page)? == expected);
     ensure!(steps("```console\n# make\n```").is_err(), "nobody knows where to type it");
     ensure!(is_printed("10.32.0.1/12", "10.37.85.86/12\n") && is_printed("a … 3 ms", "x\na b  c  17   ms"));
+    ensure!(is_printed("takes 0.4 ms", "takes 14 ms"));
     ensure!(!is_printed("host1 works", "host1 has 1 problem\n"));
     Ok(())
 }

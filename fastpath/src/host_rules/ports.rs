@@ -28,18 +28,18 @@
 //! **VXLAN devices.** A container that sends from the address of one would take it over in the table of the bridge and
 //! silence probes; one that sends to such an address could forge answers to them.
 //!
-//! **Broadcasts** and multicasts cost a copy for every peer, so each port may send only so many a second. After a pause it may
+//! **Broadcasts** and multicasts cost a copy for every peer, so each port may send only a limited number each second. After a pause it may
 //! send ten times as many at once: a container that connects to a thousand others begins with as many ARP requests. (The
 //! bridge answers most of them itself, but it cannot be known here which.)
 //!
-//! **Addresses.** The router announces each address that the bridge learns, so a port may have only so many. The kernel has
+//! **Addresses.** The router announces each address that the bridge learns, so a port may have only a limited number. The kernel has
 //! no such limit for one port. Here the port has a stock of tokens: a new address takes one, and the stock is refilled in
 //! five minutes, which is also how long an address is remembered. So at no time are there more than twice as many.
 
 use weft_nftables::words::{Hook, accept, drop, link, rule};
 use weft_nftables::{Expression, Header, Key, Limit, Meta, Rule, Set, Table};
 
-use super::{LocalPorts, Policy};
+use super::{HostRules, LocalPorts};
 use super::{arp, delivery, lock, questions};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, GROUP};
@@ -63,14 +63,14 @@ const PORTS_LIMIT: u32 = 4096;
 const SENDERS_LIMIT: u32 = 65_535;
 
 /// The rules as a table.
-pub(super) fn table(bridge: &BridgeName, policy: &Policy) -> Table {
-    let limits = policy.local_ports.as_ref();
+pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
+    let limits = wanted.local_ports.as_ref();
     let mut rules = limits.map(|limits| every_port(bridge, limits)).unwrap_or_default();
     rules.extend(lock::entrance());
-    let mut sets = lock::sets(&policy.locks);
-    sets.insert(arp::LOCAL.to_owned(), arp::set(&policy.local_addresses));
+    let mut sets = lock::sets(&wanted.locks);
+    sets.insert(arp::LOCAL.to_owned(), arp::set(&wanted.local_addresses));
     let mut input = Vec::new();
-    sets.extend(delivery::sets(&policy.unlocked));
+    sets.extend(delivery::sets(&wanted.unlocked));
     if let Some(limits) = limits {
         rules.extend(senders(limits));
         let ports = |timeout| Set::dynamic(Key::Interface, timeout, PORTS_LIMIT);

@@ -1,6 +1,6 @@
 //! What containers need of the host's firewall, and what they may not do.
 //!
-//! Each part of what is wanted ([`Policy`]) has its own table. So when the kernel lacks what one of them needs, the others work
+//! Each part of what is wanted ([`HostRules`]) has its own table. So when the kernel lacks what one of them needs, the others work
 //! all the same, and above all the source filter:
 //!
 //! ```text
@@ -41,7 +41,7 @@ const NF_INET_FORWARD: u32 = 2;
 
 /// What is wanted of the host's firewall for one bridge. The default is nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Policy {
+pub struct HostRules {
     /// Packets of containers to the world outside get the host's address; None: they keep their own.
     pub masquerade: Option<Masquerade>,
     /// The same for IPv6.
@@ -84,7 +84,7 @@ impl Default for LocalPorts {
     }
 }
 
-impl Policy {
+impl HostRules {
     /// The changes to the masquerade.
     pub(crate) fn plan_masquerade(&self, bridge: &BridgeName, found: Option<&Table>) -> Vec<TableChange> {
         plan_masquerade(self.masquerade.as_ref(), bridge, found, MASQUERADE)

@@ -7,7 +7,7 @@ use weft_api::PodName;
 use weft_fastpath::Member;
 use weft_policy::{Object, Objects, Pod, Policies, labels};
 
-use super::Traffic;
+use super::PolicyKeeper;
 
 /// A container of this host.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ fn name_labels(full: &str) -> impl Iterator<Item = (&'static str, String)> {
     [("name", full.to_owned())].into_iter().chain(group)
 }
 
-impl Traffic {
+impl PolicyKeeper {
     /// Returns all policies with the addresses of our containers in them, and our containers by their host ends.
     pub(super) fn members(&self, here: &[Local]) -> (Policies, BTreeMap<String, Member>) {
         let given = &self.given;

@@ -15,8 +15,8 @@ fn lock(last: u8) -> Lock {
     Lock { mac: MacAddr::from_ip(address), addresses: BTreeSet::from([address.into()]) }
 }
 
-fn wish() -> Policy {
-    Policy {
+fn wish() -> HostRules {
+    HostRules {
         masquerade: Some(Masquerade::new("10.32.0.0/12".parse().unwrap())),
         masquerade6: Some(Masquerade::new("fd00:32::a20:0/108".parse().unwrap())),
         nat: Nat::default(),
@@ -44,7 +44,7 @@ enum PolicyChange {
     Forward(ForwardChange),
 }
 
-fn plan_policy(bridge: &BridgeName, desired: &Policy, actual: &PolicyState) -> Vec<PolicyChange> {
+fn plan_policy(bridge: &BridgeName, desired: &HostRules, actual: &PolicyState) -> Vec<PolicyChange> {
     let mut changes = Vec::new();
     for table in tables(bridge, None, desired, &Isolation::default(), None) {
         let what = table.place.what;
@@ -55,7 +55,7 @@ fn plan_policy(bridge: &BridgeName, desired: &Policy, actual: &PolicyState) -> V
     changes
 }
 
-fn lines(desired: &Policy, actual: &PolicyState) -> Vec<String> {
+fn lines(desired: &HostRules, actual: &PolicyState) -> Vec<String> {
     let line = |change: &PolicyChange| match change {
         PolicyChange::Table(_, change) => change.to_string(),
         PolicyChange::Forward(change) => change.to_string(),
@@ -102,7 +102,7 @@ fn from_nothing_all_is_made_and_to_nothing_all_is_removed() {
     run(&mut actual, &changes);
     assert_eq!(lines(&wish(), &actual), Vec::<String>::new());
     assert_eq!(
-        lines(&Policy::default(), &actual),
+        lines(&HostRules::default(), &actual),
         [
             "delete the masquerade",
             "delete the IPv6 masquerade",
@@ -111,7 +111,7 @@ fn from_nothing_all_is_made_and_to_nothing_all_is_removed() {
             "FORWARD chain of iptables-legacy: remove a rule of ours",
         ]
     );
-    assert_eq!(lines(&Policy::default(), &PolicyState::default()), Vec::<String>::new());
+    assert_eq!(lines(&HostRules::default(), &PolicyState::default()), Vec::<String>::new());
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_port_more_is_an_element_in_each_set_and_no_rule() {
 #[test]
 fn without_ports_the_lock_is_not_made_but_one_that_stands_stays_until_nothing_is_wanted() {
     let mut actual = PolicyState::default();
-    let none = Policy { locks: BTreeMap::new(), ..wish() };
+    let none = HostRules { locks: BTreeMap::new(), ..wish() };
     assert_eq!(lines(&none, &actual).iter().filter(|line| line.contains("port rules")).count(), 0);
     run(&mut actual, &plan_policy(&BridgeName::default(), &wish(), &PolicyState::default()));
     assert_eq!(
@@ -150,30 +150,30 @@ fn without_ports_the_lock_is_not_made_but_one_that_stands_stays_until_nothing_is
     let changes = plan_policy(&BridgeName::default(), &none, &actual);
     run(&mut actual, &changes);
     assert_eq!(lines(&none, &actual), Vec::<String>::new());
-    assert!(lines(&Policy::default(), &actual).contains(&"delete the port rules".to_owned()));
+    assert!(lines(&HostRules::default(), &actual).contains(&"delete the port rules".to_owned()));
 }
 
 #[test]
 fn limits_for_all_ports_need_no_lock() {
-    let limits = Policy { local_ports: Some(LocalPorts::default()), ..Policy::default() };
+    let limits = HostRules { local_ports: Some(LocalPorts::default()), ..HostRules::default() };
     let mut actual = PolicyState::default();
     let changes = plan_policy(&BridgeName::default(), &limits, &actual);
     assert_eq!(lines(&limits, &actual), ["create the port rules: 0 locked ports"]);
     run(&mut actual, &changes);
     assert_eq!(lines(&limits, &actual), Vec::<String>::new());
-    let fewer = Policy {
+    let fewer = HostRules {
         local_ports: Some(LocalPorts { broadcasts: 5, addresses: 1, name_server: None }),
-        ..Policy::default()
+        ..HostRules::default()
     };
     assert_eq!(lines(&fewer, &actual), ["replace the port rules: chain prerouting differs"]);
-    assert_eq!(lines(&Policy::default(), &actual), ["delete the port rules"]);
+    assert_eq!(lines(&HostRules::default(), &actual), ["delete the port rules"]);
 }
 
 #[test]
 fn an_address_more_or_less_on_this_host_is_one_element() {
-    let local = |last: &[u8]| Policy {
+    let local = |last: &[u8]| HostRules {
         local_addresses: last.iter().map(|last| Ipv4Addr::new(10, 32, 0, *last)).collect(),
-        ..Policy::default()
+        ..HostRules::default()
     };
     let mut actual = PolicyState::default();
     assert_eq!(lines(&local(&[1]), &actual), ["create the port rules: 0 locked ports"]);
@@ -184,7 +184,7 @@ fn an_address_more_or_less_on_this_host_is_one_element() {
         lines(&local(&[2]), &actual),
         ["port rules: remove from local: 10.32.0.1", "port rules: add to local: 10.32.0.2"]
     );
-    assert_eq!(lines(&Policy::default(), &actual), ["delete the port rules"]);
+    assert_eq!(lines(&HostRules::default(), &actual), ["delete the port rules"]);
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn a_chain_that_drops_nothing_gets_nothing_and_one_that_became_so_is_cleared() {
 fn our_rules_come_after_those_of_others_and_before_one_that_drops_everything() {
     use Found::{DropsEverything, Foreign, OtherBridge, Ours};
     let [first, second] = Accept::ALL.map(|accept| Ours(Some(accept)));
-    let wish = Policy { forward: true, ..Policy::default() };
+    let wish = HostRules { forward: true, ..HostRules::default() };
     for (rules, expected) in [
         (vec![Foreign], vec![Foreign, first, second]),
         (vec![Foreign, DropsEverything, Foreign], vec![Foreign, first, second, DropsEverything, Foreign]),
@@ -262,7 +262,7 @@ proptest! {
         wanted6 in any::<bool>(),
     ) {
         let mut actual = PolicyState { forward, ..PolicyState::default() };
-        let wish = Policy { forward: wanted, forward6: wanted6, ..Policy::default() };
+        let wish = HostRules { forward: wanted, forward6: wanted6, ..HostRules::default() };
         let changes = plan_policy(&BridgeName::default(), &wish, &actual);
         run(&mut actual, &changes);
         for (backend, chain) in &actual.forward {

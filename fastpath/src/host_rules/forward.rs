@@ -23,7 +23,7 @@ use std::fmt;
 
 use weft_nftables::{Expression, Meta, Rule};
 
-use super::Policy;
+use super::HostRules;
 use crate::names::BridgeName;
 
 /// Where a FORWARD chain is kept.
@@ -212,11 +212,11 @@ impl ForwardChain {
 }
 
 /// The changes to the existing chains; empty when they are right.
-pub(crate) fn plan_forward(policy: &Policy, found: &BTreeMap<Backend, ForwardChain>) -> Vec<ForwardChange> {
+pub(crate) fn plan_forward(rules: &HostRules, found: &BTreeMap<Backend, ForwardChain>) -> Vec<ForwardChange> {
     let mut changes = Vec::new();
     for (&backend, chain) in found {
         let mut missing: BTreeSet<Accept> =
-            if policy.forwards(backend) && chain.matters() { Accept::ALL.into() } else { BTreeSet::new() };
+            if rules.forwards(backend) && chain.matters() { Accept::ALL.into() } else { BTreeSet::new() };
         let rules = &chain.rules;
         let end = rules.iter().position(|(_, found)| *found == Found::DropsEverything).unwrap_or(rules.len());
         // Ours belong between the last rule of others and that end.

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use weft_api::{ApiError, Judgement};
 use weft_policy::{Connection, Direction, Protocol};
 
-use super::{Local, Traffic};
+use super::{Local, PolicyKeeper};
 use crate::dns::Named;
 
-impl Traffic {
+impl PolicyKeeper {
     /// Judges a connection as the kernels of both hosts do, as far as this host knows their policies. Names can be those of
     /// containers here and elsewhere.
     pub(in crate::node) fn judge<'a>(

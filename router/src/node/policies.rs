@@ -37,7 +37,7 @@ type Elsewhere = (BTreeSet<String>, BTreeSet<IpAddr>);
 
 /// What is known of policies, and what the kernel was told.
 #[derive(Debug, Default)]
-pub(super) struct Traffic {
+pub(super) struct PolicyKeeper {
     /// The next version of what the kernel must enforce.
     version: u64,
     given: Given,
@@ -91,7 +91,7 @@ impl Given {
     }
 }
 
-impl Traffic {
+impl PolicyKeeper {
     /// Begins with a random version. The kernel still knows connections that the last run has allowed.
     pub(super) fn new(version: u64) -> Self {
         Self { version, ..Self::default() }
