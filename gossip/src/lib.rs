@@ -26,6 +26,7 @@ pub mod fuzz;
 mod hello;
 mod identity;
 mod liveness;
+mod load;
 mod members;
 mod mesh;
 pub mod noise;

@@ -7,7 +7,7 @@
 //! A slow peer is not a dead one. Otherwise an overloaded mesh would lose one session after the other, and the
 //! handshakes of new ones would keep it overloaded. So there are three exceptions: a peer with a long round trip gets a
 //! multiple of that; one that sends other messages meanwhile gets 3 s; and when this router itself comes late to look,
-//! the answer may be waiting unread, so it looks once more.
+//! the answer may be waiting unread, so it looks once more. Under load, all of this takes longer (`load.rs`).
 
 use std::time::{Duration, Instant};
 
@@ -83,10 +83,17 @@ impl Liveness {
         self.ask(now, None)
     }
 
-    /// Asks for an answer soon. If the session is doubted already, the deadline stays.
-    pub(crate) fn verify(&mut self, now: Instant) -> u64 {
-        let deadline = self.ping.and_then(|ping| ping.deadline).unwrap_or(now + self.timeout());
+    /// Asks for an answer soon. If the session is doubted already, the earlier deadline counts.
+    pub(crate) fn verify(&mut self, patience: Duration, now: Instant) -> u64 {
+        let deadline = now + self.timeout() + patience;
+        let deadline =
+            self.ping.and_then(|ping| ping.deadline).map_or(deadline, |before| before.min(deadline));
         self.ask(now, Some(deadline))
+    }
+
+    /// Whether a question with a deadline is under way.
+    pub(crate) fn is_doubted(&self) -> bool {
+        self.ping.is_some_and(|ping| ping.deadline.is_some())
     }
 
     /// Takes an answer; true if it is the one to the last question.
@@ -160,9 +167,9 @@ mod tests {
     fn a_doubted_session_must_answer_soon() {
         let start = origin();
         let mut liveness = Liveness::new(start);
-        liveness.verify(start);
+        liveness.verify(Duration::ZERO, start);
         assert_eq!(liveness.due(), start + VERIFY_TIMEOUT);
-        liveness.verify(start + VERIFY_TIMEOUT / 2);
+        liveness.verify(Duration::ZERO, start + VERIFY_TIMEOUT / 2);
         assert_eq!(liveness.due(), start + VERIFY_TIMEOUT, "asking again gives no more time");
         assert_eq!(liveness.handle_timeout(start + VERIFY_TIMEOUT), Verdict::Silent);
     }
@@ -173,7 +180,7 @@ mod tests {
         let mut liveness = Liveness::new(start);
         let nonce = liveness.measure(start);
         assert!(liveness.pong(nonce, start + SECOND));
-        liveness.verify(start + 2 * SECOND);
+        liveness.verify(Duration::ZERO, start + 2 * SECOND);
         assert_eq!(liveness.due(), start + 6 * SECOND);
     }
 
@@ -181,7 +188,7 @@ mod tests {
     fn a_peer_that_sends_other_messages_gets_three_seconds() {
         let start = origin();
         let mut liveness = Liveness::new(start);
-        liveness.verify(start);
+        liveness.verify(Duration::ZERO, start);
         let mut now = start;
         while now < start + BUSY_TIMEOUT {
             assert_eq!(liveness.handle_timeout(now), Verdict::Fine);
@@ -195,7 +202,7 @@ mod tests {
     fn a_router_that_looks_late_looks_once_more() {
         let start = origin();
         let mut liveness = Liveness::new(start);
-        liveness.verify(start);
+        liveness.verify(Duration::ZERO, start);
         let late = start + VERIFY_TIMEOUT + 2 * LATE;
         assert_eq!(liveness.handle_timeout(late), Verdict::Fine, "the answer may wait unread");
         assert_eq!(liveness.handle_timeout(late + VERIFY_TIMEOUT), Verdict::Silent);
@@ -206,7 +213,7 @@ mod tests {
         let start = origin();
         let mut liveness = Liveness::new(start);
         let old = liveness.measure(start);
-        let new = liveness.verify(start);
+        let new = liveness.verify(Duration::ZERO, start);
         assert!(!liveness.pong(old, start));
         assert!(liveness.pong(new, start + SECOND / 10));
         assert_eq!(liveness.rtt(), Some(SECOND / 10));

@@ -39,6 +39,7 @@ use crate::event::{ChannelName, ConnectionId, Input, Output};
 use crate::facts::{Fact, Facts};
 use crate::hello::{Cluster, Hello, Introduction};
 use crate::identity::Entropy;
+use crate::load::Load;
 use crate::members::MEMBERS;
 use crate::peer::{Incarnation, PeerName};
 use crate::reach::Reach;
@@ -63,6 +64,7 @@ pub struct Mesh {
     left: bool,
     links: Links,
     door: Door,
+    load: Load,
     dialer: Dialer,
     /// Peers with at least one session.
     peers: BTreeMap<PeerName, Peer>,
@@ -125,6 +127,7 @@ impl Mesh {
             left: false,
             links: Links::default(),
             door: Door::default(),
+            load: Load::default(),
             dialer: Dialer::new(me),
             peers: BTreeMap::new(),
             held: BTreeSet::new(),
@@ -367,10 +370,24 @@ impl Mesh {
 
     /// Asks a peer for a sign of life: if it does not answer soon, its session ends.
     pub fn verify(&mut self, peer: PeerName, now: Instant) {
+        let patience = self.patience(now);
         for connection in self.peers.get(&peer).map(Peer::connections).unwrap_or_default() {
-            self.ask(connection, |liveness| liveness.verify(now));
+            // Only the answer to the last question counts, and a slow peer would never catch up with new ones.
+            if self.links.live_mut(connection).is_some_and(|live| !live.liveness.is_doubted()) {
+                self.ask(connection, |liveness| liveness.verify(patience, now));
+            }
         }
         self.settle(now);
+    }
+
+    /// Notes that the router handles a timer now that was `due` then.
+    pub fn note_delay(&mut self, due: Instant, now: Instant) {
+        self.load.count_delay(due, now);
+    }
+
+    /// How much longer than usual peers may take to answer, because there is much to do. Mostly it is zero.
+    pub fn patience(&self, now: Instant) -> Duration {
+        self.load.patience(now)
     }
 
     /// All records and removals, to be kept on disk. Losing them costs only a repair.

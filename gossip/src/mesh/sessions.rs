@@ -9,7 +9,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::Mesh;
 use super::links::{HANDSHAKE_TIMEOUT, Link, Live, Phase};
@@ -198,7 +198,7 @@ impl Mesh {
             self.held.insert((name, connection));
         }
         for older in older {
-            self.ask(older, |liveness| liveness.verify(now));
+            self.ask(older, |liveness| liveness.verify(Duration::ZERO, now));
         }
     }
 
@@ -324,6 +324,7 @@ impl Mesh {
             return;
         }
         self.counters.sessions += 1;
+        self.load.count(now);
         if !self.reach.answers(name) {
             self.reachability_changed(name, now);
         }

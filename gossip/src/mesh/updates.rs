@@ -255,6 +255,9 @@ impl Mesh {
         if !wanted || self.peers.contains_key(&peer) {
             return;
         }
+        if restarted {
+            self.load.count(now);
+        }
         let places = self.places(peer);
         let dials = self.discovery && !places.is_empty();
         if dials {

@@ -225,6 +225,15 @@ impl Peer {
         self.choice.carrier.is_none() && !untried && self.paths.as_ref().is_none_or(tried)
     }
 
+    /// Whether its straight path has been silent for so short a time that load explains it. Relays would only add to that. A path
+    /// needs two answers, one for its keys and one for a heartbeat, and each may be late by `patience`.
+    #[must_use]
+    pub fn may_be_late(&self, patience: Duration, now: Instant) -> bool {
+        self.paths
+            .as_ref()
+            .is_some_and(|paths| paths.has_straight() && now < paths.silent_since() + 2 * patience)
+    }
+
     /// What the choice of the carrier rests on, for a bug report. The status has the choice itself.
     #[must_use]
     pub fn report(&self) -> serde_json::Value {

@@ -143,9 +143,11 @@ impl Network {
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.mesh.note_delay(self.poll_timeout().unwrap_or(now), now);
         self.mesh.handle_timeout(now);
         self.carriers.handle_timeout(now);
         self.handshakes.set_incarnation(self.mesh.incarnation());
+        self.handshakes.set_patience(self.mesh.patience(now));
         self.handshakes.handle_timeout(now);
     }
 
@@ -221,7 +223,10 @@ impl Network {
             Carriers::FindRelays { peer } => {
                 // Frames do not arrive: perhaps the whole host is silent, which its session would notice late.
                 self.mesh.verify(peer, now);
-                self.find_paths(peer, now);
+                let patience = self.mesh.patience(now);
+                if !self.carriers.peer(peer).is_some_and(|known| known.may_be_late(patience, now)) {
+                    self.find_paths(peer, now);
+                }
             }
             Carriers::Changed { peer } => {
                 if self.carriers.peer(peer).is_some_and(|peer| peer.choice().carrier.is_none()) {

@@ -71,6 +71,8 @@ pub struct Handshakes {
     attempts: BTreeMap<PeerName, Attempt>,
     /// The newest initiation accepted from each peer.
     newest: BTreeMap<PeerName, (Incarnation, u32)>,
+    /// How long each initiation may wait for its response at least.
+    patience: Duration,
     guard: FloodGuard,
     output: VecDeque<Command>,
 }
@@ -87,6 +89,8 @@ struct Attempt {
 
 /// The initiation that was sent last. Only a response to this one is taken.
 struct Sent {
+    /// No other initiation replaces it before.
+    kept_until: Instant,
     index: u32,
     path: Path,
     first_code: Code,
@@ -126,6 +130,7 @@ impl Handshakes {
             guard: FloodGuard::new(config.identity.noise_key()),
             index: u32::from_be_bytes(entropy.bytes()),
             counter: 0,
+            patience: Duration::ZERO,
             attempts: BTreeMap::new(),
             newest: BTreeMap::new(),
             output: VecDeque::new(),
@@ -152,7 +157,9 @@ impl Handshakes {
     pub fn set_paths(&mut self, peer: PeerName, paths: Vec<Path>, now: Instant) {
         let attempt = self.attempts.get_mut(&peer).filter(|attempt| attempt.paths != paths);
         if let Some(attempt) = attempt.filter(|_| !paths.is_empty()) {
-            (attempt.paths, attempt.tries, attempt.next) = (paths, 1, now);
+            attempt.paths = paths;
+            attempt.tries = 1;
+            attempt.next = attempt.sent.as_ref().map_or(now, |sent| sent.kept_until.max(now));
         }
     }
 
@@ -163,6 +170,11 @@ impl Handshakes {
             attempt.tries = 0;
             attempt.next = now + FIRST_RETRY;
         }
+    }
+
+    /// Sets how long an initiation waits for its response at least. Repeating it would only add to the work of a busy peer.
+    pub fn set_patience(&mut self, patience: Duration) {
+        self.patience = patience.min(LAST_RETRY);
     }
 
     /// Sets the incarnation for the next initiations. The mesh raises it when peers remember a higher one, for example after the
@@ -241,8 +253,9 @@ impl Handshakes {
         let mut bytes = Message::Initiation { sender: index, noise: &noise }.write();
         let check = FirstCheck::new(&attempt.noise_key);
         let first_code = check.sign(&mut bytes, cookie.as_ref().map(|(_, cookie, _)| cookie));
-        attempt.sent = Some(Sent { index, path, first_code, handshake });
-        attempt.next = now + LAST_RETRY.min(FIRST_RETRY * (1 << attempt.tries.min(8)));
+        let kept_until = now + self.patience;
+        attempt.sent = Some(Sent { kept_until, index, path, first_code, handshake });
+        attempt.next = kept_until.max(now + LAST_RETRY.min(FIRST_RETRY * (1 << attempt.tries.min(8))));
         attempt.tries += 1;
         self.output.push_back(Command::Handshake { to: Destination::Peer(peer, path), bytes });
     }

@@ -54,6 +54,11 @@ fn e7_a_router_whose_netlink_calls_fail_now_and_then_converges_and_what_others_d
         let containers = attach_each(fabric, &hosts)?;
         wait_all_on(&hosts, "fastpath")?;
         wait_reaches(containers[0].netns(), containers[1].address(), Duration::from_secs(5))?;
+        // After a failed call, the kernel follows the router's choice of fastpath only with the next attempt.
+        deadline::until_true("no frames go by sleeve", BACK, || {
+            let by_sleeve = |entry: &String| entry.contains("dev weft-sl") && !entry.contains("permanent");
+            Ok(!kernel::forwarding(hosts[0].netns())?.iter().any(by_sleeve))
+        })?;
         let traffic = Pulse::start(containers[1].netns(), containers[0].address(), BEAT)?;
         let mut slowest = Duration::ZERO;
         for round in 0..ROUNDS {
