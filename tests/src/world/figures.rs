@@ -82,7 +82,8 @@ pub fn blocked_udp(hosts: usize, secret: bool) -> Result<Duration, String> {
     let mut world = healthy(hosts, secret, None);
     let (one, two) = (world.start_container(3)?, world.start_container(4)?);
     world.recover(TIMEOUT)?;
-    world.run_for(Duration::from_secs(5))?;
+    // A mesh that has just formed is patient for ten seconds (`gossip/src/load.rs`).
+    world.run_for(Duration::from_secs(11))?;
     let blocked_at = world.now();
     for path in [(3, 4), (4, 3)] {
         world.network.paths.block(path, Traffic::UDP);
