@@ -15,9 +15,10 @@ if [ -z "${PROGRAMS:-}" ]; then
   export PROGRAMS="$target/static/$arch/bin"
 fi
 umask 022
-layer=$target/image/layer
-rm -rf "$layer"
-mkdir -p "$layer" "$(dirname "$out")"
+layer=$(mktemp -d)
+trap 'rm -rf "$layer"' EXIT
+chmod 755 "$layer"
+mkdir -p "$(dirname "$out")"
 
 for program in weft weft-net weft-kube; do
   install -D -s --strip-program="${ARCH:+$ARCH-linux-gnu-}strip" -t "$layer/usr/local/bin" "$PROGRAMS/$program"
