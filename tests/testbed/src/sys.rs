@@ -57,3 +57,9 @@ pub(crate) fn open_tun(name: &str) -> std::io::Result<std::fs::File> {
         _ => Err(std::io::Error::last_os_error()),
     }
 }
+
+/// Lets the calling thread run before others on a busy machine, if this process may ask for that.
+pub(crate) fn hurry_this_thread() {
+    // SAFETY: the call takes no pointers. On Linux it concerns only the calling thread.
+    unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, -15) };
+}

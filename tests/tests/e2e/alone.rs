@@ -32,3 +32,8 @@ fn a_killed_gateway_is_left_within_two_seconds_and_no_stream_breaks() -> Result<
 fn the_terminal_shows_two_sites() -> Result<()> {
     scenario_alone(terminal::two_sites)
 }
+
+#[test]
+fn lasting_faults_between_three_sites_are_over_within_fifteen_seconds_of_each_repair() -> Result<()> {
+    scenario_alone(sites::chaos::random_faults)
+}

@@ -6,7 +6,7 @@
 //! ```
 
 mod bad_links;
-mod chaos;
+pub(crate) mod chaos;
 mod cuts;
 mod joining;
 mod nat;

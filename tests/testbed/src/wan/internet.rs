@@ -14,7 +14,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{lock, site_of};
-use crate::deadline;
+use crate::{deadline, sys};
 
 /// How many packets may be on their way: half a second at a gigabit.
 const ON_THE_WAY: usize = 50_000;
@@ -103,6 +103,7 @@ impl Conditions {
 
 /// Gives the packets of a TUN device back to it until told to stop.
 pub(super) fn carry(mut device: File, conditions: &Mutex<Conditions>, stop: &AtomicBool) -> Result<()> {
+    sys::hurry_this_thread(); // A busy machine must not make the internet slow.
     let mut random = StdRng::seed_from_u64(1);
     let mut on_the_way: BTreeMap<(Instant, u64), Vec<u8>> = BTreeMap::new();
     let (mut buffer, mut number) = (vec![0; 65_536], 0);

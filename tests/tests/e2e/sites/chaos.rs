@@ -62,63 +62,55 @@ fn all_talk(containers: &[Container]) -> Result<bool> {
     Ok(true)
 }
 
-#[test]
-fn lasting_faults_between_three_sites_are_over_within_fifteen_seconds_of_each_repair() -> Result<()> {
+#[expect(clippy::print_stdout, reason = "whoever waits for an hour wants to see what happens")]
+pub(crate) fn random_faults(fabric: &Fabric) -> Result<()> {
     let seed = std::env::var("WEFT_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let mut random = StdRng::seed_from_u64(seed);
-    scenario(|fabric| {
-        let (mut hosts, wan) = build(fabric, &[("east", 3), ("cloud", 2), ("office", 2)])?;
-        wan.set_edge(1, Edge::OneToOne)?;
-        wan.set_distance(Duration::from_millis(30), 0);
-        let far = [targets(&wan, &hosts[..2]), targets(&wan, &hosts[3..4])].concat();
-        // The east owns the whole range, so the other sites have to ask for more addresses now and then.
-        launch(&mut hosts[..3], 2, &[])?;
-        settle(&mut hosts[..3])?;
-        let mut given = BTreeMap::from([(hosts[0].allocated("first")?, "first".to_owned())]);
-        launch(&mut hosts[3..5], 1, &far[..2])?;
-        launch(&mut hosts[5..], 1, &far)?;
-        settle(&mut hosts)?;
-        let containers = attach_each(fabric, &hosts)?;
-        given.extend(containers.iter().map(|container| (container.address(), container.name().to_owned())));
-        let _echoes = containers.iter().map(|one| Echo::start(one.netns())).collect::<Result<Vec<_>>>()?;
-        let sniffer = Sniffer::start(fabric.netns(), MARKER)?;
-        let end = deadline::now() + duration(8, 3600);
-        while deadline::now() < end {
-            let faults = (0..random.random_range(1..=3)).map(|_| disturb(&wan, &hosts, &mut random));
-            let faults = faults.collect::<Result<Vec<_>>>()?;
-            // Most faults are short, and a few outlast the keys of a session.
-            let length = SECOND
-                + duration(6, 300).mul_f64(random.random::<f64>().powi(10))
-                + duration(4, 20).mul_f64(random.random());
-            let repair = end.min(deadline::now() + length);
-            while deadline::now() < repair {
-                let [from, to] = [(); 2].map(|()| random.random_range(0..hosts.len()));
-                udp_send(containers[from].netns(), (containers[to].address(), 9).into(), MARKER)?;
-                let id = format!("id{}", given.len());
-                let answer = hosts[from].weft(&["ipam", "allocate", "--timeout", "1s", "--id", &id])?;
-                if let Ok(address) = first_address(&answer.stdout) {
-                    ensure!(given.insert(address, id).is_none(), "{address} was given twice");
-                }
-                deadline::pause(SECOND / 2);
+    let (mut hosts, wan) = build(fabric, &[("east", 3), ("cloud", 2), ("office", 2)])?;
+    wan.set_edge(1, Edge::OneToOne)?;
+    wan.set_distance(Duration::from_millis(30), 0);
+    let far = [targets(&wan, &hosts[..2]), targets(&wan, &hosts[3..4])].concat();
+    // The east owns the whole range, so the other sites have to ask for more addresses now and then.
+    launch(&mut hosts[..3], 2, &[])?;
+    settle(&mut hosts[..3])?;
+    let mut given = BTreeMap::from([(hosts[0].allocated("first")?, "first".to_owned())]);
+    launch(&mut hosts[3..5], 1, &far[..2])?;
+    launch(&mut hosts[5..], 1, &far)?;
+    settle(&mut hosts)?;
+    let containers = attach_each(fabric, &hosts)?;
+    given.extend(containers.iter().map(|container| (container.address(), container.name().to_owned())));
+    let _echoes = containers.iter().map(|one| Echo::start(one.netns())).collect::<Result<Vec<_>>>()?;
+    let sniffer = Sniffer::start(fabric.netns(), MARKER)?;
+    let end = deadline::now() + duration(8, 3600);
+    while deadline::now() < end {
+        let faults = (0..random.random_range(1..=3)).map(|_| disturb(&wan, &hosts, &mut random));
+        let faults = faults.collect::<Result<Vec<_>>>()?;
+        // Most faults are short, and a few outlast the keys of a session.
+        let length = SECOND
+            + duration(6, 300).mul_f64(random.random::<f64>().powi(10))
+            + duration(4, 20).mul_f64(random.random());
+        let repair = end.min(deadline::now() + length);
+        while deadline::now() < repair {
+            let [from, to] = [(); 2].map(|()| random.random_range(0..hosts.len()));
+            udp_send(containers[from].netns(), (containers[to].address(), 9).into(), MARKER)?;
+            let id = format!("id{}", given.len());
+            let answer = hosts[from].weft(&["ipam", "allocate", "--timeout", "1s", "--id", &id])?;
+            if let Ok(address) = first_address(&answer.stdout) {
+                ensure!(given.insert(address, id).is_none(), "{address} was given twice");
             }
-            wan.repair();
-            let took = deadline::until_true(&format!("all talk after {faults:?}"), RECOVERY, || {
-                all_talk(&containers)
-            })?;
-            println!(
-                "all talk after {:.1} s; {} addresses; {length:.0?} of {faults:?}",
-                took.as_secs_f64(),
-                given.len()
-            );
+            deadline::pause(SECOND / 2);
         }
-        let seen = sniffer.finish()?;
-        ensure!(
-            seen.marked == 0 && seen.frames > 0,
-            "{} of {} frames were in clear",
-            seen.marked,
-            seen.frames
+        wan.repair();
+        let took =
+            deadline::until_true(&format!("all talk after {faults:?}"), RECOVERY, || all_talk(&containers))?;
+        println!(
+            "all talk after {:.1} s; {} addresses; {length:.0?} of {faults:?}",
+            took.as_secs_f64(),
+            given.len()
         );
-        ensure!(given.len() > 1 + containers.len(), "no address was given out");
-        Ok(())
-    })
+    }
+    let seen = sniffer.finish()?;
+    ensure!(seen.marked == 0 && seen.frames > 0, "{} of {} frames were in clear", seen.marked, seen.frames);
+    ensure!(given.len() > 1 + containers.len(), "no address was given out");
+    Ok(())
 }
