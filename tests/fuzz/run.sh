@@ -1,5 +1,5 @@
 #!/bin/sh
-# run.sh SECONDS [TARGET...]: fuzzes each target for so long, all of them without names, and stops at the first finding. What it
+# run.sh SECONDS [TARGET...]: fuzzes each target for this long, all of them without names, and stops at the first finding. What it
 # learns goes into a folder beside the build, not into the corpora here. SEED=1 always begins with the same inputs.
 #
 # libFuzzer needs to know which code an input reaches. The flags for that are stable, so this takes neither a nightly

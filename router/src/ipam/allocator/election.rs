@@ -272,10 +272,21 @@ impl Allocator {
         }
     }
 
-    /// Asks the new peers that have not said yet whether they have a ring. Returns false if there are none.
-    fn greet_unheard(&mut self, now: Instant) -> bool {
+    /// The new peers that have not said yet whether they have a ring.
+    fn unheard(&self, now: Instant) -> Vec<PeerName> {
         let new = self.peers.unheard().filter(|(_, since)| now < *since + FIRST_MESSAGE_TIMEOUT);
-        let new: Vec<PeerName> = new.map(|(peer, _)| peer).collect();
+        new.map(|(peer, _)| peer).collect()
+    }
+
+    /// Whether all reachable peers were heard, and either all of them have a ring like this peer, or nobody has.
+    pub fn all_know_whether_divided(&self, now: Instant) -> bool {
+        let mut headers = self.peers.reachable().filter_map(|peer| self.peers.header(peer));
+        headers.all(|header| header.ring.is_some() == self.is_divided()) && self.unheard(now).is_empty()
+    }
+
+    /// Asks the unheard peers. Returns false if there are none.
+    fn greet_unheard(&mut self, now: Instant) -> bool {
+        let new = self.unheard(now);
         if new.is_empty() {
             return false;
         }

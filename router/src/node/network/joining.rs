@@ -1,24 +1,38 @@
 //! Keeps new routers from founding a cluster of their own before they have reached the one that they were told to join.
 //!
 //! A quorum does not do that: the hosts of a new site are a majority of all hosts that they know. So a router publishes whom it
-//! still waits for, and meanwhile nobody who knows that router divides the range of addresses.
+//! still waits for, and meanwhile nobody who knows that router divides the range of addresses. The wait ends only when the news of
+//! an existing division has spread, because the others may hear of its end before they hear of anybody behind the new link.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_gossip::{ConnectionState, ConnectionView, PeerName, Record, Target, TransportKind};
 
-use super::Network;
 use super::doctor::is_secret;
+use super::{Event, Network};
 use crate::facts::Awaited;
 
 impl Network {
-    /// Publishes whom this router waits for. Once the range is divided, that is nobody.
-    pub(in crate::node) fn publish_awaited(&mut self, is_divided: bool, now: Instant) {
-        let targets = if is_divided { Vec::new() } else { self.awaited_targets() };
-        let awaited = (!targets.is_empty()).then_some(Awaited(targets));
-        if awaited != self.awaited_by(self.settings.me) {
-            self.mesh.set(&(), awaited.as_ref(), now);
+    /// Publishes whom this router waits for, if there is anybody.
+    pub(in crate::node) fn publish_awaited(&mut self, now: Instant) {
+        let awaited = Awaited(self.awaited_targets());
+        if !awaited.0.is_empty() && self.awaited_by(self.settings.me).as_ref() != Some(&awaited) {
+            self.mesh.set(&(), Some(&awaited), now);
+        }
+    }
+
+    /// Ends the wait if all targets have answered, or if the range is divided anyway.
+    pub(in crate::node) fn withdraw_awaited(&mut self, is_divided: bool, now: Instant) {
+        if self.awaited_by(self.settings.me).is_none() {
+            return;
+        }
+        // A target that has answered counts only when its record has come, too.
+        let sessions = self.mesh.connections().filter(|view| view.state == ConnectionState::Established);
+        let are_known = sessions.filter_map(|view| view.peer).all(|(peer, _)| self.mesh.has_session(peer));
+        if is_divided || are_known && self.awaited_targets().is_empty() {
+            self.mesh.set::<Awaited>(&(), None, now);
+            self.events.push_back(Event::Changed);
         }
     }
 
