@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use weft_fastpath::MacAddr;
 use weft_gossip::{Fact, PeerName};
@@ -61,5 +62,14 @@ pub struct Awaited(pub Vec<String>);
 
 impl Fact for Awaited {
     const KIND: u16 = 5;
+    type Id = ();
+}
+
+/// The range in which the cluster of a router has given out addresses. Nobody who knows this divides that range again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RangeInUse(pub Ipv4Net);
+
+impl Fact for RangeInUse {
+    const KIND: u16 = 6;
     type Id = ();
 }

@@ -213,11 +213,6 @@ impl Allocator {
         self.election.who_waits = who_waits;
     }
 
-    /// Whether this peer knows of a division of the range.
-    pub fn is_divided(&self) -> bool {
-        self.pool.cluster.is_some()
-    }
-
     /// Sets the incarnation for the next messages, which the mesh may have raised since the start.
     pub fn set_incarnation(&mut self, incarnation: u64) {
         self.incarnation = incarnation;

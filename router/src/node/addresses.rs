@@ -148,9 +148,7 @@ impl Addresses {
         }
         self.follow_operator(&network.mesh);
         if let Some(allocator) = &mut self.allocator {
-            if !allocator.is_divided() {
-                network.publish_awaited(now);
-            }
+            network.publish_awaited(now);
             allocator.set_expectations(network.not_expected(), network.who_waits());
             allocator.set_incarnation(network.mesh.incarnation().0);
             let knowledge = network.mesh.peers().map(|peer| {
@@ -162,9 +160,6 @@ impl Addresses {
                 (peer.record.name, knowledge)
             });
             allocator.handle_peers(knowledge.collect(), now);
-            if allocator.all_know_whether_divided(now) {
-                network.withdraw_awaited(allocator.is_divided(), now);
-            }
         }
         true
     }

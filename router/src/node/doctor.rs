@@ -98,7 +98,7 @@ impl Node {
             IpamState::Waiting if self.network.who_waits().is_some() => DoctorLine::error(
                 "addresses",
                 format!("no address can be given out yet: {reason}"),
-                "open the way to those that are waited for; everything then goes on by itself",
+                "open the way to those that are waited for; `weft status peers` lists those that are known",
             ),
             IpamState::Waiting => DoctorLine::error(
                 "addresses",

@@ -117,7 +117,7 @@ impl Network {
     pub(super) fn handle_transport(&mut self, input: Input, now: Instant) {
         let before = self.mesh.counters().ourselves;
         self.mesh.handle_input(input, now);
-        // A target may have turned out to be this router, or a message may end the wait for one.
+        // A target may have turned out to be this router, or a peer that has a session already.
         if self.mesh.counters().ourselves != before || self.awaited_by(self.settings.me).is_some() {
             self.events.push_back(Event::Changed);
         }

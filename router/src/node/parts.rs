@@ -12,6 +12,7 @@ use super::names::Names;
 use super::policies::Local;
 use super::wishes::Pending;
 use super::{ADDRESSES, CallId, Deferred, Node, Output, containers, lookup, network};
+use crate::facts::RangeInUse;
 use crate::ipam::{self, Allocator};
 
 impl Node {
@@ -85,7 +86,10 @@ impl Node {
             }
             ipam::Output::ClusterChanged => {
                 let cluster = self.addresses.cluster_in_use(&self.settings.nickname);
+                let in_use = self.settings.range.filter(|_| cluster.is_some()).map(RangeInUse);
+                self.network.mesh.set(&(), in_use.as_ref(), now);
                 self.network.mesh.set_cluster(cluster);
+                self.addresses.peers_changed(&self.network, now);
             }
             ipam::Output::StateChanged => self.log_ready(),
             ipam::Output::Removed { peer } => self.network.mesh.remove(peer, now),

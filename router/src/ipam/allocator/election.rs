@@ -20,9 +20,6 @@ use crate::ipam::{
 /// How long a proposer that has a quorum waits for the promises of the other peers, so that they get a share too.
 const GATHERING_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How long a proposer waits for the first message of a new peer, which may have a ring already. With `--range none` it sends none.
-const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// How long the request of a peer that does not vote keeps this peer trying.
 const FOREIGN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -250,9 +247,6 @@ impl Allocator {
             (self.election.next_attempt, self.election.gathering_until) = (None, None);
             return;
         }
-        if self.greet_unheard(now) {
-            return;
-        }
         if self.is_attempt_due(now, 500, 1000) {
             self.election.announcements += 1;
             let is_exhausted = self.election.announcements > ANNOUNCEMENT_LIMIT;
@@ -270,31 +264,6 @@ impl Allocator {
         {
             self.found_cluster(decree.charter, ring, now);
         }
-    }
-
-    /// The new peers that have not said yet whether they have a ring.
-    fn unheard(&self, now: Instant) -> Vec<PeerName> {
-        let new = self.peers.unheard().filter(|(_, since)| now < *since + FIRST_MESSAGE_TIMEOUT);
-        new.map(|(peer, _)| peer).collect()
-    }
-
-    /// Whether all reachable peers were heard, and either all of them have a ring like this peer, or nobody has.
-    pub fn all_know_whether_divided(&self, now: Instant) -> bool {
-        let mut headers = self.peers.reachable().filter_map(|peer| self.peers.header(peer));
-        headers.all(|header| header.ring.is_some() == self.is_divided()) && self.unheard(now).is_empty()
-    }
-
-    /// Asks the unheard peers. Returns false if there are none.
-    fn greet_unheard(&mut self, now: Instant) -> bool {
-        let new = self.unheard(now);
-        if new.is_empty() {
-            return false;
-        }
-        if self.is_attempt_due(now, 100, 300) {
-            new.into_iter().for_each(|peer| self.outbox.send(peer, Body::Hello { reply: true }));
-        }
-        self.election.gathering_until = None;
-        true
     }
 
     fn announce_vote(&mut self) {

@@ -64,13 +64,6 @@ impl Peers {
         self.reachable_since.get(&peer).copied()
     }
 
-    /// The reachable peers that have not said anything yet, and since when each is reachable.
-    pub(super) fn unheard(&self) -> impl Iterator<Item = (PeerName, Instant)> {
-        let reachable = self.reachable_since.iter().map(|(peer, since)| (*peer, *since));
-        reachable
-            .filter(|(peer, _)| !self.headers.contains_key(peer) && !self.other_ranges.contains_key(peer))
-    }
-
     /// All reachable peers.
     pub(super) fn reachable(&self) -> impl Iterator<Item = PeerName> {
         self.known.iter().filter(|(_, known)| known.reachable).map(|(name, _)| *name)

@@ -1,45 +1,50 @@
 //! Keeps new routers from founding a cluster of their own before they have reached the one that they were told to join.
 //!
 //! A quorum does not do that: the hosts of a new site are a majority of all hosts that they know. So a router publishes whom it
-//! still waits for, and meanwhile nobody who knows that router divides the range of addresses. The wait ends only when the news of
-//! an existing division has spread, because the others may hear of its end before they hear of anybody behind the new link.
+//! still waits for, and meanwhile nobody who knows that router divides the range of addresses. If it finds a cluster in use, it goes on
+//! waiting until its own record says so. Thus every version of its record keeps the others from dividing, in whatever order news arrives.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_gossip::{ConnectionState, ConnectionView, PeerName, Record, Target, TransportKind};
 
+use super::Network;
 use super::doctor::is_secret;
-use super::{Event, Network};
-use crate::facts::Awaited;
+use crate::facts::{Awaited, RangeInUse};
 
 impl Network {
-    /// Publishes whom this router waits for, if there is anybody.
+    /// Publishes whom this router waits for.
     pub(in crate::node) fn publish_awaited(&mut self, now: Instant) {
-        let awaited = Awaited(self.awaited_targets());
-        if !awaited.0.is_empty() && self.awaited_by(self.settings.me).as_ref() != Some(&awaited) {
-            self.mesh.set(&(), Some(&awaited), now);
+        let targets = match self.first_in_use() {
+            Some(router) if router == self.settings.me => Vec::new(),
+            Some(_) => return,
+            None => self.awaited_targets(),
+        };
+        let awaited = (!targets.is_empty()).then_some(Awaited(targets));
+        if awaited != self.awaited_by(self.settings.me) {
+            self.mesh.set(&(), awaited.as_ref(), now);
         }
     }
 
-    /// Ends the wait if all targets have answered, or if the range is divided anyway.
-    pub(in crate::node) fn withdraw_awaited(&mut self, is_divided: bool, now: Instant) {
-        if self.awaited_by(self.settings.me).is_none() {
-            return;
-        }
-        // A target that has answered counts only when its record has come, too.
-        let sessions = self.mesh.connections().filter(|view| view.state == ConnectionState::Established);
-        let are_known = sessions.filter_map(|view| view.peer).all(|(peer, _)| self.mesh.has_session(peer));
-        if is_divided || are_known && self.awaited_targets().is_empty() {
-            self.mesh.set::<Awaited>(&(), None, now);
-            self.events.push_back(Event::Changed);
-        }
+    /// This router, and then all others that it knows, whether they answer or not.
+    fn routers(&self) -> impl Iterator<Item = PeerName> {
+        [self.settings.me].into_iter().chain(self.mesh.records().map(|record| record.name))
+    }
+
+    /// The first router whose cluster has given out addresses of our range.
+    fn first_in_use(&self) -> Option<PeerName> {
+        let ours = RangeInUse(self.settings.range?);
+        self.routers().find(|router| self.mesh.facts(*router).and_then(|facts| facts.get(&())) == Some(ours))
     }
 
     /// Each gateway of another site must answer, because each may lead to a cluster of its own. Of the peers in this site, one is enough.
     fn awaited_targets(&self) -> Vec<String> {
-        let silent =
-            self.mesh.connections().filter(is_unanswered).filter_map(|view| view.address.parse().ok());
+        let targets =
+            self.mesh.connections().filter(|view| view.target && view.state != ConnectionState::Failed);
+        let silent = targets
+            .filter(|view| view.peer.as_ref().is_none_or(|(peer, _)| self.mesh.record(*peer).is_none()));
+        let silent = silent.filter_map(|view| view.address.parse().ok());
         let silent = silent.filter(|target| !self.mesh.records().any(|record| self.is_at(record, target)));
         let (mut awaited, near): (Vec<Target>, Vec<Target>) =
             silent.partition(|target| target.transport() == TransportKind::Quic);
@@ -62,13 +67,13 @@ impl Network {
         self.mesh.facts(peer)?.get(&())
     }
 
-    /// Says who waits for whom, and how to go on without them; `None` if nobody waits. A gateway counts even while it is down.
+    /// Says who waits for whom, and how to go on without them; `None` if the range may be divided.
     pub(in crate::node) fn who_waits(&self) -> Option<String> {
-        let others =
-            self.mesh.records().filter(|record| record.gateway.is_some() || self.mesh.reaches(record.name));
-        let mut routers = [self.settings.me].into_iter().chain(others.map(|record| record.name));
+        if let Some(router) = self.first_in_use() {
+            return Some(format!("waiting for the addresses of the cluster of {}", self.nickname(router)));
+        }
         let (router, Awaited(targets)) =
-            routers.find_map(|router| Some((router, self.awaited_by(router)?)))?;
+            self.routers().find_map(|router| Some((router, self.awaited_by(router)?)))?;
         let router = self.nickname(router);
         Some(format!(
             "{router} is waiting for {}; to go on alone, as a cluster that can never join one in use, run `weft peer forget {}` on {router}",
