@@ -101,11 +101,12 @@ bench: setup ## what this build reaches beside the kernel and other tunnels; doc
 	@tests/as-root.sh $(TARGET)/release/bench whom=$(PEERS) peers=$(TARGET)/bench json=$(TARGET)/bench.json \
 	  rounds=$(ROUNDS) quick=$(QUICK) only=$(ONLY) seconds=$(TCP_SECONDS)
 
-# MBITS=100: the speed of the link. ROUNDS and TCP_SECONDS as above.
+# MBITS=100: the speed of the link. ONLY=100/0.2/16: the row of 100 ms, 0.2 % and 16 streams. ROUNDS and TCP_SECONDS as above.
 bench-internet: build ## links that are long and lose packets, beside wireguard-go and the bare path
 	$(BUILD) --bin bench
 	@tests/bench/peers.sh $(TARGET)/bench apt
-	@tests/as-root.sh $(BUILT)/bench peers=$(TARGET)/bench internet=$(or $(MBITS),100) rounds=$(ROUNDS) seconds=$(TCP_SECONDS)
+	@tests/as-root.sh $(BUILT)/bench peers=$(TARGET)/bench internet=$(or $(MBITS),100) \
+	  only=$(ONLY) rounds=$(ROUNDS) seconds=$(TCP_SECONDS)
 
 # SIZES="100 1000": how many peers; 1,000 take a quarter of an hour.
 sim: ## how a mesh behaves as it grows, in virtual time; docs/scale.md

@@ -47,6 +47,10 @@ pub(crate) fn run(all: &[Box<dyn System>], session: &Session<'_>, megabits: u32)
     for round_trip_ms in ROUND_TRIPS_MS {
         for lost_per_mille in LOST_PER_MILLE {
             for streams in STREAMS {
+                let name = format!("{round_trip_ms}/{}/{streams}", f64::from(lost_per_mille) / 10.0);
+                if !session.settings.wants(&name) {
+                    continue;
+                }
                 let case = Case { megabits, round_trip_ms, lost_per_mille, streams };
                 let mut found: [Vec<Found>; 3] = Default::default();
                 for _ in 0..session.settings.rounds {

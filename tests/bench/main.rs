@@ -53,6 +53,10 @@ fn run() -> Result<()> {
         settings.wants(one.name()) && (settings.whom != Peers::None || one.description().role != Role::Peer)
     };
     let mut systems = system::all(&programs);
+    let session = Session { iperf3: &iperf3, settings: &settings };
+    if let Some(megabits) = settings.internet {
+        return internet::run(&systems, &session, megabits);
+    }
     systems.retain(|one| asked(one.as_ref()));
     ensure!(
         !systems.is_empty()
@@ -61,10 +65,6 @@ fn run() -> Result<()> {
         settings.only.join(", ")
     );
     let mut samples = Samples::new(systems.iter().map(|one| one.description()).collect());
-    let session = Session { iperf3: &iperf3, settings: &settings };
-    if let Some(megabits) = settings.internet {
-        return internet::run(&systems, &session, megabits);
-    }
     for round in 0..settings.rounds {
         play(round, &systems, &session, &mut samples, begin);
     }
