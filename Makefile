@@ -112,7 +112,7 @@ bench-internet: build ## links that are long and lose packets, beside wireguard-
 sim: ## how a mesh behaves as it grows, in virtual time; docs/scale.md
 	$(CARGO) run --quiet --release -p weft-scale -- $(or $(SIZES),100 200)
 
-# SECONDS=300: how long for each target. TARGETS="node ipam_wire": only these.
+# SECONDS=300: how long for each target. TARGETS="node allocator": only these.
 fuzz: setup ## any bytes into every decoder and into a whole node, guided by the code that they reach
 	@tests/fuzz/run.sh $(or $(SECONDS),300) $(TARGETS)
 

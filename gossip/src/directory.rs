@@ -1,13 +1,11 @@
 //! The directory: for each peer the newest that is known of it, its record or its removal.
 //!
-//! A removal stays for ever, so that no old copy brings a peer back. It contains the last seal that the removed peer
-//! itself signed: so a removal can only name an incarnation that really existed, and the peer can always return with
-//! the next one.
+//! A removal stays, so that no old copy brings a peer back. It contains the last fingerprint that the removed peer itself
+//! signed: so a removal can only name an incarnation that really existed, and the peer can always return with the next one.
 //!
-//! In a cluster with an operator only admitted routers are kept (`members.rs`), and a removal is believed only by routers that have
-//! lost the peer themselves (`mesh/membership.rs`).
+//! Removals are numbered, and all routers forget the same oldest ones. A host that was away for that long may bring a record back,
+//! which then has to be removed again.
 
-use std::collections::btree_map::Entry as Slot;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blake2::{Blake2s256, Digest as _};
@@ -15,12 +13,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::identity::{Identity, Scheme};
-use crate::members::{Members, Statement};
 use crate::peer::PeerName;
-use crate::record::{RECORD_LIMIT, Record, Seal, Signature, Signed, Stamp};
+use crate::record::{Fingerprint, RECORD_LIMIT, Record, Signature, Signed, Stamp};
 
 /// The most peers that are kept, removed ones included.
 pub(crate) const PEER_LIMIT: usize = 32_768;
+/// The most removals that are kept.
+const REMOVAL_LIMIT: usize = PEER_LIMIT / 2;
 /// The most bytes of all records together.
 const SIZE_LIMIT: usize = 128 << 20;
 
@@ -29,36 +28,39 @@ const SIZE_LIMIT: usize = 128 << 20;
 pub(crate) struct Removal {
     signing_key: [u8; 32],
     /// The last that the removed peer is known to have signed.
-    seal: Seal,
+    fingerprint: Fingerprint,
     signature: Signature,
     /// Who removed it, and that router's signature.
     remover: [u8; 32],
     remover_signature: Signature,
+    /// Higher than that of every removal that the remover knew.
+    number: u64,
 }
 
 impl Removal {
-    fn new(removed: &Signed, remover: &Identity) -> Self {
-        let (signing_key, seal) = (removed.record.signing_key, removed.seal());
-        let remover_signature = Signature::new(remover, &Self::bytes(&signing_key, &seal));
+    fn new(removed: &Signed, remover: &Identity, number: u64) -> Self {
+        let (signing_key, fingerprint) = (removed.record.signing_key, removed.fingerprint());
+        let remover_signature = Signature::new(remover, &Self::bytes(&signing_key, &fingerprint));
         Self {
             signing_key,
-            seal,
+            fingerprint,
             signature: removed.signature,
             remover: *remover.signing_key(),
             remover_signature,
+            number,
         }
     }
 
-    fn bytes(signing_key: &[u8; 32], seal: &Seal) -> Vec<u8> {
-        codec::encode(&("weft removal", signing_key, seal.incarnation))
+    fn bytes(signing_key: &[u8; 32], fingerprint: &Fingerprint) -> Vec<u8> {
+        codec::encode(&("weft removal", signing_key, fingerprint.incarnation))
     }
 
     fn is_valid(&self, scheme: Scheme) -> bool {
-        self.signature.verifies(scheme, &self.signing_key, &self.seal.bytes())
+        self.signature.verifies(scheme, &self.signing_key, &self.fingerprint.bytes())
             && self.remover_signature.verifies(
                 scheme,
                 &self.remover,
-                &Self::bytes(&self.signing_key, &self.seal),
+                &Self::bytes(&self.signing_key, &self.fingerprint),
             )
     }
 }
@@ -78,7 +80,7 @@ impl Entry {
         }
     }
 
-    fn signing_key(&self) -> &[u8; 32] {
+    pub(crate) fn signing_key(&self) -> &[u8; 32] {
         match self {
             Self::Record(signed) => &signed.record.signing_key,
             Self::Removed(removal) => &removal.signing_key,
@@ -97,7 +99,7 @@ impl Entry {
         match self {
             Self::Record(signed) => signed.stamp(),
             Self::Removed(removal) => {
-                Stamp { incarnation: removal.seal.incarnation, removed: true, version: 0 }
+                Stamp { incarnation: removal.fingerprint.incarnation, removed: true, version: 0 }
             }
         }
     }
@@ -105,8 +107,7 @@ impl Entry {
     /// About the memory that it takes, without encoding it.
     pub(crate) fn size(&self) -> usize {
         let Self::Record(Signed { record, .. }) = self else { return 300 };
-        let lists = record.no_session.len() + record.no_frames.len();
-        300 + record.facts.size() + 8 * lists
+        300 + record.facts.size()
     }
 
     fn is_valid(&self, scheme: Scheme) -> bool {
@@ -132,21 +133,20 @@ pub(crate) enum Merge {
 #[derive(Debug)]
 pub(crate) struct Directory {
     scheme: Scheme,
-    /// Who belongs to the cluster.
-    pub(crate) members: Members,
     entries: BTreeMap<PeerName, Entry>,
     /// The peers that connect their site with others.
     gateways: BTreeSet<PeerName>,
+    /// The removed peers by the numbers of their removals.
+    removals: BTreeSet<(u64, PeerName)>,
     /// The hashes of all names and stamps, combined by XOR: equal directories have equal hashes.
     hash: u128,
     size: usize,
 }
 
 impl Directory {
-    /// An empty directory; `operator` is the key of whoever decides who belongs to the cluster, if anybody does.
-    pub(crate) fn new(scheme: Scheme, operator: Option<[u8; 32]>) -> Self {
-        let members = Members::new(scheme, operator);
-        Self { scheme, members, entries: BTreeMap::new(), gateways: BTreeSet::new(), hash: 0, size: 0 }
+    pub(crate) fn new(scheme: Scheme) -> Self {
+        let (gateways, removals) = (BTreeSet::new(), BTreeSet::new());
+        Self { scheme, entries: BTreeMap::new(), gateways, removals, hash: 0, size: 0 }
     }
 
     /// Keeps an entry if it is newer than what is known and its signature is good.
@@ -154,8 +154,7 @@ impl Directory {
         if self.stamp(entry.name()).is_some_and(|known| known >= entry.stamp()) {
             return Merge::Known; // before the signature is verified, which is what costs time
         }
-        let permitted = self.members.admits(entry.signing_key());
-        if permitted && entry.is_valid(self.scheme) { self.keep(entry) } else { Merge::Refused }
+        if entry.is_valid(self.scheme) { self.keep(entry) } else { Merge::Refused }
     }
 
     /// Says whether an entry is what its owner signed.
@@ -171,37 +170,35 @@ impl Directory {
         if !room || size > RECORD_LIMIT || self.size - before + size > SIZE_LIMIT {
             return Merge::Refused;
         }
-        self.size = self.size - before + size;
-        self.hash ^= hash(name, entry.stamp());
-        if matches!(&entry, Entry::Record(signed) if signed.record.gateway.is_some()) {
-            self.gateways.insert(name);
-        } else {
-            self.gateways.remove(&name);
+        self.forget(name);
+        match &entry {
+            Entry::Record(signed) => self.gateways.extend(signed.record.gateway.map(|_| name)),
+            Entry::Removed(removal) => self.removals.extend([(removal.number, name)]),
         }
-        match self.entries.entry(name) {
-            Slot::Occupied(mut slot) => self.hash ^= hash(name, slot.insert(entry).stamp()),
-            Slot::Vacant(slot) => drop(slot.insert(entry)),
+        self.size += size;
+        self.hash ^= hash(name, entry.stamp());
+        self.entries.insert(name, entry);
+        if self.removals.len() > REMOVAL_LIMIT
+            && let Some((_, oldest)) = self.removals.first().copied()
+        {
+            self.forget(oldest);
+            if oldest == name && before == 0 {
+                return Merge::Known;
+            }
         }
         Merge::Newer
     }
 
     /// Replaces a peer's record by a removal; none if there is no record.
     pub(crate) fn remove(&mut self, peer: PeerName, remover: &Identity) -> Option<Entry> {
-        let entry = Entry::Removed(Removal::new(self.signed(peer)?, remover));
+        let number = self.removals.last().map_or(0, |(last, _)| last.saturating_add(1));
+        let entry = Entry::Removed(Removal::new(self.signed(peer)?, remover, number));
         self.keep(entry.clone());
         Some(entry)
     }
 
-    /// The peers in it that do not belong to the cluster.
-    pub(crate) fn strangers(&self) -> Vec<PeerName> {
-        let strangers = self.entries.iter().filter(|(_, entry)| !self.members.admits(entry.signing_key()));
-        strangers.map(|(name, _)| *name).collect()
-    }
-
-    /// The peers that were removed, or have left.
-    pub(crate) fn removed(&self) -> impl Iterator<Item = PeerName> {
-        let removed = self.entries.iter().filter(|(_, entry)| matches!(entry, Entry::Removed(_)));
-        removed.map(|(name, _)| *name)
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.values()
     }
 
     /// Drops what is known of a peer.
@@ -210,6 +207,9 @@ impl Directory {
             self.size -= entry.size();
             self.hash ^= hash(peer, entry.stamp());
             self.gateways.remove(&peer);
+            if let Entry::Removed(removal) = entry {
+                self.removals.remove(&(removal.number, peer));
+            }
         }
     }
 
@@ -265,7 +265,7 @@ impl Directory {
 
     /// Everything as bytes, with a checksum in front.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let body = codec::encode(&(self.members.list(), self.entries.values().collect::<Vec<_>>()));
+        let body = codec::encode(&self.entries.values().collect::<Vec<_>>());
         [&Blake2s256::digest(&body)[..], &body].concat()
     }
 
@@ -276,12 +276,7 @@ impl Directory {
         if Blake2s256::digest(body)[..] != checksum[..] {
             return;
         }
-        let (statements, entries) =
-            codec::decode::<(Vec<Statement>, Vec<Entry>), LIMIT>(body).unwrap_or_default();
-        for statement in statements {
-            self.members.merge(statement);
-        }
-        for entry in entries {
+        for entry in codec::decode::<Vec<Entry>, LIMIT>(body).unwrap_or_default() {
             self.keep(entry);
         }
     }
@@ -309,7 +304,7 @@ mod tests {
     }
 
     fn directory() -> Directory {
-        Directory::new(Scheme::Simulated, None)
+        Directory::new(Scheme::Simulated)
     }
 
     #[test]
@@ -339,10 +334,26 @@ mod tests {
         let Some(Entry::Removed(mut removal)) = one.remove(identity(1).name(), &identity(2)) else {
             panic!()
         };
-        removal.seal.incarnation = Incarnation(1 << 61);
-        let bytes = Removal::bytes(&removal.signing_key, &removal.seal);
+        removal.fingerprint.incarnation = Incarnation(1 << 61);
+        let bytes = Removal::bytes(&removal.signing_key, &removal.fingerprint);
         removal.remover_signature = Signature::new(&identity(2), &bytes);
         assert_eq!(directory().merge(Entry::Removed(removal)), Merge::Refused);
+    }
+
+    #[test]
+    fn the_oldest_removals_are_forgotten_so_that_new_peers_always_have_room() {
+        let (mut one, mut two, remover) = (directory(), directory(), identity(0));
+        let mut removals = Vec::new();
+        for number in 0..PEER_LIMIT + 10 {
+            let mut secret = [1; 32];
+            secret[..8].copy_from_slice(&(number as u64).to_le_bytes());
+            let peer = Identity::simulated(secret);
+            assert_eq!(one.keep(Entry::Record(Signed::new(record(&peer), &peer))), Merge::Newer);
+            removals.extend(one.remove(peer.name(), &remover));
+        }
+        assert_eq!(one.entries().count(), REMOVAL_LIMIT);
+        removals.into_iter().rev().for_each(|removal| _ = two.keep(removal));
+        assert_eq!(one.hash(), two.hash(), "in whatever order they arrive");
     }
 
     #[test]

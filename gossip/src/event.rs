@@ -1,9 +1,6 @@
 //! The contract of the mesh on one screen: what the shell tells it, and what it wants done.
 
-use std::fmt;
 use std::net::SocketAddr;
-
-use serde::{Deserialize, Serialize};
 
 use crate::peer::PeerName;
 use crate::target::{Target, TransportKind};
@@ -76,8 +73,10 @@ pub enum Output {
     },
     /// The last session with a peer ended.
     Lost { peer: PeerName, reason: String },
-    /// Something arrived on a channel of ours.
-    Deliver { channel: ChannelName, source: PeerName, kind: DeliverKind, bytes: Vec<u8> },
+    /// There are new statements about the cluster.
+    StatementsChanged,
+    /// For the first time since the start, this router has fetched all that one of its peers knows.
+    CaughtUp,
     /// There is a new or changed record of this peer.
     RecordChanged { peer: PeerName },
     /// The peer was removed from the mesh, or left it: its record is gone, and so are the targets that led to it. Also said of
@@ -89,49 +88,4 @@ pub enum Output {
     Refused { remote: SocketAddr, reason: String },
     /// Nobody can be reached at a target. Said once, and again if the reason changes or there was a session meanwhile.
     Unreached { target: Target, reason: String },
-}
-
-/// What was delivered on a channel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DeliverKind {
-    /// A change that `source` published.
-    Delta,
-    /// The full state that `source` has.
-    State,
-    /// Bytes that `source` sent to us alone.
-    Unicast,
-}
-
-/// The name of a gossip channel: at most 12 bytes of ASCII.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ChannelName([u8; 12]);
-
-impl ChannelName {
-    /// Names a channel.
-    ///
-    /// # Panics
-    /// If the name is longer than 12 bytes (in a constant: when compiling).
-    pub const fn new(name: &'static str) -> Self {
-        let from = name.as_bytes();
-        assert!(from.len() <= 12, "a channel name has at most 12 bytes");
-        let mut bytes = [0; 12];
-        let mut at = 0;
-        while at < from.len() {
-            bytes[at] = from[at];
-            at += 1;
-        }
-        Self(bytes)
-    }
-}
-
-impl fmt::Display for ChannelName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().take_while(|b| **b != 0).try_for_each(|b| write!(f, "{}", b.escape_ascii()))
-    }
-}
-
-impl fmt::Debug for ChannelName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{self}")
-    }
 }

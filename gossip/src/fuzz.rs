@@ -8,16 +8,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::directory::Directory;
-use crate::event::{ChannelName, Connected, ConnectionId, Input, Output};
-use crate::hello::{Hello, Introduction, VERSION};
+use crate::event::{Connected, ConnectionId, Input, Output};
+use crate::hello::{Hello, Introduction};
 use crate::identity::{Entropy, Identity, Psk, Scheme};
 use crate::mesh::{Mesh, MeshConfig};
 use crate::peer::{BootId, Incarnation};
 use crate::script::{ScriptedPeer, record};
 use crate::session::{Credentials, Role, Session};
 use crate::wire::Message;
-
-const IPAM: ChannelName = ChannelName::new("ipam");
 
 /// The clear hello.
 pub fn hello(bytes: &[u8]) {
@@ -32,17 +30,17 @@ pub fn hello(bytes: &[u8]) {
 
 /// One message, as it comes out of an encrypted record.
 pub fn message(bytes: &[u8]) {
-    if let Ok(Some(message)) = Message::decode(VERSION, bytes) {
-        let again = Message::decode(VERSION, &message.encode(VERSION));
+    if let Ok(Some(message)) = Message::decode(bytes) {
+        let again = Message::decode(&message.encode());
         assert_eq!(again.ok().flatten(), Some(message));
     }
 }
 
 /// A directory from the disk.
 pub fn directory(bytes: &[u8]) {
-    let mut directory = Directory::new(Scheme::Simulated, None);
+    let mut directory = Directory::new(Scheme::Simulated);
     directory.load(bytes);
-    let mut again = Directory::new(Scheme::Simulated, None);
+    let mut again = Directory::new(Scheme::Simulated);
     again.load(&directory.encode());
     assert_eq!(again.hash(), directory.hash());
 }
@@ -65,7 +63,7 @@ pub fn session(bytes: &[u8]) {
 pub fn insider(bytes: &[u8], start: Instant) {
     let mut visit = Visit::new(start);
     for part in parts(bytes) {
-        match (Message::decode(VERSION, part), part) {
+        match (Message::decode(part), part) {
             (Ok(Some(message)), _) => visit.say(&message),
             (_, [wait, ..]) => visit.wait(Duration::from_millis(u64::from(*wait) * 20)),
             (_, []) => {}
@@ -78,8 +76,7 @@ pub fn insider(bytes: &[u8], start: Instant) {
 pub fn overheard(start: Instant) -> Vec<Vec<u8>> {
     let mut visit = Visit::new(start);
     let (peer, now) = (Identity::simulated([1; 32]).name(), visit.now);
-    visit.mesh.publish(IPAM, Some(b"change".to_vec()), b"state".to_vec(), now);
-    visit.mesh.unicast(IPAM, peer, b"letter".to_vec(), now);
+    let _ = visit.mesh.state(crate::Statement::new(&1, Some(&crate::SampleFact(0)), 1), now);
     visit.mesh.set(&1, Some(&crate::SampleFact(0)), now);
     visit.mesh.handle_timeout(now);
     visit.wait(Duration::from_secs(30));
@@ -131,7 +128,7 @@ impl Visit {
             listen_port: 6783,
             discovery: true,
             targets: Vec::new(),
-            channels: [IPAM].into(),
+            statements: Vec::new(),
             directory: Vec::new(),
         }
     }

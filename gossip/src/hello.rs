@@ -14,15 +14,15 @@
 use serde::{Deserialize, Serialize};
 
 use crate::identity::{Identity, Scheme};
-use crate::members::Statement;
 use crate::peer::{BootId, PeerName};
 use crate::record::{Place, Record, Signature};
+use crate::statements::Statement;
 
 /// The length of a clear hello.
 pub(crate) const HELLO_LENGTH: usize = 12;
 const MAGIC: [u8; 4] = *b"WEFT";
 /// The version of the protocol that this build speaks.
-pub(crate) const VERSION: u16 = 4;
+pub(crate) const VERSION: u16 = 5;
 
 /// The clear hello: the versions and features of one end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -219,7 +219,7 @@ mod tests {
         let here = Hello::OURS.common(old).unwrap_err().to_string();
         assert!(here.contains("older weft (protocol 1") && here.contains("upgrade the other host"), "{here}");
         let there = old.common(Hello::OURS).unwrap_err().to_string();
-        assert!(there.contains("newer weft (protocol 4") && there.contains("upgrade this host"), "{there}");
+        assert!(there.contains("newer weft (protocol") && there.contains("upgrade this host"), "{there}");
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! The mesh of routers: sessions between them, the record that each publishes about itself, and shared state.
+//! The mesh of routers: sessions between them, the record that each publishes about itself, and statements about
+//! the whole cluster.
 //!
-//! [`Mesh`] is the machine. It dials other routers, keeps their records, sends them ours, and carries the
-//! application's channels. It is pure: time, randomness and bytes are arguments, and what it wants done comes out
+//! [`Mesh`] is the machine. It dials other routers, keeps their records, and sends them ours.
+//! It is pure: time, randomness and bytes are arguments, and what it wants done comes out
 //! as [`Output`]. The shell that drives it over TCP and QUIC is in [`io`] (feature `io`); the simulator that drives many of
 //! them in one process is in `sim` (feature `sim`).
 //!
@@ -10,13 +11,15 @@
 //! ```text
 //! io/connection.rs  bytes arrive on a socket
 //! session.rs        they are decrypted and become a wire::Message
-//! mesh/updates.rs   its record is verified and kept
+//! connections.rs    reports it, with the peer that sent it
+//! mesh/news.rs      its record is verified and kept
 //! directory.rs      the newest record of each peer
 //! event.rs          Output::RecordChanged tells the application
 //! ```
 
-mod channels;
+mod alarms;
 pub mod codec;
+mod connections;
 mod dialer;
 mod directory;
 mod event;
@@ -27,12 +30,11 @@ mod hello;
 mod identity;
 mod liveness;
 mod load;
-mod members;
 mod mesh;
 pub mod noise;
-mod paths;
+mod own_record;
 mod peer;
-mod reach;
+mod reachability;
 mod record;
 mod repair;
 #[cfg(feature = "sim")]
@@ -40,7 +42,7 @@ mod script;
 mod session;
 #[cfg(feature = "sim")]
 mod simulated;
-mod sites;
+mod statements;
 mod target;
 mod wire;
 
@@ -49,14 +51,16 @@ pub mod io;
 #[cfg(feature = "sim")]
 pub mod sim;
 
-pub use event::{ChannelName, Connected, ConnectionId, DeliverKind, Input, Output, UNREPORTED};
+pub use alarms::Alarms;
+pub use connections::{ConnectionState, ConnectionView};
+pub use event::{Connected, ConnectionId, Input, Output, UNREPORTED};
 pub use facts::{Fact, Facts};
 pub use hello::Cluster;
 pub use identity::{Entropy, Identity, Psk};
-pub use members::Statement;
-pub use mesh::{ConnectionState, ConnectionView, Counters, Mesh, MeshConfig, PeerView};
+pub use mesh::{Counters, Mesh, MeshConfig, is_majority};
 pub use peer::{BootId, Incarnation, PeerName, PeerNameError};
 pub use record::Record;
 #[cfg(feature = "sim")]
 pub use script::{SampleFact, ScriptedPeer};
+pub use statements::{Membership, Statement, Statements};
 pub use target::{DEFAULT_PORT, Target, TargetError, TransportKind};

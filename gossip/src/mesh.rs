@@ -1,88 +1,59 @@
-//! The mesh: connects all parts, and is what a router drives.
+//! The mesh: what a router drives, and asks about its peers.
 //!
 //! Feed it each [`Input`] (and each inbound connection through [`Mesh::accept`]), call [`Mesh::handle_timeout`] when
 //! [`Mesh::poll_timeout`] says so, and after every call take all of [`Mesh::poll_output`]. It reads no clock, opens no
 //! socket and never calls back.
 //!
-//! | file | what happens there |
+//! | part | what it knows |
 //! |---|---|
-//! | `sessions.rs` | connections become sessions, and end; doubled and copied peers |
-//! | `updates.rs` | our record is published, others' records arrive, repairs |
-//! | `distant.rs` | other sites: who is there, and how news travels between sites |
-//! | `relays.rs` | messages for peers without a session, and for channels |
-//! | `membership.rs` | what the operator of the cluster has signed about routers |
+//! | `Connections` | whom to dial, and the session with each peer |
+//! | `Directory`, `Statements` | the newest record of each router, and what is stated about the whole cluster |
+//! | `OwnRecord` | our own facts, and when they are published |
+//! | `Reachability` | who can be reached, and through whom |
+//! | `Repair` | when to compare with whom |
+//!
+//! This file has what the application calls. `news.rs` has what happens when a peer says something.
 
 mod config;
-mod distant;
-mod door;
-mod links;
-mod membership;
-mod relays;
-mod sessions;
-mod updates;
-mod view;
+mod news;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use config::{Counters, MeshConfig};
-#[cfg(feature = "io")]
-pub(crate) use door::key as source_key;
-pub use view::{ConnectionState, ConnectionView, PeerView};
 
-use crate::channels::Channels;
-use crate::dialer::Dialer;
-use crate::directory::{Directory, Entry};
-use crate::event::{ChannelName, ConnectionId, Input, Output};
+use crate::connections::{ConnectionView, Connections};
+use crate::directory::{Directory, Entry, Merge};
+use crate::event::{Connected, ConnectionId, Input, Output};
 use crate::facts::{Fact, Facts};
 use crate::hello::{Cluster, Hello, Introduction};
 use crate::identity::Entropy;
 use crate::load::Load;
-use crate::members::MEMBERS;
+use crate::own_record::OwnRecord;
 use crate::peer::{Incarnation, PeerName};
-use crate::reach::Reach;
-use crate::record::{ADDRESS_LIMIT, NAME_LIMIT, Record, Signed};
+use crate::reachability::{Reachability, site};
+use crate::record::{MeshAddresses, NAME_LIMIT, Record, Signed};
 use crate::repair::Repair;
 use crate::session::Credentials;
+use crate::statements::{Statement, Statements};
 use crate::target::Target;
-use crate::wire::Message;
-use distant::Distant;
-use door::Door;
-use links::{Link, Links};
-use sessions::Peer;
-use updates::Publisher;
+use crate::wire::News;
+
+/// Where there is an operator, a peer counts as lost when it was silent for this long: a restart takes less.
+const LOST_AFTER: Duration = Duration::from_secs(30);
 
 /// The mesh as one router sees it.
 pub struct Mesh {
     me: PeerName,
-    credentials: Arc<Credentials>,
-    entropy: Entropy,
-    discovery: bool,
-    /// We have left the mesh: nothing happens any more.
-    left: bool,
-    links: Links,
-    door: Door,
-    load: Load,
-    dialer: Dialer,
-    /// Peers with at least one session.
-    peers: BTreeMap<PeerName, Peer>,
-    /// Connections that use the identity of such a peer and wait for a decision.
-    held: BTreeSet<(PeerName, ConnectionId)>,
-    /// Peers without one that should have one.
-    reach: Reach,
-    /// Peers in other sites that need none.
-    distant: Distant,
-    publisher: Publisher,
+    connections: Connections,
     directory: Directory,
+    statements: Statements,
+    own: OwnRecord,
+    reachability: Reachability,
     repair: Repair,
-    channels: Channels,
-    started: Instant,
-    /// When the peers were lost that cannot be reached now. One that was not reached since the start is not in it.
-    lost: BTreeMap<PeerName, Instant>,
+    load: Load,
     outputs: VecDeque<Output>,
-    counters: Counters,
 }
 
 impl Mesh {
@@ -95,99 +66,71 @@ impl Mesh {
     pub(crate) fn speaking(hello: Hello, config: MeshConfig, entropy: Entropy, now: Instant) -> Self {
         let identity = config.identity;
         let me = identity.name();
+        let mut directory = Directory::new(identity.scheme());
+        directory.load(&config.directory);
+        // The directory remembers more starts than the configuration if the state was lost or is older.
+        let remembered = directory.stamp(me).map_or(0, |stamp| stamp.incarnation.0 + 1);
         let mut record = Record {
             name: me,
             signing_key: *identity.signing_key(),
             noise_key: *identity.noise_key(),
-            incarnation: config.incarnation,
+            incarnation: config.incarnation.max(Incarnation(remembered)),
             version: 1,
             boot: config.boot,
             nickname: cut(config.nickname),
             site: cut(config.site),
             gateway: config.gateway,
-            addresses: config.addresses,
             facts: Facts::default(),
-            no_session: BTreeSet::new(),
-            no_frames: BTreeSet::new(),
         };
-        record.addresses.truncate(ADDRESS_LIMIT);
-        let introduction = Introduction::new(&identity, &record, config.listen_port);
-        let mut directory = Directory::new(identity.scheme(), config.operator);
-        directory.load(&config.directory);
-        if let Some(remembered) = directory.stamp(me).filter(|stamp| stamp.incarnation >= record.incarnation)
-        {
-            record.incarnation = Incarnation(remembered.incarnation.0 + 1); // our own state was lost or is older
-        }
+        record.facts.set(&(), Some(&MeshAddresses(config.addresses)));
         directory.keep(Entry::Record(Signed::new(record.clone(), &identity)));
+        let introduction = Introduction::new(&identity, &record, config.listen_port);
+        let statements = Statements::new(identity.scheme(), config.operator, config.statements);
+        let credentials = Credentials { identity, psk: config.psk, hello, introduction };
         let mut mesh = Self {
             me,
-            credentials: Arc::new(Credentials { identity, psk: config.psk, hello, introduction }),
-            entropy,
-            discovery: config.discovery,
-            left: false,
-            links: Links::default(),
-            door: Door::default(),
-            load: Load::default(),
-            dialer: Dialer::new(me),
-            peers: BTreeMap::new(),
-            held: BTreeSet::new(),
-            reach: Reach::new(config.gateway.is_some()),
-            distant: Distant::default(),
-            publisher: Publisher::new(record, config.listen_port),
+            connections: Connections::new(credentials, config.discovery, entropy),
             directory,
+            statements,
+            reachability: Reachability::new(&record),
+            own: OwnRecord::new(record, config.listen_port),
             repair: Repair::new(now),
-            channels: Channels::new(config.channels.into_iter().chain([MEMBERS]).collect()),
-            started: now,
-            lost: BTreeMap::new(),
+            load: Load::default(),
             outputs: VecDeque::new(),
-            counters: Counters::default(),
         };
-        mesh.distant.look_anew();
-        mesh.members_changed(now);
+        mesh.obey_operator(now);
         let known: Vec<_> = mesh.records().map(|record| record.name).collect();
         known.into_iter().for_each(|peer| mesh.find(peer, false, now));
         mesh.add_targets(config.targets, now);
         mesh
     }
 
+    /// Takes an inbound connection, or none if there are too many that have not proved who they are.
+    pub fn accept(&mut self, connected: Connected, now: Instant) -> Option<ConnectionId> {
+        let connection = if self.has_left() { None } else { self.connections.accept(connected, now) };
+        self.advance(now);
+        connection
+    }
+
     /// Takes what the shell has to say.
     pub fn handle_input(&mut self, input: Input, now: Instant) {
-        match input {
-            Input::Dialed { connection, connected } => self.dialed(connection, connected, now),
-            Input::DialFailed { connection, error } => {
-                self.dialer.unanswered();
-                self.end(connection, &error, now);
-            }
-            Input::Received { connection, bytes } => self.received(connection, &bytes, now),
-            Input::Closed { connection, error } => {
-                let reason = error.as_deref().unwrap_or("closed by the other side").to_owned();
-                self.end(connection, &reason, now);
-            }
-            Input::Writable { connection, queued } => {
-                if self.links.get_mut(connection).is_some_and(|link| link.drained_to(queued)) {
-                    self.catch_up(connection);
-                }
-            }
-        }
-        self.settle(now);
+        self.connections.handle_input(input, now);
+        self.advance(now);
     }
 
     /// Does what is due.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if self.left {
-            return;
-        }
-        self.check_links(now);
+        self.connections.handle_timeout(now);
         self.question_peers(now);
         self.begin_repair(now);
-        self.settle(now);
+        self.advance(now);
     }
 
     /// When `handle_timeout` wants to be called.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let repair = Some(self.repair.due()).filter(|_| !self.peers.is_empty());
-        let due = [self.links.due(), self.publisher.due(), self.dialer.due(), self.reach.due(), repair];
-        due.into_iter().flatten().min().filter(|_| !self.left)
+        let repair = self.connections.sessions().next().map(|_| self.repair.due());
+        let due = [self.connections.due(), self.own.due(), self.reachability.relayed.due(), repair];
+        due.into_iter().flatten().min().filter(|_| !self.has_left())
     }
 
     /// The next thing the mesh wants done or has to report.
@@ -195,73 +138,26 @@ impl Mesh {
         self.outputs.pop_front()
     }
 
-    fn handle_message(&mut self, connection: ConnectionId, message: Message, now: Instant) {
-        let Some(live) = self.links.live_mut(connection) else { return };
-        let peer = live.peer;
-        self.counters.messages += u64::from(!matches!(message, Message::Ping(_) | Message::Pong(_)));
-        self.counters.changes += u64::from(message.is_change());
-        match message {
-            Message::Ping(nonce) => drop(self.send(connection, &Message::Pong(nonce))),
-            Message::Pong(nonce) => {
-                if live.liveness.pong(nonce, now) {
-                    self.answered(connection, peer, now);
-                }
-            }
-            Message::Entries(entries) => self.take_entries(connection, peer, entries, now),
-            Message::Update(update) => self.take_update(connection, peer, update, now),
-            Message::Want(names) => self.give(connection, &names),
-            Message::Compare(compare) => self.compare(connection, peer, &compare, now),
-            Message::Summary(summary) => self.take_summary(connection, peer, summary, now),
-            Message::Repaired(hash) => self.repaired(peer, hash, now),
-            Message::Delta(delta) => self.take_delta(peer, delta, now),
-            Message::State(state) => self.take_state(connection, peer, state, now),
-            Message::Relayed(relayed) => self.take_relayed(connection, peer, relayed, now),
-            Message::Introduction(_) | Message::Refused(_) => self.counters.unreadable += 1, // out of place
-        }
-    }
-
-    /// Ends each call from outside: publishes what changed, and dials whom it is time to dial.
-    fn settle(&mut self, now: Instant) {
-        if self.left {
-            return;
-        }
-        self.look_at_other_sites(now);
-        self.publish_record(now);
-        while let Some((key, target)) = self.dialer.next_dial(now) {
-            let connection = self.links.insert(Link::dialing(key.clone(), now));
-            self.dialer.started(&key, connection, now);
-            self.outputs.push_back(Output::Dial { connection, target });
-        }
-    }
-
     /// Adds targets and dials them now; those that are there already are dialled now instead of later.
     pub fn add_targets(&mut self, targets: Vec<Target>, now: Instant) {
-        for target in targets {
-            self.dialer.add_target(target, now);
-        }
-        self.settle(now);
-    }
-
-    /// Makes these the whole list of targets; sessions stay.
-    pub fn replace_targets(&mut self, targets: Vec<Target>, now: Instant) {
-        let gone = self.dialer.targets().into_iter().filter(|target| !targets.contains(target)).collect();
-        self.forget_targets(gone, now);
-        self.add_targets(targets, now);
+        targets.into_iter().for_each(|target| self.connections.add_target(target, now));
+        self.advance(now);
     }
 
     /// Drops targets; sessions stay until they end.
-    pub fn forget_targets(&mut self, targets: Vec<Target>, now: Instant) {
-        for target in targets {
-            if let Some(attempt) = self.dialer.drop_target(&target) {
-                self.end(attempt, "forgotten", now);
-            }
-        }
-        self.settle(now);
+    pub fn forget_targets(&mut self, targets: &[Target], now: Instant) {
+        targets.iter().for_each(|target| self.connections.forget_target(target, now));
+        self.advance(now);
     }
 
     /// The list of targets.
     pub fn targets(&self) -> Vec<Target> {
-        self.dialer.targets()
+        self.connections.targets()
+    }
+
+    /// All sessions, and everything that is being dialled or waits to be dialled.
+    pub fn connections(&self) -> impl Iterator<Item = ConnectionView> {
+        self.connections.views()
     }
 
     /// Our own name.
@@ -269,54 +165,42 @@ impl Mesh {
         self.me
     }
 
-    /// The public key that verifies what this router signs.
-    pub fn signing_key(&self) -> &[u8; 32] {
-        self.credentials.identity.signing_key()
-    }
-
-    /// Our own incarnation: that of the configuration, or a higher one if others remembered that (after lost state or a
-    /// removal). It should then be stored.
-    pub fn incarnation(&self) -> Incarnation {
-        self.publisher.record.incarnation
+    /// Our own record, with the facts that were set last. Its incarnation is higher than that of the configuration if others remembered
+    /// a higher one, after lost state or a removal. It should then be stored.
+    pub fn own_record(&self) -> &Record {
+        &self.own.record
     }
 
     /// What happened so far.
     pub fn counters(&self) -> &Counters {
-        &self.counters
+        &self.connections.counters
     }
 
     /// Tells all routers a fact about this one; `None` withdraws it. Facts that are set together are sent together, by
     /// [`Self::send_facts`] or the next timeout. All of them must stay below 1 MiB, or other routers refuse the record.
     pub fn set<F: Fact>(&mut self, id: &F::Id, fact: Option<&F>, now: Instant) {
-        self.publisher.record.facts.set(id, fact);
-        self.publisher.changed(now);
+        if self.own.record.facts.set(id, fact) {
+            self.own.changed(now);
+        }
+    }
+
+    /// Replaces all our facts of one kind.
+    pub fn set_all<F: Fact>(&mut self, facts: impl IntoIterator<Item = (F::Id, F)>, now: Instant) {
+        if self.own.record.facts.set_all(facts) {
+            self.own.changed(now);
+        }
     }
 
     /// Sends the facts that were set, unless others were sent a moment ago. Returns whether there are outputs to be polled.
     pub fn send_facts(&mut self, now: Instant) -> bool {
-        if !self.left {
-            self.publish_record(now);
-        }
+        self.advance(now);
         !self.outputs.is_empty()
     }
 
     /// The facts of a router, which may be this one.
     pub fn facts(&self, peer: PeerName) -> Option<&Facts> {
-        let record = if peer == self.me { &self.publisher.record } else { self.directory.record(peer)? };
+        let record = if peer == self.me { &self.own.record } else { self.directory.record(peer)? };
         Some(&record.facts)
-    }
-
-    /// Sets the cluster of this router, once that has given out addresses. Routers of clusters that cannot be joined are
-    /// refused from now on; sessions that exist stay.
-    pub fn set_cluster(&mut self, cluster: Option<Cluster>) {
-        Arc::make_mut(&mut self.credentials).introduction.cluster = cluster;
-    }
-
-    /// Publishes the peers to which this router cannot send frames directly.
-    pub fn set_no_frames(&mut self, peers: BTreeSet<PeerName>, now: Instant) {
-        self.publisher.record.no_frames = peers;
-        self.publisher.changed(now);
-        self.settle(now);
     }
 
     /// The record of another router.
@@ -329,55 +213,107 @@ impl Mesh {
         self.directory.records().filter(|record| record.name != self.me)
     }
 
+    /// All records and removals, to be kept on disk. Losing them costs only a repair.
+    pub fn directory(&self) -> Vec<u8> {
+        self.directory.encode()
+    }
+
+    /// What is stated about the whole cluster.
+    pub fn statements(&self) -> &Statements {
+        &self.statements
+    }
+
+    /// Takes a statement about the cluster, and tells everybody.
+    ///
+    /// # Errors
+    /// Why it has no effect, as a text for people.
+    pub fn state(&mut self, statement: Statement, now: Instant) -> Result<(), &'static str> {
+        if !self.statements.obeys(&statement) {
+            return Err("the statement is not signed by the operator of this cluster");
+        }
+        match self.statements.merge(&statement) {
+            Merge::Refused => {
+                return Err(
+                    "the statement was altered, or the cluster has no room for more than 6 MiB of them",
+                );
+            }
+            Merge::Known => {}
+            Merge::Newer => self.pass_on_statements(vec![statement], true, now),
+        }
+        self.advance(now);
+        Ok(())
+    }
+
+    /// Sets the cluster of this router, once that has given out addresses. Routers of clusters that cannot be joined are
+    /// refused from now on; sessions that exist stay.
+    pub fn set_cluster(&mut self, cluster: Option<Cluster>) {
+        self.connections.introduction_mut().cluster = cluster;
+    }
+
     /// Says whether a peer has a session with us or can be reached through others.
     pub fn reaches(&self, peer: PeerName) -> bool {
-        self.has_session(peer) || self.reach.answers(peer) || self.distant.reaches(peer)
+        self.reachability.reaches(peer)
     }
 
     /// Since when a peer cannot be reached; none if it can, or was not reached since the start.
     pub fn lost_since(&self, peer: PeerName) -> Option<Instant> {
-        self.lost.get(&peer).copied()
+        self.reachability.silence(peer).filter(|silence| silence.was_reached).map(|silence| silence.since)
     }
 
-    /// How long a peer has not been reached.
+    /// How long a peer has not been reached, at most since its record has arrived.
     pub fn silent_for(&self, peer: PeerName, now: Instant) -> Duration {
-        let since = self.lost_since(peer).unwrap_or(self.started);
-        if self.reaches(peer) { Duration::ZERO } else { now.saturating_duration_since(since) }
+        self.reachability
+            .silence(peer)
+            .map_or(Duration::ZERO, |silence| now.saturating_duration_since(silence.since))
+    }
+
+    /// Says whether two routers have a session with each other, as far as their records tell. One of them may be this one.
+    pub fn connected(&self, one: PeerName, two: PeerName) -> bool {
+        self.reachability.connected(&self.directory, one, two)
     }
 
     /// Says whether a peer has a session with us.
     pub fn has_session(&self, peer: PeerName) -> bool {
-        self.peers.get(&peer).is_some_and(Peer::is_established)
+        self.reachability.has_session(peer)
     }
 
     /// The remote address of the session with a peer.
     pub fn session_address(&self, peer: PeerName) -> Option<SocketAddr> {
-        self.links.get(self.peers.get(&peer)?.current())?.remote()
+        self.connections.address(peer)
     }
 
-    /// Keeps the latest state of a channel, and sends the change to all peers.
-    ///
-    /// A state without a change reaches the others by repair.
-    pub fn publish(&mut self, channel: ChannelName, delta: Option<Vec<u8>>, state: Vec<u8>, now: Instant) {
-        if self.channels.keep(channel, state) {
-            self.announce_repair();
+    /// When something last arrived in the session with a peer.
+    pub fn last_heard(&self, peer: PeerName) -> Option<Instant> {
+        self.connections.heard(peer)
+    }
+
+    /// The peers that forward messages between this one and us; empty if it has a session with us, or cannot be reached.
+    pub fn relays(&self, peer: PeerName) -> Vec<PeerName> {
+        if self.has_session(peer) || !self.reaches(peer) {
+            return Vec::new();
         }
-        if let Some(delta) = delta {
-            self.publish_delta(channel, delta, now);
-        }
-        self.settle(now);
+        self.reachability.message_paths(&self.directory, peer, 0).next().unwrap_or_default()
+    }
+
+    /// Paths for frames through relays, the best first, over pairs of neighbours that are `usable`. No relay is in `avoid`, and none
+    /// occurs twice.
+    pub fn relay_paths(
+        &self,
+        to: PeerName,
+        avoid: BTreeSet<PeerName>,
+        usable: impl Fn(PeerName, PeerName) -> bool,
+    ) -> impl Iterator<Item = Vec<PeerName>> {
+        self.reachability.paths(&self.directory, to, avoid, 0, move |one, two| {
+            // Between sites, frames go where sessions go; within one, a session is not needed.
+            let is_one_site = site(&self.directory, one) == site(&self.directory, two);
+            (is_one_site || self.connected(one, two)) && usable(one, two)
+        })
     }
 
     /// Asks a peer for a sign of life: if it does not answer soon, its session ends.
     pub fn verify(&mut self, peer: PeerName, now: Instant) {
-        let patience = self.patience(now);
-        for connection in self.peers.get(&peer).map(Peer::connections).unwrap_or_default() {
-            // Only the answer to the last question counts, and a slow peer would never catch up with new ones.
-            if self.links.live_mut(connection).is_some_and(|live| !live.liveness.is_doubted()) {
-                self.ask(connection, |liveness| liveness.verify(patience, now));
-            }
-        }
-        self.settle(now);
+        self.connections.verify(peer, self.patience(now), now);
+        self.advance(now);
     }
 
     /// Notes that the router handles a timer now that was `due` then.
@@ -390,16 +326,57 @@ impl Mesh {
         self.load.patience(now)
     }
 
-    /// All records and removals, to be kept on disk. Losing them costs only a repair.
-    pub fn directory(&self) -> Vec<u8> {
-        self.directory.encode()
+    /// Removes a peer from the mesh, for everybody. It can return only with a higher incarnation. Where there is an operator, this
+    /// does nothing unless the peer has been silent for half a minute and most routers can be reached.
+    pub fn remove(&mut self, peer: PeerName, now: Instant) {
+        if peer == self.me || !self.may_be_removed(peer, now) {
+            return;
+        }
+        let places = self.places(peer);
+        if let Some(removal) = self.directory.remove(peer, self.connections.identity()) {
+            self.pass_on(self.me, true, News::Entries(vec![removal]), now);
+            self.forget_peer(peer, &places, now);
+        }
+        self.advance(now);
     }
+
+    /// Whether this router agrees that a peer is removed by another one. Without an operator, everybody who knows the secret is
+    /// trusted. With one, neither a single router nor the smaller part of a divided cluster can remove a peer that runs.
+    fn may_be_removed(&self, peer: PeerName, now: Instant) -> bool {
+        if !self.statements.has_operator() {
+            return true;
+        }
+        let reached = self.records().filter(|record| self.reaches(record.name)).count();
+        self.silent_for(peer, now) >= LOST_AFTER && is_majority(1 + reached, 1 + self.records().count())
+    }
+
+    /// The router that has removed a peer; the peer itself if it has left.
+    pub fn remover(&self, peer: PeerName) -> Option<PeerName> {
+        self.directory.entry(peer).filter(|entry| matches!(entry, Entry::Removed(_))).map(Entry::origin)
+    }
+
+    /// Leaves the mesh for good: tells everybody, and closes all connections. Nobody dials us afterwards.
+    pub fn leave(&mut self, now: Instant) {
+        if let Some(removal) = self.directory.remove(self.me, self.connections.identity()) {
+            self.pass_on(self.me, true, News::Entries(vec![removal]), now);
+        }
+        self.connections.close_all("this router left the mesh", now);
+        self.advance(now);
+    }
+
+    fn has_left(&self) -> bool {
+        self.directory.record(self.me).is_none()
+    }
+}
+
+/// Whether `part` is more than half of `all`. Two groups without a common member cannot both be.
+pub fn is_majority<N: Copy + Ord + std::ops::Add<Output = N>>(part: N, all: N) -> bool {
+    part + part > all
 }
 
 /// Shortens a name to its limit, between two characters.
 fn cut(mut text: String) -> String {
-    let end = (0..=NAME_LIMIT.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
-    text.truncate(end.unwrap_or(0));
+    text.truncate(text.floor_char_boundary(NAME_LIMIT));
     text
 }
 

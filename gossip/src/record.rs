@@ -1,16 +1,15 @@
-//! The record that a router publishes about itself, signed by it, and the difference between two versions of one.
+//! The record that a router publishes about itself, signed by it.
 //!
-//! A signature covers the digest of the whole record. When a record changes, its owner sends only the difference with
+//! A signature covers the digest of the whole record. When a record changes, its owner sends only the changed facts with
 //! the signature of the result; a receiver that arrives at another result asks for the whole record.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use blake2::{Blake2s256, Digest as _};
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
-use crate::facts::{Changes, Facts};
+use crate::facts::{Fact, Facts};
 use crate::identity::{Identity, SIGNATURE, Scheme};
 use crate::peer::{BootId, Incarnation, PeerName};
 
@@ -44,14 +43,26 @@ pub struct Record {
     pub site: String,
     /// The UDP port where it takes QUIC connections from other sites; none: it is no gateway.
     pub gateway: Option<u16>,
-    /// Where its mesh port answers.
-    pub addresses: Vec<SocketAddr>,
-    /// Everything that the mesh itself does not need to know.
+    /// Everything that may change while the router runs.
     pub facts: Facts,
-    /// Peers that answered through somebody else but have no session with this router.
-    pub no_session: BTreeSet<PeerName>,
-    /// Peers to which this router cannot send frames directly.
-    pub no_frames: BTreeSet<PeerName>,
+}
+
+/// Where the mesh port of a router answers.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct MeshAddresses(pub(crate) Vec<SocketAddr>);
+
+impl Fact for MeshAddresses {
+    const KIND: u16 = 0xff00;
+    type Id = ();
+}
+
+/// A router has no session with this peer, although it should have one.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct NoSession;
+
+impl Fact for NoSession {
+    const KIND: u16 = 0xff01;
+    type Id = PeerName;
 }
 
 /// Where a router stands: its site, and the port for other sites if it is a gateway.
@@ -64,6 +75,17 @@ pub(crate) fn keep_session(one: Place<'_>, two: Place<'_>) -> bool {
 }
 
 impl Record {
+    /// Where its mesh port answers: at most 16 addresses.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        let addresses = self.facts.get::<MeshAddresses>(&()).into_iter();
+        addresses.flat_map(|addresses| addresses.0).take(ADDRESS_LIMIT).collect()
+    }
+
+    /// Whether its owner says that it has no session with this peer.
+    pub(crate) fn lacks_session(&self, peer: PeerName) -> bool {
+        self.facts.get::<NoSession>(&peer).is_some()
+    }
+
     pub(crate) fn place(&self) -> Place<'_> {
         (&self.site, self.gateway)
     }
@@ -96,13 +118,13 @@ impl Signature {
 
 /// What the owner of a record signs: its counters and the digest of everything in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Seal {
+pub(crate) struct Fingerprint {
     pub(crate) incarnation: Incarnation,
     pub(crate) version: u64,
     digest: [u8; 32],
 }
 
-impl Seal {
+impl Fingerprint {
     fn new(record: &Record) -> Self {
         let digest = Blake2s256::digest(codec::encode(record)).into();
         Self { incarnation: record.incarnation, version: record.version, digest }
@@ -123,12 +145,12 @@ pub(crate) struct Signed {
 
 impl Signed {
     pub(crate) fn new(record: Record, identity: &Identity) -> Self {
-        let signature = Signature::new(identity, &Seal::new(&record).bytes());
+        let signature = Signature::new(identity, &Fingerprint::new(&record).bytes());
         Self { record, signature }
     }
 
-    pub(crate) fn seal(&self) -> Seal {
-        Seal::new(&self.record)
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
+        Fingerprint::new(&self.record)
     }
 
     pub(crate) fn stamp(&self) -> Stamp {
@@ -141,53 +163,9 @@ impl Signed {
         record.name == PeerName::of_key(&record.signing_key)
             && record.nickname.len() <= NAME_LIMIT
             && record.site.len() <= NAME_LIMIT
-            && record.addresses.len() <= ADDRESS_LIMIT
             && record.incarnation.0 < COUNTER_LIMIT
             && record.version < COUNTER_LIMIT
-            && self.signature.verifies(scheme, &record.signing_key, &self.seal().bytes())
-    }
-}
-
-/// What changed between two versions of one record.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(crate) struct Difference {
-    facts: Changes,
-    /// All addresses, if they have changed.
-    addresses: Option<Vec<SocketAddr>>,
-    /// Peers that entered or left the list.
-    no_session: BTreeSet<PeerName>,
-    no_frames: BTreeSet<PeerName>,
-}
-
-impl Difference {
-    /// Compares two versions of one incarnation.
-    pub(crate) fn between(old: &Record, new: &Record) -> Self {
-        Self {
-            facts: new.facts.changes_since(&old.facts),
-            addresses: (old.addresses != new.addresses).then(|| new.addresses.clone()),
-            no_session: &old.no_session ^ &new.no_session,
-            no_frames: &old.no_frames ^ &new.no_frames,
-        }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// Says whether the owner has other sessions than before.
-    pub(crate) fn changes_sessions(&self) -> bool {
-        !self.no_session.is_empty()
-    }
-
-    pub(crate) fn apply(self, record: &mut Record) {
-        for (key, value) in self.facts {
-            record.facts.change(key, value);
-        }
-        if let Some(addresses) = self.addresses {
-            record.addresses = addresses;
-        }
-        record.no_session = &record.no_session ^ &self.no_session;
-        record.no_frames = &record.no_frames ^ &self.no_frames;
+            && self.signature.verifies(scheme, &record.signing_key, &self.fingerprint().bytes())
     }
 }
 
@@ -198,8 +176,9 @@ pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn record(identity: &Identity) -> Record {
-        let addresses = vec!["10.0.0.1:6783".parse().unwrap()];
-        Record { addresses, ..crate::script::record(identity) }
+        let mut record = crate::script::record(identity);
+        record.facts.set(&(), Some(&MeshAddresses(vec!["10.0.0.1:6783".parse().unwrap()])));
+        record
     }
 
     #[test]
@@ -227,28 +206,18 @@ pub(crate) mod tests {
     fn facts() -> impl Strategy<Value = Facts> {
         proptest::collection::vec((0u64..20, 0u64..3), 0..12).prop_map(|samples| {
             let mut facts = Facts::default();
-            samples.iter().for_each(|(id, value)| facts.set(id, Some(&crate::SampleFact(*value))));
+            facts.set_all(samples.into_iter().map(|(id, value)| (id, crate::SampleFact(value))));
             facts
         })
     }
 
-    fn names() -> impl Strategy<Value = BTreeSet<PeerName>> {
-        proptest::collection::btree_set((0u64..20).prop_map(PeerName::from_u64), 0..12)
-    }
-
-    prop_compose! {
-        fn records()(facts in facts(), no_session in names(), no_frames in names()) -> Record {
-            Record { facts, no_session, no_frames, ..record(&Identity::simulated([1; 32])) }
-        }
-    }
-
     proptest! {
         #[test]
-        fn a_difference_turns_the_old_record_into_the_new_one((old, new) in (records(), records())) {
-            let difference = Difference::between(&old, &new);
-            prop_assert_eq!(difference.is_empty(), old == new);
+        fn the_changes_turn_the_old_facts_into_the_new_ones((old, new) in (facts(), facts())) {
+            let changes = new.changes_since(&old);
+            prop_assert_eq!(changes.is_empty(), old == new);
             let mut changed = old;
-            difference.apply(&mut changed);
+            changes.into_iter().for_each(|(key, value)| changed.change(key, value));
             prop_assert_eq!(changed, new);
         }
     }

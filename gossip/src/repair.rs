@@ -13,8 +13,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use crate::connections::Sender;
 use crate::identity::Entropy;
 use crate::peer::PeerName;
+use crate::wire::Hashes;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Exchanges that somebody asked for begin this long after the last one.
@@ -44,8 +46,9 @@ pub(crate) struct Repair {
     preferred: VecDeque<PeerName>,
     exchange: Option<Exchange>,
     ended: Option<Instant>,
-    /// The last peer that compared with us and found a difference, and its hash.
-    differed: Option<(PeerName, u128)>,
+    has_completed: bool,
+    /// The last peer that compared with us and found a difference, and its hashes.
+    differed: Option<(PeerName, Hashes)>,
 }
 
 /// What to do after a part of an exchange arrived.
@@ -55,13 +58,20 @@ pub(crate) enum Progress {
     Wait,
     /// Ask the peer for these records.
     Fetch(Vec<PeerName>),
-    /// The exchange is over; `changed`: it brought something new.
-    Done { changed: bool },
+    /// The exchange is over; `changed`: it brought something new; `is_first`: none was completed before.
+    Done { changed: bool, is_first: bool },
 }
 
 impl Repair {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { due: now + INTERVAL, preferred: VecDeque::new(), exchange: None, ended: None, differed: None }
+        Self {
+            due: now + INTERVAL,
+            preferred: VecDeque::new(),
+            exchange: None,
+            ended: None,
+            has_completed: false,
+            differed: None,
+        }
     }
 
     /// Compares with this peer soon.
@@ -75,10 +85,10 @@ impl Repair {
         self.due = self.due.min(self.ended.map_or(now, |ended| now.max(ended + PAUSE)));
     }
 
-    /// A peer has compared with us and found a difference: it may know something that we lack, too. If that does not help,
-    /// there is no second time for the same difference.
-    pub(crate) fn prefer_in_return(&mut self, peer: PeerName, hash: u128, now: Instant) {
-        if self.differed.replace((peer, hash)) != Some((peer, hash)) {
+    /// A peer has compared with us and found a difference: it may know something that we lack, too. If its hashes
+    /// are the same as last time, comparing did not help then, and is not tried again.
+    pub(crate) fn prefer_in_return(&mut self, peer: PeerName, hashes: Hashes, now: Instant) {
+        if self.differed.replace((peer, hashes)) != Some((peer, hashes)) {
             self.prefer(peer, now);
         }
     }
@@ -88,25 +98,35 @@ impl Repair {
         self.exchange.as_ref().map_or(self.due, |exchange| exchange.deadline)
     }
 
-    /// Begins an exchange if one is due: with the preferred peer if it is still there, or with one that is drawn.
+    /// Begins an exchange in one of these sessions: with a preferred peer if that is still there, or with one that is drawn.
     pub(crate) fn begin(
         &mut self,
-        is_there: impl Fn(PeerName) -> bool,
-        draw: impl FnOnce(&mut Entropy) -> Option<PeerName>,
+        sessions: &[Sender],
         entropy: &mut Entropy,
         now: Instant,
-    ) -> Option<PeerName> {
-        if now < self.due() {
-            return None;
-        }
+    ) -> Option<Sender> {
         self.end(entropy, now); // what is still in progress has timed out
-        self.preferred.retain(|peer| is_there(*peer));
-        let preferred = self.preferred.pop_front();
-        let peer = preferred.or_else(|| draw(entropy))?;
-        let deadline = now + ANSWER_TIMEOUT;
+        self.preferred.retain(|peer| sessions.iter().any(|session| session.peer == *peer));
+        let session = match self.preferred.pop_front() {
+            Some(peer) => *sessions.iter().find(|session| session.peer == peer)?,
+            None => {
+                // A gateway compares as often with other sites as with its own.
+                let (far, near): (Vec<Sender>, _) = sessions.iter().partition(|session| session.elsewhere);
+                let goes_far = near.is_empty() || !far.is_empty() && entropy.fraction() < 0.5;
+                entropy.pick(if goes_far { &far } else { &near })?
+            }
+        };
+        let (peer, deadline) = (session.peer, now + ANSWER_TIMEOUT);
         self.exchange =
             Some(Exchange { peer, deadline, outdated: Vec::new(), expected: Vec::new(), changed: false });
-        Some(peer)
+        Some(session)
+    }
+
+    /// Notes that the exchange in progress has brought new statements.
+    pub(crate) fn note_change(&mut self) {
+        if let Some(exchange) = &mut self.exchange {
+            exchange.changed = true;
+        }
     }
 
     /// The peer answered with what is newer there.
@@ -148,7 +168,7 @@ impl Repair {
         if exchange.outdated.is_empty() {
             let changed = exchange.changed;
             self.end(entropy, now);
-            return Progress::Done { changed };
+            return Progress::Done { changed, is_first: !std::mem::replace(&mut self.has_completed, true) };
         }
         let rest = exchange.outdated.len().saturating_sub(BATCH);
         exchange.expected = exchange.outdated.split_off(rest);
@@ -183,21 +203,27 @@ mod tests {
         PeerName::from_u64(number)
     }
 
+    fn session(number: u64) -> Sender {
+        Sender { peer: name(number), connection: crate::ConnectionId(number), elsewhere: false }
+    }
+
     #[test]
     fn one_exchange_runs_at_a_time_and_the_next_one_waits() {
         let (now, mut entropy) = (origin(), Entropy::seeded(1));
         let mut repair = Repair::new(now);
-        let (all, draw) = (|_| true, |_: &mut Entropy| Some(name(1)));
+        let begin = |repair: &mut Repair, now| {
+            repair.begin(&[session(1), session(2)], &mut Entropy::seeded(1), now).map(|session| session.peer)
+        };
         repair.prefer(name(2), now);
-        assert_eq!(repair.begin(all, draw, &mut entropy, now), Some(name(2)), "at once after joining");
+        assert_eq!(begin(&mut repair, now), Some(name(2)), "at once after joining");
         repair.prefer(name(1), now);
-        assert_eq!(repair.begin(all, draw, &mut entropy, now + SECOND), None);
+        assert!(repair.due() > now + SECOND);
         let done = repair.summary(name(2), Vec::new(), &mut entropy, now + SECOND);
-        assert_eq!(done, Progress::Done { changed: false });
-        assert_eq!(repair.begin(all, draw, &mut entropy, now + SECOND), None);
-        assert_eq!(repair.begin(all, draw, &mut entropy, now + 2 * SECOND), Some(name(1)));
+        assert_eq!(done, Progress::Done { changed: false, is_first: true });
+        assert!(repair.due() > now + SECOND);
+        assert_eq!(begin(&mut repair, now + 2 * SECOND), Some(name(1)));
         assert_eq!(repair.due(), now + 2 * SECOND + ANSWER_TIMEOUT, "nothing waits for ever");
-        assert!(repair.begin(all, draw, &mut entropy, repair.due()).is_some());
+        assert!(begin(&mut repair, now + 2 * SECOND + ANSWER_TIMEOUT).is_some());
     }
 
     #[test]
@@ -205,7 +231,7 @@ mod tests {
         let (now, mut entropy) = (origin(), Entropy::seeded(1));
         let mut repair = Repair::new(now);
         repair.prefer(name(1), now);
-        repair.begin(|_| true, |_| None, &mut entropy, now);
+        repair.begin(&[session(1)], &mut entropy, now);
         let outdated: Vec<_> = (10..310).map(name).collect();
         assert_eq!(
             repair.summary(name(2), outdated.clone(), &mut entropy, now),
@@ -220,6 +246,6 @@ mod tests {
         assert_eq!(rest.len(), 300 - BATCH);
         assert_eq!(repair.entries(name(1), &rest[1..], false, &mut entropy, now), Progress::Wait);
         let done = repair.entries(name(1), &rest[..1], false, &mut entropy, now);
-        assert_eq!(done, Progress::Done { changed: true });
+        assert_eq!(done, Progress::Done { changed: true, is_first: true });
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! It stands in for thousands of routers around a real one, and lets fuzzers say anything inside a session.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::directory::Entry;
@@ -12,7 +11,7 @@ use crate::identity::{Entropy, Identity, Psk};
 use crate::peer::{BootId, Incarnation};
 use crate::record::{Record, Signed};
 use crate::session::{Credentials, Event, Role, Session};
-use crate::wire::Message;
+use crate::wire::{Message, News};
 
 /// The record of a router without anything behind it.
 pub(crate) fn record(identity: &Identity) -> Record {
@@ -26,10 +25,7 @@ pub(crate) fn record(identity: &Identity) -> Record {
         nickname: "scripted".into(),
         site: "default".into(),
         gateway: None,
-        addresses: Vec::new(),
         facts: Facts::default(),
-        no_session: BTreeSet::new(),
-        no_frames: BTreeSet::new(),
     }
 }
 
@@ -61,7 +57,7 @@ impl ScriptedPeer {
             match event {
                 Event::Introduced(_) => {
                     let _ = self.session.accept();
-                    self.say(&Message::Entries(vec![self.entry.clone()]));
+                    self.say(&Message::News(News::Entries(vec![self.entry.clone()])));
                 }
                 Event::Message(message) => self.answer(&message),
                 Event::Refused(_) | Event::Unreadable => {}
@@ -72,7 +68,7 @@ impl ScriptedPeer {
     fn answer(&mut self, message: &Message) {
         self.changes += usize::from(message.is_change());
         if self.listens {
-            self.heard.push(message.encode(self.session.version()));
+            self.heard.push(message.encode());
         }
         if let Message::Ping(nonce) = message {
             self.say(&Message::Pong(*nonce));
@@ -83,7 +79,7 @@ impl ScriptedPeer {
 
     /// Says something that is not in the script.
     pub(crate) fn say(&mut self, message: &Message) {
-        self.session.send(&message.encode(self.session.version()));
+        self.session.send(&message.encode());
     }
 
     /// The bytes to be written, if there are any.
@@ -96,7 +92,7 @@ impl ScriptedPeer {
         self.session.is_open()
     }
 
-    /// How many changes in records and on channels it has received.
+    /// How many changes of records it has received.
     pub fn changes(&self) -> usize {
         self.changes
     }

@@ -198,7 +198,7 @@ impl Session {
     /// [`SessionError`] if that ends the session.
     pub(crate) fn accept(&mut self) -> Result<(), SessionError> {
         if self.role == Role::Responder {
-            self.send(&Message::Introduction(self.credentials.introduction.clone()).encode(self.version));
+            self.send(&Message::Introduction(self.credentials.introduction.clone()).encode());
         }
         self.state = match std::mem::replace(&mut self.state, State::Over) {
             State::Deciding { sealer } => State::Open { sealer },
@@ -210,7 +210,7 @@ impl Session {
 
     /// Refuses the other side, with a reason.
     pub(crate) fn refuse(&mut self, refusal: Refusal) {
-        self.send(&Message::Refused(refusal).encode(self.version));
+        self.send(&Message::Refused(refusal).encode());
         self.state = State::Over;
     }
 
@@ -370,7 +370,7 @@ impl Session {
     fn take_answer(&mut self, mut sealer: Sealer, key: [u8; 32], record: &[u8]) -> Result<(), SessionError> {
         let plain = sealer.open(record).map_err(|_| SessionError::Secret)?;
         let message = plain.strip_prefix(&[LAST]).unwrap_or_default();
-        match Message::decode(self.version, message) {
+        match Message::decode(message) {
             Ok(Some(Message::Introduction(introduction))) => self.introduced(sealer, &key, introduction),
             Ok(Some(Message::Refused(refusal))) => {
                 self.events.push_back(Event::Refused(refusal));
@@ -414,7 +414,7 @@ impl Session {
     }
 
     fn take_message(&mut self, message: &[u8]) {
-        self.events.push_back(match Message::decode(self.version, message) {
+        self.events.push_back(match Message::decode(message) {
             Ok(Some(Message::Refused(refusal))) => Event::Refused(refusal),
             Ok(Some(message)) => Event::Message(message),
             Ok(None) | Err(_) => Event::Unreadable,

@@ -16,14 +16,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use crate::event::{ChannelName, Output};
+use crate::event::Output;
 use crate::hello::Hello;
 use crate::identity::{Entropy, Identity, Psk};
-use crate::members::Statement;
 use crate::mesh::{Mesh, MeshConfig};
 use crate::peer::{BootId, Incarnation, PeerName};
+use crate::statements::{Membership, Statement};
 use crate::target::{DEFAULT_PORT, Target};
-use crate::wire::SUCCESSOR;
 use network::{Event, Network};
 
 /// A node of the simulation, by the order in which they were added.
@@ -38,8 +37,6 @@ pub struct NodeOptions {
     pub psk: Psk,
     /// Whether it dials peers that it knows only from their records.
     pub discovery: bool,
-    /// The channels that its application takes part in.
-    pub channels: Vec<ChannelName>,
     /// Whose identity it has: another node's, to simulate a copied machine; none: its own.
     pub identity: Option<NodeId>,
     /// Whether it also speaks a made-up next version of the protocol.
@@ -58,7 +55,6 @@ impl Default for NodeOptions {
             targets: Vec::new(),
             psk: Psk::open(),
             discovery: true,
-            channels: Vec::new(),
             identity: None,
             successor: false,
             site: "default".into(),
@@ -73,6 +69,7 @@ struct Node {
     options: NodeOptions,
     incarnation: Incarnation,
     directory: Vec<u8>,
+    statements: Vec<Statement>,
     mesh: Option<Mesh>,
     /// When the mesh wants to be called.
     timer: Option<Instant>,
@@ -127,7 +124,14 @@ impl Sim {
     /// Adds a node and starts it.
     pub fn add(&mut self, options: NodeOptions) -> NodeId {
         let (node, incarnation) = (self.nodes.len(), Incarnation(1));
-        self.nodes.push(Node { options, incarnation, directory: Vec::new(), mesh: None, timer: None });
+        self.nodes.push(Node {
+            options,
+            incarnation,
+            directory: Vec::new(),
+            statements: Vec::new(),
+            mesh: None,
+            timer: None,
+        });
         self.boot(node);
         node
     }
@@ -167,10 +171,10 @@ impl Sim {
             listen_port: DEFAULT_PORT,
             discovery: options.discovery,
             targets: options.targets.iter().map(|node| Target::tcp(Self::address(*node))).collect(),
-            channels: options.channels.iter().copied().collect(),
+            statements: self.nodes[node].statements.clone(),
             directory: directory.clone(),
         };
-        let highest = if options.successor { SUCCESSOR } else { Hello::OURS.highest };
+        let highest = Hello::OURS.highest + u16::from(options.successor);
         let entropy = Entropy::seeded(u64::from_le_bytes(self.entropy.bytes()));
         let mesh = Mesh::speaking(Hello { highest, ..Hello::OURS }, config, entropy, self.now);
         self.nodes[node].mesh = Some(mesh);
@@ -184,7 +188,8 @@ impl Sim {
 
     /// What that operator signs about a node.
     pub fn statement(&self, node: NodeId, admits: bool) -> Statement {
-        Statement::new(&Self::operator(), *self.identity(node).signing_key(), admits)
+        let membership = if admits { Membership::Admitted } else { Membership::Expelled };
+        membership.of(self.identity(node).signing_key(), &Self::operator())
     }
 
     /// The present time.
@@ -232,6 +237,9 @@ impl Sim {
 
     /// Ends a node's process as `kill -9` does: its connections are reset.
     pub fn kill(&mut self, node: NodeId) {
+        if let Some(mesh) = &self.nodes[node].mesh {
+            self.nodes[node].statements = mesh.statements().iter().cloned().collect();
+        }
         self.nodes[node].mesh = None;
         self.plan_timer(node);
         for (wire, end) in self.network.wires_of(node) {
@@ -241,7 +249,8 @@ impl Sim {
 
     /// Restarts a node. With its memory it has a higher incarnation and its old directory.
     pub fn restart(&mut self, node: NodeId, with_memory: bool) {
-        let before = self.nodes[node].mesh.as_ref().map(|mesh| (mesh.incarnation(), mesh.directory()));
+        let before =
+            self.nodes[node].mesh.as_ref().map(|mesh| (mesh.own_record().incarnation, mesh.directory()));
         self.kill(node);
         let state = &mut self.nodes[node];
         let (incarnation, directory) = before.unwrap_or((state.incarnation, Vec::new()));
@@ -346,7 +355,8 @@ impl Sim {
                 }
                 report @ (Output::Established { .. }
                 | Output::Lost { .. }
-                | Output::Deliver { .. }
+                | Output::StatementsChanged
+                | Output::CaughtUp
                 | Output::RecordChanged { .. }
                 | Output::Removed { .. }
                 | Output::ReachabilityChanged { .. }

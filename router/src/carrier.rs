@@ -28,8 +28,8 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use weft_fastpath::{Card, Hop, MacAddr, Uplink};
-use weft_gossip::PeerName;
+use weft_fastpath::{Card, MacAddr, Remote};
+use weft_gossip::{Alarms, PeerName};
 
 pub use links::{BadLinks, SteadyQuality};
 pub use offer::{ClearText, Fastpath, Offer};
@@ -37,18 +37,15 @@ pub use peer::{Carrier, Choice, Peer, Profile};
 pub use probe::Size;
 pub use reason::Reason;
 
-use crate::alarms::Alarms;
 use crate::dataplane::{Command, Event};
 use crate::sleeve::path::Path;
 use paths::Paths;
-use probe::Probe;
+use peer::SleeveChange;
 
 /// How often a working VXLAN path is probed in a small mesh…
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// …and how much longer the pause gets with each peer, so that a large mesh sends a hundred probes a second.
 const INTERVAL_PER_PEER: Duration = Duration::from_millis(10);
-/// How long sleeve stays ready after fastpath works again.
-const KEEP_SLEEVE: Duration = Duration::from_secs(30);
 /// A peer whose own probes arrived within this time can reach us by VXLAN.
 const HEARD_LATELY: Duration = Duration::from_secs(3);
 
@@ -119,7 +116,6 @@ pub struct Carriers {
     peers: BTreeMap<PeerName, Peer>,
     /// Whose VXLAN device has which address.
     devices: BTreeMap<MacAddr, PeerName>,
-    other_cluster: BTreeSet<PeerName>,
     /// When each peer has something due.
     alarms: Alarms<PeerName>,
     outputs: VecDeque<Output>,
@@ -133,7 +129,6 @@ impl Carriers {
             here: Here { config, kernel: None, direct: None },
             peers: BTreeMap::new(),
             devices: BTreeMap::new(),
-            other_cluster: BTreeSet::new(),
             alarms: Alarms::default(),
             outputs: VecDeque::new(),
         }
@@ -157,7 +152,6 @@ impl Carriers {
     pub fn set_peer(&mut self, name: PeerName, profile: Profile, now: Instant) {
         self.devices.insert(MacAddr::vxlan_of(name.as_u64()), name);
         let peer = self.peers.entry(name).or_insert_with(|| Peer::new(profile.clone()));
-        peer.other_cluster = self.other_cluster.contains(&name);
         let has_moved = peer.profile.other_site != profile.other_site;
         peer.profile = profile;
         if has_moved && peer.paths.is_some() {
@@ -175,18 +169,6 @@ impl Carriers {
                 self.outputs.push_back(Output::Data(Command::EndSession { peer: name }));
             }
             self.outputs.push_back(Output::Changed { peer: name });
-        }
-    }
-
-    /// These peers belong to another cluster: no frames are exchanged with them.
-    pub fn set_other_cluster(&mut self, peers: BTreeSet<PeerName>, now: Instant) {
-        let before = std::mem::replace(&mut self.other_cluster, peers);
-        let changed: Vec<PeerName> = before.symmetric_difference(&self.other_cluster).copied().collect();
-        for name in changed {
-            if let Some(peer) = self.peers.get_mut(&name) {
-                peer.other_cluster = self.other_cluster.contains(&name);
-                self.update(name, now);
-            }
         }
     }
 
@@ -331,22 +313,10 @@ impl Carriers {
         self.peers.iter().filter(|(_, peer)| relayed(peer)).map(|(name, _)| *name).collect()
     }
 
-    /// The port of the bridge by which frames to this peer leave; `None` while nothing could take them.
+    /// What the kernel must know of a peer, without the addresses behind it; `None` if no frames are exchanged with it.
     #[must_use]
-    pub fn uplink(&self, name: PeerName) -> Option<Uplink> {
-        self.peers.get(&name)?.uplink(&self.here)
-    }
-
-    /// The peer's VXLAN port if frames may travel between the two in clear: then VXLAN from it is accepted.
-    #[must_use]
-    pub fn permitted_port(&self, name: PeerName) -> Option<u16> {
-        self.peers.get(&name)?.permitted(&self.here).ok()
-    }
-
-    /// The peer's network card if packets can travel between the two without a tunnel.
-    #[must_use]
-    pub fn hop(&self, name: PeerName) -> Option<Hop> {
-        self.peers.get(&name)?.hop(&self.here)
+    pub fn remote(&self, name: PeerName) -> Option<Remote> {
+        self.peers.get(&name).filter(|peer| !peer.profile.other_cluster).map(|peer| peer.remote(&self.here))
     }
 
     fn probe_interval(&self) -> Duration {
@@ -357,51 +327,24 @@ impl Carriers {
     /// Something about a peer has changed: starts and ends what measures its carriers, and chooses again.
     fn update(&mut self, name: PeerName, now: Instant) {
         let Some(peer) = self.peers.get_mut(&name) else { return };
-        let needed = [peer.permitted(&self.here).is_ok(), peer.neighbour(&self.here).is_ok()];
-        for (needed, probe) in needed.into_iter().zip([&mut peer.probe, &mut peer.direct_probe]) {
-            if needed {
-                probe.get_or_insert_with(|| Probe::new(now));
-            } else {
-                *probe = None;
-            }
+        peer.update_probes(&self.here, now);
+        let sleeve = peer.update_sleeve(&self.here, now);
+        if sleeve == SleeveChange::Ended {
+            self.outputs.push_back(Output::Data(Command::EndSession { peer: name }));
         }
-        let needed = peer.needs_sleeve(&self.here);
-        let straight = peer.profile.address.is_some();
-        let started = needed && peer.paths.as_ref().is_none_or(|paths| paths.has_straight() != straight);
-        if started {
-            peer.paths = Some(Paths::new(straight, now));
-        }
-        if needed {
-            peer.keep_until = None;
-        } else if peer.paths.is_some() {
-            let until = *peer.keep_until.get_or_insert(now + KEEP_SLEEVE);
-            if now >= until {
-                (peer.paths, peer.keep_until) = (None, None);
-                self.outputs.push_back(Output::Data(Command::EndSession { peer: name }));
-                self.outputs.push_back(Output::Changed { peer: name });
-            }
-        }
-        let choice = peer.choose(&self.here);
-        let before = std::mem::replace(&mut peer.choice, choice);
-        let changed = before != peer.choice;
-        let deadlines = [
-            peer.probe.as_ref().map(Probe::deadline),
-            peer.direct_probe.as_ref().map(Probe::deadline),
-            peer.paths.as_ref().and_then(Paths::deadline),
-            peer.keep_until,
-        ];
-        self.alarms.set(name, deadlines.into_iter().flatten().min());
-        // Also while frames take fastpath: those that were captured just before still find their way.
+        // The data half needs a path even while fastpath is in use: for the frames that were captured just before the change.
         let path = peer.paths.as_ref().and_then(Paths::used);
-        if path != peer.path_in_use {
-            peer.path_in_use = path;
+        if std::mem::replace(&mut peer.path_in_use, path) != path {
             self.outputs.push_back(Output::Data(Command::Use { peer: name, path }));
         }
-        if started {
-            self.measure(name);
-        }
-        if changed {
+        let choice = peer.choose(&self.here);
+        if choice != peer.choice || sleeve == SleeveChange::Ended {
+            peer.choice = choice;
             self.outputs.push_back(Output::Changed { peer: name });
+        }
+        self.alarms.set(name, peer.deadline());
+        if sleeve == SleeveChange::Started {
+            self.measure(name);
         }
     }
 

@@ -19,6 +19,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     num::NonZero,
     path::PathBuf,
+    time::Duration,
 };
 
 use ipnet::{IpNet, Ipv4Net};
@@ -32,7 +33,7 @@ pub use operator::Operator;
 pub use ports::Ports;
 pub use range::Range;
 pub use secret::Secret;
-pub use token::{Token, unhex};
+pub use token::Token;
 
 /// Why a value is not accepted; the message contains the value or what is allowed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,6 +63,8 @@ pub struct Config {
     pub ipv6: Option<Ipv6Addresses>,
     /// Which peers divide the range at first.
     pub init: Init,
+    /// After how long a silence the others may remove this router; `None`: never by themselves.
+    pub remove_after: Option<Duration>,
     /// Whether this router may use fastpath.
     pub fastpath: bool,
     /// The network interface by which packets may travel without a tunnel.
@@ -122,6 +125,10 @@ impl Config {
             ("range", self.range.map_or_else(|| "none".to_owned(), |range| range.to_string())),
             ("ipv6_prefix", self.ipv6.map_or_else(|| "none".to_owned(), |ipv6| ipv6.prefix.to_string())),
             ("init", self.init.to_string()),
+            (
+                "remove_after",
+                self.remove_after.map_or_else(|| "never".to_owned(), |time| format!("{}s", time.as_secs())),
+            ),
             ("fastpath", self.fastpath.to_string()),
             ("direct", self.direct.as_ref().map_or_else(|| "off".to_owned(), ToString::to_string)),
             ("sleeve", self.sleeve.to_string()),

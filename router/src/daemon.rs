@@ -16,7 +16,6 @@ mod saved;
 mod settings;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ use anyhow::{Context as _, bail, ensure};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use weft_api::{ApiError, Descriptors, Request, Response};
+use weft_api::{ApiError, Descriptors, Response};
 use weft_fastpath::{BridgeName, ContainerLink, Fastpath, Part, RemoteId};
 use weft_gossip::Target;
 use weft_gossip::io::{Transport, TransportEvent};
@@ -260,7 +259,7 @@ impl Daemon {
 
     fn save_directory(&mut self) {
         if let Some(store) = &mut self.store {
-            store.write_part(store::Part::Directory, self.node.directory());
+            store.write_directory(self.node.directory());
         }
     }
 
@@ -298,7 +297,8 @@ impl Daemon {
                     if let Inspection::Report(report) = &mut inspection {
                         report.log = journal::recent();
                     }
-                    let peers = addresses(&self.node.state().targets);
+                    let peers =
+                        self.node.targets().iter().filter_map(Target::address).map(|at| at.ip()).collect();
                     self.send_job(Job::Inspect(call, inspection, peers));
                 }
                 Output::Reply(call, result) => self.answer(call, result),
@@ -334,12 +334,7 @@ impl Daemon {
 
     fn save(&mut self) {
         match &mut self.store {
-            Some(store) => {
-                store.add(store::Part::Policies, self.node.changed_policies());
-                store.add(store::Part::Names, self.node.changed_names());
-                store.add(store::Part::Pods, self.node.changed_pod_names());
-                store.write(self.node.state().encode());
-            }
+            Some(store) => store.write(self.node.state().encode()),
             None => self.node.handle_persisted(Ok(()), clock::now()),
         }
     }
@@ -443,9 +438,6 @@ impl Daemon {
         let id = CallId(self.next_call);
         self.next_call += 1;
         let now = clock::now();
-        if let Request::PeerMembership { .. } = &call.request {
-            self.directory_at = now; // nobody wants to admit a router twice
-        }
         let cni = cni_times::verb(&call.request).map(|verb| (verb, now));
         self.waiting.insert(id, Waiting { reply: call.reply, descriptors: call.descriptors, cni });
         self.node.handle_call(id, call.request, now);
@@ -496,7 +488,7 @@ impl Parts {
         };
         let (mut node, identity, policies) = saved::restore(config, kernel, resources, store, loaded).await?;
         let (me, noise_key) = (identity.name(), *identity.noise_key());
-        let (local, remotes) = node.first_wish();
+        let (local, remotes) = node.start(clock::now());
         let mut desired = DesiredKernel {
             tunnel: tunnel(config, me),
             local,
@@ -535,12 +527,6 @@ impl Parts {
         node.handle_kernel(KernelReport::Applied(outcome), clock::now());
         Ok(Self { node, desired, prober, data, events })
     }
-}
-
-/// Returns the targets that are addresses. Names are resolved only when they are dialled.
-fn addresses(targets: &[String]) -> Vec<IpAddr> {
-    let target = |text: &String| text.parse::<Target>().ok()?.address().map(|address| address.ip());
-    targets.iter().filter_map(target).collect()
 }
 
 /// Removes the state and the kernel objects of a router that is not running.

@@ -1,16 +1,17 @@
 //! The kinds of fact that routers tell each other. A new feature adds its kind here, calls `Mesh::set`, and reads `Mesh::facts`.
 //!
-//! The shape of a kind never changes, and its number is never used again.
+//! The shape of a kind never changes, and its number is never used again. The kinds from 0x100 on are only saved on disk (`node/state.rs`).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Duration;
 
-use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use weft_fastpath::MacAddr;
 use weft_gossip::{Fact, PeerName};
 
 use crate::carrier::Offer;
+use crate::ipam;
 
 impl Fact for Offer {
     const KIND: u16 = 1;
@@ -56,20 +57,57 @@ impl Fact for LinkQuality {
     type Id = PeerName;
 }
 
-/// The targets that a router was told to join and has not reached. Nobody divides the range of addresses meanwhile.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Awaited(pub Vec<String>);
+/// A router can send frames to this peer only through relays.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NoFrames;
 
-impl Fact for Awaited {
+impl Fact for NoFrames {
     const KIND: u16 = 5;
+    type Id = PeerName;
+}
+
+impl Fact for ipam::published::Standing {
+    const KIND: u16 = 6;
     type Id = ();
 }
 
-/// The range in which the cluster of a router has given out addresses. Nobody who knows this divides that range again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RangeInUse(pub Ipv4Net);
+impl Fact for ipam::ring::Segment {
+    const KIND: u16 = 7;
+    /// Its first address.
+    type Id = u32;
+}
 
-impl Fact for RangeInUse {
-    const KIND: u16 = 6;
+impl Fact for ipam::published::Query {
+    const KIND: u16 = 8;
+    type Id = u64;
+}
+
+impl Fact for ipam::published::Refusal {
+    const KIND: u16 = 9;
+    type Id = ipam::published::QueryId;
+}
+
+/// The others may remove a router when it has been silent for this long.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RemoveAfter(pub Duration);
+
+impl Fact for RemoveAfter {
+    const KIND: u16 = 10;
     type Id = ();
+}
+
+/// A router has lost this peer, and supports its removal by one router and no other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lost {
+    /// The router that wants to remove it.
+    pub remover: PeerName,
+    /// Tells the attempts of that router apart.
+    pub attempt: u64,
+    /// For how long the peer must have been silent.
+    pub silence: Duration,
+}
+
+impl Fact for Lost {
+    const KIND: u16 = 11;
+    type Id = PeerName;
 }

@@ -13,7 +13,6 @@
 //! | [`io`] | the operating system: the only rooms that read a clock or touch a socket |
 //! | [`config`], [`cli`], [`daemon`] | what was typed, what it means, and the loop that drives it all |
 
-pub mod alarms;
 pub mod carrier;
 pub mod cli;
 pub mod config;

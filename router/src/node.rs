@@ -1,17 +1,19 @@
 //! The control half of a router: it knows the peers, who owns which address, how each peer is reached, and which
 //! container is where.
 //!
-//! There is one [`Node`] per router. It owns the parts below, gives them the events that the daemon reports, and passes on what
-//! they have to say until there is nothing left (`parts.rs`).
+//! There is one [`Node`] per router. It owns the parts below, gives them the events that the daemon reports, and then lets each
+//! follow what has changed in the others (`turn.rs`). `calls.rs` carries out the calls of the local API.
 //!
 //! | part | what it is responsible for |
 //! |---|---|
 //! | `Network` | the other routers: which containers are behind each of them, and how frames get there |
 //! | `Containers` | the containers of this host: attached, detached, and in step with the kernel |
-//! | `Addresses` | what the allocator was asked for, and why |
-//! | `names::Directory` | the names of all containers |
+//! | `Addresses` | the allocator, and its facts |
+//! | `Removals` | which silent peers a majority agrees to remove |
+//! | `names::Directory` | the names of all containers, for the name server |
 //! | `PolicyKeeper` | network policies: which connections are allowed |
 //! | `Wishes` | what the kernel must look like, and which calls wait for that |
+//! | `Waiting` | the calls that cannot be carried out yet |
 //! | `Durability` | what waits until the state is on disk |
 
 mod addresses;
@@ -22,65 +24,61 @@ mod config;
 pub mod containers;
 mod counters;
 mod desired;
-mod doctor;
 mod durability;
-mod lookup;
 mod names;
 mod network;
 mod output;
-mod parts;
+mod overview;
 mod ping;
 mod policies;
+mod removals;
 mod state;
-mod status;
-mod votes;
+mod turn;
+mod waiting;
 mod wishes;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use weft_api::{ApiError, Response};
+use weft_api::{ApiError, Response, Status};
 use weft_fastpath::{MacAddr, OtherInterfaces, ProbeEvent, Remote};
-use weft_gossip::{ChannelName, Connected, ConnectionId, Input, Mesh, PeerName};
+use weft_gossip::{Connected, ConnectionId, Input, Mesh, MeshConfig, PeerName, Target};
 
 pub use config::{KernelConfig, NodeConfig};
 pub use desired::{Changed, DesiredHost, DesiredKernel, Tunnel};
 pub use output::{CallId, Inspection, KernelReport, Output};
-pub use state::State;
-pub(crate) use status::{SPLIT_ADVICE, without_secret};
+pub(crate) use overview::{SPLIT_ADVICE, without_secret};
+pub use state::{Launch, State};
 pub use wishes::{Outcome, Wish};
 
 use crate::carrier::{Carriers, ProbeCarrier};
-use crate::dataplane::{Counters, Event};
+use crate::dataplane::Event;
+use crate::facts::RemoveAfter;
 use crate::ipam::Allocator;
 use crate::sleeve::handshake::{HandshakeConfig, Handshakes};
 use addresses::Addresses;
 use attachments::LinkKey;
 use config::Settings;
 use containers::Containers;
+use counters::Observed;
 use durability::Durability;
-use lookup::Lookups;
 use network::Network;
+use overview::Overview;
 use ping::Pings;
 use policies::PolicyKeeper;
-use votes::Votes;
-use wishes::Wishes;
+use removals::Removals;
+use waiting::Waiting;
+use wishes::{Pending, Wishes};
 
-/// The gossip channel for the ownership of addresses.
-const ADDRESSES: ChannelName = ChannelName::new("ipam");
-
-/// What waits until the state that it depends on is on disk. `Attached` is the answer to a call that has attached this container.
-/// If the state cannot be written, the container is disconnected again and the call is refused.
+/// What waits until the state that it depends on is on disk.
 #[derive(Debug)]
 enum Deferred {
-    Reply(CallId, Result<Response, ApiError>),
+    Reply(CallId, Response),
+    /// The answer to a call that has attached this container. If the state cannot be written, it is disconnected again.
     Attached(CallId, LinkKey, Response),
     Leave(CallId),
-    Publish { delta: Option<Vec<u8>>, state: Vec<u8> },
-    Unicast { to: PeerName, bytes: Vec<u8> },
 }
 
 /// The control half of a router.
@@ -88,36 +86,22 @@ pub struct Node {
     settings: Arc<Settings>,
     network: Network,
     addresses: Addresses,
+    removals: Removals,
     containers: Containers,
     names: names::Directory,
     policies: PolicyKeeper,
     wishes: Wishes,
+    waiting: Waiting,
     durability: Durability<Deferred>,
-    lookups: Lookups,
-    votes: Votes,
     pings: Pings,
-    /// Calls that wait for the counters of the data half.
-    counting: Vec<(CallId, status::CountersUse)>,
-    counters: Counters,
-    counted: counters::Counted,
-    /// How often this router has started, as the state says. Peers may know a higher number.
-    incarnation: u64,
-    /// Whether the name server answers, or why not; `None` until it has tried, and with `--no-dns`.
-    name_server: Option<Result<(), String>>,
-    /// The saved files that this run does not use, because two starts failed with them.
-    left_out: Vec<PathBuf>,
-    /// Whether the log already says "ready". It says so only once.
-    logged_ready: bool,
-    /// This router is leaving the cluster and accepts no more connections.
-    leaving: bool,
+    observed: Observed,
     outputs: VecDeque<Output>,
 }
 
 impl Node {
-    /// Makes the control half from its configuration and the state of the last run.
+    /// Makes the control half from its configuration and the state of the last run. Nothing happens until [`Self::start`].
     #[must_use]
     pub fn new(config: NodeConfig, state: State, now: Instant) -> Self {
-        let incarnation = config.mesh.incarnation;
         let mut carriers = Carriers::new(config.carriers);
         // What the last run left in the kernel stays in use, so the first record already offers it. If VXLAN is impossible,
         // that is found out before anybody hears of us.
@@ -125,86 +109,87 @@ impl Node {
         let handshakes = HandshakeConfig {
             identity: config.mesh.identity.clone(),
             psk: config.mesh.psk.clone(),
-            incarnation,
+            incarnation: config.mesh.incarnation,
             suites: config.suites,
         };
         let handshakes = Handshakes::new(handshakes, config.sleeve_entropy);
-        let mut mesh = config.mesh;
-        mesh.channels.insert(lookup::CHANNEL);
-        mesh.channels.extend(config.ipam.is_some().then_some(ADDRESSES));
         let settings = Arc::new(Settings {
             kernel: config.kernel,
             ipv6: config.ipv6,
             range: config.ipam.as_ref().map(|ipam| ipam.range),
             version: config.version,
             described: config.described,
-            me: mesh.identity.name(),
-            nickname: mesh.nickname.clone(),
-            site: mesh.site.clone(),
-            psk: mesh.psk.clone(),
-            gateway: mesh.gateway.is_some(),
+            me: config.mesh.identity.name(),
+            nickname: config.mesh.nickname.clone(),
+            site: config.mesh.site.clone(),
+            psk: config.mesh.psk.clone(),
+            gateway: config.mesh.gateway.is_some(),
         });
-        let allocator = config.ipam.map(|ipam| {
-            let nickname = settings.nickname.clone();
-            Allocator::new(ipam, settings.me, nickname, incarnation.0, state.ipam, config.seed, now)
-        });
-        if let Some(reason) = allocator.as_ref().and_then(|ipam| ipam.status().discarded) {
+        let mut mesh =
+            Mesh::new(MeshConfig { statements: state.statements, ..config.mesh }, config.mesh_entropy, now);
+        mesh.set(&(), config.ipam.as_ref().and_then(|ipam| ipam.remove_after).map(RemoveAfter).as_ref(), now);
+        let mut allocator = config
+            .ipam
+            .map(|ipam| Allocator::new(ipam, settings.me, settings.nickname.clone(), config.seed, now));
+        if let Some(Err(reason)) =
+            allocator.as_mut().zip(state.ipam).map(|(allocator, saved)| allocator.restore(saved, now))
+        {
             tracing::warn!(reason, "a part of the saved state is not used");
         }
-        let mesh = Mesh::new(mesh, config.mesh_entropy, now);
         let shared = || Arc::clone(&settings);
-        let journal = (state.incarnation > 1, state.attachments);
-        let mut node = Self {
-            network: Network::new(shared(), mesh, carriers, handshakes, state.launched_with, now),
-            addresses: Addresses::new(allocator),
-            containers: Containers::new(shared(), journal, state.exposed, state.cni, now),
+        let mut network = Network::new(shared(), mesh, carriers, handshakes, state.launch.launched_with, now);
+        let mut addresses = Addresses::new(allocator, &mut network, now);
+        let has_state = state.launch.incarnation > 1;
+        Self {
+            network,
+            containers: Containers::new(
+                shared(),
+                (state.attachments, state.host),
+                has_state,
+                &mut addresses,
+                now,
+            ),
+            addresses,
+            removals: Removals::new(config.seed),
             names: names::Directory::new(shared()),
             settings,
-            policies: PolicyKeeper::new(config.seed),
-            durability: Durability::default(),
-            lookups: Lookups::default(),
-            votes: Votes::default(),
-            pings: Pings::default(),
-            counting: Vec::new(),
-            counters: Counters::default(),
-            counted: counters::Counted::default(),
-            incarnation: incarnation.0,
-            name_server: None,
+            policies: PolicyKeeper::new(state.policies, config.leaves_out_policies, config.seed),
             wishes: Wishes::default(),
-            left_out: Vec::new(),
-            logged_ready: false,
-            leaving: false,
+            waiting: Waiting::default(),
+            durability: Durability::default(),
+            pings: Pings::default(),
+            observed: Observed::new(state.launch.incarnation, config.left_out),
             outputs: VecDeque::new(),
-        };
-        node.follow_operator();
-        node.addresses.peers_changed(&node.network, now);
-        node.durability.change();
-        node.announce(now);
-        node.settle(now);
-        node
+        }
     }
 
     /// Finds out which address of ours each peer sees, before there is a session that shows it: some permit frames in clear only
     /// from certain networks, and the kernel goes on with these frames after a restart.
     pub fn find_own_addresses(&mut self, towards: impl Fn(IpAddr) -> Option<IpAddr>, now: Instant) {
         self.network.find_own_addresses(towards, now);
-        self.settle(now);
+    }
+
+    /// Takes the first turn. Returns what the kernel must have at the start, for this host and for every peer.
+    pub fn start(&mut self, now: Instant) -> (DesiredHost, BTreeMap<PeerName, Remote>) {
+        self.end_turn(now);
+        self.outputs.retain(|output| !matches!(output, Output::Wish(_)));
+        (self.desired_host(), self.network.remotes())
     }
 
     /// Handles a connection that a peer has made. If the result is `None`, it must be closed.
     pub fn accept(&mut self, connected: Connected, now: Instant) -> Option<ConnectionId> {
-        let connection = (!self.leaving).then(|| self.network.mesh.accept(connected, now)).flatten();
-        self.settle(now);
+        let connection = self.network.mesh.accept(connected, now);
+        self.end_turn(now);
         connection
     }
 
     /// Handles an event of a connection.
     pub fn handle_transport(&mut self, input: Input, now: Instant) {
         if let Input::Received { .. } = input {
-            self.counted.last_contact = Some(now);
+            self.observed.last_contact = Some(now);
         }
         self.network.handle_transport(input, now);
-        self.settle(now);
+        self.end_turn(now);
     }
 
     /// Handles an event of the data half.
@@ -213,20 +198,22 @@ impl Node {
         match event {
             Event::Handshake { reply_to, bytes } => {
                 let accepted = self.network.handle_handshake(reply_to, &bytes, now);
-                self.counted.handshakes_refused += u64::from(!accepted);
+                self.observed.handshakes_refused += u64::from(!accepted);
             }
             Event::KeysWanted { peer } => self.network.keys_wanted(peer, now),
             Event::Path { .. } => {}
             Event::Answered { peer, round_trip } => {
                 let answers = self.pings.heartbeat_answered(peer, round_trip, &self.network);
-                self.reply_all(answers, now);
+                self.reply_all(answers);
             }
             Event::Counters(counters) => {
-                self.counters = *counters;
-                self.answer_with_counters(now);
+                self.observed.data = *counters;
+                for (call, document) in std::mem::take(&mut self.observed.counting) {
+                    self.outputs.push_back(self.overview(now).with_counters(call, document));
+                }
             }
         }
-        self.settle(now);
+        self.end_turn(now);
     }
 
     /// Handles the answer to a probe of ours, or a probe of a peer.
@@ -236,29 +223,39 @@ impl Node {
             ProbeEvent::Returned(mac) => self.probe_answered(mac, ProbeCarrier::Direct, now),
             ProbeEvent::Request(mac) => self.network.carriers.handle_heard(mac, now),
         }
-        self.settle(now);
+        self.end_turn(now);
     }
 
     fn probe_answered(&mut self, device: MacAddr, way: ProbeCarrier, now: Instant) {
         self.network.carriers.handle_answer(device, way, now);
         let answers = self.pings.probe_answered(device, &self.network, now);
-        self.reply_all(answers, now);
+        self.reply_all(answers);
     }
 
     /// Handles a report of the kernel task.
     pub fn handle_kernel(&mut self, report: KernelReport, now: Instant) {
         match report {
             KernelReport::Applied(outcome) => self.handle_outcome(outcome, now),
-            KernelReport::Attached(call, result) => {
-                if result.is_err() {
-                    self.counted.kernel_failure("attach");
-                }
-                self.containers.attached(call, result);
-            }
+            KernelReport::Attached(call, result) => self.attached(call, result, now),
             KernelReport::Dropped(more) => self.policies.count_dropped(more),
             KernelReport::Learned { mac, there } => self.network.learned(mac, there, now),
         }
-        self.settle(now);
+        self.end_turn(now);
+    }
+
+    /// Answers a call for which the kernel task has made a link, or has failed to.
+    fn attached(&mut self, call: CallId, result: Result<(), String>, now: Instant) {
+        if result.is_err() {
+            self.observed.kernel_failure("attach");
+        }
+        match self.containers.attached(call, result, &mut self.addresses, now) {
+            Ok((answer, Some(key))) => {
+                // Nothing waits until the disk knows that it is connected: after a restart, the kernel says so.
+                self.durability.note(now);
+                self.defer(Deferred::Attached(call, key, answer), now);
+            }
+            answer => self.reply(call, answer.map(|(answer, _)| answer), now),
+        }
     }
 
     /// Tells each part what concerns it of the kernel's state.
@@ -266,33 +263,24 @@ impl Node {
         for (part, problem) in outcome.problems.iter().filter(|(part, _)| part.is_ours()) {
             // Whenever the links are read, what has failed was tried again.
             if outcome.links.is_some() || !self.wishes.knows(problem) {
-                self.counted.kernel_failure(part.name());
+                self.observed.kernel_failure(part.name());
             }
         }
-        let before = self.wishes.outcome();
-        if let Some(ready) = outcome.fastpath()
-            && before.and_then(Outcome::fastpath).as_ref() != Some(&ready)
-        {
+        if let Some(ready) = outcome.fastpath() {
             self.network.carriers.handle_kernel(ready, now);
         }
-        if let Some(card) = outcome.direct()
-            && before.and_then(Outcome::direct).as_ref() != Some(&card)
-        {
+        if let Some(card) = outcome.direct() {
             self.network.carriers.handle_direct(card, now);
         }
         self.handle_other_interfaces(&outcome.others);
         let links = outcome.links.take();
         for (call, answer) in self.wishes.applied(outcome, || self.policies.caveats()) {
-            match answer {
-                // A refusal does not wait for the disk, which may be its reason.
-                Err(_) if self.durability.is_failing() => self.outputs.push_back(Output::Reply(call, answer)),
-                answer => self.reply(call, answer, now),
-            }
+            self.reply(call, answer, now);
         }
         if let Some(links) = links {
-            self.containers.handle_links(&links, now);
+            self.containers.handle_links(&links, &mut self.addresses, now);
         }
-        self.log_ready();
+        self.log_ready(now);
     }
 
     /// Handles the interfaces that containers have besides ours. Policies are not in force until they hold there, too.
@@ -307,15 +295,16 @@ impl Node {
         if let Err(error) = &result {
             tracing::warn!(error, "containers cannot ask for names");
         }
-        self.name_server = Some(result);
+        self.observed.name_server = Some(result);
     }
 
     /// Handles the result of writing the state.
     pub fn handle_persisted(&mut self, result: Result<(), String>, now: Instant) {
         match result {
             Ok(()) => {
+                self.addresses.end_saving(&mut self.network.mesh, now);
                 for deferred in self.durability.written() {
-                    self.release(deferred, now);
+                    self.release(deferred);
                 }
             }
             Err(error) => {
@@ -323,36 +312,32 @@ impl Node {
                 let answers =
                     |deferred: &Deferred| matches!(deferred, Deferred::Reply(..) | Deferred::Attached(..));
                 for deferred in self.durability.failed(now, answers) {
-                    self.refuse_unsaved(deferred, &error);
+                    self.refuse_unsaved(deferred, &error, now);
                 }
             }
         }
-        self.settle(now);
+        self.end_turn(now);
     }
 
     /// Refuses a call that needed a change of the state which could not be written.
-    fn refuse_unsaved(&mut self, deferred: Deferred, error: &str) {
+    fn refuse_unsaved(&mut self, deferred: Deferred, error: &str, now: Instant) {
         let refusal = ApiError::not_now(format!("the state cannot be written: {error}"));
         match deferred {
             Deferred::Reply(call, _) => self.outputs.push_back(Output::Reply(call, Err(refusal))),
-            Deferred::Attached(call, key, _) => self.containers.undo_attached(call, &key, refusal),
-            Deferred::Leave(_) | Deferred::Publish { .. } | Deferred::Unicast { .. } => {}
+            Deferred::Attached(call, key, _) => {
+                self.containers.detach(|attachment| attachment.key == key, &mut self.addresses, now);
+                self.wishes.answer_when_applied(call, Pending::Answer(Err(refusal)));
+            }
+            Deferred::Leave(_) => {}
         }
     }
 
     /// Handles all timers that have expired.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.network.handle_timeout(now);
-        self.addresses.handle_timeout(now);
-        self.containers.handle_timeout(now);
-        self.policies.handle_timeout(now);
-        for found in self.lookups.expired(now) {
-            self.found(found, now);
-        }
-        self.end_votes(now);
         let unanswered = self.pings.expired(&self.network, now);
-        self.reply_all(unanswered, now);
-        self.settle(now);
+        self.reply_all(unanswered);
+        self.end_turn(now);
     }
 
     /// Returns when [`Self::handle_timeout`] must be called.
@@ -361,11 +346,9 @@ impl Node {
         let parts = [
             self.network.poll_timeout(),
             self.addresses.poll_timeout(),
-            self.containers.poll_timeout(),
-            self.policies.poll_timeout(),
+            self.waiting.poll_timeout(),
             self.durability.poll_timeout(),
-            self.lookups.poll_timeout(),
-            self.votes.poll_timeout(),
+            self.removals.poll_timeout(),
             self.pings.poll_timeout(),
         ];
         parts.into_iter().flatten().min()
@@ -379,67 +362,37 @@ impl Node {
     /// Returns the state to write when [`Output::Persist`] asks for it.
     #[must_use]
     pub fn state(&self) -> State {
-        State {
-            incarnation: self.incarnation,
+        let launch = Launch {
+            incarnation: self.observed.incarnation,
             launched_with: self.network.launched_with().to_vec(),
-            targets: self.network.mesh.targets().iter().map(ToString::to_string).collect(),
+            targets: self.targets().iter().map(ToString::to_string).collect(),
+        };
+        State {
+            launch,
             ipam: self.addresses.allocator.as_ref().map(Allocator::snapshot),
             attachments: self.containers.iter().cloned().collect(),
-            exposed: self.containers.exposed().cloned(),
-            cni: self.containers.pods().clone(),
+            host: self.containers.host().clone(),
+            statements: self.network.mesh.statements().iter().cloned().collect(),
+            policies: Some(self.policies.saved()),
         }
     }
 
-    /// Takes over the names of pods from the last run.
-    pub fn load_pod_names(&mut self, bytes: &[u8]) {
-        self.containers.load_pod_names(bytes);
+    /// Returns what this router was told to dial.
+    #[must_use]
+    pub fn targets(&self) -> Vec<Target> {
+        self.network.mesh.targets()
     }
 
-    /// Returns the names of pods for the next start, if they have changed since the last call.
-    pub fn changed_pod_names(&mut self) -> Option<Vec<u8>> {
-        self.containers.changed_pod_names()
+    /// Returns the document of `weft status`.
+    #[must_use]
+    pub fn status(&self, now: Instant) -> Status {
+        self.overview(now).status()
     }
 
-    /// Takes over the names of our containers from the last run.
-    pub fn load_names(&mut self, bytes: &[u8], now: Instant) {
-        self.names.load(bytes, &self.containers, &mut self.network.mesh, now);
-        self.settle(now);
-    }
-
-    /// Returns the names of our containers for the next start, if they have changed since the last call.
-    pub fn changed_names(&mut self) -> Option<Vec<u8>> {
-        self.names.save()
-    }
-
-    /// Takes over the network policies of the last run.
-    ///
-    /// # Errors
-    /// When the bytes are no policies.
-    pub fn load_policies(&mut self, bytes: &[u8], now: Instant) -> Result<(), serde_json::Error> {
-        self.policies.load(bytes, now)?;
-        self.wishes.change_host();
-        self.settle(now);
-        Ok(())
-    }
-
-    /// Notes which saved files were left out because two starts failed with them. That of the policies is given apart.
-    pub fn started_without(&mut self, files: Vec<PathBuf>, policies: Option<PathBuf>) {
-        self.left_out = files;
-        if let Some(file) = policies {
-            self.policies.leave_out(file);
-        }
-    }
-
-    /// Returns the network policies for the next start, if they have changed since the last call.
-    pub fn changed_policies(&mut self) -> Option<Vec<u8>> {
-        self.policies.save()
-    }
-
-    /// Returns what the kernel must have at start, for this host and for every peer. This replaces the wishes so far: those from
-    /// before the saved policies were loaded must never be applied.
-    pub fn first_wish(&mut self) -> (DesiredHost, BTreeMap<PeerName, Remote>) {
-        self.outputs.retain(|output| !matches!(output, Output::Wish(_)));
-        (self.desired_host(), self.network.remotes())
+    fn overview(&self, now: Instant) -> Overview<'_> {
+        let Self { settings, network, addresses, containers, policies, wishes, observed, .. } = self;
+        let (allocator, cannot_save) = (addresses.allocator.as_ref(), self.durability.is_failing());
+        Overview { settings, network, allocator, containers, policies, wishes, observed, cannot_save, now }
     }
 
     /// Returns the records of all peers, for the next start. If they are lost, the peers send them again.

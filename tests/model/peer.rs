@@ -107,7 +107,7 @@ impl Peer {
 
     /// What this peer may give out or away: what it owns, less what is used or rests.
     pub(crate) fn space(&self) -> Space {
-        let owned = self.ring.owned_in(name(self.me), range());
+        let owned = self.ring.owned(name(self.me));
         let leased = self.leases.keys().map(|address| Span::single(*address));
         Space::new(&owned, leased.chain(self.resting.iter().copied()))
     }
@@ -149,7 +149,7 @@ impl Peer {
 
     fn grant(&mut self, span: Span, from: PeerName, to: usize, broken: Option<Rule>) -> Option<News> {
         let before = self.ring.clone();
-        let changed = self.ring.grant(span, from, name(to)).ok()?;
+        let changed = self.ring.grant(span, from, name(to));
         if broken == Some(Rule::DiskFirst) {
             self.stale.get_or_insert(before);
         }
@@ -174,9 +174,7 @@ impl Peer {
     fn take_over(&mut self, gone: usize, broken: Option<Rule>) -> Vec<Segment> {
         let me = name(self.me);
         let changed = if broken == Some(Rule::Fences) {
-            let spans = self.ring.owned_in(name(gone), range());
-            let grants = spans.into_iter().filter_map(|span| self.ring.grant(span, name(gone), me).ok());
-            grants.flatten().collect()
+            self.ring.grant(range(), name(gone), me)
         } else {
             self.ring.take_over(name(gone), me)
         };
@@ -194,7 +192,8 @@ impl Peer {
     /// Merges what another peer says; `live` tells who could be met now.
     pub(crate) fn hear(&mut self, news: &News, live: &[bool], broken: Option<Rule>) {
         let segments: Vec<Segment> = news.pieces.iter().map(|piece| piece.segment()).collect();
-        let taken = self.ring.merge(&segments).expect("what a peer's ring says is well formed");
+        let taken: Vec<Segment> = segments.iter().flat_map(|segment| self.ring.newer_in(segment)).collect();
+        self.ring.merge(&segments);
         for Segment { span, .. } in &segments {
             for address in span.first()..=span.last() {
                 let heard = &mut self.heard[place(address)];

@@ -14,7 +14,7 @@
 //!  recovery.rs             what must hold some time after the last fault
 //!  scenario.rs             draws a world from a seed and lets it run;  figures.rs: measures healthy worlds
 //!  secrecy.rs              records what is sent, for whoever takes a host later
-//!  kubernetes.rs           nodes that are deleted and replaced
+//!  fleet.rs                hosts and Kubernetes nodes that are replaced
 //! ```
 
 mod container;
@@ -22,11 +22,11 @@ mod disk;
 mod events;
 mod faults;
 mod figures;
+mod fleet;
 mod frame;
 mod host;
 mod kernel;
 mod kernel_task;
-mod kubernetes;
 mod network;
 mod paths;
 mod recovery;
@@ -58,7 +58,7 @@ use traffic::Traffic;
 use workload::Errand;
 
 pub use figures::blocked_udp;
-pub use kubernetes::{deleted_node_and_partition, replaced_machines};
+pub use fleet::{deleted_node_and_partition, replaced_machines, replaced_plain_hosts};
 pub use scenario::{Failure, Outcome, Shape, run};
 pub use secrecy::recorded_and_seized;
 
@@ -262,7 +262,8 @@ impl World {
             Mesh::Close { connection } => self.network.close(host, connection, "closed by the other side"),
             Mesh::Established { .. }
             | Mesh::Lost { .. }
-            | Mesh::Deliver { .. }
+            | Mesh::StatementsChanged
+            | Mesh::CaughtUp
             | Mesh::RecordChanged { .. }
             | Mesh::Removed { .. }
             | Mesh::ReachabilityChanged { .. }

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use rayon::prelude::*;
-use weft_tests::world::{Shape, blocked_udp, deleted_node_and_partition, replaced_machines, run};
+use weft_tests::world::{
+    Shape, blocked_udp, deleted_node_and_partition, replaced_machines, replaced_plain_hosts, run,
+};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -120,6 +122,21 @@ fn traffic_takes_another_path_soon_when_udp_is_blocked_between_two_of_a_hundred_
 fn after_sixty_replaced_kubernetes_nodes_no_address_is_lost() -> Result<()> {
     let longest = replaced_machines(60).map_err(|error| anyhow!(error))?;
     ensure!(longest <= Duration::from_secs(8), "the addresses of a deleted node were free after {longest:?}");
+    Ok(())
+}
+
+#[test]
+fn beside_one_host_that_stays_two_hundred_are_replaced_and_the_living_own_most() -> Result<()> {
+    let least = replaced_plain_hosts(200, 3, 1, None).map_err(|error| anyhow!(error))?;
+    ensure!(least > 0.5, "the living have owned only {least} of all addresses");
+    Ok(())
+}
+
+#[test]
+fn with_remove_after_two_hundred_hosts_are_replaced_and_the_living_own_most() -> Result<()> {
+    let least =
+        replaced_plain_hosts(200, 6, 0, Some(Duration::from_secs(90))).map_err(|error| anyhow!(error))?;
+    ensure!(least > 0.5, "the living have owned only {least} of all addresses");
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{self, Receiver, Sender, UnboundedReceiver, UnboundedSender};
@@ -17,7 +17,6 @@ use super::quic::port::{OpenPort, Port, QuicInbox};
 use super::quic::{Quic, QuicConnection};
 use super::tcp;
 use crate::event::{Connected, ConnectionId, Input, Output, UNREPORTED};
-use crate::mesh::Mesh;
 use crate::target::{Target, TransportKind};
 
 /// A dial, name look-up included, ends within this time.
@@ -168,18 +167,6 @@ impl Transport {
         }
     }
 
-    /// Hands an event to the mesh, inbound connections included; the caller drains the mesh afterwards.
-    pub fn feed(&mut self, event: TransportEvent, mesh: &mut Mesh, now: Instant) {
-        match event {
-            TransportEvent::Accepted { connected, token } => {
-                if let Some(connection) = mesh.accept(connected, now) {
-                    self.adopt(token, connection);
-                }
-            }
-            TransportEvent::Input(input) => mesh.handle_input(input, now),
-        }
-    }
-
     /// Begins to read and write an inbound connection that the mesh has taken.
     pub fn adopt(&mut self, token: AcceptToken, connection: ConnectionId) {
         self.open(connection, token.0);
@@ -193,7 +180,8 @@ impl Transport {
             Output::Close { connection } => self.close(connection),
             report @ (Output::Established { .. }
             | Output::Lost { .. }
-            | Output::Deliver { .. }
+            | Output::StatementsChanged
+            | Output::CaughtUp
             | Output::RecordChanged { .. }
             | Output::Removed { .. }
             | Output::ReachabilityChanged { .. }

@@ -1,11 +1,10 @@
 //! What a mesh is made from, and what it counts.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use crate::event::ChannelName;
 use crate::identity::{Identity, Psk};
 use crate::peer::{BootId, Incarnation};
+use crate::statements::Statement;
 use crate::target::Target;
 
 /// What a router tells its mesh at the start.
@@ -35,8 +34,8 @@ pub struct MeshConfig {
     pub discovery: bool,
     /// What to dial from the start.
     pub targets: Vec<Target>,
-    /// The channels that the application takes part in.
-    pub channels: BTreeSet<ChannelName>,
+    /// The statements that the last run knew.
+    pub statements: Vec<Statement>,
     /// What [`Mesh::directory`](crate::Mesh::directory) returned before the restart; may be empty or damaged.
     pub directory: Vec<u8>,
 }
@@ -72,7 +71,7 @@ pub struct Counters {
     pub incarnation_raised: u64,
     /// Updates not sent to a peer that does not read fast enough; it is repaired when it catches up.
     pub slow_peer_drops: u64,
-    /// Messages for a peer that could not be reached.
+    /// Messages that could not be passed on to the next peer of their path.
     pub unroutable: u64,
     /// Messages of ours that were too long to be sent.
     pub oversized: u64,

@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use super::*;
-use crate::codec::Blob;
-use crate::event::{Connected, DeliverKind};
+use crate::connections::ConnectionState;
 use crate::fuzz::Visit;
 use crate::identity::Identity;
-use crate::peer::BootId;
-use crate::record::Signature;
 use crate::record::tests::record;
-use crate::wire::{Content, Delta, Relayed, letter};
+use crate::wire::{Content, Message, Relayed};
 
-const IPAM: ChannelName = ChannelName::new("ipam");
+fn entry(record: Record, signer: &Identity) -> News {
+    News::Entries(vec![Entry::Record(Signed::new(record, signer))])
+}
 
 #[expect(clippy::disallowed_methods, reason = "an origin for virtual time")]
 fn origin() -> Instant {
@@ -33,7 +32,7 @@ fn without_configured_addresses_a_router_publishes_where_its_sessions_show_it() 
     let config = MeshConfig { addresses: Vec::new(), ..Visit::config() };
     let visit = Visit::with(config, origin());
     let own = visit.mesh.directory.record(visit.mesh.me).unwrap();
-    assert_eq!(own.addresses, ["10.0.0.2:6783".parse().unwrap()]);
+    assert_eq!(own.addresses(), ["10.0.0.2:6783".parse().unwrap()]);
 }
 
 #[test]
@@ -48,10 +47,10 @@ fn a_peer_is_reported_once_its_record_is_known() {
 fn what_its_owner_did_not_sign_is_refused() {
     let mut visit = Visit::new(origin());
     let stranger = record(&identity(5));
-    visit.say(&Message::Entries(vec![Entry::Record(Signed::new(stranger.clone(), &identity(1)))]));
+    visit.say(&Message::News(entry(stranger.clone(), &identity(1))));
     assert!(visit.mesh.record(stranger.name).is_none());
     assert_eq!(visit.mesh.counters().records_refused, 1);
-    visit.say(&Message::Entries(vec![Entry::Record(Signed::new(stranger.clone(), &identity(5)))]));
+    visit.say(&Message::News(entry(stranger.clone(), &identity(5))));
     assert!(visit.mesh.record(stranger.name).is_some());
 }
 
@@ -60,61 +59,33 @@ fn nobody_else_can_raise_the_incarnation_of_a_router() {
     let mut visit = Visit::new(origin());
     let me = identity(2);
     let forged = Record { incarnation: Incarnation(1 << 61), ..record(&me) };
-    visit.say(&Message::Entries(vec![Entry::Record(Signed::new(forged, &identity(1)))]));
-    assert_eq!(visit.mesh.incarnation(), Incarnation(1));
+    visit.say(&Message::News(entry(forged, &identity(1))));
+    assert_eq!(visit.mesh.own_record().incarnation, Incarnation(1));
     // What it has signed itself in another life counts.
     let remembered = Record { incarnation: Incarnation(6), ..record(&me) };
-    visit.say(&Message::Entries(vec![Entry::Record(Signed::new(remembered, &me))]));
-    assert_eq!(visit.mesh.incarnation(), Incarnation(7));
+    visit.say(&Message::News(entry(remembered, &me)));
+    assert_eq!(visit.mesh.own_record().incarnation, Incarnation(7));
 }
 
 #[test]
 fn a_relayed_message_counts_only_if_it_comes_from_the_peer_before_us_on_its_path() {
     let mut visit = Visit::new(origin());
     let (sender, other, me) = (identity(1).name(), identity(5).name(), visit.mesh.me);
-    visit.say(&Message::Entries(vec![Entry::Record(Signed::new(record(&identity(5)), &identity(5)))]));
-    let sign = |who: u8| Signature::new(&identity(who), &letter(me, IPAM, &Blob(vec![7])));
-    let mut relay = |path: Vec<PeerName>, at, signature| {
-        let content = Content::Unicast(IPAM, Blob(vec![7]), signature);
-        visit.reports.clear();
+    let mut relay = |path: Vec<PeerName>, at| {
+        let content = Content::News(entry(record(&identity(5)), &identity(5)));
         visit.say(&Message::Relayed(Relayed { path, at, content }));
-        visit.reports.len()
+        visit.mesh.record(other).is_some()
     };
-    assert_eq!(relay(vec![other, me], 1, None), 0, "the sender pretends to be somebody else");
-    assert_eq!(relay(vec![sender, me], 0, None), 0);
-    assert_eq!(relay(vec![sender, me], 9, None), 0);
-    assert_eq!(relay(vec![], 0, None), 0);
-    assert_eq!(relay(vec![other, sender, me], 2, None), 0, "and so it does here");
-    assert_eq!(relay(vec![other, sender, me], 2, Some(sign(1))), 0);
-    assert_eq!(relay(vec![other, sender, me], 2, Some(sign(5))), 1);
-    let last = visit.reports.pop();
-    assert!(
-        matches!(last, Some(Output::Deliver { source, kind: DeliverKind::Unicast, .. }) if source == other)
-    );
-}
-
-#[test]
-fn a_change_that_somebody_passes_on_counts_only_with_its_sources_signature() {
-    let mut visit = Visit::new(origin());
-    visit.say(&Message::Entries(vec![Entry::Record(Signed::new(record(&identity(5)), &identity(5)))]));
-    let mut change = |source: u8, signer: u8, sequence| {
-        let (boot, bytes) = (BootId(1), Blob(vec![7]));
-        let signature = Signature::new(&identity(signer), &Delta::signed(boot, sequence, IPAM, &bytes));
-        visit.reports.clear();
-        let source = identity(source).name();
-        visit.say(&Message::Delta(Delta { source, boot, sequence, channel: IPAM, bytes, signature }));
-        visit.reports.len()
-    };
-    assert_eq!(change(1, 5, 1), 1, "what a peer says in its own session needs no signature");
-    assert_eq!(change(5, 1, 9), 0, "forged");
-    assert_eq!(change(5, 5, 1), 1, "and the forged number does not count");
+    assert!(!relay(vec![other, me], 1), "the sender pretends to be somebody else");
+    assert!(!relay(vec![sender, me], 0) && !relay(vec![sender, me], 9) && !relay(vec![], 0));
+    assert!(relay(vec![other, sender, me], 2));
 }
 
 #[test]
 fn a_peer_that_reads_too_slowly_gets_no_changes_but_a_repair_once_it_has_caught_up() {
     let mut visit = Visit::new(origin());
-    let (connection, peer, now) = (visit.connection.unwrap(), identity(1).name(), visit.now);
-    visit.mesh.unicast(IPAM, peer, vec![0; 1 << 20], now);
+    let (connection, now) = (visit.connection.unwrap(), visit.now);
+    visit.mesh.handle_input(Input::Writable { connection, queued: 1 << 20 }, now);
     let heard = visit.peer.changes();
     tell(&mut visit, 1);
     visit.carry();
@@ -146,7 +117,7 @@ fn a_dial_that_was_abandoned_or_never_answered_leaves_nothing_behind() {
     let mut mesh = Mesh::new(Visit::config(), Entropy::seeded(1), now);
     mesh.add_targets(vec![target.clone()], now);
     let Some(Output::Dial { connection, .. }) = mesh.poll_output() else { panic!("it is dialled at once") };
-    mesh.forget_targets(vec![target.clone()], now);
+    mesh.forget_targets(std::slice::from_ref(&target), now);
     assert!(matches!(mesh.poll_output(), Some(Output::Close { .. })));
     let connected = Connected::tcp(target.address().unwrap(), None);
     mesh.handle_input(Input::Dialed { connection, connected }, now);

@@ -3,22 +3,18 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::codec::Blob;
-use crate::event::ChannelName;
-use crate::hello::{RefusalCode, VERSION};
+use crate::hello::RefusalCode;
 use crate::peer::BootId;
 use crate::record::Record;
 use crate::record::tests::record;
-use crate::wire;
 
-/// A message of this length.
+/// A message of about this length.
 fn state(length: u32) -> Message {
-    let bytes = Some(Blob((0..length).map(|n| n.to_le_bytes()[0]).collect()));
-    Message::State(wire::State { channel: ChannelName::new("ipam"), bytes, answer: false })
+    Message::Want((0..length / 8).map(|n| crate::PeerName::from_u64(n.into())).collect())
 }
 
 fn say(session: &mut Session, message: &Message) -> bool {
-    session.send(&message.encode(VERSION))
+    session.send(&message.encode())
 }
 
 fn introduction(secret: u8) -> Introduction {

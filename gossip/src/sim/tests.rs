@@ -1,17 +1,13 @@
 //! What many meshes do together: come together, fall apart, heal, and keep others out.
 
-#![expect(clippy::wildcard_enum_match_arm, reason = "a test looks for one output among all")]
-
 mod figures;
 mod operator;
 mod sites;
 
 use super::*;
-use crate::event::DeliverKind;
-use crate::mesh::ConnectionState;
+use crate::connections::ConnectionState;
 use crate::script::SampleFact;
 
-const IPAM: ChannelName = ChannelName::new("ipam");
 const SECOND: Duration = Duration::from_secs(1);
 const MILLISECOND: Duration = Duration::from_millis(1);
 
@@ -21,7 +17,7 @@ fn sim(seed: u64) -> Sim {
 }
 
 fn towards(targets: &[NodeId]) -> NodeOptions {
-    NodeOptions { targets: targets.to_vec(), channels: vec![IPAM], ..NodeOptions::default() }
+    NodeOptions { targets: targets.to_vec(), ..NodeOptions::default() }
 }
 
 /// Without discovery a node dials only its targets.
@@ -65,12 +61,14 @@ fn lost(reports: &[(NodeId, Output)]) -> Vec<NodeId> {
     lost.map(|(node, _)| *node).collect()
 }
 
-fn delivered(reports: &[(NodeId, Output)], wanted: DeliverKind) -> Vec<(NodeId, Vec<u8>)> {
-    let bytes = |(node, output): &(NodeId, Output)| match output {
-        Output::Deliver { kind, bytes, .. } if *kind == wanted => Some((*node, bytes.clone())),
-        _ => None,
-    };
-    reports.iter().filter_map(bytes).collect()
+fn state(sim: &mut Sim, at: NodeId, value: Option<u64>) {
+    let version = sim.mesh(at).statements().highest_version() + 1;
+    let statement = Statement::new(&0, value.map(SampleFact).as_ref(), version);
+    sim.act(at, |mesh, now| mesh.state(statement, now)).unwrap();
+}
+
+fn stated(sim: &Sim, at: NodeId) -> Option<u64> {
+    sim.mesh(at).statements().all::<SampleFact>().next().map(|(_, fact)| fact.0)
 }
 
 /// Publishes one more fact.
@@ -117,7 +115,7 @@ fn ten_nodes_with_one_contact_point_become_a_full_mesh() {
     sim.run_for(5 * SECOND);
     for node in nodes {
         assert_eq!(sessions(&sim, node), 9, "double sessions are closed");
-        assert!(sim.mesh(node).peers().all(|peer| peer.reachable && peer.relays.is_empty()));
+        assert!(sim.mesh(node).records().all(|peer| sim.mesh(node).reaches(peer.name)));
     }
 }
 
@@ -157,57 +155,44 @@ fn in_a_chain_others_relay_messages_and_forward_changes() {
     sim.run_until(30 * SECOND, |sim| connected(sim, &nodes)).expect("connected");
     sim.run_for(10 * SECOND); // until everybody has listed whom it has no session with
     let last = sim.name(4);
-    let relays = sim.mesh(0).peers().find(|peer| peer.record.name == last).unwrap().relays;
+    let relays = sim.mesh(0).relays(last);
     assert_eq!(relays, [1, 2, 3].map(|node| sim.name(node)));
-    sim.act(0, |mesh, now| mesh.unicast(IPAM, last, b"to the end".to_vec(), now));
-    sim.act(1, |mesh, now| mesh.publish(IPAM, Some(b"delta".to_vec()), b"state".to_vec(), now));
+    state(&mut sim, 1, Some(3));
     tell(&mut sim, 0, 7);
-    let reports = sim.run_for(SECOND / 10);
-    assert_eq!(delivered(&reports, DeliverKind::Unicast), [(4, b"to the end".to_vec())]);
-    let mut heard: Vec<_> =
-        delivered(&reports, DeliverKind::Delta).into_iter().map(|(node, _)| node).collect();
-    heard.sort_unstable();
-    assert_eq!(heard, [0, 2, 3, 4], "each of them once");
+    sim.run_for(SECOND / 10);
+    assert!((0..5).all(|node| stated(&sim, node) == Some(3)));
     assert!((1..5).all(|node| knows_fact(&sim, node, 0, 7)));
 }
 
 #[test]
-fn a_channel_that_an_older_router_does_not_know_passes_through_it_and_causes_no_repairs_without_end() {
-    const NEW: ChannelName = ChannelName::new("new");
-    let (mut sim, mut bytes) = (sim(3), Vec::new());
-    let newer = |targets: &[NodeId]| NodeOptions { channels: vec![IPAM, NEW], ..only_towards(targets) };
-    sim.add(newer(&[]));
-    sim.add(only_towards(&[0]));
-    sim.add(newer(&[1]));
-    sim.run_until(30 * SECOND, |sim| connected(sim, &[0, 1, 2])).expect("connected");
-    sim.run_for(10 * SECOND);
-    for publish in [false, true] {
-        if publish {
-            sim.act(0, |mesh, now| mesh.publish(NEW, Some(b"delta".to_vec()), b"state".to_vec(), now));
-            assert_eq!(delivered(&sim.run_for(SECOND), DeliverKind::Delta), [(2, b"delta".to_vec())]);
-        }
-        let before = sim.delivered_bytes();
-        assert!(lost(&sim.run_for(100 * SECOND)).is_empty());
-        bytes.push(sim.delivered_bytes() - before);
-    }
-    assert!(bytes[1] < bytes[0] + 5_000, "{bytes:?}");
+fn a_statement_outlives_its_author_and_its_deletion_reaches_a_host_that_was_away() {
+    let mut sim = sim(3);
+    mesh_of(&mut sim, 4);
+    state(&mut sim, 3, Some(1));
+    sim.run_for(SECOND / 10);
+    sim.act(3, Mesh::leave);
+    sim.run_for(SECOND);
+    let newcomer = sim.add(towards(&[0]));
+    let until = sim.now() + SECOND;
+    while !matches!(sim.step(until).expect("it catches up"), (node, Output::CaughtUp) if node == newcomer) {}
+    assert_eq!(stated(&sim, newcomer), Some(1));
+    sim.kill(2);
+    state(&mut sim, 0, None);
+    sim.run_for(SECOND);
+    sim.restart(2, true);
+    assert_eq!(stated(&sim, 2), Some(1));
+    sim.run_for(30 * SECOND);
+    assert!([0, 1, 2, newcomer].iter().all(|node| stated(&sim, *node).is_none()));
 }
 
 #[test]
-fn a_state_without_a_change_spreads_by_repairs() {
+fn a_statement_that_was_made_alone_spreads_by_repairs() {
     let mut sim = sim(4);
     mesh_of(&mut sim, 8);
-    sim.act(3, |mesh, now| mesh.publish(IPAM, None, b"state".to_vec(), now));
-    // The application of each node takes over the state that it gets.
-    let until = sim.now() + 15 * SECOND;
-    let mut knows: BTreeSet<_> = [3].into();
-    while let Some((node, output)) = sim.step(until) {
-        if let Output::Deliver { kind: DeliverKind::State, bytes, .. } = output {
-            knows.insert(node);
-            sim.act(node, |mesh, now| mesh.publish(IPAM, None, bytes, now));
-        }
-    }
-    assert_eq!(knows.len(), 8);
+    let alone = sim.add(towards(&[]));
+    state(&mut sim, alone, Some(1));
+    sim.act(alone, |mesh, now| mesh.add_targets(vec![Target::tcp(Sim::address(0))], now));
+    sim.run_until(5 * SECOND, |sim| (0..8).all(|node| stated(sim, node) == Some(1))).expect("all know it");
 }
 
 #[test]
@@ -222,7 +207,11 @@ fn a_killed_node_is_lost_everywhere_at_once_and_its_record_stays() {
     assert!(took < 100 * MILLISECOND, "{took:?}");
     sim.run_for(60 * SECOND);
     assert!(rest.iter().all(|node| sim.mesh(*node).record(killed).is_some()));
-    assert!(rest.iter().all(|node| sim.mesh(*node).records().all(|record| record.no_session.is_empty())));
+    assert!(rest.iter().all(|node| {
+        sim.mesh(*node)
+            .records()
+            .all(|record| record.facts.all::<crate::record::NoSession>().next().is_none())
+    }));
 }
 
 #[test]
@@ -242,8 +231,7 @@ fn a_doubted_peer_that_does_not_answer_is_lost_and_then_reached_through_others()
     assert!(!sim.mesh(0).has_session(one) && sim.mesh(0).reaches(one));
     // Both list each other soon, and the others forward.
     sim.run_for(20 * SECOND);
-    let lists =
-        |sim: &Sim, at, of| sim.mesh(2).record(sim.name(of)).unwrap().no_session.contains(&sim.name(at));
+    let lists = |sim: &Sim, at, of| sim.mesh(2).record(sim.name(of)).unwrap().lacks_session(sim.name(at));
     assert!(lists(&sim, 0, 1) && lists(&sim, 1, 0));
     tell(&mut sim, 0, 7);
     sim.run_for(10 * MILLISECOND);
@@ -310,7 +298,7 @@ fn a_restarted_node_is_back_with_a_session_to_everyone() {
         assert!(took < 3 * SECOND, "memory {with_memory}: {took:?}");
         sim.run_for(5 * SECOND);
         assert!(full(&sim, &nodes));
-        assert_eq!(sim.mesh(3).incarnation(), Incarnation(2), "memory {with_memory}");
+        assert_eq!(sim.mesh(3).own_record().incarnation, Incarnation(2), "memory {with_memory}");
         assert!(!knows_fact(&sim, 0, 3, 7), "its new record replaces the old one");
         assert_eq!(sim.mesh(0).counters().clones, 0);
     }
@@ -345,7 +333,7 @@ fn a_copied_machine_is_refused_and_the_first_does_not_notice() {
             .count()
     };
     assert!(told(copy) > 0 && told(0) == 1 && told(2) == 1, "both ends say so, once a minute");
-    assert!(sim.mesh(copy).peers().all(|peer| !peer.reachable));
+    assert!(sim.mesh(copy).records().all(|peer| !sim.mesh(copy).reaches(peer.name)));
 }
 
 #[test]
@@ -382,7 +370,7 @@ fn a_removed_peer_is_forgotten_by_all_and_returns_if_it_is_alive() {
     assert!(nodes[..4].iter().all(|node| sim.mesh(*node).record(name).is_none()));
     sim.restart(4, false);
     sim.run_until(10 * SECOND, |sim| full(sim, &nodes)).expect("it is back");
-    assert_eq!(sim.mesh(4).incarnation(), Incarnation(2), "above the one that was removed");
+    assert_eq!(sim.mesh(4).own_record().incarnation, Incarnation(2), "above the one that was removed");
 }
 
 #[test]
@@ -395,7 +383,7 @@ fn a_living_peer_that_was_removed_by_mistake_is_back_soon() {
     assert!(sim.mesh(1).record(name).is_none_or(|record| record.incarnation == Incarnation(2)));
     sim.run_until(10 * SECOND, |sim| full(sim, &nodes)).expect("it is back");
     sim.run_for(10 * SECOND);
-    assert!(full(&sim, &nodes) && sim.mesh(4).incarnation() == Incarnation(2));
+    assert!(full(&sim, &nodes) && sim.mesh(4).own_record().incarnation == Incarnation(2));
 }
 
 #[test]
@@ -416,13 +404,11 @@ fn frames_take_relays_that_can_reach_both_ends() {
     mesh_of(&mut sim, 6);
     let name = |node: NodeId| sim.name(node);
     let names = [0, 1, 2, 3, 4, 5].map(name);
-    sim.act(0, |mesh, now| mesh.set_no_frames([names[5]].into(), now));
-    sim.act(1, |mesh, now| mesh.set_no_frames([names[5]].into(), now));
-    sim.act(5, |mesh, now| mesh.set_no_frames([names[2]].into(), now));
-    sim.run_for(SECOND);
+    let blocked = [(0, 5), (1, 5), (2, 5)].map(|(one, two)| (names[one], names[two]));
     let ways = |avoid: &[PeerName], limit| {
-        let mut ways =
-            sim.mesh(0).relay_paths(names[5], &avoid.iter().copied().collect(), |_, _| true, limit).concat();
+        let usable = |one, two| !blocked.contains(&(one, two));
+        let paths = sim.mesh(0).relay_paths(names[5], avoid.iter().copied().collect(), usable);
+        let mut ways: Vec<_> = paths.take(limit).flatten().collect();
         ways.sort_unstable();
         ways
     };
@@ -445,7 +431,7 @@ fn two_versions_of_the_protocol_work_side_by_side() {
         versions.sort_unstable();
         versions
     };
-    let (this, next) = (Hello::OURS.highest, SUCCESSOR);
+    let (this, next) = (Hello::OURS.highest, Hello::OURS.highest + 1);
     assert_eq!((versions(0), versions(3)), (vec![this; 3], vec![this, this, next]));
     for node in nodes {
         tell(&mut sim, node, 7);

@@ -113,7 +113,7 @@ pub enum Request {
         /// The address to release; by default all addresses of the id.
         cidr: Option<String>,
     },
-    /// The addresses of an id; answered with `Response::Addresses`, or refused as failed if there is none.
+    /// The addresses of an id on this host; answered with `Response::Addresses`, or refused as failed if there is none.
     IpamLookup {
         /// Who holds it.
         id: String,
@@ -237,9 +237,13 @@ pub fn attachment_id(netns_inode: u64) -> String {
 }
 
 impl Request {
-    /// How long the router may take for this request. The client waits a little longer.
-    pub fn allowance(&self) -> Duration {
-        let asked = match self {
+    /// How long the router tries to carry out this request. The client waits a little longer.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "ten seconds suit every request without a timeout of its own"
+    )]
+    pub fn timeout(&self) -> Duration {
+        let milliseconds = match self {
             Self::Attach(Attach { timeout_ms, .. })
             | Self::IpamAllocate { timeout_ms, .. }
             | Self::IpamClaim { timeout_ms, .. }
@@ -247,35 +251,17 @@ impl Request {
             | Self::Ping { timeout_ms, .. }
             | Self::Prime { timeout_ms } => *timeout_ms,
             Self::CniAdd(add) => add.timeout_ms,
+            Self::CniInstalled => 0,
             Self::CniStatus { .. } => 1_000,
-            Self::Doctor | Self::Report | Self::Reset { .. } => 30_000,
-            Self::Status
-            | Self::Metrics
-            | Self::Endpoints
-            | Self::PeerAdd { .. }
-            | Self::PeerForget { .. }
-            | Self::PeerRemove { .. }
-            | Self::PeerRemoveLost { .. }
-            | Self::PeerKey { .. }
-            | Self::PeerMembership { .. }
-            | Self::Detach { .. }
-            | Self::SetNames { .. }
-            | Self::Expose { .. }
-            | Self::Hide
-            | Self::IpamRelease { .. }
-            | Self::IpamLookup { .. }
-            | Self::CniDel(_)
-            | Self::CniCheck(_)
-            | Self::CniRelease(_)
-            | Self::CniGc { .. }
-            | Self::CniInstalled
-            | Self::SetPolicies { .. }
-            | Self::PolicyApply { .. }
-            | Self::PolicyShow
-            | Self::PolicyTest { .. }
-            | Self::Stop
-            | Self::Plan => 10_000,
+            Self::PeerRemove { .. } | Self::PeerRemoveLost { .. } => 2_000,
+            _ => 10_000,
         };
-        Duration::from_millis(asked.min(TIMEOUT_LIMIT_MS)) + Duration::from_secs(3)
+        Duration::from_millis(milliseconds.min(TIMEOUT_LIMIT_MS))
+    }
+
+    /// How long a client waits for the answer.
+    pub fn allowance(&self) -> Duration {
+        let is_slow = matches!(self, Self::Doctor | Self::Report | Self::Reset { .. });
+        self.timeout() + Duration::from_secs(if is_slow { 23 } else { 3 })
     }
 }

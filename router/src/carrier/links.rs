@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use weft_gossip::{Mesh, PeerName};
 
 use super::paths::RELAY_PATHS;
-use crate::facts::LinkQuality;
+use crate::facts::{LinkQuality, NoFrames};
 use crate::sleeve::path::Path;
 
 /// The least loss that is published, in per cent of round trips. Chance alone can double a smaller figure within seconds.
@@ -167,10 +167,12 @@ fn through_relays(
     avoid: &BTreeSet<PeerName>,
     usable: impl Fn(PeerName, PeerName) -> bool,
 ) -> Vec<Path> {
-    let mut found = mesh.relay_paths(to, avoid, &usable, RELAY_PATHS);
+    let sends = |from, to| mesh.facts(from).is_some_and(|facts| facts.get::<NoFrames>(&to).is_none());
+    let usable = |one, two| sends(one, two) && sends(two, one) && usable(one, two);
+    let mut found: Vec<_> = mesh.relay_paths(to, avoid.clone(), usable).take(RELAY_PATHS).collect();
     if let [only] = found.as_slice() {
         for relay in only.clone() {
-            found.extend(mesh.relay_paths(to, &(avoid | &BTreeSet::from([relay])), &usable, 1));
+            found.extend(mesh.relay_paths(to, avoid | &BTreeSet::from([relay]), usable).next());
         }
     }
     found.iter().filter_map(|relays| Path::through(relays).ok()).collect()

@@ -1,9 +1,10 @@
 //! One peer: what it offers, what was measured, and the one function that chooses its carrier.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use weft_fastpath::{Hop, MacAddr, Underlay, Uplink};
+use weft_fastpath::{Hop, MacAddr, Remote, Underlay, Uplink};
 
 use super::offer::{self, ClearText, Offer};
 use super::paths::{Paths, Quality};
@@ -14,6 +15,17 @@ use crate::sleeve::path::Path;
 
 /// A path that works is found within this time.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
+
+/// How long sleeve stays ready after fastpath works again.
+const KEEP_SLEEVE: Duration = Duration::from_secs(30);
+
+/// What has become of the paths of sleeve.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SleeveChange {
+    Started,
+    Ended,
+    Nothing,
+}
 
 /// What takes frames to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +55,8 @@ pub struct Profile {
     pub address: Option<IpAddr>,
     /// Whether the peer is in another site.
     pub other_site: bool,
+    /// Whether its range of addresses was divided separately from ours, so that no frames are exchanged with it.
+    pub other_cluster: bool,
     /// Whether the peer's signed record names this address. Otherwise somebody in between may have put it there, and
     /// frames travel unencrypted only if no secret is set.
     pub confirmed: bool,
@@ -56,8 +70,6 @@ pub struct Profile {
 #[derive(Clone, Debug)]
 pub struct Peer {
     pub(super) profile: Profile,
-    /// Its range of addresses was divided separately from ours.
-    pub(super) other_cluster: bool,
     /// Probes of the VXLAN path, while fastpath is permitted.
     pub(super) probe: Option<Probe>,
     /// Probes without a tunnel, while both ends could do without.
@@ -70,7 +82,7 @@ pub struct Peer {
     /// The path that the data half was last told to use.
     pub(super) path_in_use: Option<Path>,
     /// Until when sleeve is kept ready although it is not needed.
-    pub(super) keep_until: Option<Instant>,
+    keep_until: Option<Instant>,
     pub(super) choice: Choice,
 }
 
@@ -78,7 +90,6 @@ impl Peer {
     pub(super) fn new(profile: Profile) -> Self {
         Self {
             profile,
-            other_cluster: false,
             probe: None,
             direct_probe: None,
             heard_at: None,
@@ -90,10 +101,39 @@ impl Peer {
         }
     }
 
+    /// Probes the carriers of the kernel that both ends permit, and no others.
+    pub(super) fn update_probes(&mut self, here: &Here, now: Instant) {
+        let keep_or_start = |probe: Option<Probe>| probe.unwrap_or_else(|| Probe::new(now));
+        self.probe = self.permitted(here).is_ok().then_some(keep_or_start(self.probe.take()));
+        self.direct_probe = self.neighbour(here).is_ok().then_some(keep_or_start(self.direct_probe.take()));
+    }
+
+    /// Starts sleeve when it is needed, and ends it when it has not been needed for a while.
+    pub(super) fn update_sleeve(&mut self, here: &Here, now: Instant) -> SleeveChange {
+        let straight = self.profile.address.is_some();
+        if self.needs_sleeve(here) {
+            self.keep_until = None;
+            if self.paths.as_ref().is_none_or(|paths| paths.has_straight() != straight) {
+                self.paths = Some(Paths::new(straight, now));
+                return SleeveChange::Started;
+            }
+        } else if self.paths.is_some() && now >= *self.keep_until.get_or_insert(now + KEEP_SLEEVE) {
+            (self.paths, self.keep_until) = (None, None);
+            return SleeveChange::Ended;
+        }
+        SleeveChange::Nothing
+    }
+
+    /// When a probe or a path needs attention next.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let probes = self.probe.iter().chain(&self.direct_probe).map(Probe::deadline);
+        probes.chain(self.paths.as_ref().and_then(Paths::deadline)).chain(self.keep_until).min()
+    }
+
     /// Chooses the carrier for frames from here to this peer. Nobody else takes part in the choice: a peer accepts
     /// frames from every carrier that its own record offers.
     pub(super) fn choose(&self, here: &Here) -> Choice {
-        if self.other_cluster {
+        if self.profile.other_cluster {
             return Choice { carrier: None, reason: Reason::OtherCluster };
         }
         let fastpath = self.fastpath(here);
@@ -140,7 +180,7 @@ impl Peer {
     }
 
     /// The network card of the peer if it is in our subnet and both ends can do without a tunnel, or what stands in the way.
-    pub(super) fn neighbour(&self, here: &Here) -> Result<MacAddr, Reason> {
+    fn neighbour(&self, here: &Here) -> Result<MacAddr, Reason> {
         self.permitted(here)?;
         let card = match &here.direct {
             Some(Ok(card)) => card,
@@ -156,15 +196,23 @@ impl Peer {
         if near { Ok(offered) } else { Err(Reason::DirectElsewhere) }
     }
 
-    /// Where packets without a tunnel go, and from where they are accepted.
-    pub(super) fn hop(&self, here: &Here) -> Option<Hop> {
-        let mac = self.neighbour(here).ok()?;
-        Some(Hop { mac, used: self.choice.carrier == Some(Carrier::Direct) })
+    /// How the kernel sends to this peer, and what it accepts from there.
+    pub(super) fn remote(&self, here: &Here) -> Remote {
+        let port = self.permitted(here).ok();
+        let used = self.choice.carrier == Some(Carrier::Direct);
+        Remote {
+            address: self.profile.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+            port: port.unwrap_or_default(),
+            probed: port.is_some(),
+            carrier: self.uplink(here),
+            direct: self.neighbour(here).ok().map(|mac| Hop { mac, used }),
+            endpoints: BTreeMap::new(),
+        }
     }
 
     /// The peer's VXLAN port if both ends permit fastpath and can do it, or what stands in the way.
-    pub(super) fn permitted(&self, here: &Here) -> Result<u16, Reason> {
-        if self.other_cluster {
+    fn permitted(&self, here: &Here) -> Result<u16, Reason> {
+        if self.profile.other_cluster {
             return Err(Reason::OtherCluster);
         }
         if self.profile.other_site {
@@ -216,6 +264,12 @@ impl Peer {
         self.choice.carrier.is_none() && !untried
     }
 
+    /// Whether nothing gets to it, or its kernel has fallen silent. An idle sleeve notices that much later.
+    #[must_use]
+    pub fn may_be_gone(&self) -> bool {
+        self.choice.carrier.is_none() || matches!(self.choice.reason, Reason::FastpathBlocked { .. })
+    }
+
     /// Whether frames have had no way to it for so long that something must be wrong.
     #[must_use]
     pub fn is_cut_off(&self, now: Instant) -> bool {
@@ -251,7 +305,7 @@ impl Peer {
 
     /// The UDP port of the peer's sleeve if both ends have one, or what stands in the way.
     pub(super) fn sleeve_port(&self, here: &Config) -> Result<u16, Reason> {
-        if self.other_cluster {
+        if self.profile.other_cluster {
             return Err(Reason::OtherCluster);
         }
         if here.sleeve.is_none() {
@@ -262,7 +316,7 @@ impl Peer {
     }
 
     /// Whether sleeve has to be ready: fastpath is not permitted, or two probes in a row were not answered.
-    pub(super) fn needs_sleeve(&self, here: &Here) -> bool {
+    fn needs_sleeve(&self, here: &Here) -> bool {
         self.sleeve_port(&here.config).is_ok()
             && match &self.probe {
                 Some(probe) => !matches!(probe.state(), State::Works | State::Untried) || probe.misses() > 1,
@@ -276,7 +330,7 @@ impl Peer {
     }
 
     /// The port of the bridge by which frames to this peer leave; `None` while nothing could take them.
-    pub(super) fn uplink(&self, here: &Here) -> Option<Uplink> {
+    fn uplink(&self, here: &Here) -> Option<Uplink> {
         let untried = self.probe.as_ref().is_some_and(|probe| probe.state() == State::Untried);
         match self.choice.carrier {
             Some(Carrier::Direct | Carrier::Fastpath) => Some(Uplink::Fastpath),
@@ -293,12 +347,6 @@ impl Peer {
     #[must_use]
     pub fn profile(&self) -> &Profile {
         &self.profile
-    }
-
-    /// Whether the peer belongs to another cluster, so that no frames are exchanged with it.
-    #[must_use]
-    pub fn is_other_cluster(&self) -> bool {
-        self.other_cluster
     }
 
     /// Whether sleeve is ready for this peer, also while frames take fastpath.

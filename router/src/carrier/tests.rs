@@ -32,6 +32,14 @@ struct Scene {
 }
 
 impl Scene {
+    fn uplink(&self) -> Option<Uplink> {
+        self.carriers.remote(PEER)?.carrier
+    }
+
+    fn hop(&self) -> Option<Hop> {
+        self.carriers.remote(PEER)?.direct
+    }
+
     fn new(clear_text: ClearText, offer: Offer) -> Self {
         let config = Config { sleeve: Some(6783), fastpath: Some(6784), mtu: 1450, clear_text };
         #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
@@ -51,6 +59,7 @@ impl Scene {
         let profile = Profile {
             address: Some(address(2)),
             other_site: false,
+            other_cluster: false,
             confirmed: true,
             our_address: Some(address(1)),
             offer: Some(offer),
@@ -131,14 +140,14 @@ fn neighbours() -> Scene {
 fn neighbours_do_without_a_tunnel_while_the_network_lets_it_and_accept_such_packets_all_the_time() {
     let mut scene = neighbours();
     let hop = |used| Some(Hop { mac: CARD, used });
-    assert_eq!((scene.carriers.uplink(PEER), scene.carriers.hop(PEER)), (Some(Uplink::Fastpath), hop(false)));
+    assert_eq!((scene.uplink(), scene.hop()), (Some(Uplink::Fastpath), hop(false)));
     scene.pass(Duration::from_secs(1));
     assert_eq!(scene.shown(), (Some(Carrier::Direct), "no secret: frames travel in clear".into()));
-    assert_eq!((scene.carriers.uplink(PEER), scene.carriers.hop(PEER)), (Some(Uplink::Fastpath), hop(true)));
+    assert_eq!((scene.uplink(), scene.hop()), (Some(Uplink::Fastpath), hop(true)));
     scene.direct = false;
     scene.pass(Duration::from_millis(950));
     let (carrier, reason) = scene.shown();
-    assert_eq!((carrier, scene.carriers.hop(PEER)), (Some(Carrier::Fastpath), hop(false)));
+    assert_eq!((carrier, scene.hop()), (Some(Carrier::Fastpath), hop(false)));
     assert!(reason.contains("does not let packets of containers through"), "{reason}");
     assert!(scene.measured.is_empty(), "sleeve is not needed");
     scene.direct = true;
@@ -153,7 +162,7 @@ fn without_vxlan_nothing_travels_without_a_tunnel_either() {
     scene.vxlan = false;
     scene.pass(Duration::from_secs(1));
     assert_eq!(scene.shown().0, Some(Carrier::Sleeve(Path::STRAIGHT)));
-    assert_eq!(scene.carriers.hop(PEER), Some(Hop { mac: CARD, used: false }));
+    assert_eq!(scene.hop(), Some(Hop { mac: CARD, used: false }));
 }
 
 #[test]
@@ -166,7 +175,7 @@ fn a_tunnel_is_needed_into_another_subnet_and_where_either_end_wants_one() {
         scene.carriers.set_peer(PEER, profile, scene.now);
         scene.pass(Duration::from_secs(1));
         let (carrier, reason) = scene.shown();
-        assert_eq!((carrier, scene.carriers.hop(PEER)), (Some(Carrier::Fastpath), None));
+        assert_eq!((carrier, scene.hop()), (Some(Carrier::Fastpath), None));
         assert!(reason.contains(words), "{reason}");
     }
     scene.carriers.set_peer(PEER, near, scene.now);
@@ -194,7 +203,7 @@ proptest! {
                 None => false,
             };
             prop_assert!(works, "{:?} with {vxlan} and {direct}", scene.shown());
-            let hop = scene.carriers.hop(PEER).map(|hop| (hop.mac, hop.used));
+            let hop = scene.hop().map(|hop| (hop.mac, hop.used));
             prop_assert_eq!(hop, Some((CARD, scene.shown().0 == Some(Carrier::Direct))));
         }
     }
@@ -212,14 +221,14 @@ fn with_a_secret_packets_travel_without_a_tunnel_only_where_both_ends_trust_the_
         scene.carriers.handle_direct(Ok(card), scene.now);
         scene.pass(Duration::from_secs(1));
         assert_eq!(scene.shown().0, Some(carrier));
-        assert_eq!(scene.carriers.hop(PEER).is_some(), carrier == Carrier::Direct);
+        assert_eq!(scene.hop().is_some(), carrier == Carrier::Direct);
     }
 }
 
 #[test]
 fn without_a_secret_the_kernel_carries_and_sleeve_is_not_even_measured() {
     let mut scene = Scene::new(ClearText::Everywhere, offer());
-    assert_eq!(scene.carriers.uplink(PEER), Some(Uplink::Fastpath), "VXLAN is tried at once");
+    assert_eq!(scene.uplink(), Some(Uplink::Fastpath), "VXLAN is tried at once");
     scene.pass(Duration::from_secs(2));
     assert_eq!(scene.shown(), (Some(Carrier::Fastpath), "no secret: frames travel in clear".into()));
     assert!(scene.measured.is_empty());
@@ -290,7 +299,7 @@ fn without_sleeve_fastpath_is_tried_whatever_happens() {
     scene.vxlan = false;
     scene.pass(Duration::from_secs(2));
     let (carrier, reason) = scene.shown();
-    assert_eq!((carrier, scene.carriers.uplink(PEER)), (None, Some(Uplink::Fastpath)));
+    assert_eq!((carrier, scene.uplink()), (None, Some(Uplink::Fastpath)));
     assert!(reason.contains("--no-sleeve") && reason.contains("UDP 6784"), "{reason}");
 }
 
@@ -298,11 +307,12 @@ fn without_sleeve_fastpath_is_tried_whatever_happens() {
 fn no_frames_are_exchanged_with_another_cluster() {
     let mut scene = Scene::new(ClearText::Everywhere, offer());
     scene.pass(Duration::from_secs(1));
-    scene.carriers.set_other_cluster([PEER].into(), scene.now);
+    let profile = scene.carriers.peer(PEER).unwrap().profile().clone();
+    scene.carriers.set_peer(PEER, Profile { other_cluster: true, ..profile.clone() }, scene.now);
     let (carrier, reason) = scene.shown();
-    assert_eq!((carrier, scene.carriers.uplink(PEER)), (None, None));
+    assert_eq!((carrier, scene.uplink()), (None, None));
     assert!(reason.contains("belongs to another cluster"), "{reason}");
-    scene.carriers.set_other_cluster([].into(), scene.now);
+    scene.carriers.set_peer(PEER, profile, scene.now);
     scene.pass(Duration::from_secs(1));
     assert_eq!(scene.shown().0, Some(Carrier::Fastpath));
 }

@@ -6,7 +6,7 @@ use clap::{Args as Group, Parser, Subcommand, ValueEnum};
 use ipnet::IpNet;
 use weft_gossip::Target;
 
-use super::value::{AddressArgument, ContainerName, Id, Outside, Subnet, Timeout, switch};
+use super::value::{AddressArgument, ContainerName, Id, Outside, Silence, Subnet, Timeout, switch};
 use crate::config::{
     self, Init, InterfaceName, Ipv6Prefix, LogFormat, MetricsAddress, Mtu, Nickname, Operator, Range, Vni,
 };
@@ -233,9 +233,12 @@ pub(super) struct PeerForget {
 
 #[derive(Debug, Group)]
 pub(super) struct PeerRemove {
-    /// The name or nickname of the peer
-    #[arg(value_name = "NAME")]
-    pub name: Nickname,
+    /// The name or nickname of each peer
+    #[arg(value_name = "NAME", required_unless_present = "silent")]
+    pub names: Vec<Nickname>,
+    /// Remove all peers of this site that do not answer
+    #[arg(long, conflicts_with_all = ["names", "force"])]
+    pub silent: bool,
     /// Remove the peer even while it is reachable
     #[arg(long)]
     pub force: bool,
@@ -512,6 +515,9 @@ pub(super) struct Launch {
     /// How the peers first divide the range: consensus[=N], seed=NICKNAME,... or observer
     #[arg(long, value_name = "MODE", env = "WEFT_INIT", default_value = "consensus")]
     pub init: Init,
+    /// Let the others remove this host when it has been silent for this long, as in 10m; for machines that never return
+    #[arg(long, value_name = "DURATION", env = "WEFT_REMOVE_AFTER")]
+    pub remove_after: Option<Silence>,
     /// VXLAN network identifier, the same on every host
     #[arg(long, value_name = "N", env = "WEFT_VNI", default_value_t)]
     pub vni: Vni,

@@ -4,19 +4,17 @@
 //! this command takes on any host.
 
 use weft_api::{Request, Response};
-use weft_gossip::{Identity, Statement};
+use weft_gossip::{Identity, Membership, Statement};
 
 use super::{Context, args::Judgement, error::CliError, secret::read_operator};
-use crate::{
-    config::{Token, unhex},
-    exit_code::ExitCode,
-};
+use crate::{config::Token, exit_code::ExitCode};
 
 pub(super) fn judge(
     context: &mut Context<'_>,
     arguments: &Judgement,
     admits: bool,
 ) -> Result<ExitCode, CliError> {
+    let membership = if admits { Membership::Admitted } else { Membership::Expelled };
     let operator = arguments.key_file.as_deref().map(read_operator).transpose()?;
     let mut routers: Vec<Option<&str>> =
         arguments.routers.iter().map(|router| Some(router.as_str())).collect();
@@ -28,7 +26,7 @@ pub(super) fn judge(
     }
     let mut lines = Vec::new();
     for router in routers {
-        let statement = statement(context, operator.as_ref(), router, admits)?;
+        let statement = statement(context, operator.as_ref(), router, membership)?;
         if arguments.print {
             lines.push(statement);
         } else if let Response::Done(done) = context.call(&Request::PeerMembership { statement })? {
@@ -43,11 +41,11 @@ fn statement(
     context: &Context<'_>,
     operator: Option<&Identity>,
     router: Option<&str>,
-    admits: bool,
+    membership: Membership,
 ) -> Result<String, CliError> {
     if let Some(text) = router.filter(|router| Token::Statement.is_named(router)) {
         let signed = Statement::decode(&Token::Statement.read(text)?);
-        if signed.is_none_or(|signed| signed.admits() != admits) {
+        if signed.and_then(|signed| signed.read()?.1) != Some(membership) {
             return Err(CliError::Usage(
                 "the statement says something else: use the other command".to_owned(),
             ));
@@ -65,10 +63,10 @@ fn statement(
             lines.first().and_then(|line| self::key(line)).ok_or(CliError::Unexpected)?
         }
     };
-    Ok(Token::Statement.write(&Statement::new(operator, key, admits).encode()))
+    Ok(Token::Statement.write(&membership.of(&key, operator).encode()))
 }
 
 /// Reads the public key of a router.
 fn key(text: &str) -> Option<[u8; 32]> {
-    unhex(text)?.try_into().ok()
+    hex::decode(text).ok()?.try_into().ok()
 }

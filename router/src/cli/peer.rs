@@ -115,9 +115,22 @@ pub(super) fn forget(context: &mut Context<'_>, arguments: &PeerForget) -> Resul
 }
 
 pub(super) fn remove(context: &mut Context<'_>, arguments: &PeerRemove) -> Result<ExitCode, CliError> {
-    let request = Request::PeerRemove { name: arguments.name.to_string(), force: arguments.force };
-    let response = context.call(&request)?;
-    context.show(response)
+    let mut names: Vec<String> = arguments.names.iter().map(ToString::to_string).collect();
+    if arguments.silent {
+        let Status { peer: me, peers, ipam, .. } = status(context)?;
+        let is_known = |name: &String| *name == me.name || peers.iter().any(|peer| peer.name == *name);
+        names.extend(ipam.owners.into_iter().map(|owner| owner.peer).filter(|owner| !is_known(owner)));
+        names.extend(
+            peers.into_iter().filter(|peer| !peer.reachable && peer.site == me.site).map(|peer| peer.name),
+        );
+    }
+    let mut lines = Vec::new();
+    for name in names {
+        if let Response::Done(done) = context.call(&Request::PeerRemove { name, force: arguments.force })? {
+            lines.extend(done);
+        }
+    }
+    context.show(Response::Done(lines))
 }
 
 fn addresses(peers: &[Target]) -> Vec<String> {

@@ -54,7 +54,7 @@ fn malformed_arguments_are_usage_errors_in_one_line() {
         "peer forget host:x",
         "forget",
         "peer remove",
-        "rmpeer a b",
+        "rmpeer a --silent",
         "attach",
         "attach pid:x",
         "attach --address 10.32.0.0/99 c1",

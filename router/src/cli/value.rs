@@ -120,20 +120,42 @@ impl FromStr for Timeout {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let malformed = || ConfigError("it is a time like 500ms, 10s or 2m, at most 60m".to_owned());
-        let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-        let unit = match &text[digits.len()..] {
-            "ms" => 1,
-            "" | "s" => 1_000,
-            "m" => 60_000,
-            _ => return Err(malformed()),
-        };
-        let number: u64 = digits.parse().map_err(|_| malformed())?;
-        match number.checked_mul(unit) {
-            Some(millis) if millis <= 3_600_000 => Ok(Self(Duration::from_millis(millis))),
-            _ => Err(malformed()),
-        }
+        duration(text)
+            .filter(|time| *time <= Duration::from_secs(3_600))
+            .map(Self)
+            .ok_or_else(|| ConfigError("it is a time like 500ms, 10s or 2m, at most 60m".to_owned()))
     }
+}
+
+/// How long a host may be silent, from a second to a year: `90s`, `30m`, `12h` or `7d`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Silence(pub(crate) Duration);
+
+impl FromStr for Silence {
+    type Err = ConfigError;
+
+    fn from_str(text: &str) -> Result<Self, ConfigError> {
+        let allowed = Duration::from_secs(1)..=Duration::from_secs(365 * 86_400);
+        duration(text)
+            .filter(|time| allowed.contains(time))
+            .map(Self)
+            .ok_or_else(|| ConfigError("it is a time like 30m, 12h or 7d, from 1s to 365d".to_owned()))
+    }
+}
+
+/// Reads a whole number with one of the units `ms`, `s`, `m`, `h` and `d`. Without a unit it counts seconds.
+fn duration(text: &str) -> Option<Duration> {
+    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let unit = match &text[digits.len()..] {
+        "ms" => 1,
+        "" | "s" => 1_000,
+        "m" => 60_000,
+        "h" => 3_600_000,
+        "d" => 86_400_000,
+        _ => return None,
+    };
+    let number: u64 = digits.parse().ok()?;
+    number.checked_mul(unit).map(Duration::from_millis)
 }
 
 /// An address outside the cluster with its port, or `none`.
@@ -203,6 +225,16 @@ mod tests {
         }
         for text in ["", "s", "-1s", "1.5s", "61m", "10h", "18446744073709551615m", "1 s", "ü"] {
             assert!(text.parse::<Timeout>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_silence_may_last_for_days() {
+        for (text, seconds) in [("90s", 90), ("30m", 1_800), ("12h", 43_200), ("7d", 604_800)] {
+            assert_eq!(text.parse::<Silence>().unwrap().0.as_secs(), seconds);
+        }
+        for text in ["", "0", "500ms", "366d", "1w", "1.5h"] {
+            assert!(text.parse::<Silence>().is_err(), "{text}");
         }
     }
 

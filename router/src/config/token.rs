@@ -6,8 +6,6 @@
 //! ```
 //! So a text that was cut, mistyped or put in the wrong place is recognised, and so is one that somebody has thought up.
 
-use std::fmt::Write as _;
-
 use blake2::{Blake2s256, Digest as _};
 
 use super::ConfigError;
@@ -50,11 +48,7 @@ impl Token {
 
     /// Writes bytes as such a text.
     pub fn write(self, bytes: &[u8]) -> String {
-        let mut text = self.prefix().to_owned();
-        for byte in bytes.iter().chain(&self.checksum(bytes)) {
-            let _ = write!(text, "{byte:02x}"); // writing to a string cannot fail
-        }
-        text
+        format!("{}{}{}", self.prefix(), hex::encode(bytes), hex::encode(self.checksum(bytes)))
     }
 
     /// Whether a text claims to be one.
@@ -72,7 +66,7 @@ impl Token {
             let text = format!("this is no {what} that Weft has made: `{command}` makes one");
             return Err(ConfigError(text));
         }
-        let bytes = unhex(&text[self.prefix().len()..]);
+        let bytes = hex::decode(&text[self.prefix().len()..]).ok();
         let bytes = bytes.and_then(|bytes| {
             let (bytes, checksum) = bytes.split_at_checked(bytes.len().checked_sub(CHECKSUM)?)?;
             (*checksum == self.checksum(bytes)).then(|| bytes.to_vec())
@@ -96,16 +90,6 @@ impl Token {
         let [a, b, c, d, ..]: [u8; 32] = hash.finalize().into();
         [a, b, c, d]
     }
-}
-
-/// Reads hex digits; `None` if there is anything else.
-pub fn unhex(text: &str) -> Option<Vec<u8>> {
-    let (pairs, rest) = text.as_bytes().as_chunks::<2>();
-    let byte = |pair: &[u8; 2]| {
-        let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-        Some(digit(pair[0])? << 4 | digit(pair[1])?)
-    };
-    if rest.is_empty() { pairs.iter().map(byte).collect() } else { None }
 }
 
 #[cfg(test)]
@@ -139,6 +123,5 @@ mod tests {
             }
         }
         assert!(Token::Secret.read(&"0".repeat(64)).is_err());
-        assert_eq!((unhex("0g"), unhex("0"), unhex("0aFF")), (None, None, Some(vec![10, 255])));
     }
 }

@@ -34,9 +34,9 @@ pub(super) fn next_state(config: &Config, loaded: &Loaded) -> anyhow::Result<Sta
         })?,
         None => State::default(),
     };
-    state.incarnation += 1;
+    state.launch.incarnation += 1;
     let given: Vec<String> = config.peers.iter().map(ToString::to_string).collect();
-    state.adopt_targets(&given, config.resume);
+    state.launch.adopt_targets(&given, config.resume);
     Ok(state)
 }
 
@@ -44,7 +44,7 @@ pub(super) fn log_start(config: &Config, node: &NodeConfig, state: &State) {
     let encrypted = !node.mesh.psk.is_open();
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"), peer = %node.mesh.identity.name(), nickname = %config.nickname,
-        incarnation = state.incarnation, encrypted, mtu = node.kernel.mtu, "router starts"
+        incarnation = state.launch.incarnation, encrypted, mtu = node.kernel.mtu, "router starts"
     );
     if !encrypted {
         tracing::warn!("{}: anyone who reaches the mesh port can join", without_secret(&node.mesh.psk));
@@ -125,12 +125,12 @@ pub(super) fn node_config(
     kernel: KernelConfig,
 ) -> anyhow::Result<NodeConfig> {
     let mut targets = Vec::new();
-    for target in &state.targets {
+    for target in &state.launch.targets {
         targets.push(target.parse::<Target>().with_context(|| format!("target {target}"))?);
     }
     let mesh = MeshConfig {
         identity,
-        incarnation: Incarnation(state.incarnation),
+        incarnation: Incarnation(state.launch.incarnation),
         boot: BootId(u64::from_le_bytes(first(random()))),
         nickname: config.nickname.to_string(),
         site: config.site.to_string(),
@@ -141,7 +141,7 @@ pub(super) fn node_config(
         gateway: config.gateway.then_some(config.ports.mesh),
         discovery: config.discovery,
         targets,
-        channels: BTreeSet::new(),
+        statements: Vec::new(),
         directory: Vec::new(),
     };
     let ipam = config.range.map(|range| ipam::AllocatorConfig {
@@ -153,7 +153,8 @@ pub(super) fn node_config(
             }
             Init::Observer => ipam::InitMode::Observer,
         },
-        peers_given: config.peers.len(),
+        remove_after: config.remove_after,
+        has_operator: config.operator.is_some(),
     });
     let carriers = carrier::Config {
         sleeve: config.sleeve.then_some(config.ports.mesh),
@@ -173,6 +174,8 @@ pub(super) fn node_config(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         described: config.describe(),
         seed: u64::from_le_bytes(first(random())),
+        left_out: Vec::new(),
+        leaves_out_policies: false,
         suites: dataplane::accepted_suites(),
         mesh_entropy: entropy(),
         sleeve_entropy: entropy(),

@@ -2,7 +2,6 @@
 
 use super::Event;
 use crate::{
-    alarms::Alarms,
     sleeve::{
         Arrival, Refusal, Report, Session, SessionCounters,
         keys::{KeyLimits, SessionKeys},
@@ -20,7 +19,7 @@ use std::{
     ops::Range,
     time::Instant,
 };
-use weft_gossip::PeerName;
+use weft_gossip::{Alarms, PeerName};
 
 /// The sessions of one router.
 pub(super) struct Sessions {

@@ -2,7 +2,7 @@
 
 use std::{
     future::pending,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use tracing_subscriber::fmt::{self, time::FormatTime};
@@ -11,12 +11,6 @@ use tracing_subscriber::fmt::{self, time::FormatTime};
 #[expect(clippy::disallowed_methods, reason = "the shell is where the clock is read")]
 pub fn now() -> Instant {
     Instant::now()
-}
-
-/// Returns the time of day, for people and for files.
-#[expect(clippy::disallowed_methods, reason = "the shell is where the clock is read")]
-pub fn time_of_day() -> SystemTime {
-    SystemTime::now()
 }
 
 /// Returns the time of day in UTC as text, as log lines have it.

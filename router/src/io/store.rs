@@ -7,11 +7,8 @@
 //! state.previous  the state before it
 //! state.new       a write that was not finished; never read
 //! directory       the records of the other peers, with the same header; peers send them again if it is lost
-//! names           the names of the containers, with the same header
-//! pods            what Kubernetes calls the pods, with the same header
-//! policies        network policies, with the same header
 //! state.damaged   a `state` that was found damaged, kept for inspection
-//! *.tried         counts the starts that have failed with a file (see `store/part.rs`)
+//! *.tried         counts the starts that have failed with a part (see `store/part.rs`)
 //! *.left-out      a file with which two starts have failed, kept for inspection
 //! ```
 //!
@@ -45,24 +42,9 @@ const CURRENT: &str = "state";
 const PREVIOUS: &str = "state.previous";
 const NEW: &str = "state.new";
 const DAMAGED: &str = "state.damaged";
-const POLICIES: &str = "policies";
 /// All files that may be in the directory, except the lock.
-const FILES: [&str; 14] = [
-    IDENTITY,
-    "identity.new",
-    CURRENT,
-    PREVIOUS,
-    NEW,
-    DAMAGED,
-    "directory",
-    "directory.new",
-    "names",
-    "names.new",
-    "pods",
-    "pods.new",
-    POLICIES,
-    "policies.new",
-];
+const FILES: [&str; 8] =
+    [IDENTITY, "identity.new", CURRENT, PREVIOUS, NEW, DAMAGED, "directory", "directory.new"];
 
 /// Why the state directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -78,14 +60,6 @@ pub enum StoreError {
     /// The identity key is damaged. Without it, this host is another peer.
     #[error("{} is damaged ({flaw}): restore it, or remove it to start as a new peer", path.display())]
     Identity {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        flaw: Flaw,
-    },
-    /// The network policies are damaged. Without them, containers could have connections that were forbidden.
-    #[error("{} is damaged ({flaw}): remove it to start without network policies, and apply them again", path.display())]
-    Policies {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
@@ -168,30 +142,19 @@ impl Store {
     /// Writes one of the parts that have only one generation.
     fn save_part(&self, part: Part, bytes: &[u8]) -> Result<(), StoreError> {
         let [path, new] = ["", ".new"].map(|ending| self.path(part, ending));
-        write(&new, &seal(bytes), part.is_synced())?;
+        let is_synced = part == Part::Identity; // Peers send their records again.
+        write(&new, &seal(bytes), is_synced)?;
         fs::rename(&new, &path).map_err(system("rename", &new))?;
-        if part.is_synced() { sync_directory(&self.dir) } else { Ok(()) }
+        if is_synced { sync_directory(&self.dir) } else { Ok(()) }
     }
 
     fn path(&self, part: Part, ending: &str) -> PathBuf {
         self.dir.join(format!("{}{ending}", part.name()))
     }
 
-    /// Returns the network policies; `None` if there are none.
-    ///
-    /// # Errors
-    ///
-    /// `Policies` when they are damaged, and `System`.
-    pub fn policies(&self) -> Result<Option<Vec<u8>>, StoreError> {
-        let path = self.dir.join(POLICIES);
-        let Some(file) = read(&path)? else { return Ok(None) };
-        let bytes = unseal(&file).map(<[u8]>::to_vec);
-        bytes.map(Some).map_err(|flaw| StoreError::Policies { path, flaw })
-    }
-
-    /// Returns the content of a file that may be lost; empty if it cannot be read.
-    pub fn expendable(&self, part: Part) -> Vec<u8> {
-        let file = read(&self.path(part, "")).ok().flatten();
+    /// Returns the records of the other peers; empty if they cannot be read.
+    pub fn directory(&self) -> Vec<u8> {
+        let file = read(&self.path(Part::Directory, "")).ok().flatten();
         file.and_then(|file| unseal(&file).map(<[u8]>::to_vec).ok()).unwrap_or_default()
     }
 

@@ -13,6 +13,9 @@ pub struct Span {
 }
 
 impl Span {
+    /// Every address.
+    pub const ALL: Self = Self { first: 0, last: u32::MAX };
+
     /// Creates the span `first..=last`; `None` if it would be empty.
     pub fn new(first: u32, last: u32) -> Option<Self> {
         (first <= last).then_some(Self { first, last })

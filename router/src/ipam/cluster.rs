@@ -31,84 +31,24 @@ impl Charter {
     }
 }
 
-/// The description of a ring in the header of every message.
+/// The cluster that a router belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Summary {
-    /// The cluster of the ring.
-    pub charter: Charter,
-    /// Whether any address of it was ever used.
-    pub used: bool,
-    /// A hash of the ring.
-    pub digest: u64,
-}
-
-/// What happens when two peers with different rings, or with none, meet.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Meeting {
-    /// Both have a version of the same ring, which are merged; or neither has a ring.
-    Same,
-    /// The other peer drops its ring and takes ours.
-    OursStays,
-    /// We drop our ring and take that of the other peer.
-    TheirsStays,
-    /// Both rings are in use, so neither can be dropped.
-    Split,
-}
-
-impl Meeting {
-    /// Compares our ring with that of another peer. The other peer comes to the opposite result.
-    pub fn of(ours: Option<Summary>, theirs: Option<Summary>) -> Self {
-        let (Some(ours), Some(theirs)) = (ours, theirs) else {
-            return match (ours, theirs) {
-                (Some(_), None) => Self::OursStays,
-                (None, Some(_)) => Self::TheirsStays,
-                (None, None) | (Some(_), Some(_)) => Self::Same,
-            };
-        };
-        match (ours.used, theirs.used) {
-            _ if ours.charter == theirs.charter => Self::Same,
-            (true, true) => Self::Split,
-            (true, false) => Self::OursStays,
-            (false, true) => Self::TheirsStays,
-            (false, false) if ours.charter < theirs.charter => Self::OursStays,
-            (false, false) => Self::TheirsStays,
-        }
-    }
-}
-
-/// A ring and the cluster that it belongs to.
-#[derive(Clone, Debug)]
 pub struct Cluster {
-    /// Identifies the cluster.
+    /// Identifies it.
     pub charter: Charter,
-    /// Whether any address of the ring was ever used, as far as this peer knows.
+    /// Whether any address of it was ever used, as far as the router knows.
     pub used: bool,
-    ring: Ring,
-    digest: u64,
 }
 
 impl Cluster {
-    /// Creates a cluster.
-    pub fn new(charter: Charter, used: bool, ring: Ring) -> Self {
-        let digest = ring.digest();
-        Self { charter, used, ring, digest }
+    /// Whether both are in use and different, so that neither can be dropped.
+    pub fn is_split_from(self, other: Self) -> bool {
+        self.used && other.used && self.charter != other.charter
     }
 
-    /// The ring.
-    pub fn ring(&self) -> &Ring {
-        &self.ring
-    }
-
-    /// Changes the ring and updates its hash.
-    pub fn change<R>(&mut self, change: impl FnOnce(&mut Ring) -> R) -> R {
-        let result = change(&mut self.ring);
-        self.digest = self.ring.digest();
-        result
-    }
-
-    /// The description for messages.
-    pub fn summary(&self) -> Summary {
-        Summary { charter: self.charter, used: self.used, digest: self.digest }
+    /// Whether the routers of this cluster drop it and join the other one.
+    pub fn gives_way_to(self, other: Self) -> bool {
+        !self.used && self.charter != other.charter && (other.used || other.charter < self.charter)
     }
 }
 
@@ -117,21 +57,21 @@ impl Cluster {
 /// `--init seed=` lists nicknames, because the names of the peers are not known yet. The range is divided among
 /// placeholders, and each peer takes over the share of its own. So it can give out addresses without having met the
 /// other peers.
-pub fn placeholder(nickname: &str) -> Option<PeerName> {
-    format!("{:016x}", digest(&["seat", nickname])).parse().ok()
+pub fn placeholder(nickname: &str) -> PeerName {
+    PeerName::from_u64(digest(&["seat", nickname]))
 }
 
-/// The cluster for a seed list. Every peer with the same list gets the same one.
-pub fn seeded(range: Span, nicknames: &[String]) -> Option<Cluster> {
+/// The division for a seed list. Every peer with the same list gets the same one.
+pub fn seeded(range: Span, nicknames: &[String]) -> Option<(Charter, Ring)> {
     let mut sorted: Vec<&str> = nicknames.iter().map(String::as_str).collect();
     sorted.sort_unstable();
     sorted.dedup();
-    let owners: Vec<PeerName> = sorted.iter().filter_map(|nickname| placeholder(nickname)).collect();
+    let owners: Vec<PeerName> = sorted.iter().map(|nickname| placeholder(nickname)).collect();
     let ring = Ring::divided(range, &owners)?;
     let text = range.to_string();
     let words: Vec<&str> = std::iter::once(text.as_str()).chain(sorted.iter().copied()).collect();
     let charter = Charter::new(owners.len(), *owners.iter().min()?, digest(&words));
-    Some(Cluster::new(charter, false, ring))
+    Some((charter, ring))
 }
 
 fn digest(words: &[&str]) -> u64 {

@@ -1,4 +1,4 @@
-//! Who owns which address: a map from every address of the range to its [`Holding`].
+//! Who owns which address: a map from addresses to their [`Holding`]. It has gaps as long as not all records have arrived.
 //!
 //! ```text
 //! 10.32.0.0 ......... 10.32.0.63  10.32.0.64 ........ 10.32.0.95  10.32.0.96 ...
@@ -14,7 +14,6 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
-use blake2::{Blake2s256, Digest};
 use rangemap::RangeInclusiveMap;
 use serde::{Deserialize, Serialize};
 use weft_gossip::PeerName;
@@ -71,32 +70,27 @@ pub struct Segment {
     pub holding: Holding,
 }
 
-/// Why segments were refused. The ring is then unchanged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum BadRing {
-    /// They overlap or are not sorted.
-    #[error("segments overlap or are out of order at {0}")]
-    Disordered(Span),
-    /// They contain addresses outside the range.
-    #[error("{0} lies outside the range")]
-    Outside(Span),
-    /// Their epoch is too high.
-    #[error("the epoch of {0} is too high")]
-    Epoch(Span),
-    /// They do not cover the whole range.
-    #[error("the segments do not cover the range")]
-    Incomplete,
-    /// Another peer owns some of the addresses.
-    #[error("{0} belongs to another peer")]
-    NotOwner(Span),
+impl Segment {
+    /// Whether it lies in the range and has a possible epoch.
+    pub fn is_valid(&self, range: Span) -> bool {
+        let Epoch { fence, grant } = self.holding.epoch;
+        self.span.first() <= self.span.last() && range.covers(self.span) && fence.max(grant) < EPOCH_LIMIT
+    }
 }
 
-/// The ownership of every address of a range.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// The owners of addresses.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ring {
-    range: Span,
-    /// Covers the range without gaps; neighbouring addresses with equal holdings form one entry.
+    /// Neighbouring addresses with equal holdings form one entry.
     holdings: RangeInclusiveMap<u32, Holding>,
+}
+
+impl From<&[Segment]> for Ring {
+    fn from(segments: &[Segment]) -> Self {
+        let mut ring = Self::default();
+        ring.merge(segments);
+        ring
+    }
 }
 
 impl Ring {
@@ -108,7 +102,7 @@ impl Ring {
         let count = u64::try_from(peers.len()).ok().filter(|count| *count > 0)?;
         let unit = 1_u64 << (range.size() / (count * 8)).max(1).ilog2();
         let units = range.size() / unit;
-        let mut ring = Self { range, holdings: RangeInclusiveMap::new() };
+        let mut ring = Self::default();
         for (index, owner) in (0_u64..).zip(peers) {
             // Each share overwrites the rest of the range, which the next one shortens again.
             let first = u32::try_from(u64::from(range.first()) + units * index / count * unit).ok()?;
@@ -118,23 +112,9 @@ impl Ring {
         Some(ring)
     }
 
-    /// Rebuilds a ring from all of its segments.
-    ///
-    /// # Errors
-    /// The segments are malformed or do not cover the range.
-    pub fn from_segments(range: Span, segments: &[Segment]) -> Result<Self, BadRing> {
-        check(range, segments)?;
-        let covered: u64 = segments.iter().map(|segment| segment.span.size()).sum();
-        if covered != range.size() {
-            return Err(BadRing::Incomplete);
-        }
-        let holdings = segments.iter().map(|segment| (segment.span.into(), segment.holding)).collect();
-        Ok(Self { range, holdings })
-    }
-
     /// All segments in order.
     pub fn segments(&self) -> Vec<Segment> {
-        self.segments_in(self.range)
+        self.segments_in(Span::ALL)
     }
 
     /// The segments inside a span, cut to it.
@@ -147,15 +127,19 @@ impl Ring {
         overlapping.filter_map(cut).collect()
     }
 
-    /// The owner of an address; `None` outside the range.
+    /// The owner of an address; `None` if it is not known.
     pub fn owner_of(&self, address: u32) -> Option<PeerName> {
         self.holdings.get(&address).map(|holding| holding.owner)
     }
 
-    /// The addresses that a peer owns inside a span.
-    pub fn owned_in(&self, owner: PeerName, span: Span) -> Vec<Span> {
-        let segments = self.segments_in(span).into_iter();
-        segments.filter(|segment| segment.holding.owner == owner).map(|segment| segment.span).collect()
+    /// The addresses that a peer owns.
+    pub fn owned(&self, owner: PeerName) -> Vec<Span> {
+        self.segments_of(owner).iter().map(|segment| segment.span).collect()
+    }
+
+    /// The segments that a peer owns.
+    pub fn segments_of(&self, owner: PeerName) -> Vec<Segment> {
+        self.segments().into_iter().filter(|segment| segment.holding.owner == owner).collect()
     }
 
     /// The number of addresses that each owner has inside a span.
@@ -167,92 +151,50 @@ impl Ring {
         owners
     }
 
-    /// Merges segments and returns those that were newer than this ring.
-    ///
-    /// # Errors
-    /// The segments are malformed.
-    pub fn merge(&mut self, segments: &[Segment]) -> Result<Vec<Segment>, BadRing> {
-        let newer = self.newer_in(segments)?;
-        self.apply(&newer);
-        Ok(newer)
-    }
-
-    /// The parts of segments that are newer than this ring.
-    ///
-    /// # Errors
-    /// The segments are malformed.
-    pub fn newer_in(&self, segments: &[Segment]) -> Result<Vec<Segment>, BadRing> {
-        check(self.range, segments)?;
-        let mut newer = Vec::new();
-        for theirs in segments {
-            for ours in self.segments_in(theirs.span) {
-                if theirs.holding.beats(&ours.holding) {
-                    newer.push(Segment { span: ours.span, holding: theirs.holding });
-                }
-            }
+    /// Takes those parts of segments that are newer than this ring.
+    pub fn merge(&mut self, segments: &[Segment]) {
+        for segment in segments {
+            self.newer_in(segment).into_iter().for_each(|newer| self.assign(newer));
         }
-        Ok(newer)
     }
 
-    /// Replaces the holdings of addresses by newer ones.
-    pub fn apply(&mut self, newer: &[Segment]) {
-        newer.iter().for_each(|segment| self.assign(*segment));
+    /// The parts of a segment that are newer than this ring. Each of them has one owner in this ring, or none.
+    pub fn newer_in(&self, theirs: &Segment) -> Vec<Segment> {
+        let whole = RangeInclusive::from(theirs.span);
+        let unknown = self.holdings.gaps(&whole).filter_map(|gap| Span::new(*gap.start(), *gap.end()));
+        let older =
+            self.segments_in(theirs.span).into_iter().filter(|ours| theirs.holding.beats(&ours.holding));
+        unknown
+            .chain(older.map(|ours| ours.span))
+            .map(|span| Segment { span, holding: theirs.holding })
+            .collect()
     }
 
-    /// The segments of this ring that are newer than the given ones.
-    pub fn newer_than(&self, segments: &[Segment]) -> Vec<Segment> {
-        let mut newer = Vec::new();
-        for theirs in segments {
-            newer.extend(
-                self.segments_in(theirs.span).into_iter().filter(|ours| ours.holding.beats(&theirs.holding)),
-            );
-        }
-        newer
-    }
-
-    /// Gives a span from one peer to another. Returns the changed segments.
-    ///
-    /// # Errors
-    /// `from` does not own the whole span.
-    pub fn grant(&mut self, span: Span, from: PeerName, to: PeerName) -> Result<Vec<Segment>, BadRing> {
-        let segments = self.segments_in(span);
-        let covered: u64 = segments.iter().map(|segment| segment.span.size()).sum();
-        if covered != span.size() || segments.iter().any(|segment| segment.holding.owner != from) {
-            return Err(BadRing::NotOwner(span));
-        }
-        Ok(self.reassign(segments, to, Epoch::granted))
+    /// Gives what one peer owns of a span to another one. Returns the changed segments.
+    pub fn grant(&mut self, span: Span, from: PeerName, to: PeerName) -> Vec<Segment> {
+        let owned = self.segments_in(span).into_iter().filter(|segment| segment.holding.owner == from);
+        self.reassign(owned.collect(), to, Epoch::granted)
     }
 
     /// Gives everything that a removed peer owns to another one. Returns the changed segments.
     pub fn take_over(&mut self, from: PeerName, to: PeerName) -> Vec<Segment> {
-        let segments = self.segments().into_iter();
-        let lost = segments.filter(|segment| segment.holding.owner == from).collect();
-        self.reassign(lost, to, Epoch::fenced)
+        self.reassign(self.segments_of(from), to, Epoch::fenced)
     }
 
-    /// Joins neighbouring segments of an owner by raising them to the highest of their epochs. Returns the new segments.
+    /// Joins neighbouring segments of an owner by raising them to the highest of their epochs.
     ///
     /// Only the owner may do this. Segments with different fences are not joined, because a higher fence would undo a
     /// removal.
-    pub fn compact(&mut self, owner: PeerName) -> Vec<Segment> {
-        let mut changed = Vec::new();
-        let mut run: Vec<Segment> = Vec::new();
-        for segment in self.segments() {
-            let joins =
-                run.last().is_some_and(|last| last.holding.epoch.fence == segment.holding.epoch.fence);
-            if segment.holding.owner != owner || !joins {
-                changed.extend(raised(&run));
-                run.clear();
-            }
-            if segment.holding.owner == owner {
-                run.push(segment);
-            }
+    pub fn compact(&mut self, owner: PeerName) {
+        let are_joined = |one: &Segment, next: &Segment| {
+            one.span.last() + 1 == next.span.first() && one.holding.epoch.fence == next.holding.epoch.fence
+        };
+        for run in self.segments_of(owner).chunk_by(are_joined) {
+            let epoch = run.iter().map(|segment| segment.holding.epoch).max().unwrap_or(Epoch::FIRST);
+            run.iter().for_each(|segment| {
+                self.assign(Segment { span: segment.span, holding: Holding { owner, epoch } })
+            });
         }
-        changed.extend(raised(&run));
-        for segment in &changed {
-            self.assign(*segment);
-        }
-        changed
     }
 
     fn reassign(&mut self, segments: Vec<Segment>, to: PeerName, raise: fn(Epoch) -> Epoch) -> Vec<Segment> {
@@ -267,43 +209,4 @@ impl Ring {
     fn assign(&mut self, Segment { span, holding }: Segment) {
         self.holdings.insert(span.into(), holding);
     }
-
-    /// A hash of the content.
-    pub fn digest(&self) -> u64 {
-        let mut hash = Blake2s256::new();
-        let mut names: BTreeMap<PeerName, String> = BTreeMap::new();
-        for (range, Holding { owner, epoch }) in self.holdings.iter() {
-            hash.update(range.start().to_be_bytes());
-            hash.update(names.entry(*owner).or_insert_with(|| owner.to_string()));
-            hash.update(epoch.fence.to_be_bytes());
-            hash.update(epoch.grant.to_be_bytes());
-        }
-        hash.finalize().iter().take(8).fold(0, |value, byte| value << 8 | u64::from(*byte))
-    }
-}
-
-/// Joins neighbouring segments of one owner; `None` if there is only one.
-fn raised(run: &[Segment]) -> Option<Segment> {
-    let (first, last) = (run.first()?, run.last()?);
-    let epoch = run.iter().map(|segment| segment.holding.epoch).max()?;
-    let span = Span::new(first.span.first(), last.span.last())?;
-    (run.len() > 1).then_some(Segment { span, holding: Holding { owner: first.holding.owner, epoch } })
-}
-
-/// Checks that segments are sorted, disjoint and inside the range, and that their epochs are possible.
-fn check(range: Span, segments: &[Segment]) -> Result<(), BadRing> {
-    let mut last: Option<u32> = None;
-    for Segment { span, holding } in segments {
-        if span.first() > span.last() || last.is_some_and(|last| span.first() <= last) {
-            return Err(BadRing::Disordered(*span));
-        }
-        if !range.covers(*span) {
-            return Err(BadRing::Outside(*span));
-        }
-        if holding.epoch.fence >= EPOCH_LIMIT || holding.epoch.grant >= EPOCH_LIMIT {
-            return Err(BadRing::Epoch(*span));
-        }
-        last = Some(span.last());
-    }
-    Ok(())
 }

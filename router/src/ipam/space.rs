@@ -7,7 +7,7 @@ use rangemap::RangeInclusiveSet;
 use super::address::Span;
 
 /// The idle addresses of this peer.
-#[derive(Clone, Default, Debug)]
+#[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub struct Space {
     idle: RangeInclusiveSet<u32>,
 }

@@ -1,182 +1,223 @@
-//! Asks the allocator for addresses, remembers what each answer is for, and tells it who else is there to share them.
+//! Connects the allocator with the mesh: gives it the records of the other routers, and publishes its facts.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
+use weft_api::ApiError;
 use weft_gossip::{Cluster, Mesh, PeerName};
 
-use super::CallId;
-use super::attachments::LinkKey;
+use super::config::Settings;
 use super::network::Network;
-use crate::ipam::{Allocator, Command, Output, PeerKnowledge, RequestId};
-
-/// How long the allocator may take for what it answers at once.
-const IMMEDIATE_TIMEOUT: Duration = Duration::from_secs(10);
+use super::waiting::Failure;
+use crate::facts::RemoveAfter;
+use crate::ipam::{Allocator, IpamError, Member, Published};
 
 /// The allocator is told about changes in the mesh after this time for each peer. When a thousand peers start
-/// together, it would otherwise process a thousand long lists.
+/// together, it would otherwise look at all of them a thousand times.
 const DELAY_PER_PEER: Duration = Duration::from_micros(100);
 
-/// Why the allocator was asked for something. It decides what happens with the answer.
-#[derive(Debug)]
-pub(super) enum Purpose {
-    /// A call needs the answer itself.
-    Call(CallId, ReplyKind),
-    /// An attachment needs its next address.
-    Attach(CallId),
-    /// `weft expose` needs an address for the host; this one, if it was given.
-    Expose(CallId, Option<Ipv4Net>),
-    /// A pod needs a gateway, so the host needs an address.
-    Gateway(CallId),
-    /// The CNI plugin needs an address without an interface, under this id.
-    Lease(CallId, String),
-    /// A running container needs its address again after a restart.
-    Reclaim(LinkKey, Ipv4Addr),
-    /// Nobody waits for the answer.
-    Nothing,
-}
+/// A removed peer may turn out to own more addresses than were known. Its remover takes them after this time, in which the news of
+/// its return would have arrived.
+const LATE_TAKE_OVER: Duration = Duration::from_secs(5);
 
-/// What kind of reply a call expects from the allocator's answer.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum ReplyKind {
-    /// Addresses with the prefix length of the range.
-    Addresses,
-    /// Only that it is done.
-    Done,
-    /// That this peer was removed.
-    Removal(PeerName),
-    /// None yet: the addresses are handed over, and kernel objects and state are removed next. With `force` also if
-    /// no peer has taken the addresses.
-    Leaving { force: bool },
-}
-
-impl Purpose {
-    fn is_for(&self, call: CallId) -> bool {
-        match self {
-            Self::Call(one, _)
-            | Self::Attach(one)
-            | Self::Expose(one, _)
-            | Self::Gateway(one)
-            | Self::Lease(one, _) => *one == call,
-            Self::Reclaim(..) | Self::Nothing => false,
+impl From<IpamError> for Failure {
+    fn from(error: IpamError) -> Self {
+        match error {
+            IpamError::Undivided(reason) => Self::Undivided(reason),
+            IpamError::Waiting(_) => Self::NotYet(error.to_string()),
+            IpamError::Exhausted(_) => Self::Exhausted(error.to_string()),
+            IpamError::InUseHere(..) | IpamError::Refused(_) => ApiError::failed(error.to_string()).into(),
         }
     }
 }
 
-/// The allocator, and the requests that it has not answered yet.
+/// The allocator, and what it has not heard or said yet.
 pub(super) struct Addresses {
-    /// `None` with `--range none`. Then requests are not answered.
+    /// `None` with `--range none`.
     pub(super) allocator: Option<Allocator>,
-    requests: BTreeMap<RequestId, Purpose>,
-    last: u64,
-    /// When the allocator is told about changes in the mesh.
-    peers_due: Option<Instant>,
+    /// The peers that have changed, and when the allocator is told.
+    changed_peers: BTreeSet<PeerName>,
+    update_at: Option<Instant>,
+    caught_up: bool,
+    take_over_at: Option<Instant>,
+    published: Published,
+    /// Whether the allocator may have other facts than those.
+    has_news: bool,
+    /// Its facts at the beginning of the write in progress.
+    being_saved: Option<Published>,
 }
 
 impl Addresses {
-    pub(super) fn new(allocator: Option<Allocator>) -> Self {
-        Self { allocator, requests: BTreeMap::new(), last: 0, peers_due: None }
+    /// Publishes the facts of the saved state, so that the first record of this run has them.
+    pub(super) fn new(allocator: Option<Allocator>, network: &mut Network, now: Instant) -> Self {
+        let mut addresses = Self {
+            allocator,
+            changed_peers: network.mesh.records().map(|record| record.name).collect(),
+            update_at: None,
+            caught_up: false,
+            take_over_at: None,
+            published: Published::default(),
+            has_news: true,
+            being_saved: None,
+        };
+        addresses.update_members(network, now);
+        addresses.publish_saved(&mut network.mesh, now);
+        addresses
     }
 
-    /// Sends a request.
-    pub(super) fn request(&mut self, purpose: Purpose, command: Command, deadline: Instant, now: Instant) {
-        let Some(allocator) = &mut self.allocator else { return };
-        self.last += 1;
-        let request = RequestId(self.last);
-        self.requests.insert(request, purpose);
-        allocator.handle_command(request, command, deadline, now);
+    /// Returns the allocator, for a call that needs one.
+    pub(super) fn allocator(&mut self) -> Result<&mut Allocator, ApiError> {
+        self.allocator.as_mut().ok_or_else(|| ApiError::failed("address allocation is off (--range none)"))
     }
 
-    /// Sends a request whose answer nobody needs.
-    pub(super) fn tell(&mut self, command: Command, now: Instant) {
-        self.request(Purpose::Nothing, command, now + IMMEDIATE_TIMEOUT, now);
-    }
-
-    /// Returns what an answer is for; `None` if the request was cancelled.
-    pub(super) fn answered(&mut self, request: RequestId) -> Option<Purpose> {
-        self.requests.remove(&request)
-    }
-
-    /// Cancels what was requested for a call.
-    pub(super) fn cancel(&mut self, call: CallId, now: Instant) {
-        let cancelled = self.requests.extract_if(.., |_, purpose| purpose.is_for(call));
-        for (request, _) in cancelled.collect::<Vec<_>>() {
-            self.tell(Command::Cancel { request }, now);
+    /// Gives an id the addresses that are `wanted`, or without any a free one from a subnet.
+    pub(super) fn assign(
+        &mut self,
+        id: &str,
+        wanted: &[Ipv4Net],
+        within: Option<Ipv4Net>,
+        settings: &Settings,
+        now: Instant,
+    ) -> Result<Vec<Ipv4Net>, Failure> {
+        match &mut self.allocator {
+            Some(allocator) if wanted.is_empty() => {
+                return Ok(settings.with_length(&[allocator.allocate(id, within, now)?]));
+            }
+            Some(allocator) => {
+                allocator.claim(id, &wanted.iter().map(Ipv4Net::addr).collect::<Vec<_>>(), now)?
+            }
+            None if wanted.is_empty() => {
+                let text = "no address to give out: address allocation is off (--range none); give one";
+                return Err(ApiError::failed(text).into());
+            }
+            None => {}
         }
+        Ok(wanted.to_vec())
     }
 
-    /// Whether the host was promised an address for pods.
-    pub(super) fn awaits_gateway(&self) -> bool {
-        self.requests.values().any(|purpose| matches!(purpose, Purpose::Gateway(_)))
+    /// Notes that a running container uses an address.
+    pub(super) fn adopt(&mut self, id: &str, address: Ipv4Addr, now: Instant) {
+        self.allocator.iter_mut().for_each(|allocator| allocator.adopt(id, address, now));
     }
 
-    /// Returns the peers that own addresses.
+    /// Releases one or all addresses of an id.
+    pub(super) fn release(&mut self, id: &str, address: Option<Ipv4Addr>, now: Instant) {
+        self.allocator.iter_mut().for_each(|allocator| allocator.release(id, address, now));
+    }
+
+    /// Takes over the addresses of a peer that was removed.
+    pub(super) fn take_over(&mut self, peer: PeerName, now: Instant) {
+        self.allocator.iter_mut().for_each(|allocator| _ = allocator.take_over(peer, now));
+    }
+
+    /// Returns the routers that own addresses.
     pub(super) fn owners(&self) -> impl Iterator<Item = PeerName> + '_ {
-        self.allocator.iter().flat_map(|allocator| allocator.status().owners).map(|(peer, _)| peer)
+        self.allocator.iter().flat_map(|allocator| allocator.owners().into_keys())
     }
 
-    /// Returns the cluster of this router, if that has given out addresses.
-    pub(super) fn cluster_in_use(&self, nickname: &str) -> Option<Cluster> {
-        let allocator = self.allocator.as_ref()?;
-        let (range, charter) = (allocator.status().range, allocator.cluster_in_use()?);
-        let range = u64::from(u32::from(range.network())) << 8 | u64::from(range.prefix_len());
-        Some(Cluster { range, id: charter.id, host: nickname.to_owned() })
+    /// Notes that these peers or the targets have changed. The allocator is told about all changes together.
+    pub(super) fn peers_changed(
+        &mut self,
+        peers: &BTreeSet<PeerName>,
+        caught_up: bool,
+        mesh: &Mesh,
+        now: Instant,
+    ) {
+        self.changed_peers.extend(peers);
+        self.caught_up |= caught_up;
+        let count = || u32::try_from(mesh.records().count()).unwrap_or(u32::MAX);
+        self.update_at.get_or_insert_with(|| now + DELAY_PER_PEER.saturating_mul(count()));
     }
 
-    /// Where there is an operator, tells the allocator who has left or was expelled.
-    pub(super) fn follow_operator(&mut self, mesh: &Mesh) {
-        if let Some(allocator) = self.allocator.as_mut().filter(|_| mesh.has_operator()) {
-            allocator.set_departed(mesh.departed());
+    fn update_members(&mut self, network: &Network, now: Instant) {
+        let changed = std::mem::take(&mut self.changed_peers);
+        let Some(allocator) = &mut self.allocator else { return };
+        for peer in changed {
+            allocator.set_member(peer, member(&network.mesh, peer, now), now);
+        }
+        if allocator.cluster().is_none_or(|cluster| !cluster.used) {
+            allocator.set_expectations(network.expected_targets().len(), network.awaited_targets(), now);
+        }
+        if std::mem::take(&mut self.caught_up) {
+            allocator.caught_up(now);
         }
     }
 
-    /// Notes that the peers or their records have changed. The allocator is told about all changes together, after a
-    /// delay that grows with the mesh.
-    pub(super) fn peers_changed(&mut self, network: &Network, now: Instant) {
-        if self.peers_due.is_none() {
-            let peers = u32::try_from(network.mesh.peers().count()).unwrap_or(u32::MAX);
-            self.peers_due = Some(now + DELAY_PER_PEER.saturating_mul(peers));
+    /// Lets the allocator take its next steps, and tells the network what follows from them. Returns whether there were any.
+    pub(super) fn advance(&mut self, network: &mut Network, now: Instant) -> bool {
+        if self.update_at.take_if(|at| *at <= now).is_some() {
+            self.update_members(network, now);
         }
-    }
-
-    /// Tells the allocator about the peers if they have changed; returns false if there was nothing to do.
-    pub(super) fn update_peers(&mut self, network: &mut Network, now: Instant) -> bool {
-        if self.peers_due.take_if(|due| *due <= now).is_none() {
+        if self.take_over_at.take_if(|at| *at <= now).is_some() {
+            for peer in self.removed_owners(&network.mesh) {
+                self.take_over(peer, now);
+            }
+        }
+        let Some(allocator) = self.allocator.as_mut() else { return false };
+        if !allocator.advance(now) {
             return false;
         }
-        self.follow_operator(&network.mesh);
-        if let Some(allocator) = &mut self.allocator {
-            network.publish_awaited(now);
-            allocator.set_expectations(network.not_expected(), network.who_waits());
-            allocator.set_incarnation(network.mesh.incarnation().0);
-            let knowledge = network.mesh.peers().map(|peer| {
-                let knowledge = PeerKnowledge {
-                    nickname: peer.record.nickname.clone(),
-                    reachable: peer.reachable,
-                    incarnation: peer.record.incarnation.0,
-                };
-                (peer.record.name, knowledge)
-            });
-            allocator.handle_peers(knowledge.collect(), now);
+        self.has_news = true;
+        network.set_other_cluster(allocator.split_peers(), now);
+        let in_use = allocator.cluster().filter(|cluster| cluster.used);
+        let (range, host) = (self.published.standing.range, network.mesh.own_record().nickname.clone());
+        let range = u64::from(u32::from(range.network())) << 8 | u64::from(range.prefix_len());
+        network.mesh.set_cluster(in_use.map(|cluster| Cluster { range, id: cluster.charter.id, host }));
+        if !self.removed_owners(&network.mesh).is_empty() {
+            self.take_over_at.get_or_insert(now + LATE_TAKE_OVER);
         }
         true
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Instant) {
-        if let Some(allocator) = &mut self.allocator
-            && allocator.poll_timeout().is_some_and(|due| due <= now)
-        {
-            allocator.handle_timeout(now);
+    /// The owners of addresses that this router has removed.
+    fn removed_owners(&self, mesh: &Mesh) -> Vec<PeerName> {
+        self.owners()
+            .filter(|owner| *owner != mesh.name() && mesh.remover(*owner) == Some(mesh.name()))
+            .collect()
+    }
+
+    /// Notes that the state is being written now.
+    pub(super) fn begin_saving(&mut self) {
+        self.being_saved = self.allocator.as_ref().filter(|_| self.has_news).map(Allocator::published);
+    }
+
+    /// Publishes the facts that this write has saved.
+    pub(super) fn end_saving(&mut self, mesh: &mut Mesh, now: Instant) {
+        if let Some(facts) = self.being_saved.take() {
+            self.publish(facts, mesh, now);
+        }
+    }
+
+    /// Publishes the present facts. The whole state must be on disk.
+    pub(super) fn publish_saved(&mut self, mesh: &mut Mesh, now: Instant) {
+        if let Some(allocator) = self.allocator.as_ref().filter(|_| std::mem::take(&mut self.has_news)) {
+            self.publish(allocator.published(), mesh, now);
+        }
+    }
+
+    fn publish(&mut self, facts: Published, mesh: &mut Mesh, now: Instant) {
+        if !facts.is_like(&self.published) {
+            self.published = facts.clone();
+            facts.write(mesh, now);
         }
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.allocator.as_ref().and_then(Allocator::poll_timeout).into_iter().chain(self.peers_due).min()
+        [self.allocator.as_ref().map(Allocator::poll_timeout), self.update_at, self.take_over_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
+}
 
-    pub(super) fn poll_output(&mut self) -> Option<Output> {
-        self.allocator.as_mut().and_then(Allocator::poll_output)
-    }
+fn member(mesh: &Mesh, peer: PeerName, now: Instant) -> Option<Member> {
+    let record = mesh.record(peer)?;
+    Some(Member {
+        nickname: record.nickname.clone(),
+        reachable_since: mesh.reaches(peer).then_some(now),
+        is_removable: record.facts.get::<RemoveAfter>(&()).is_some(),
+        said: Published::read(&record.facts)?,
+    })
 }

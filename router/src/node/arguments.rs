@@ -1,7 +1,6 @@
 //! Reads the words in calls of the local API, and says what is wrong with those that cannot be used.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::{ApiError, CniRoute};
@@ -70,9 +69,4 @@ pub(super) fn route(route: &CniRoute) -> Result<(Ipv4Net, Option<Ipv4Addr>), Api
     let dst = route.dst.parse::<Ipv4Net>();
     let dst = dst.map_err(|_| ApiError::usage(format!("route {} is not an IPv4 network", route.dst)))?;
     Ok((dst.trunc(), route.gw.as_deref().map(gateway).transpose()?))
-}
-
-/// Reads a time in milliseconds, of at most an hour.
-pub(super) fn millis(timeout: u64) -> Duration {
-    Duration::from_millis(timeout.min(3_600_000))
 }

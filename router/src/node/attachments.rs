@@ -1,22 +1,23 @@
-//! The journal of attachments, which is a part of the state on disk.
+//! One interface of a container, as it is kept on disk.
 //!
 //! ```text
-//!  attach ──► Begun ──(kernel: done)──► Wired ──(detached, or namespace gone)──► removed, addresses released
+//!  attach ──► begun ──(kernel: done)──► connected ──(detached, or namespace gone)──► removed, addresses released
 //!               └────(kernel: failed, or found half made at start)──► removed, addresses released
 //! ```
-//! An entry is on disk before the kernel is changed. So after a crash, the next start can complete or undo every
-//! link.
+//! So after a crash, the next start can complete or undo every link.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
-use weft_api::CniName;
+use weft_api::{CniName, PodName};
+use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{MacAddr, PortId};
 
+use super::names::Names;
+
 /// Identifies a container link.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LinkKey {
     /// The id given by the client; by default it is derived from the namespace.
     pub id: String,
@@ -51,39 +52,8 @@ impl From<CniName> for LinkKey {
     }
 }
 
-/// The progress of an attachment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stage {
-    /// The addresses are ours, but the link may be incomplete.
-    Begun,
-    /// The container is connected.
-    Wired,
-}
-
-/// How a container is connected. On disk this is one byte, a bit for each; earlier versions knew only the first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "u8", into = "u8")]
-pub struct Wiring {
-    /// Whether it gets a default route.
-    pub default_route: bool,
-    /// Whether it may send from its own addresses only.
-    pub locked: bool,
-}
-
-impl From<u8> for Wiring {
-    fn from(bits: u8) -> Self {
-        Self { default_route: bits & 1 != 0, locked: bits & 2 != 0 }
-    }
-}
-
-impl From<Wiring> for u8 {
-    fn from(wiring: Wiring) -> Self {
-        Self::from(wiring.default_route) | Self::from(wiring.locked) << 1
-    }
-}
-
 /// One interface of a container.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     /// Its id and interface name.
     pub key: LinkKey,
@@ -93,94 +63,48 @@ pub struct Attachment {
     pub mac: MacAddr,
     /// The addresses with their prefix lengths, in the order given.
     pub addresses: Vec<Ipv4Net>,
-    /// How it is connected.
-    pub wiring: Wiring,
-    /// The progress of the attachment.
-    pub stage: Stage,
+    /// Its full names.
+    pub names: Names,
+    /// Whether it gets a default route.
+    pub default_route: bool,
+    /// Whether it may send from its own addresses only.
+    pub locked: bool,
+    /// Whether its link is known to be complete.
+    pub is_connected: bool,
     /// The addresses that belong to another peer now. If there are any, the port is down.
     pub conflicts: Vec<Ipv4Addr>,
+    /// What only a container of a CNI runtime has.
+    pub pod: Option<Pod>,
+}
+
+/// The options of a pod that are kept over a restart.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pod {
+    /// The name of its CNI network.
+    pub network: String,
+    /// What Kubernetes calls it.
+    pub name: Option<PodName>,
+    /// Its MTU, if it differs from that of the router.
+    pub mtu: Option<u32>,
+    /// Whether the bridge may send a frame back to the port that it came from.
+    pub hairpin: bool,
+    /// The ports that it publishes on the host.
+    pub ports: Vec<PublishedPort>,
 }
 
 impl Attachment {
     /// Whether it is locked to one IPv4 address and to the MAC address that follows from it.
     pub(super) fn has_plain_lock(&self) -> bool {
-        self.wiring.locked
-            && matches!(self.addresses[..], [only] if self.mac == MacAddr::from_ip(only.addr()))
-    }
-}
-
-/// The addresses of the host itself on the bridge (`weft expose`).
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exposure {
-    /// The addresses with their prefix lengths.
-    pub addresses: Vec<Ipv4Net>,
-}
-
-/// All attachments of this router.
-#[derive(Clone, Debug, Default)]
-pub struct Attachments(BTreeMap<LinkKey, Attachment>);
-
-impl Attachments {
-    /// Takes the journal from the state on disk.
-    #[must_use]
-    pub fn new(journal: Vec<Attachment>) -> Self {
-        Self(journal.into_iter().map(|attachment| (attachment.key.clone(), attachment)).collect())
+        self.locked && matches!(self.addresses[..], [only] if self.mac == MacAddr::from_ip(only.addr()))
     }
 
-    /// Returns all attachments, sorted by id and interface.
-    pub fn iter(&self) -> impl Iterator<Item = &Attachment> {
-        self.0.values()
+    /// What Kubernetes calls it; `None` if that is unknown, or if it is no pod.
+    pub(super) fn pod_name(&self) -> Option<&PodName> {
+        self.pod.as_ref()?.name.as_ref()
     }
 
-    /// Returns one attachment.
-    #[must_use]
-    pub fn get(&self, key: &LinkKey) -> Option<&Attachment> {
-        self.0.get(key)
-    }
-
-    /// Returns one attachment, to be changed.
-    pub fn get_mut(&mut self, key: &LinkKey) -> Option<&mut Attachment> {
-        self.0.get_mut(key)
-    }
-
-    /// Adds or replaces an attachment.
-    pub fn insert(&mut self, attachment: Attachment) {
-        self.0.insert(attachment.key.clone(), attachment);
-    }
-
-    /// Removes an attachment and returns it.
-    pub fn remove(&mut self, key: &LinkKey) -> Option<Attachment> {
-        self.0.remove(key)
-    }
-
-    /// Returns all interfaces of an id; without an id, those of the namespace with this name.
-    #[must_use]
-    pub fn of(&self, id: Option<&str>, netns: &str) -> Vec<LinkKey> {
-        let matches = |a: &&Attachment| id.map_or(a.netns == netns, |id| a.key.id == id);
-        self.0.values().filter(matches).map(|a| a.key.clone()).collect()
-    }
-
-    /// Returns the attachments that use this address.
-    #[must_use]
-    pub fn using(&self, address: Ipv4Addr) -> Vec<LinkKey> {
-        let uses = |a: &&Attachment| a.addresses.iter().any(|net| net.addr() == address);
-        self.0.values().filter(uses).map(|a| a.key.clone()).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use weft_gossip::codec;
-
-    use super::*;
-
-    #[test]
-    fn the_state_of_earlier_versions_is_read_and_what_they_attached_stays_unlocked() {
-        for default_route in [false, true] {
-            let read = codec::decode::<Wiring, 16>(&codec::encode(&default_route)).unwrap();
-            assert_eq!(read, Wiring { default_route, locked: false });
-            let wiring = Wiring { default_route, locked: true };
-            assert_eq!(codec::decode::<Wiring, 16>(&codec::encode(&wiring)).unwrap(), wiring);
-        }
+    /// The ports that it publishes on the host.
+    pub(super) fn ports(&self) -> &[PublishedPort] {
+        self.pod.as_ref().map_or(&[], |pod| &pod.ports)
     }
 }

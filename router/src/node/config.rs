@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::path::PathBuf;
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::Response;
@@ -34,6 +35,10 @@ pub struct NodeConfig {
     pub described: BTreeMap<String, String>,
     /// The seed for the random choices of the allocator, and the first version of what network policies say.
     pub seed: u64,
+    /// The saved files that this run does not use, because two starts failed with them.
+    pub left_out: Vec<PathBuf>,
+    /// Whether the same is true of the network policies in the state.
+    pub leaves_out_policies: bool,
     /// The cipher suites that sleeve accepts.
     pub suites: Suites,
     /// The source of random bytes for the sessions of the mesh.

@@ -3,18 +3,18 @@
 //! The names of the counters are the names of the struct fields, so a new field appears without further code.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Instant;
 
 use serde_json::Value;
 use weft_api::Counter;
 
+use super::CallId;
 use crate::dataplane;
 
-/// What the control half counts itself.
-#[derive(Debug, serde::Serialize)]
-pub(super) struct Counted {
-    /// Messages from peers that could not be decoded.
-    pub(super) undecodable: u64,
+/// What the control half notes only for people. The fields that are serialised are counters.
+#[derive(Debug, Default, serde::Serialize)]
+pub(super) struct Observed {
     /// Sleeve handshakes that were refused.
     pub(super) handshakes_refused: u64,
     /// Changes of the kernel that failed, by what was to be changed.
@@ -22,22 +22,44 @@ pub(super) struct Counted {
     /// When a peer was heard last.
     #[serde(skip)]
     pub(super) last_contact: Option<Instant>,
+    /// The last counters of the data half, and the calls that wait for new ones.
+    #[serde(skip)]
+    pub(super) data: dataplane::Counters,
+    #[serde(skip)]
+    pub(super) counting: Vec<(CallId, Document)>,
+    /// How often this router has started.
+    #[serde(skip)]
+    pub(super) incarnation: u64,
+    /// Whether the name server answers, or why not; `None` until it has tried, and with `--no-dns`.
+    #[serde(skip)]
+    pub(super) name_server: Option<Result<(), String>>,
+    /// The saved files that this run does not use, because two starts failed with them.
+    #[serde(skip)]
+    pub(super) left_out: Vec<PathBuf>,
+    /// Whether the log already says "ready". It says so only once.
+    #[serde(skip)]
+    pub(super) logged_ready: bool,
 }
 
-impl Default for Counted {
-    fn default() -> Self {
+/// Which document a call gets when the counters of the data half have arrived.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Document {
+    Report,
+    Metrics,
+}
+
+impl Observed {
+    pub(super) fn new(incarnation: u64, left_out: Vec<PathBuf>) -> Self {
         // A counter that is there from the start shows its first failure as a change.
         let changes = ["attach", "bridge", "detach", "direct", "fastpath", "firewall", "policies"];
         Self {
-            undecodable: 0,
-            handshakes_refused: 0,
             kernel_failures: changes.map(|change| (change, 0)).into(),
-            last_contact: None,
+            incarnation,
+            left_out,
+            ..Self::default()
         }
     }
-}
 
-impl Counted {
     /// Counts a change of the kernel that has failed.
     pub(super) fn kernel_failure(&mut self, change: &'static str) {
         *self.kernel_failures.entry(change).or_default() += 1;

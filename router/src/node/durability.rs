@@ -1,6 +1,6 @@
 //! Holds back everything that depends on a change of the state until the change is on disk.
 //!
-//! Replies and messages about addresses pass through here, so that a crash never makes the router forget what it has already
+//! Replies pass through here, and the facts about addresses wait for it, so that a crash never makes the router forget what it has already
 //! told somebody. The kernel does not wait: a router that starts compares it with the state. Frames, heartbeats and the records
 //! of peers do not depend on the state, so they go on even with a full disk.
 //!
@@ -22,7 +22,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How long a noted change may stay unwritten. Several of them then share a write.
 const SOON: Duration = Duration::from_secs(1);
 
-/// Tracks what is on disk; `T` is what can be waiting back.
+/// Tracks what is on disk; `T` is what can be held back.
 #[derive(Debug)]
 pub(super) struct Durability<T> {
     dirty: bool,
@@ -30,8 +30,9 @@ pub(super) struct Durability<T> {
     retry_at: Option<Instant>,
     /// The deadline for writing a noted change.
     noted: Option<Instant>,
-    /// What waits for the write in progress, or for the next one if there is none.
+    /// What is released by the next write that succeeds.
     waiting: VecDeque<T>,
+    /// What depends on changes that the write in progress does not contain.
     next: VecDeque<T>,
 }
 
@@ -87,6 +88,11 @@ impl<T> Durability<T> {
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         // The end of a write in progress leads to another call, so no timer is needed.
         self.retry_at.or(self.noted.filter(|_| !self.writing))
+    }
+
+    /// Whether everything that matters is on disk.
+    pub(super) fn is_saved(&self) -> bool {
+        !self.dirty && !self.writing
     }
 
     /// Whether the last write failed.

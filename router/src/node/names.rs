@@ -1,4 +1,4 @@
-//! The names of containers: kept for their attachments, told to all routers, and handed to the name server.
+//! The names of containers: told to all routers, and handed to the name server.
 //!
 //! ```text
 //!  attach, `SetNames` ──► facts in our record
@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use weft_api::{ApiError, DOCKER_NETNS, container_name, parse_full_name, split_name};
 use weft_fastpath::MacAddr;
-use weft_gossip::{Mesh, PeerName, codec};
+use weft_gossip::{Mesh, PeerName};
 use weft_policy::Policies;
 
 use super::attachments::Attachment;
@@ -28,8 +28,6 @@ pub(super) type Names = BTreeSet<String>;
 
 /// The most bytes of names that one host publishes: enough for thousands of usual ones. The rest of its record needs room, too.
 const PUBLISHED_LIMIT: usize = 128 << 10;
-/// The most memory that the saved names may claim, in bytes.
-const SAVED_LIMIT: usize = 32 << 20;
 
 /// The most names that one container can have.
 const NAMES_LIMIT: usize = 32;
@@ -41,11 +39,6 @@ const NAMED_NAMESPACES: &str = "/run/netns";
 #[derive(Debug)]
 pub(super) struct Directory {
     settings: Arc<Settings>,
-    own: BTreeMap<MacAddr, ContainerNames>,
-    /// Whether the names of our own containers differ from those on disk.
-    unsaved: bool,
-    /// Whether they have changed since the name server was told.
-    own_changed: bool,
     told: BTreeMap<PeerName, Vec<Named>>,
     /// The policies that the name server was given with its clients. Empty if the clients have changed since.
     told_policies: Weak<Policies>,
@@ -90,78 +83,40 @@ pub(super) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String
     names.into_iter().flat_map(|names| names.0).collect()
 }
 
+/// Puts the names of our containers into our record. If there is no room for all, the containers with the longest lists are left out.
+pub(super) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
+    let size = |attachment: &Attachment| attachment.names.iter().map(String::len).sum::<usize>();
+    let mut named: Vec<_> = containers.iter().filter(|attachment| !attachment.names.is_empty()).collect();
+    named.sort_by_cached_key(|attachment| size(attachment));
+    let mut total = 0;
+    named.retain(|attachment| {
+        total += size(attachment);
+        total <= PUBLISHED_LIMIT
+    });
+    mesh.set_all(
+        named.into_iter().map(|attachment| (attachment.mac, ContainerNames(attachment.names.clone()))),
+        now,
+    );
+    if total > PUBLISHED_LIMIT {
+        tracing::warn!(
+            bytes = total,
+            limit = PUBLISHED_LIMIT,
+            "too many names on this host: the containers with the most cannot be found by name"
+        );
+    }
+}
+
 impl Directory {
     pub(super) fn new(settings: Arc<Settings>) -> Self {
-        Self {
-            settings,
-            own: BTreeMap::new(),
-            unsaved: false,
-            own_changed: false,
-            told: BTreeMap::new(),
-            told_policies: Weak::new(),
-        }
+        Self { settings, told: BTreeMap::new(), told_policies: Weak::new() }
     }
 
-    /// Returns the names of our containers for the next start, if they have changed since the last call.
-    pub(super) fn save(&mut self) -> Option<Vec<u8>> {
-        std::mem::take(&mut self.unsaved).then(|| codec::encode(&self.own))
-    }
-
-    /// Takes over the names of the last run, without those of containers that are gone.
-    pub(super) fn load(&mut self, bytes: &[u8], containers: &Containers, mesh: &mut Mesh, now: Instant) {
-        let Ok(saved) = codec::decode::<_, SAVED_LIMIT>(bytes) else { return };
-        let attached: BTreeSet<MacAddr> = containers.iter().map(|attachment| attachment.mac).collect();
-        self.own = saved;
-        self.own.retain(|mac, _| attached.contains(mac));
-        self.publish(mesh, now);
-    }
-
-    /// Changes the names of one of our containers, and tells all routers; returns false if it has these already.
-    pub(super) fn set(&mut self, mac: MacAddr, names: Names, mesh: &mut Mesh, now: Instant) -> bool {
-        if names.iter().eq(&self.own(mac)) {
-            return false;
-        }
-        if names.is_empty() {
-            self.own.remove(&mac);
-            mesh.set::<ContainerNames>(&mac, None, now);
-        } else {
-            self.own.insert(mac, ContainerNames(names));
-        }
-        self.publish(mesh, now);
-        true
-    }
-
-    /// Returns the names of one of our containers.
-    pub(super) fn own(&self, mac: MacAddr) -> Vec<String> {
-        self.own.get(&mac).into_iter().flat_map(|names| &names.0).cloned().collect()
-    }
-
-    /// Puts the names into our record. If there is no room for all, the containers with the longest lists are left out.
-    fn publish(&mut self, mesh: &mut Mesh, now: Instant) {
-        (self.unsaved, self.own_changed) = (true, true);
-        let size = |names: &ContainerNames| names.0.iter().map(String::len).sum::<usize>();
-        let mut all: Vec<_> = self.own.iter().collect();
-        all.sort_by_cached_key(|(_, names)| size(names));
-        let mut total = 0;
-        for (mac, names) in all {
-            total += size(names);
-            mesh.set(mac, Some(names).filter(|_| total <= PUBLISHED_LIMIT), now);
-        }
-        if total > PUBLISHED_LIMIT {
-            tracing::warn!(
-                bytes = total,
-                limit = PUBLISHED_LIMIT,
-                "too many names on this host: the containers with the most cannot be found by name"
-            );
-        }
-    }
-
-    /// Returns what the name server must know of the peers that have changed: the containers of each that have names.
-    pub(super) fn update(&mut self, network: &Network) -> Vec<(PeerName, Vec<Named>)> {
-        let mut changed: BTreeSet<PeerName> = network.changed().collect();
-        if std::mem::take(&mut self.own_changed) {
-            changed.insert(self.settings.me);
-        }
+    /// Returns what the name server must know of the routers that have `changed`: the containers of each that have names.
+    pub(super) fn update(
+        &mut self,
+        changed: BTreeSet<PeerName>,
+        network: &Network,
+    ) -> Vec<(PeerName, Vec<Named>)> {
         if changed.contains(&self.settings.me) {
             self.told_policies = Weak::new();
         }
@@ -194,21 +149,20 @@ impl Directory {
         }
         self.told_policies = Arc::downgrade(policies);
         let client = |attachment: &Attachment| {
-            let names = self.own(attachment.mac);
-            let pod = containers.pod_name(&attachment.key);
+            let (names, pod) = (&attachment.names, attachment.pod_name());
             Client {
                 addresses: attachment.addresses.iter().map(|address| address.addr().into()).collect(),
-                locked: attachment.wiring.locked,
+                locked: attachment.locked,
                 awaits_names: names.is_empty() && attachment.netns.starts_with(DOCKER_NETNS),
-                awaits_policies: pod.as_ref().is_some_and(|pod| !keeper.knows(pod)),
-                group: group(&names).map(str::to_owned).or(pod.map(|pod| pod.namespace)),
+                awaits_policies: pod.is_some_and(|pod| !keeper.knows(pod)),
+                group: group(names).or(pod.map(|pod| pod.namespace.as_str())).map(str::to_owned),
             }
         };
         Some(Clients::new(containers.connected().map(client), Arc::clone(policies)))
     }
 
     /// Returns the containers on other hosts that have names.
-    pub(super) fn elsewhere(&self) -> impl Iterator<Item = &Named> + Clone {
+    pub(super) fn elsewhere(&self) -> impl Iterator<Item = &Named> {
         self.told.iter().filter(|(peer, _)| **peer != self.settings.me).flat_map(|(_, named)| named)
     }
 

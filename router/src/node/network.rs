@@ -21,14 +21,15 @@ use std::time::Instant;
 
 use weft_api::ApiError;
 use weft_fastpath::{MacAddr, Remote};
-use weft_gossip::{ChannelName, DeliverKind, Input, Mesh, PeerName, Record, TransportKind};
+use weft_gossip::{Input, Mesh, PeerName, Record, TransportKind};
 
 use super::Output;
 use super::config::Settings;
 use super::wishes::Wishes;
 use crate::carrier::{self, BadLinks, Carriers, Offer, Peer, Profile, SteadyQuality};
 use crate::dataplane::Command;
-use crate::facts::Endpoint;
+use crate::facts::{Endpoint, NoFrames};
+use crate::ipam::published::Standing;
 use crate::sleeve::handshake::Handshakes;
 use crate::sleeve::packet::Destination;
 use crate::sleeve::route::Source;
@@ -37,17 +38,17 @@ use endpoints::Endpoints;
 use locations::Locations;
 pub(super) use status::microseconds;
 
-/// What the control half has to do because of other routers.
-#[derive(Debug)]
-pub(super) enum Event {
-    /// Have the daemon do this.
-    Do(Output),
-    /// Peers or their records have changed.
-    Changed,
-    /// A peer was removed from the cluster.
-    Removed,
-    /// Handle a message of another router.
-    Delivered { channel: ChannelName, source: PeerName, kind: DeliverKind, bytes: Vec<u8> },
+/// What has changed since [`Network::advance`] was last called.
+#[derive(Debug, Default)]
+pub(super) struct News {
+    /// The peers that are new or gone, have another record, or have become reachable or unreachable.
+    pub(super) peers: BTreeSet<PeerName>,
+    /// Whether a target may have turned out to be this router, or a peer that has a session already.
+    pub(super) targets: bool,
+    /// Whether there are new statements about the cluster.
+    pub(super) statements: bool,
+    /// Whether this router has fetched all that one of its peers knows, for the first time since its start.
+    pub(super) caught_up: bool,
 }
 
 /// What is known about the other routers, and what they are told about this one.
@@ -63,12 +64,13 @@ pub(super) struct Network {
     bad_links: BadLinks,
     locations: Locations,
     endpoints: Endpoints,
-    /// The addresses of our containers and of the host itself.
-    attached: BTreeMap<MacAddr, BTreeSet<IpAddr>>,
+    /// The peers that belong to another cluster.
+    other_cluster: BTreeSet<PeerName>,
     distribution: Distribution,
     /// The peers that were given at launch.
     launched_with: Vec<String>,
-    events: VecDeque<Event>,
+    outputs: VecDeque<Output>,
+    news: News,
 }
 
 impl Network {
@@ -91,10 +93,11 @@ impl Network {
             bad_links: BadLinks::default(),
             locations: Locations::default(),
             endpoints: Endpoints::default(),
-            attached: BTreeMap::new(),
+            other_cluster: BTreeSet::new(),
             distribution: Distribution::default(),
             launched_with,
-            events: VecDeque::new(),
+            outputs: VecDeque::new(),
+            news: News::default(),
         };
         for peer in network.mesh.records().map(|record| record.name).collect::<Vec<_>>() {
             network.record_changed(peer, now);
@@ -117,10 +120,9 @@ impl Network {
     pub(super) fn handle_transport(&mut self, input: Input, now: Instant) {
         let before = self.mesh.counters().ourselves;
         self.mesh.handle_input(input, now);
-        // A target may have turned out to be this router, or a peer that has a session already.
-        if self.mesh.counters().ourselves != before || self.awaited_by(self.settings.me).is_some() {
-            self.events.push_back(Event::Changed);
-        }
+        let standing = self.mesh.own_record().facts.get::<Standing>(&());
+        let awaits_targets = standing.is_some_and(|standing| !standing.awaited.is_empty());
+        self.news.targets |= awaits_targets || self.mesh.counters().ourselves != before;
     }
 
     /// Handles a handshake message of sleeve; returns false if it is refused. Only peers whose record is known are answered.
@@ -146,7 +148,7 @@ impl Network {
         self.mesh.note_delay(self.poll_timeout().unwrap_or(now), now);
         self.mesh.handle_timeout(now);
         self.carriers.handle_timeout(now);
-        self.handshakes.set_incarnation(self.mesh.incarnation());
+        self.handshakes.set_incarnation(self.mesh.own_record().incarnation);
         self.handshakes.set_patience(self.mesh.patience(now));
         self.handshakes.handle_timeout(now);
     }
@@ -156,17 +158,18 @@ impl Network {
         parts.into_iter().flatten().min()
     }
 
-    /// Returns the next thing to do, and passes on what the parts have to say to each other.
-    pub(super) fn poll_event(&mut self, now: Instant) -> Option<Event> {
+    /// Passes on what the parts have to say to each other, and adds what the daemon has to do to `outputs`.
+    pub(super) fn advance(&mut self, outputs: &mut VecDeque<Output>, now: Instant) -> News {
         loop {
-            if let Some(event) = self.events.pop_front() {
-                return Some(event);
-            } else if let Some(output) = self.mesh.poll_output() {
+            if let Some(output) = self.mesh.poll_output() {
                 self.handle_mesh_output(output, now);
             } else if let Some(output) = self.carriers.poll_output() {
                 self.handle_carrier_output(output, now);
+            } else if let Some(command) = self.handshakes.poll_output() {
+                self.outputs.push_back(Output::Data(command));
             } else {
-                return self.handshakes.poll_output().map(|command| Event::Do(Output::Data(command)));
+                outputs.append(&mut self.outputs);
+                return std::mem::take(&mut self.news);
             }
         }
     }
@@ -175,7 +178,7 @@ impl Network {
         use weft_gossip::Output as Mesh;
         match output {
             Mesh::Dial { .. } | Mesh::Send { .. } | Mesh::Close { .. } => {
-                self.events.push_back(Event::Do(Output::Transport(output)));
+                self.outputs.push_back(Output::Transport(output));
             }
             Mesh::Established { peer, transport, remote, local, outbound } => {
                 // Frames take the same way as QUIC, through whatever NAT is in between.
@@ -185,7 +188,7 @@ impl Network {
                     let source = local.filter(|_| is_quic).map(|local| {
                         if outbound { Source::Port(local.port()) } else { Source::Address(local.ip()) }
                     });
-                    self.events.push_back(Event::Do(Output::Data(Command::Source { peer, source })));
+                    self.outputs.push_back(Output::Data(Command::Source { peer, source }));
                 }
                 tracing::info!(%peer, nickname = self.nickname(peer), %remote, "session established");
                 self.our_addresses.extend(local.map(|local| (peer, local.ip())));
@@ -197,9 +200,8 @@ impl Network {
             Mesh::RecordChanged { peer } => self.record_changed(peer, now),
             Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, now),
             Mesh::Removed { peer } => self.removed(peer, now),
-            Mesh::Deliver { channel, source, kind, bytes } => {
-                self.events.push_back(Event::Delivered { channel, source, kind, bytes });
-            }
+            Mesh::StatementsChanged => self.news.statements = true,
+            Mesh::CaughtUp => self.news.caught_up = true,
             Mesh::Refused { remote, reason } => tracing::warn!(%remote, reason, "connection refused"),
             Mesh::Unreached { target, reason } => {
                 tracing::warn!(%target, reason, "cannot connect to a peer; the router keeps trying");
@@ -212,13 +214,13 @@ impl Network {
         match output {
             Carriers::Probe { peer, size, way } => {
                 let mac = MacAddr::vxlan_of(peer.as_u64());
-                self.events.push_back(Event::Do(Output::Probe { mac, size, way }));
+                self.outputs.push_back(Output::Probe { mac, size, way });
             }
             Carriers::Data(command) => {
                 if let Command::EndSession { peer } = command {
                     self.handshakes.forget(peer);
                 }
-                self.events.push_back(Event::Do(Output::Data(command)));
+                self.outputs.push_back(Output::Data(command));
             }
             Carriers::FindRelays { peer } => {
                 // Frames do not arrive: perhaps the whole host is silent, which its session would notice late.
@@ -229,11 +231,11 @@ impl Network {
                 }
             }
             Carriers::Changed { peer } => {
-                if self.carriers.peer(peer).is_some_and(|peer| peer.choice().carrier.is_none()) {
+                if self.carriers.peer(peer).is_some_and(Peer::may_be_gone) {
                     self.mesh.verify(peer, now);
                 }
                 self.distribution.mark_changed(peer);
-                self.mesh.set_no_frames(self.carriers.relayed(), now);
+                self.mesh.set_all(self.carriers.relayed().into_iter().map(|peer| (peer, NoFrames)), now);
             }
             Carriers::OfferChanged => self.mesh.set(&(), Some(&self.carriers.offer()), now),
         }
@@ -248,36 +250,41 @@ impl Network {
     fn record_changed(&mut self, name: PeerName, now: Instant) {
         let Some(record) = self.mesh.record(name) else { return };
         let claims = record.facts.all().map(|(mac, endpoint)| (mac, endpoints::claim(&endpoint))).collect();
-        let other_site = record.site != self.settings.site;
-        let session = self.mesh.session_address(name).map(|address| address.ip().to_canonical());
-        let stated = |address: &IpAddr| record.addresses.iter().any(|known| known.ip() == *address);
-        let profile =
-            self.carriers.peer(name).map(Peer::profile).filter(|profile| profile.other_site == other_site);
-        let known = profile.and_then(|profile| profile.address);
-        let address = if !other_site {
-            let stated = known.filter(stated).or_else(|| record.addresses.first().map(SocketAddr::ip));
-            session.or(stated)
-        } else if record.gateway.is_some() && self.settings.gateway {
-            session.or(known) // the addresses in the record may belong to somebody else in this site
-        } else {
-            None
-        };
-        if address.is_some() || other_site {
-            let profile = Profile {
-                address,
-                other_site,
-                confirmed: address.as_ref().is_some_and(stated),
-                our_address: self.our_addresses.get(&name).copied(),
-                offer: record.facts.get::<Offer>(&()),
-            };
+        let is_gateway = record.gateway.is_some();
+        if let Some(profile) = self.profile(record) {
             self.carriers.set_peer(name, profile, now);
         }
-        if record.gateway.is_some() {
+        if is_gateway {
             self.judge_links(now);
         }
         self.distribution.mark_changed(name);
         self.locate(name, claims, now);
-        self.events.push_back(Event::Changed);
+        self.news.peers.insert(name);
+    }
+
+    /// Says where a peer is and what it offers; `None` for a peer of our site without any address.
+    fn profile(&self, record: &Record) -> Option<Profile> {
+        let other_site = record.site != self.settings.site;
+        let stated: Vec<IpAddr> = record.addresses().iter().map(SocketAddr::ip).collect();
+        let in_session = self.mesh.session_address(record.name).map(|address| address.ip().to_canonical());
+        let before = self.carriers.peer(record.name).map(Peer::profile);
+        let before =
+            before.filter(|before| before.other_site == other_site).and_then(|before| before.address);
+        let address = if !other_site {
+            Some(in_session.or(before.filter(|before| stated.contains(before))).or(stated.first().copied())?)
+        } else if record.gateway.is_some() && self.settings.gateway {
+            in_session.or(before) // The addresses in its record may belong to somebody else in this site.
+        } else {
+            None
+        };
+        Some(Profile {
+            address,
+            other_site,
+            other_cluster: self.other_cluster.contains(&record.name),
+            confirmed: address.is_some_and(|address| stated.contains(&address)),
+            our_address: self.our_addresses.get(&record.name).copied(),
+            offer: record.facts.get::<Offer>(&()),
+        })
     }
 
     /// Forgets a peer that was removed from the cluster.
@@ -289,7 +296,7 @@ impl Network {
         self.distribution.set_quic_port(peer, None);
         self.distribution.mark_changed(peer);
         self.locate(peer, BTreeMap::new(), now);
-        self.events.extend([Event::Removed, Event::Changed]);
+        self.news.peers.insert(peer);
     }
 
     /// Updates which peer each address is behind. Addresses that were learned here may turn out to be elsewhere.
@@ -307,37 +314,48 @@ impl Network {
 
     /// Announces the addresses of our containers and of the host itself, if they have changed.
     pub(super) fn announce(&mut self, attached: BTreeMap<MacAddr, BTreeSet<IpAddr>>, now: Instant) {
-        self.attached = attached;
+        self.endpoints.attached = attached;
+        self.distribution.mark_changed(self.settings.me);
         self.update_endpoints(now);
     }
 
     /// The bridge has learned a MAC address on a local port, or has forgotten it.
     pub(super) fn learned(&mut self, mac: MacAddr, there: bool, now: Instant) {
-        if self.endpoints.learn(mac, there) {
+        let learned = &mut self.endpoints.learned;
+        let is_change = if there { learned.insert(mac) } else { learned.remove(&mac) };
+        if is_change {
             self.update_endpoints(now);
         }
     }
 
     fn update_endpoints(&mut self, now: Instant) {
         let me = self.settings.me;
-        let changed = self.endpoints.update(self.attached.clone(), me, &self.locations, now);
-        if changed.is_empty() {
-            return;
-        }
-        self.locate(me, self.endpoints.claims(), now);
-        for (mac, endpoint) in changed {
-            self.mesh.set(&mac, endpoint.as_ref(), now);
-        }
+        let all = self.endpoints.announce(&self.mesh.own_record().facts, me, &self.locations, now);
+        self.locate(me, all.iter().map(|(mac, endpoint)| (*mac, endpoints::claim(endpoint))).collect(), now);
+        self.mesh.set_all(all, now);
     }
 
-    /// Tells the kernel and the data half about all peers that have changed; returns false if there are none.
-    pub(super) fn distribute(&mut self, wishes: &mut Wishes, outputs: &mut VecDeque<Output>) -> bool {
+    /// Tells the kernel and the data half about all peers that have changed, and returns these. This router may be among them.
+    pub(super) fn distribute(
+        &mut self,
+        wishes: &mut Wishes,
+        outputs: &mut VecDeque<Output>,
+    ) -> BTreeSet<PeerName> {
         self.distribution.flush(&self.mesh, &self.carriers, &self.locations, wishes, outputs)
     }
 
-    /// Returns the peers that may have changed since [`Self::distribute`].
-    pub(super) fn changed(&self) -> impl Iterator<Item = PeerName> + '_ {
-        self.distribution.changed()
+    /// These peers belong to another cluster: no frames are exchanged with them.
+    pub(super) fn set_other_cluster(&mut self, peers: BTreeSet<PeerName>, now: Instant) {
+        let before = std::mem::replace(&mut self.other_cluster, peers);
+        for peer in &before ^ &self.other_cluster {
+            if !before.contains(&peer) {
+                tracing::warn!(
+                    nickname = self.nickname(peer),
+                    "no frames are exchanged with another cluster; see `weft status`"
+                );
+            }
+            self.record_changed(peer, now);
+        }
     }
 
     /// Returns what the kernel must know of every peer.
@@ -352,15 +370,12 @@ impl Network {
         endpoint.filter(|_| self.locations.owner(mac) == Some(peer))
     }
 
-    /// Returns every MAC address that this host has announced, and then those behind the other peers.
+    /// Returns every MAC address behind this host, and then those behind the other peers.
     pub(super) fn all_endpoints(&self) -> impl Iterator<Item = (PeerName, MacAddr, Endpoint)> {
-        let here =
-            self.endpoints.announced().map(|(mac, endpoint)| (self.settings.me, *mac, endpoint.clone()));
-        let elsewhere = self.mesh.records().flat_map(|record| {
+        [self.mesh.own_record()].into_iter().chain(self.mesh.records()).flat_map(|record| {
             let known = |mac: MacAddr| Some((record.name, mac, record.facts.get(&mac)?));
             self.locations.behind(record.name).filter_map(known)
-        });
-        here.chain(elsewhere)
+        })
     }
 
     /// Returns the addresses that this host and another one announce in turn.
@@ -370,12 +385,12 @@ impl Network {
 
     /// Whether a peer belongs to another cluster, so that no frames are exchanged with it.
     pub(super) fn is_other_cluster(&self, peer: PeerName) -> bool {
-        self.carriers.peer(peer).is_some_and(Peer::is_other_cluster)
+        self.other_cluster.contains(&peer)
     }
 
     /// Returns the peers that can be reached.
     pub(super) fn reachable(&self) -> impl Iterator<Item = PeerName> + '_ {
-        self.mesh.peers().filter(|peer| peer.reachable).map(|peer| peer.record.name)
+        self.mesh.records().map(|record| record.name).filter(|peer| self.mesh.reaches(*peer))
     }
 
     /// Returns what people call a router.

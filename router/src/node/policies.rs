@@ -14,26 +14,19 @@ mod members;
 mod others;
 mod question;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
-use std::path::PathBuf;
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use weft_api::{ApiError, DoctorLine, PodName, PolicyView};
 use weft_fastpath::{BridgeName, Isolation, OtherInterfaces};
+use weft_gossip::codec::Blob;
 use weft_policy::{Direction, Kind, Object, Policies};
 
-use crate::dns::Named;
-pub(super) use members::Local;
-
-/// How long after a start containers on other hosts keep the names that they had before. If a host still exists, its names arrive
-/// within this time.
-const INHERITED_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The names and addresses of a container on another host.
-type Elsewhere = (BTreeSet<String>, BTreeSet<IpAddr>);
+use super::state::SavedPolicies;
+pub(super) use members::Everybody;
+use members::Local;
 
 /// What is known of policies, and what the kernel was told.
 #[derive(Debug, Default)]
@@ -41,10 +34,8 @@ pub(super) struct PolicyKeeper {
     /// The next version of what the kernel must enforce.
     version: u64,
     given: Given,
-    /// The file with the policies of the last run, if they were left out and no others have been given since.
-    left_out: Option<PathBuf>,
-    /// Whether they have changed since they were handed over for writing.
-    unsaved: bool,
+    /// The same for the disk, once it has been encoded.
+    saved: OnceCell<SavedPolicies>,
     /// All policies with the addresses of all containers, and what the kernel must enforce of them.
     policies: Arc<Policies>,
     isolation: Arc<Isolation>,
@@ -55,10 +46,6 @@ pub(super) struct PolicyKeeper {
     gaps: Vec<others::Gap>,
     /// Whether something has changed since these were made.
     changed: bool,
-    /// Whether the kernel must hear of it at once.
-    urgent: bool,
-    /// Until when names stay that the last run knew.
-    inherited_until: Option<Instant>,
     /// Dropped packets by reason.
     dropped: BTreeMap<String, u64>,
 }
@@ -70,8 +57,8 @@ struct Given {
     cluster: Option<Policies>,
     /// Those that were applied on this host.
     host: Vec<Object>,
-    /// The containers on other hosts that these may name. Without them, a restart would cut allowed connections for a moment.
-    elsewhere: BTreeSet<Elsewhere>,
+    /// Whether the policies of an earlier run were left out, and no others have been given since.
+    left_out: bool,
 }
 
 impl Given {
@@ -92,34 +79,24 @@ impl Given {
 }
 
 impl PolicyKeeper {
-    /// Begins with a random version. The kernel still knows connections that the last run has allowed.
-    pub(super) fn new(version: u64) -> Self {
-        Self { version, ..Self::default() }
+    /// Begins with the policies of the last run, and with a random version: the kernel still knows connections that the last run has
+    /// allowed. If the policies are left out, the kernel keeps the rules that it has until others are given.
+    pub(super) fn new(saved: Option<SavedPolicies>, leave_out: bool, version: u64) -> Self {
+        let left_out = || Given { left_out: true, ..Given::default() };
+        let given = match saved {
+            _ if leave_out => left_out(),
+            Some(saved) => serde_json::from_slice(&saved.0.0).unwrap_or_else(|_| left_out()),
+            None => Given::default(),
+        };
+        let isolation = Arc::new(if given.left_out { Isolation::as_found() } else { Isolation::default() });
+        Self { version, changed: !given.is_empty(), given, isolation, ..Self::default() }
     }
 
-    /// Takes over the policies of the last run.
-    ///
-    /// # Errors
-    /// When the bytes are no policies.
-    pub(super) fn load(&mut self, bytes: &[u8], now: Instant) -> Result<(), serde_json::Error> {
-        self.given = serde_json::from_slice(bytes)?;
-        self.inherited_until = Some(now + INHERITED_TIMEOUT);
-        self.changed = true;
-        Ok(())
-    }
-
-    /// Goes on without the policies of the last run. The kernel keeps the rules that it has until others are given.
-    pub(super) fn leave_out(&mut self, file: PathBuf) {
-        self.left_out = Some(file);
-        self.isolation = Arc::new(Isolation::as_found());
-    }
-
-    /// Returns the policies for the next start, if they have changed since the last call.
-    pub(super) fn save(&mut self) -> Option<Vec<u8>> {
-        let changed = std::mem::take(&mut self.unsaved) && self.left_out.is_none();
-        changed.then(|| {
-            serde_json::to_vec(&self.given).expect("policies have no maps with other keys than texts")
-        })
+    /// Returns the policies for the next start.
+    pub(super) fn saved(&self) -> SavedPolicies {
+        let json =
+            || serde_json::to_vec(&self.given).expect("policies have no maps with other keys than texts");
+        self.saved.get_or_init(|| SavedPolicies(Blob(json()))).clone()
     }
 
     /// Whether all policies about a pod are known.
@@ -152,20 +129,10 @@ impl PolicyKeeper {
         &self.others
     }
 
-    /// Notes that containers have other names, by which policies may select them.
-    pub(super) fn names_changed(&mut self) {
-        let matters = !self.given.host.is_empty();
-        (self.changed, self.urgent) = (self.changed || matters, self.urgent || matters);
-    }
-
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.inherited_until
-    }
-
-    pub(super) fn handle_timeout(&mut self, now: Instant) {
-        if self.inherited_until.take_if(|until| *until <= now).is_some() {
-            self.names_changed();
-        }
+    /// Notes that containers have other names, by which policies may select them. Returns whether the kernel must hear of it.
+    pub(super) fn names_changed(&mut self) -> bool {
+        self.changed |= !self.given.host.is_empty();
+        !self.given.host.is_empty()
     }
 
     /// Takes the policies of Kubernetes; returns whether they are others.
@@ -182,13 +149,13 @@ impl PolicyKeeper {
     pub(super) fn set_host(
         &mut self,
         host: Vec<Object>,
-        here: &[Local],
+        everybody: &Everybody<'_>,
     ) -> Result<(bool, Vec<String>), ApiError> {
         if let Some(other) = host.iter().find(|object| object.kind != Kind::NetworkPolicy) {
             let text = format!("{}: only objects of the kind NetworkPolicy can be applied", other.name);
             return Err(ApiError::failed(text));
         }
-        let resolved = self.host_objects(&host, here).resolve();
+        let resolved = everybody.objects(&host).resolve();
         if let Some(problem) = resolved.problems.first().or(resolved.too_large.first()) {
             return Err(ApiError::failed(problem.clone()));
         }
@@ -198,7 +165,7 @@ impl PolicyKeeper {
         let idle = resolved.policies.iter().filter(|policy| !selects(policy));
         let mut lines: Vec<_> =
             idle.map(|policy| format!("{} selects no container yet", policy.name)).collect();
-        if !lines.is_empty() && here.iter().any(|one| super::names::group(&one.names).is_some()) {
+        if !lines.is_empty() && everybody.here.iter().any(|one| super::names::group(&one.names).is_some()) {
             lines.push(
                 "to select a container of a group or Compose project, write name: NAME.GROUP".to_owned(),
             );
@@ -210,9 +177,9 @@ impl PolicyKeeper {
 
     /// Notes that policies were given; returns whether disk and kernel must hear of them.
     fn note_given(&mut self, differs: bool) -> bool {
-        let changed = self.left_out.take().is_some() || differs;
+        let changed = std::mem::take(&mut self.given.left_out) || differs;
         if changed {
-            (self.unsaved, self.changed) = (true, true);
+            (self.saved, self.changed) = (OnceCell::new(), true);
         }
         changed
     }
@@ -240,47 +207,28 @@ impl PolicyKeeper {
     }
 
     /// Finds out what the kernel must enforce for these containers.
-    pub(super) fn update(&mut self, bridge: &BridgeName, here: &[Local]) {
+    pub(super) fn update(&mut self, bridge: &BridgeName, everybody: &Everybody<'_>) {
         self.changed = false;
-        let (mut policies, members) = self.members(here);
+        let (mut policies, members) = self.members(everybody);
         let endpoints: Vec<u32> =
             members.values().flat_map(|one| one.endpoints.iter().flatten()).copied().collect();
         policies.fit_into_kernel(&endpoints);
         let isolation = Isolation::new(bridge, &policies, &members, self.version);
         self.policies = Arc::new(policies);
-        self.gaps = others::gaps(here, &isolation, &self.others);
-        self.unknown = self.unknown_pods(here);
+        self.gaps = others::gaps(&everybody.here, &isolation, &self.others);
+        self.unknown = self.unknown_pods(&everybody.here);
         if !isolation.judges_like(&self.isolation) {
             self.version = self.version.wrapping_add(1);
             self.isolation = Arc::new(isolation);
         }
     }
 
-    /// Whether the kernel must hear of changes at once.
-    pub(super) fn take_urgent(&mut self) -> bool {
-        std::mem::take(&mut self.urgent)
-    }
-
-    /// Takes over the names of containers on other hosts; returns whether they have changed.
-    pub(super) fn set_elsewhere<'a>(&mut self, named: impl Iterator<Item = &'a Named>) -> bool {
-        let named = named.map(|container| (container.names.clone(), container.addresses.clone()));
-        let mut known: BTreeSet<Elsewhere> = named.collect();
-        let before = &self.given.elsewhere;
-        if self.inherited_until.is_some() {
-            known.extend(before.iter().cloned());
-        }
-        let changed = known != *before;
-        self.given.elsewhere = known;
-        self.unsaved |= changed;
-        changed
-    }
-
     /// Returns all policies for `weft policy show`.
-    pub(super) fn views(&self, here: &[Local]) -> Vec<PolicyView> {
+    pub(super) fn views(&self, everybody: &Everybody<'_>) -> Vec<PolicyView> {
         let policies = &self.policies;
         let endpoints = |one: &Local| one.addresses.first().map(|address| policies.at(*address));
         let local: Vec<(Vec<u32>, String)> =
-            here.iter().map(|one| (endpoints(one).unwrap_or_default(), one.shown())).collect();
+            everybody.here.iter().map(|one| (endpoints(one).unwrap_or_default(), one.shown())).collect();
         let view = |policy: &weft_policy::Policy| {
             let rules = |direction| {
                 let rules = policy.rules(direction)?;
@@ -310,11 +258,8 @@ impl PolicyKeeper {
     /// Checks that policies are in force and understood; `result` is what the kernel task has said about them.
     pub(super) fn doctor(&self, result: Option<Result<(), String>>) -> Vec<DoctorLine> {
         let Self { given, policies, isolation, unknown, .. } = self;
-        if let Some(file) = &self.left_out {
-            let text = format!(
-                "{} was left out, because two starts failed with it: rules that the kernel still has stay, but new containers are not isolated",
-                file.display()
-            );
+        if given.left_out {
+            let text = "the saved policies were left out, because two starts failed with them: rules that the kernel still has stay, but new containers are not isolated";
             let advice =
                 "run `weft policy apply` again; in Kubernetes, the policies come back within a minute";
             return vec![DoctorLine::error("policies", text, advice)];

@@ -1,39 +1,81 @@
 //! The state that a router keeps over a restart: one document, written as a whole.
 //!
-//! It is small (a thousand attachments are about 100 kB) and read only at start, so one file with a checksum is
-//! enough, and easier to inspect than a database. `io/store.rs` writes the bytes.
+//! It has the form of a record: a map of facts. So a new feature adds a kind, and the format stays the same. It is small (a thousand
+//! attachments are about 100 kB) and read only at start, so one file is enough. `io/store.rs` writes the bytes.
 
 use serde::{Deserialize, Serialize};
-use weft_gossip::codec::{self, DecodeError};
+use weft_gossip::codec::{self, Blob, DecodeError};
+use weft_gossip::{Fact, Facts, Statement};
 
-use super::attachments::{Attachment, Exposure};
-use super::containers::CniJournal;
+use super::attachments::{Attachment, LinkKey};
+use super::containers::Host;
 use crate::ipam;
 
 /// The largest state that is accepted, in bytes of decoded size.
-const LIMIT: usize = 64 << 20;
+const LIMIT: usize = 256 << 20;
+
+/// The first bytes of the state, by which another format is recognised.
+const FORMAT: &[u8; 8] = b"weft-st4";
 
 /// The state of one router on disk.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default)]
 pub struct State {
+    /// How it was started.
+    pub launch: Launch,
+    /// Who owns which addresses, and what is allocated here.
+    pub ipam: Option<ipam::Snapshot>,
+    /// The journal of attachments.
+    pub attachments: Vec<Attachment>,
+    /// The addresses of the host itself.
+    pub host: Host,
+    /// What is stated about the whole cluster.
+    pub statements: Vec<Statement>,
+    /// The network policies, as JSON.
+    pub policies: Option<SavedPolicies>,
+}
+
+/// How a router was started.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Launch {
     /// How often this router has started. The new number is on disk before any peer sees it.
     pub incarnation: u64,
     /// The peers given at the last launch. The same peers again mean a restart, which keeps `targets`.
     pub launched_with: Vec<String>,
     /// The targets to dial, as typed.
     pub targets: Vec<String>,
-    /// Who owns which addresses, and what is allocated here.
-    pub ipam: Option<ipam::Snapshot>,
-    /// The journal of attachments.
-    pub attachments: Vec<Attachment>,
-    /// The host's own addresses on the bridge.
-    pub exposed: Option<Exposure>,
-    /// Which attachments are pods, and of which network.
-    pub cni: CniJournal,
 }
 
-/// The first bytes of the state, by which another format is recognised.
-const FORMAT: &[u8; 8] = b"weft-st3";
+/// What the keeper of network policies has saved.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SavedPolicies(pub Blob);
+
+/// Gives the parts of the state their kinds and ids.
+macro_rules! saved {
+    ($($kind:literal: $part:ty, $id:ty;)*) => {
+        $(impl Fact for $part {
+            const KIND: u16 = $kind;
+            const LARGE: bool = true;
+            type Id = $id;
+        })*
+
+        /// Whether every part can be decoded. One that cannot must not count as absent: its addresses are in use.
+        fn is_readable(state: &Facts) -> bool {
+            $(state.are_readable::<$part>())&&*
+        }
+    };
+}
+
+saved! {
+    0x100: Launch, ();
+    0x101: ipam::Snapshot, ();
+    0x102: Attachment, LinkKey;
+    0x103: Host, ();
+    0x104: SavedStatements, ();
+    0x105: SavedPolicies, ();
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedStatements(Vec<Statement>);
 
 /// Why the state cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -50,18 +92,37 @@ impl State {
     /// Encodes the state.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        [FORMAT, codec::encode(self).as_slice()].concat()
+        let mut facts = Facts::default();
+        facts.set(&(), Some(&self.launch));
+        facts.set(&(), self.ipam.as_ref());
+        self.attachments.iter().for_each(|attachment| _ = facts.set(&attachment.key, Some(attachment)));
+        facts.set(&(), Some(&self.host));
+        facts.set(&(), Some(&SavedStatements(self.statements.clone())));
+        facts.set(&(), self.policies.as_ref());
+        [FORMAT, codec::encode(&facts).as_slice()].concat()
     }
 
-    /// Decodes the result of [`State::encode`].
+    /// Decodes the result of [`State::encode`]. Parts of a later version are ignored.
     ///
     /// # Errors
     /// When the bytes are not exactly one state.
     pub fn decode(bytes: &[u8]) -> Result<Self, StateError> {
-        let body = bytes.strip_prefix(FORMAT).ok_or(StateError::Format)?;
-        Ok(codec::decode::<Self, LIMIT>(body)?)
+        let facts = codec::decode::<Facts, LIMIT>(bytes.strip_prefix(FORMAT).ok_or(StateError::Format)?)?;
+        if !is_readable(&facts) {
+            return Err(StateError::Format);
+        }
+        Ok(Self {
+            launch: facts.get(&()).unwrap_or_default(),
+            ipam: facts.get(&()),
+            attachments: facts.all().map(|(_, attachment)| attachment).collect(),
+            host: facts.get(&()).unwrap_or_default(),
+            statements: facts.get::<SavedStatements>(&()).map(|saved| saved.0).unwrap_or_default(),
+            policies: facts.get(&()),
+        })
     }
+}
 
+impl Launch {
     /// Updates the targets from the peers given on the command line.
     ///
     /// The same peers as last time, or none, mean a restart: changes made by `peer add` and `peer forget` stay. Other
@@ -90,14 +151,14 @@ mod tests {
 
     #[test]
     fn a_first_launch_takes_the_peers_it_is_given() {
-        let mut state = State::default();
+        let mut state = Launch::default();
         state.adopt_targets(&words(&["b", "c"]), false);
         assert_eq!(state.targets, words(&["b", "c"]));
     }
 
     #[test]
     fn the_same_launch_again_keeps_what_was_added_and_forgotten() {
-        let mut state = State::default();
+        let mut state = Launch::default();
         state.adopt_targets(&words(&["b", "c"]), false);
         state.targets = words(&["c", "d"]);
         state.adopt_targets(&words(&["b", "c"]), false);
@@ -108,7 +169,7 @@ mod tests {
 
     #[test]
     fn targets_added_to_a_launch_without_peers_survive_a_restart_with_and_without_peers() {
-        let mut state = State::default();
+        let mut state = Launch::default();
         state.adopt_targets(&[], false);
         state.targets = words(&["b"]);
         state.adopt_targets(&[], false);
@@ -119,7 +180,7 @@ mod tests {
 
     #[test]
     fn other_peers_on_the_command_line_take_the_place_of_those_given_before_unless_resumed() {
-        let mut state = State::default();
+        let mut state = Launch::default();
         state.adopt_targets(&words(&["b"]), false);
         state.targets = words(&["b", "d"]);
         let mut resumed = state.clone();
@@ -131,9 +192,10 @@ mod tests {
 
     #[test]
     fn a_state_survives_its_encoding_and_a_cut_one_is_an_error() {
-        let state = State { incarnation: 3, targets: words(&["b"]), ..State::default() };
+        let state =
+            State { launch: Launch { targets: words(&["b"]), ..Launch::default() }, ..State::default() };
         let bytes = state.encode();
-        assert_eq!(State::decode(&bytes).unwrap().targets, state.targets);
+        assert_eq!(State::decode(&bytes).unwrap().launch.targets, state.launch.targets);
         for end in 0..bytes.len() {
             assert!(State::decode(&bytes[..end]).is_err(), "cut at {end} of {}", bytes.len());
         }

@@ -1,6 +1,5 @@
 //! Tests of one control half without peers: what has to be on disk before a reply, and what is undone after a failure.
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -85,13 +84,18 @@ impl Bench {
             gateway: None,
             discovery: true,
             targets: Vec::new(),
-            channels: BTreeSet::new(),
+            statements: Vec::new(),
             directory: Vec::new(),
         };
         let range = "10.32.0.0/24".parse().unwrap();
         let config = NodeConfig {
             mesh,
-            ipam: Some(AllocatorConfig { range, init: ipam::InitMode::Consensus(electors), peers_given: 0 }),
+            ipam: Some(AllocatorConfig {
+                range,
+                init: ipam::InitMode::Consensus(electors),
+                remove_after: None,
+                has_operator: false,
+            }),
             ipv6,
             carriers: carrier::Config {
                 sleeve: Some(6783),
@@ -111,11 +115,14 @@ impl Bench {
             version: "test".into(),
             described: BTreeMap::new(),
             seed: 1,
+            left_out: Vec::new(),
+            leaves_out_policies: false,
             suites: Suites::accepted(true),
             mesh_entropy: Entropy::seeded(1),
             sleeve_entropy: Entropy::seeded(2),
         };
         let mut bench = Self { node: Node::new(config, state, now), now, calls: 0, wished: 0 };
+        bench.node.start(now);
         bench.quiet();
         bench
     }
@@ -209,10 +216,9 @@ fn a_detach_ends_an_attach_that_is_under_way_and_its_address_is_free() {
     assert_eq!(bench.held("c1").len(), 1);
     bench.call(Request::Detach { id: Some("c1".into()), netns: String::new(), netns_inode: None });
     let outputs = bench.quiet();
-    let ended = outputs.iter().any(|output| matches!(output, Output::Reply(call, Err(_)) if *call == attach));
-    assert!(ended && words(&outputs).contains(&"detach"), "{outputs:?}");
+    assert!(words(&outputs).contains(&"detach"), "{outputs:?}");
     bench.node.handle_kernel(KernelReport::Attached(attach, Ok(())), bench.now);
-    assert!(!words(&bench.quiet()).contains(&"yes"), "it was answered already");
+    assert_eq!(words(&bench.quiet()), ["no"]);
     assert!(bench.held("c1").is_empty() && bench.node.status(bench.now).attachments.is_empty());
 }
 
@@ -241,7 +247,7 @@ fn what_the_kernel_refused_leaves_no_address_and_no_attachment() {
     bench.quiet();
     assert_eq!(bench.held("c1").len(), 1);
     bench.node.handle_kernel(KernelReport::Attached(call, Err("no such device".into())), bench.now);
-    assert_eq!(words(&bench.quiet()), ["persist", "no"]);
+    assert_eq!(words(&bench.quiet()), ["no", "persist"]);
     assert!(bench.held("c1").is_empty());
     assert!(bench.node.status(bench.now).attachments.is_empty());
 }
@@ -321,7 +327,7 @@ fn a_restart_keeps_what_was_wired_and_undoes_what_was_left_half_made() {
     bench.quiet();
     let kept = [bench.held("wired"), bench.held("finished")];
     let mut state = State::decode(&bench.node.state().encode()).unwrap();
-    state.incarnation = 2;
+    state.launch.incarnation = 2;
     let mut again = Bench::with(state);
     let links = [
         standing("wired", true, None),
@@ -434,7 +440,7 @@ fn an_address_that_was_only_dialled_too_early_is_no_problem_yet() {
             let error = "Connection refused".to_owned();
             bench.node.handle_transport(Input::DialFailed { connection, error }, bench.now);
             dials += 1;
-            let lines = bench.node.doctor(bench.now);
+            let lines = bench.node.overview(bench.now).doctor();
             let line = lines.iter().find(|line| line.message.contains("10.99.0.2")).unwrap();
             assert!(dials == 2 || line.ok == (dials == 1), "after {dials} dials: {line:?}");
         }

@@ -1,190 +1,159 @@
 //! An allocator among peers that say whatever they like.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use weft_gossip::PeerName;
-use weft_router::ipam::{
-    Allocator, AllocatorConfig, Command, InitMode, Output, PeerKnowledge, RequestId, Snapshot,
-};
+use weft_gossip::{Facts, PeerName, codec};
+use weft_router::ipam::published::{Query, QueryId, Standing};
+use weft_router::ipam::ring::Segment;
+use weft_router::ipam::{Allocator, AllocatorConfig, InitMode, Member, Published};
 
 use super::decoders::parts;
 
-/// Most outputs of one step: more would be an avalanche.
-const OUTPUTS: usize = 10_000;
+/// Most steps that an allocator takes at one time.
+const STEPS: usize = 100;
+
+/// All facts of an allocator in one value.
+type Said = (Standing, Vec<Segment>, BTreeMap<u64, Query>, BTreeSet<QueryId>);
+
+fn encode(said: Published) -> Vec<u8> {
+    codec::encode::<Said>(&(said.standing, said.segments, said.queries, said.refusals))
+}
+
+/// Reads what a peer says, with the checks that a router makes.
+pub(super) fn decode(bytes: &[u8]) -> Option<Published> {
+    let (standing, segments, queries, refusals) = codec::decode::<Said, { 64 << 10 }>(bytes).ok()?;
+    let mut facts = Facts::default();
+    facts.set(&(), Some(&standing));
+    facts.set_all((0..).zip(segments));
+    Some(Published { queries, refusals, ..Published::read(&facts)? })
+}
 
 fn name(peer: u8) -> PeerName {
     PeerName::from_u64(u64::from(peer) + 1)
 }
 
-fn make(me: u8, disk: Option<Snapshot>, now: Instant) -> Allocator {
+fn make(me: u8, remove_after: Option<Duration>, now: Instant) -> Allocator {
     let range = "10.32.0.0/26".parse().expect("a range");
-    let config = AllocatorConfig { range, init: InitMode::Consensus(Some(1)), peers_given: 2 };
-    Allocator::new(config, name(me), format!("host{me}"), 1, disk, 5, now)
+    let init = InitMode::Consensus(Some(1));
+    let config = AllocatorConfig { range, init, remove_after, has_operator: false };
+    Allocator::new(config, name(me), format!("host{me}"), 5, now)
 }
 
 struct Half {
     allocator: Allocator,
     now: Instant,
-    requests: u64,
-    said: Vec<Vec<u8>>,
+    /// What the others have said last.
+    heard: BTreeMap<u8, Published>,
+    /// One bit for each peer that is reachable.
+    reachable: u8,
 }
 
 impl Half {
     fn new(me: u8) -> Self {
         let now = super::start();
-        let mut half = Self { allocator: make(me, None, now), now, requests: 0, said: Vec::new() };
-        half.meet(0b111);
-        half
+        Self { allocator: make(me, None, now), now, heard: BTreeMap::new(), reachable: 0b1111 }
     }
 
-    fn meet(&mut self, reachable: u8) {
-        let knowledge = |peer: u8| PeerKnowledge {
-            nickname: format!("host{peer}"),
-            reachable: reachable & 1 << peer != 0,
-            incarnation: 1,
-        };
-        let peers: BTreeMap<_, _> = (1..4).map(|peer| (name(peer), knowledge(peer - 1))).collect();
-        self.allocator.handle_peers(peers, self.now);
-        self.drain();
-    }
-
-    fn command(&mut self, command: Command) {
-        self.requests += 1;
-        let deadline = self.now + Duration::from_secs(2);
-        self.allocator.handle_command(RequestId(self.requests), command, deadline, self.now);
-        self.drain();
+    /// Tells the allocator what is known of the others, and lets it take its steps.
+    fn advance(&mut self) {
+        for (peer, said) in &self.heard {
+            let member = Member {
+                nickname: format!("host{peer}"),
+                reachable_since: (self.reachable & 1 << peer != 0).then_some(self.now),
+                is_removable: peer % 2 == 0,
+                said: said.clone(),
+            };
+            self.allocator.set_member(name(*peer), Some(member), self.now);
+        }
+        assert!((0..STEPS).any(|_| !self.allocator.advance(self.now)), "it never ends");
+        let owned: u64 = self.allocator.owners().values().sum();
+        assert!(owned <= 64, "the ring covers {owned} of 64 addresses");
+        self.allocator.status();
     }
 
     fn wait(&mut self, time: Duration) {
         let until = self.now + time;
-        while let Some(due) = self.allocator.poll_timeout().filter(|due| *due <= until) {
-            self.now = self.now.max(due);
-            self.allocator.handle_timeout(self.now);
-            let next = self.allocator.poll_timeout();
-            assert!(next.is_none_or(|next| next > self.now), "a timer does not advance");
-            self.drain();
+        while self.allocator.poll_timeout() <= until {
+            self.now = self.now.max(self.allocator.poll_timeout());
+            self.advance();
         }
         self.now = until;
     }
 
-    fn drain(&mut self) {
-        for count in 0.. {
-            assert!(count < OUTPUTS, "it never ends");
-            match self.allocator.poll_output() {
-                Some(Output::Unicast { bytes, .. }) => self.said.push(bytes),
-                Some(Output::Publish { delta, state }) => {
-                    self.said.extend(delta);
-                    self.said.push(state);
-                }
-                Some(_) => {}
-                None => break,
-            }
-        }
-    }
-
     fn order(&mut self, rest: &[u8]) {
         let [verb, which, ..] = *rest else { return };
-        let id = format!("id{}", which % 8);
+        let (id, now) = (format!("id{}", which % 8), self.now);
         let address = Ipv4Addr::from(0x0a20_0000 + u32::from(which));
-        self.command(match verb % 6 {
-            0 => Command::Allocate { id, within: None },
-            1 => Command::Claim { id, address },
-            2 => Command::Release { id, address: None },
-            3 => Command::RemovePeer { peer: name(which % 4), force: verb & 64 != 0 },
-            4 => Command::Prime,
-            _ => Command::Leave,
-        });
+        match verb % 7 {
+            0 => _ = self.allocator.allocate(&id, None, now),
+            1 => _ = self.allocator.claim(&id, &[address], now),
+            2 => self.allocator.release(&id, None, now),
+            3 => _ = self.allocator.take_over(name(1 + which % 3), now),
+            4 => _ = self.allocator.prime(now),
+            5 => _ = self.allocator.leave(now),
+            _ => self.allocator.adopt(&id, address, now),
+        }
+        self.advance();
+    }
+
+    fn restart(&mut self, remove_after: Option<Duration>) {
+        let saved = self.allocator.snapshot();
+        self.allocator = make(0, remove_after, self.now);
+        self.allocator.restore(saved, self.now).expect("what it has saved can be used again");
     }
 }
 
-/// Gossip, letters, commands, peers that come and go, restarts and time, as the first byte of each part says.
+/// Facts, calls, peers that come and go, restarts and time, as the first byte of each part says.
 pub(super) fn drive(bytes: &[u8]) {
     let mut half = Half::new(0);
     for part in parts(bytes) {
         let Some((kind, rest)) = part.split_first() else { continue };
-        let from = name(1 + (kind >> 6) % 3);
         match kind & 7 {
-            0 | 1 => half.allocator.handle_gossip(from, rest, half.now),
-            2 | 3 => half.allocator.handle_unicast(from, rest, half.now),
+            0..=2 => half.heard.extend(decode(rest).map(|said| (1 + (kind >> 6) % 3, said))),
+            3 => half.allocator.caught_up(half.now),
             4 => half.order(rest),
-            5 => half.meet(rest.first().copied().unwrap_or(0)),
-            6 => {
-                half.allocator = make(0, Some(half.allocator.snapshot()), half.now);
-                half.meet(0b111);
-            }
+            5 => half.reachable = rest.first().copied().unwrap_or(0),
+            6 => half.restart(rest.first().map(|seconds| Duration::from_secs(u64::from(*seconds) + 1))),
             _ => half.wait(Duration::from_millis(rest.first().map_or(5, |tens| u64::from(*tens) * 20))),
         }
-        half.drain();
-        half.check();
+        half.advance();
     }
     half.wait(Duration::from_secs(20));
-    half.check();
 }
 
-impl Half {
-    fn check(&self) {
-        let status = self.allocator.status();
-        let owned: u64 = status.owners.iter().map(|(_, count)| count).sum();
-        assert!(owned == 0 || owned == 64, "the ring covers {owned} of 64 addresses");
-    }
-}
-
-/// What allocators really said.
+/// What two allocators really said to each other.
 pub(super) fn messages() -> Vec<Vec<u8>> {
-    let mut said = said();
-    said.dedup_by_key(|bytes| (bytes.first().copied(), bytes.len()));
-    said
-}
-
-fn said() -> Vec<Vec<u8>> {
     let (mut one, mut two) = (Half::new(0), Half::new(1));
+    let mut said = Vec::new();
     one.order(&[0, 1]);
     for round in 0..12 {
-        for bytes in std::mem::take(&mut one.said) {
-            two.allocator.handle_unicast(name(0), &bytes, two.now);
-            two.drain();
-            two.requests += 1000;
-            one.requests += 1;
-            if round < 11 {
-                keep().lock().expect("one thread").push(bytes);
-            }
-        }
-        for bytes in std::mem::take(&mut two.said) {
-            one.allocator.handle_unicast(name(1), &bytes, one.now);
-            one.drain();
-            keep().lock().expect("one thread").push(bytes);
-        }
-        two.order(&[round % 2, 40 + round]);
+        two.heard.insert(0, one.allocator.published());
+        two.order(&[round % 2, 40 + round / 4]);
+        one.heard.insert(1, two.allocator.published());
         one.order(&[round % 3, 9 + round]);
+        said.extend([one.allocator.published(), two.allocator.published()].map(encode));
         one.wait(Duration::from_millis(700));
         two.wait(Duration::from_millis(700));
     }
-    two.order(&[3 | 64, 0]);
-    keep().lock().expect("one thread").append(&mut two.said);
-    std::mem::take(&mut *keep().lock().expect("one thread"))
-}
-
-fn keep() -> &'static std::sync::Mutex<Vec<Vec<u8>>> {
-    static KEPT: std::sync::Mutex<Vec<Vec<u8>>> = std::sync::Mutex::new(Vec::new());
-    &KEPT
+    said.dedup();
+    said
 }
 
 pub(super) fn conversations() -> Vec<Vec<u8>> {
-    let messages = messages();
-    let letters = messages.iter().map(|bytes| [&[2][..], bytes].concat());
-    let letters: Vec<Vec<u8>> = letters.flat_map(|letter| [letter, vec![4, 0, 3], vec![7, 30]]).collect();
+    let facts = messages().into_iter().map(|bytes| [&[2][..], &bytes].concat());
+    let facts: Vec<Vec<u8>> = facts.flat_map(|facts| [facts, vec![4, 0, 3], vec![7, 30]]).collect();
     let orders = [
         vec![4, 0, 1],
         vec![7, 200],
         vec![4, 1, 9],
-        vec![4, 3 | 64, 1],
+        vec![4, 3, 1],
         vec![6],
         vec![5, 0],
         vec![7, 200],
         vec![4, 2, 1],
         vec![4, 5, 0],
     ];
-    vec![super::join(&letters), super::join(&orders), super::join(orders.iter().chain(&letters).take(200))]
+    vec![super::join(&facts), super::join(&orders), super::join(orders.iter().chain(&facts).take(200))]
 }

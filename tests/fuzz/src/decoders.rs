@@ -9,16 +9,7 @@ use weft_gossip::{codec, fuzz as gossip};
 use weft_router::carrier::Offer;
 use weft_router::dns::{Named, Reply, Transport, Zone};
 use weft_router::io::store::Store;
-use weft_router::ipam::wire;
-use weft_router::node::State;
-
-/// What allocators say to each other.
-pub(super) fn ipam_wire(bytes: &[u8]) {
-    if let Ok((header, body)) = wire::decode(bytes) {
-        let again = wire::decode(&wire::encode(&header, &body)).expect("what we wrote is read");
-        assert_eq!(again, (header, body));
-    }
-}
+use weft_router::node::{Launch, State};
 
 /// What a router can carry, in its record.
 pub(super) fn offer(bytes: &[u8]) {
@@ -207,7 +198,11 @@ pub(super) fn states() -> Vec<Vec<u8>> {
     let used = super::node::state();
     vec![
         State::default().encode(),
-        State { incarnation: 7, targets: vec!["host".into()], ..used.clone() }.encode(),
+        State {
+            launch: Launch { incarnation: 7, targets: vec!["host".into()], ..Launch::default() },
+            ..used.clone()
+        }
+        .encode(),
         used.encode(),
     ]
 }

@@ -23,7 +23,6 @@ pub const TARGETS: &[Target] = &[
     ("directory", gossip::directory, decoders::directories),
     ("session", gossip::session, decoders::strangers),
     ("insider", |bytes| gossip::insider(bytes, start()), decoders::conversations),
-    ("ipam_wire", decoders::ipam_wire, allocator::messages),
     ("allocator", allocator::drive, allocator::conversations),
     ("offer", decoders::offer, decoders::offers),
     ("handshake", frames::handshake, frames::greetings),

@@ -8,12 +8,12 @@ use weft_api::Request;
 use weft_fastpath::ProbeEvent;
 use weft_fastpath::{BridgeName, Card, MacAddr, Part, Problem};
 use weft_gossip::{
-    BootId, ChannelName, Connected, ConnectionId, Entropy, Fact, Identity, Incarnation, Input, Mesh,
-    MeshConfig, Output as Wants, PeerName, Psk, Target, codec,
+    BootId, Connected, ConnectionId, Entropy, Fact, Identity, Incarnation, Input, Mesh, MeshConfig,
+    Output as Wants, Psk, Target, codec,
 };
 use weft_router::carrier::{self, ClearText};
 use weft_router::dataplane::Event;
-use weft_router::facts::{ContainerNames, Endpoint};
+use weft_router::facts::{ContainerNames, Endpoint, Lost};
 use weft_router::ipam::{AllocatorConfig, InitMode};
 use weft_router::node::{CallId, KernelConfig, KernelReport, Node, NodeConfig, Outcome, Output, State};
 use weft_router::sleeve::packet::Destination;
@@ -47,7 +47,7 @@ fn mesh_config(number: u8, targets: Vec<Target>) -> MeshConfig {
         gateway: None,
         discovery: true,
         targets,
-        channels: ["ipam", "lookup"].into_iter().map(ChannelName::new).collect(),
+        statements: Vec::new(),
         directory: Vec::new(),
     }
 }
@@ -60,7 +60,12 @@ fn config() -> NodeConfig {
     let range = "10.32.0.0/24".parse().expect("a range");
     NodeConfig {
         mesh: mesh_config(1, Vec::new()),
-        ipam: Some(AllocatorConfig { range, init: InitMode::Consensus(Some(1)), peers_given: 1 }),
+        ipam: Some(AllocatorConfig {
+            range,
+            init: InitMode::Consensus(Some(1)),
+            remove_after: None,
+            has_operator: false,
+        }),
         ipv6: None,
         carriers: carriers(),
         kernel: KernelConfig {
@@ -75,6 +80,8 @@ fn config() -> NodeConfig {
         version: "fuzzed".into(),
         described: BTreeMap::new(),
         seed: 7,
+        left_out: Vec::new(),
+        leaves_out_policies: false,
         suites: Suites::accepted(false),
         mesh_entropy: Entropy::seeded(8),
         sleeve_entropy: Entropy::seeded(6),
@@ -109,15 +116,12 @@ impl World {
             kernel_fails: false,
             disk_fails: false,
         };
+        world.node.start(now);
         world.peer.set(&(), Some(&carrier::Carriers::new(carriers()).offer()), now);
         let outcome = Outcome { has_vxlan: true, links: Some(Vec::new()), ..Outcome::default() };
         world.node.handle_kernel(KernelReport::Applied(outcome), now);
         world.pump();
         world
-    }
-
-    fn name(&self) -> PeerName {
-        identity(1).name()
     }
 
     /// Carries everything out until all are silent.
@@ -210,7 +214,8 @@ impl World {
             }
             Wants::Established { .. }
             | Wants::Lost { .. }
-            | Wants::Deliver { .. }
+            | Wants::StatementsChanged
+            | Wants::CaughtUp
             | Wants::RecordChanged { .. }
             | Wants::ReachabilityChanged { .. }
             | Wants::Removed { .. }
@@ -238,7 +243,7 @@ impl World {
     }
 
     fn step(&mut self, kind: u8, rest: &[u8]) {
-        let (now, me) = (self.now, self.name());
+        let now = self.now;
         let first = rest.first().copied().unwrap_or(0);
         match kind % 16 {
             0 | 1 => {
@@ -249,9 +254,13 @@ impl World {
             }
             2 => self.tell::<carrier::Offer>(&(), rest),
             3 => self.announce(rest),
-            4 => self.peer.publish(ChannelName::new("ipam"), Some(rest.to_vec()), rest.to_vec(), now),
-            5 => self.peer.unicast(ChannelName::new("ipam"), me, rest.to_vec(), now),
-            6 => self.peer.unicast(ChannelName::new("lookup"), me, rest.to_vec(), now),
+            4 | 5 => {
+                if let Some(said) = super::allocator::decode(rest) {
+                    said.write(&mut self.peer, now);
+                    self.peer.handle_timeout(now);
+                }
+            }
+            6 => self.tell::<Lost>(&identity(first % 4).name(), rest.get(1..).unwrap_or_default()),
             7 => {
                 let mac = MacAddr::vxlan_of(identity(2 + (first >> 7)).name().as_u64());
                 let probe = match first & 3 {

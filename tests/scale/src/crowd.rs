@@ -14,7 +14,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::timeout;
-use weft_gossip::io::Transport;
+use weft_gossip::io::{Transport, TransportEvent};
 use weft_gossip::{
     BootId, Entropy, Facts, Identity, Incarnation, Mesh, MeshConfig, Psk, SampleFact, ScriptedPeer,
 };
@@ -35,7 +35,7 @@ fn microseconds() -> Result<u128> {
 /// One fact for each container of a peer, about as long as a real one.
 fn endpoints() -> Facts {
     let mut facts = Facts::default();
-    (0..ENDPOINTS).for_each(|id| facts.set(&id.into(), Some(&SampleFact(u64::MAX))));
+    (0..ENDPOINTS).for_each(|id| _ = facts.set(&id.into(), Some(&SampleFact(u64::MAX))));
     facts
 }
 
@@ -56,7 +56,7 @@ pub(super) async fn router(count: usize) -> Result<()> {
         gateway: None,
         discovery: true,
         targets: Vec::new(),
-        channels: [].into(),
+        statements: Vec::new(),
         directory: Vec::new(),
     };
     let mut mesh = Mesh::new(config, Entropy::seeded(1), clock());
@@ -110,7 +110,12 @@ pub(super) async fn router(count: usize) -> Result<()> {
 async fn serve(mesh: &mut Mesh, transport: &mut Transport, until: Instant) {
     let due = mesh.poll_timeout().unwrap_or(until).min(until);
     match timeout(due.saturating_duration_since(clock()), transport.next()).await {
-        Ok(event) => transport.feed(event, mesh, clock()),
+        Ok(TransportEvent::Input(input)) => mesh.handle_input(input, clock()),
+        Ok(TransportEvent::Accepted { connected, token }) => {
+            if let Some(connection) = mesh.accept(connected, clock()) {
+                transport.adopt(token, connection);
+            }
+        }
         Err(_) => mesh.handle_timeout(clock()),
     }
     while let Some(output) = mesh.poll_output() {

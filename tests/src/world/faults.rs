@@ -238,7 +238,7 @@ impl World {
     fn can_lose_peers(&self) -> bool {
         let has_ring = |host: &Host| {
             let state = host.router.as_ref().map(|router| router.node.state());
-            state.is_some_and(|state| state.ipam.is_some_and(|ipam| ipam.ring().is_some()))
+            state.is_some_and(|state| state.ipam.is_some_and(|ipam| ipam.cluster.is_some()))
         };
         self.faults.peers_go
             && self.hosts.len() > 2

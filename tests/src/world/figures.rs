@@ -29,6 +29,7 @@ pub(super) fn healthy(hosts: usize, secret: bool, entropy: Option<fn() -> Entrop
     let launch = Launch {
         range: "10.32.0.0/12".parse().expect("this is a network"),
         init: InitMode::Consensus(Some(hosts)),
+        remove_after: None,
         secret,
         trusted: false,
         peers: vec![0, 1, 2],

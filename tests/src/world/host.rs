@@ -126,17 +126,17 @@ impl Host {
             Some(bytes) => State::decode(bytes).map_err(|error| format!("the state on disk: {error}"))?,
             None => State::default(),
         };
-        state.incarnation += 1;
+        state.launch.incarnation += 1;
         let peers = self.launch.peers.iter().map(|peer| self.launch.address(*peer).to_string());
-        state.adopt_targets(&peers.collect::<Vec<_>>(), false);
+        state.launch.adopt_targets(&peers.collect::<Vec<_>>(), false);
         self.disk.begin(state.encode());
         if self.disk.finish().is_err() {
             return Ok(false);
         }
-        if state.incarnation <= self.incarnation {
-            return Err(format!("incarnation {} is used twice", state.incarnation));
+        if state.launch.incarnation <= self.incarnation {
+            return Err(format!("incarnation {} is used twice", state.launch.incarnation));
         }
-        (self.starts, self.incarnation) = (self.starts + 1, state.incarnation);
+        (self.starts, self.incarnation) = (self.starts + 1, state.launch.incarnation);
         let directory = self.disk.directory.clone();
         let (launch, nickname, identity) = (&self.launch, &self.nickname, &self.identity);
         self.router = Some(Router::start(launch, nickname, identity, state, directory, seed, self.time()));
@@ -264,7 +264,7 @@ impl Host {
             return self.effects.push_back(Effect::Broken("two writes at the same time".to_owned()));
         }
         let state = router.node.state();
-        self.incarnation = self.incarnation.max(state.incarnation);
+        self.incarnation = self.incarnation.max(state.launch.incarnation);
         self.disk.begin(state.encode());
         self.effects.push_back(Effect::Writes);
         self.later(self.disk.delay, |host| {

@@ -53,8 +53,10 @@ impl World {
                 return Some(format!("host{host} does not run"));
             };
             let state = router.node.state();
-            let ring = state.ipam.as_ref().and_then(|ipam| ipam.ring());
-            let ring = ring.map(|(charter, segments)| (charter, segments.to_vec()));
+            let ring = state
+                .ipam
+                .as_ref()
+                .map(|ipam| (ipam.cluster.map(|cluster| cluster.charter), ipam.ring.clone()));
             if *first_ring.get_or_insert_with(|| ring.clone()) != ring {
                 return Some(format!(
                     "host{host} believes that the addresses are divided like this: {ring:?}, the first host: {first_ring:?}"
@@ -81,7 +83,7 @@ impl World {
         if let Some(entry) = state.attachments.iter().find(ended) {
             return Some(format!("{} has ended and is still attached to host{host}", entry.key.id));
         }
-        let leases = state.ipam.as_ref().map_or(0, |ipam| ipam.leases().len());
+        let leases = state.ipam.as_ref().map_or(0, |ipam| ipam.leases.len());
         (leases != state.attachments.len())
             .then(|| format!("host{host} holds {leases} addresses for {} links", state.attachments.len()))
     }

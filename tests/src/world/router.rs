@@ -1,6 +1,6 @@
 //! How the routers of a world are launched, and the parts of one that runs.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -28,6 +28,8 @@ const VNI: u32 = 0x77;
 pub(super) struct Launch {
     pub(super) range: ipnet::Ipv4Net,
     pub(super) init: InitMode,
+    /// The others may remove it when it has been silent for this long.
+    pub(super) remove_after: Option<Duration>,
     /// There is a cluster secret.
     pub(super) secret: bool,
     /// Frames may travel unencrypted between all hosts, although there is a secret.
@@ -115,7 +117,7 @@ impl Router {
         let setup = Setup { me, noise_key: *identity.noise_key(), limits: launch.key_limits };
         let config = node_config(launch, nickname, identity, &state, directory, seed);
         let mut node = Node::new(config, state, now);
-        let (local, remotes) = node.first_wish();
+        let (local, remotes) = node.start(now);
         let tunnel =
             Tunnel { me, ports: Ports::default(), listen: None, vni: launch.fastpath.then_some(VNI) };
         let desired =
@@ -148,7 +150,7 @@ fn node_config(
     let mtu = u16::try_from(launch.mtu()).unwrap_or(u16::MAX);
     let mesh = MeshConfig {
         identity: identity.clone(),
-        incarnation: Incarnation(state.incarnation),
+        incarnation: Incarnation(state.launch.incarnation),
         boot: BootId(seed),
         nickname: nickname.to_owned(),
         site: "default".to_owned(),
@@ -158,8 +160,8 @@ fn node_config(
         listen_port: ports.mesh,
         gateway: None,
         discovery: true,
-        targets: state.targets.iter().filter_map(|target| target.parse::<Target>().ok()).collect(),
-        channels: BTreeSet::new(),
+        targets: state.launch.targets.iter().filter_map(|target| target.parse::<Target>().ok()).collect(),
+        statements: Vec::new(),
         directory,
     };
     NodeConfig {
@@ -167,7 +169,8 @@ fn node_config(
         ipam: Some(AllocatorConfig {
             range: launch.range,
             init: launch.init.clone(),
-            peers_given: launch.peers.len(),
+            remove_after: launch.remove_after,
+            has_operator: false,
         }),
         ipv6: None,
         carriers: carrier::Config {
@@ -188,6 +191,8 @@ fn node_config(
         version: "simulated".to_owned(),
         described: BTreeMap::new(),
         seed,
+        left_out: Vec::new(),
+        leaves_out_policies: false,
         suites: Suites::accepted(seed.is_multiple_of(3) && launch.entropy.is_none()),
         mesh_entropy: launch.entropy.map_or_else(|| Entropy::seeded(seed), |drawn| drawn()),
         sleeve_entropy: launch.entropy.map_or_else(|| Entropy::seeded(!seed), |drawn| drawn()),

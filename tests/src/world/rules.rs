@@ -85,17 +85,15 @@ impl World {
             .filter_map(|(at, container)| Some((at, container.address?)))
             .collect();
         for (container, address) in &promised {
-            if !snapshot.leases().contains(&(*address, id(*container))) {
+            if !snapshot.leases.contains(&(*address, id(*container))) {
                 return Err(format!(
                     "c{container} was told that it has {address}, and the router has forgotten it"
                 ));
             }
         }
-        let Some((charter, segments)) = snapshot.ring() else { return Ok(()) };
-        let range = Span::from(self.hosts[host].launch.range);
-        let ring = Ring::from_segments(range, segments).map_err(|error| error.to_string())?;
+        let Some(charter) = snapshot.cluster.map(|cluster| cluster.charter) else { return Ok(()) };
         let me = self.hosts[host].name;
-        let owned = ring.owned_in(me, range);
+        let owned = Ring::from(snapshot.ring.as_slice()).owned(me);
         if let Some(rival) = self.rules.rival(me, charter, &owned) {
             return Err(format!("it owns {owned:?}, and so does {rival}"));
         }
@@ -114,7 +112,7 @@ impl World {
         let host = self.containers[container].host;
         let state = self.hosts[host].disk.state().map(State::decode);
         let leases = state.and_then(Result::ok).and_then(|state| state.ipam);
-        let is_written = leases.is_some_and(|ipam| ipam.leases().contains(&(address, id(container))));
+        let is_written = leases.is_some_and(|ipam| ipam.leases.contains(&(address, id(container))));
         if !is_written {
             self.check(Err(format!(
                 "c{container} was told that it has {address} before that was on the disk"

@@ -178,6 +178,7 @@ fn draw_launch(seed: u64, hosts: usize, rng: &mut StdRng) -> Launch {
     let mut launch = Launch {
         range: range.parse().expect("this is a network"),
         init: if seeded { InitMode::Seed(nicknames) } else { InitMode::Consensus(Some(hosts)) },
+        remove_after: None,
         secret: rng.random(),
         trusted: rng.random(),
         peers: if rng.random_ratio(1, 3) { vec![0] } else { (0..hosts).collect() },

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use serde_json::Value;
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Host, deadline, host, scenario};
 
@@ -252,11 +253,59 @@ fn a_single_host_gives_out_addresses_when_its_list_of_peers_names_only_itself_or
             host.launch(&[])?;
             host.wait_ready()?;
             host.allocated("first")?;
-            let checks: serde_json::Value =
-                serde_json::from_str(&host.weft(&["doctor", "-o", "json"])?.stdout)?;
+            let checks: Value = serde_json::from_str(&host.weft(&["doctor", "-o", "json"])?.stdout)?;
             let lines = checks.as_array().into_iter().flatten();
             ensure!(lines.filter(|line| line["check"] == "peer").count() == 0, "{checks:#}");
         }
+        Ok(())
+    })
+}
+
+/// The nicknames of the routers that own addresses, as one host knows them.
+fn owners(status: &Value) -> BTreeSet<&str> {
+    let owners = status["ipam"]["owners"].as_array().into_iter().flatten();
+    owners.filter_map(|owner| owner["nickname"].as_str()).collect()
+}
+
+#[test]
+fn status_counts_the_addresses_of_silent_hosts_and_one_command_removes_them() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(4)?;
+        host::mesh(&mut hosts, &["--range", "10.32.0.0/24"])?;
+        hosts[0].allocated("first")?;
+        hosts[0].wait_status("four owners", Duration::from_secs(5), |status| owners(status).len() == 4)?;
+        Host::kill_all(&mut hosts[2..])?;
+        hosts[0].wait_reaches(&["host2"], Duration::from_secs(5))?;
+        let said = hosts[0].weft(&["status"])?.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        ensure!(said.contains("own 128 addresses") && said.contains("`weft peer remove "), "{said}");
+        hosts[0].expect(&["peer", "remove", "--silent"])?;
+        let living = BTreeSet::from(["host1", "host2"]);
+        hosts[1]
+            .wait_status("two owners", Duration::from_secs(5), |status| owners(status) == living)
+            .map(drop)
+    })
+}
+
+#[test]
+fn with_remove_after_a_host_that_is_cut_off_stops_before_the_others_take_its_addresses() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(3)?;
+        host::mesh(&mut hosts, &["--range", "10.32.0.0/24", "--remove-after", "6s"])?;
+        let mut container = fabric.container("c3")?;
+        let kept = hosts[2].attach(&mut container)?;
+        fabric.silence(&hosts[2])?;
+        let limit = Duration::from_secs(40);
+        hosts[0]
+            .wait_status("host3 is removed", limit, |status| owners(status) == ["host1", "host2"].into())?;
+        let refused = hosts[2].weft(&["ipam", "allocate", "--timeout", "1s", "--id", "late"])?;
+        ensure!(refused.code == 4 && refused.stderr.contains("--remove-after"), "{refused:?}");
+        fabric.heal()?;
+        hosts[2].wait_status("it is back", limit, |status| {
+            owners(status).len() == 3 && status["ready"] == true
+        })?;
+        hosts[2].allocated("late")?;
+        let claimed = hosts[0].weft(&["ipam", "claim", "--id", "thief", &format!("{kept}/24")])?;
+        ensure!(claimed.code == 1, "its container has kept {kept}: {claimed:?}");
         Ok(())
     })
 }

@@ -11,14 +11,15 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use std::time::Instant;
+
 use super::*;
-use crate::event::ChannelName;
+use crate::Mesh;
 use crate::identity::{Entropy, Identity, Psk};
 use crate::mesh::MeshConfig;
-use crate::peer::{BootId, Incarnation, PeerName};
+use crate::peer::{BootId, Incarnation};
 
 const LIMIT: Duration = Duration::from_secs(20);
-const IPAM: ChannelName = ChannelName::new("ipam");
 
 #[expect(clippy::disallowed_methods, reason = "the tests of the shell live in real time")]
 fn now() -> Instant {
@@ -57,7 +58,7 @@ impl Router {
             gateway,
             discovery: true,
             targets,
-            channels: [IPAM].into(),
+            statements: Vec::new(),
             directory: Vec::new(),
         };
         let mesh = Mesh::new(config, Entropy::seeded(who.into()), now());
@@ -80,13 +81,18 @@ impl Router {
     async fn turn(&mut self) {
         let wait = self.mesh.poll_timeout().map_or(LIMIT, |due| due.saturating_duration_since(now()));
         match timeout(wait, self.transport.next()).await {
-            Ok(event) => self.transport.feed(event, &mut self.mesh, now()),
+            Ok(TransportEvent::Input(input)) => self.mesh.handle_input(input, now()),
+            Ok(TransportEvent::Accepted { connected, token }) => {
+                if let Some(connection) = self.mesh.accept(connected, now()) {
+                    self.transport.adopt(token, connection);
+                }
+            }
             Err(_) => self.mesh.handle_timeout(now()),
         }
         self.drain();
     }
 
-    fn reaches(&self, peer: PeerName) -> bool {
+    fn reaches(&self, peer: crate::PeerName) -> bool {
         self.mesh.reaches(peer)
     }
 
@@ -115,6 +121,24 @@ async fn any<F: Future + Unpin>(mut futures: Vec<F>) {
     .await;
 }
 
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Filler(crate::codec::Blob);
+
+impl crate::Fact for Filler {
+    const KIND: u16 = 1;
+    const LARGE: bool = true;
+    type Id = ();
+}
+
+/// Has one router make a statement of this length, and waits until another one knows it.
+async fn talk(routers: &mut [Router], from: usize, to: usize, length: usize) {
+    let version = routers[from].mesh.statements().highest_version() + 1;
+    let statement = crate::Statement::new(&(), Some(&Filler(crate::codec::Blob(vec![7; length]))), version);
+    routers[from].mesh.state(statement, now()).unwrap();
+    routers[from].drain();
+    until(routers, |all| all[to].mesh.statements().highest_version() == version).await;
+}
+
 #[tokio::test(flavor = "current_thread")]
 async fn three_routers_on_the_loopback_become_a_mesh_and_talk() {
     let psk = Psk::derive("the secret");
@@ -123,13 +147,7 @@ async fn three_routers_on_the_loopback_become_a_mesh_and_talk() {
     let mut routers =
         vec![first, Router::start(2, &psk, &contact).await, Router::start(3, &psk, &contact).await];
     until(&mut routers, |all| all.iter().all(|router| router.established() == 2)).await;
-    let (from, to) = (routers[1].mesh.name(), routers[2].mesh.name());
-    routers[1].mesh.unicast(IPAM, to, vec![7; 3_000_000], now());
-    routers[1].drain();
-    until(&mut routers, |all| {
-        all[2].reports.iter().any(|output| matches!(output, Output::Deliver { source, bytes, .. } if *source == from && bytes.len() == 3_000_000))
-    })
-    .await;
+    talk(&mut routers, 1, 2, 3_000_000).await;
     let local = routers[1].reports.iter().find_map(|output| match output {
         Output::Established { local, remote, outbound: true, .. } => {
             local.map(|local| (local.ip(), remote.ip()))

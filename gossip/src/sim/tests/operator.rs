@@ -10,7 +10,7 @@ fn under_operator(targets: &[NodeId]) -> NodeOptions {
 /// Gives a node what the operator has signed about another one, or about itself.
 fn tell(sim: &mut Sim, at: NodeId, about: NodeId, admits: bool) {
     let statement = sim.statement(about, admits);
-    sim.act(at, |mesh, now| mesh.take_statement(statement, now)).expect("it is the operator of all");
+    sim.act(at, |mesh, now| mesh.state(statement, now)).expect("it is the operator of all");
 }
 
 /// A full mesh of admitted nodes.
@@ -63,10 +63,7 @@ fn an_expelled_router_is_out_everywhere_at_once_and_does_not_come_back() {
     sim.run_for(20 * SECOND);
     assert!(out(&sim) && full(&sim, &rest));
     let refused = sim.act(1, |mesh, now| {
-        mesh.take_statement(
-            Statement::new(&Sim::operator(), *Identity::simulated([9; 32]).signing_key(), true),
-            now,
-        )
+        mesh.state(Membership::Admitted.of(Identity::simulated([9; 32]).signing_key(), &Sim::operator()), now)
     });
     assert_eq!(refused, Ok(()), "others can still be admitted");
 }
@@ -78,8 +75,8 @@ fn a_member_can_remove_nobody_and_forge_no_statement() {
     let (victim, thief) = (sim.name(1), Identity::simulated([7; 32]));
     let key = sim.mesh(0).record(victim).unwrap().signing_key;
     sim.act(3, |mesh, now| mesh.remove(victim, now));
-    let forged = Statement::new(&thief, key, false);
-    assert!(sim.act(3, |mesh, now| mesh.take_statement(forged, now)).is_err());
+    let forged = Membership::Expelled.of(&key, &thief);
+    assert!(sim.act(3, |mesh, now| mesh.state(forged, now)).is_err());
     sim.run_for(20 * SECOND);
     assert!(full(&sim, &nodes));
 }

@@ -33,11 +33,11 @@ fn only_gateways_have_sessions_with_another_site_and_everybody_reaches_everybody
     assert!(connected(&sim, &nodes));
     assert_eq!([0, 1, 2, 3, 4, 5].map(|node| sessions(&sim, node)), [4, 4, 2, 4, 4, 2]);
     let far = sim.name(5);
-    let ways = sim.mesh(2).relay_paths(far, &BTreeSet::new(), |_, _| true, 3);
+    let ways: Vec<_> = sim.mesh(2).relay_paths(far, BTreeSet::new(), |_, _| true).collect();
     assert!(ways.len() == 2 && ways.iter().all(|way| way.len() == 2), "over two pairs of gateways: {ways:?}");
-    sim.act(2, |mesh, now| mesh.unicast(IPAM, far, b"hello".to_vec(), now));
-    let reports = sim.run_for(SECOND);
-    assert_eq!(delivered(&reports, DeliverKind::Unicast), [(5, b"hello".to_vec())]);
+    state(&mut sim, 2, Some(1));
+    sim.run_for(SECOND / 10);
+    assert!((0..6).all(|node| stated(&sim, node) == Some(1)));
 }
 
 #[test]
@@ -47,12 +47,10 @@ fn a_change_crosses_between_two_sites_once() {
     for owner in 0..6 {
         let before: u64 = (0..6).map(|node| sim.mesh(node).counters().changes).sum();
         tell(&mut sim, owner, 7);
-        sim.act(owner, |mesh, now| mesh.publish(IPAM, Some(vec![1]), vec![1], now));
-        let reports = sim.run_for(SECOND / 10);
+        sim.run_for(SECOND / 10);
         assert!((0..6).all(|at| at == owner || knows_fact(&sim, at, owner, 7)));
-        assert_eq!(delivered(&reports, DeliverKind::Delta).len(), 5);
         let after: u64 = (0..6).map(|node| sim.mesh(node).counters().changes).sum();
-        assert_eq!(after - before, 10, "each of the others gets the endpoint and the delta once");
+        assert_eq!(after - before, 5, "each of the others gets it once");
     }
 }
 

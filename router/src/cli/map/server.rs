@@ -1,6 +1,6 @@
 //! The server of the page: three files, and the status as JSON. Everything else is not found.
 
-use std::{collections::BTreeMap, fmt::Write, net::Ipv4Addr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use axum::{
@@ -86,12 +86,7 @@ impl Server {
         let port = listener.local_addr().context("cannot read the port")?.port();
         let mut random = [0; 16];
         SysRng.try_fill_bytes(&mut random).context("cannot get random bytes from the kernel")?;
-        let mut folder = String::from("/");
-        for byte in random {
-            // Writing to a string cannot fail.
-            let _ = write!(folder, "{byte:02x}");
-        }
-        folder.push('/');
+        let folder = format!("/{}/", hex::encode(random));
         Ok(Self { listener, port, page: Page { folder, client } })
     }
 

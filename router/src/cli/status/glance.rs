@@ -146,7 +146,18 @@ fn addresses(status: &Status) -> String {
     let ipam = &status.ipam;
     match (ipam.state, &ipam.range) {
         (IpamState::Off, _) | (_, None) => "not managed (--range none)".to_owned(),
-        (IpamState::Ready, Some(range)) => format!("{} used here, of {range}", ipam.used),
+        (IpamState::Ready, Some(range)) => {
+            match ipam
+                .owners
+                .iter()
+                .filter(|owner| !owner.reachable)
+                .map(|owner| owner.addresses)
+                .sum::<u64>()
+            {
+                0 => format!("{} used here, of {range}", ipam.used),
+                silent => format!("{} used here, of {range}; silent hosts hold {silent}", ipam.used),
+            }
+        }
         (state @ (IpamState::Waiting | IpamState::Split), Some(range)) => {
             format!("{state}; {} used here, of {range}", ipam.used)
         }

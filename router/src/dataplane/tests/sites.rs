@@ -56,6 +56,7 @@ impl Sites {
             }
             let address = are_linked(one, two).then_some(sites.net.addresses[two]);
             let profile = Profile {
+                other_cluster: false,
                 address: address.map(|address| address.ip()),
                 other_site: site(one) != site(two),
                 confirmed: true,

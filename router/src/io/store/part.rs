@@ -15,41 +15,29 @@ const ATTEMPTS: u64 = 2;
 pub(super) const TRIED: &str = ".tried";
 pub(super) const LEFT_OUT: &str = ".left-out";
 
-/// A file in the state directory. Parts that have changed together are written in this order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// A part of what is saved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// The secret key of this peer.
+    /// The file with the secret key of this peer.
     Identity,
-    /// The network policies.
-    Policies,
-    /// The names of the containers, by which policies select them.
-    Names,
-    /// The names of the pods.
-    Pods,
-    /// The records of the other peers.
-    Directory,
-    /// Addresses and containers.
+    /// The file with the state.
     State,
+    /// The file with the records of the other peers.
+    Directory,
+    /// The network policies in the state.
+    Policies,
 }
 
 impl Part {
-    pub(super) const ALL: [Self; 6] =
-        [Self::Identity, Self::Policies, Self::Names, Self::Pods, Self::Directory, Self::State];
+    pub(super) const ALL: [Self; 4] = [Self::Identity, Self::State, Self::Directory, Self::Policies];
 
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Identity => "identity",
-            Self::Policies => "policies",
-            Self::Names => "names",
-            Self::Pods => "pods",
-            Self::Directory => "directory",
             Self::State => "state",
+            Self::Directory => "directory",
+            Self::Policies => "policies",
         }
-    }
-
-    /// Whether it must survive a crash of the host. Names end with their containers then, and peers send their records again.
-    pub(super) fn is_synced(self) -> bool {
-        matches!(self, Self::Identity | Self::Policies | Self::State)
     }
 }
 
@@ -58,7 +46,9 @@ impl Part {
 #[must_use]
 pub struct Attempt {
     counter: PathBuf,
-    /// Where the part is kept, if it was left out and nothing has taken its place yet.
+    /// Whether too many attempts have failed, so that the part must not be used.
+    pub is_given_up: bool,
+    /// Where its file is kept, if it was left out and nothing has taken its place yet.
     pub left_out: Option<PathBuf>,
 }
 
@@ -70,13 +60,14 @@ impl Attempt {
     pub fn begin(store: &Store, part: Part) -> Result<Self, StoreError> {
         let [path, counter, aside] = ["", TRIED, LEFT_OUT].map(|ending| store.path(part, ending));
         let failed = fs::metadata(&counter).map_or(0, |file| file.len());
-        if path.exists() && failed >= ATTEMPTS {
+        let is_given_up = failed >= ATTEMPTS;
+        if is_given_up && path.exists() {
             fs::rename(&path, &aside).map_err(system("rename", &path))?;
-        } else if path.exists() {
+        } else if path.exists() || part == Part::Policies {
             let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&counter);
             file.and_then(|file| file.set_len(failed + 1)).map_err(system("write", &counter))?;
         }
-        Ok(Self { counter, left_out: (aside.exists() && !path.exists()).then_some(aside) })
+        Ok(Self { counter, is_given_up, left_out: (aside.exists() && !path.exists()).then_some(aside) })
     }
 
     /// Records that the part does not hinder a start. Returns [`Self::left_out`].

@@ -1,7 +1,5 @@
 //! The header of a file (magic, version, length, checksum), by which a damaged file is recognised.
 
-use std::fmt;
-
 use blake2::{Blake2s256, Digest};
 
 const MAGIC: &[u8; 8] = b"weftstor";
@@ -10,30 +8,23 @@ const VERSION: u32 = 1;
 const HEADER: usize = 8 + 4 + 8 + 32;
 
 /// What is wrong with a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Flaw {
     /// It is empty.
+    #[error("empty")]
     Empty,
     /// It does not begin with the magic bytes.
+    #[error("not a file of weft")]
     Foreign,
     /// A newer version of Weft wrote it.
+    #[error("of version {0}, this weft knows {VERSION}")]
     Version(u32),
     /// Its length is not the one in the header.
+    #[error("cut short or too long")]
     Length,
     /// Its checksum is not the one in the header.
+    #[error("wrong checksum")]
     Checksum,
-}
-
-impl fmt::Display for Flaw {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Empty => f.write_str("empty"),
-            Self::Foreign => f.write_str("not a file of weft"),
-            Self::Version(version) => write!(f, "of version {version}, this weft knows {VERSION}"),
-            Self::Length => f.write_str("cut short or too long"),
-            Self::Checksum => f.write_str("wrong checksum"),
-        }
-    }
 }
 
 /// Puts the header before the bytes.

@@ -2,8 +2,8 @@
 
 use rand::RngExt;
 
-use super::world::World;
-use crate::ipam::{Command, InitMode, IpamError, IpamState, Reply};
+use super::world::{Command, Reply, World, is_transient};
+use crate::ipam::{InitMode, IpamError, IpamState};
 
 /// Three hosts share a /26, and one of them is cut off. Both sides allocate until no address is left, then they meet.
 fn partition_to_exhaustion(seed: u64) {
@@ -26,7 +26,7 @@ fn partition_to_exhaustion(seed: u64) {
         let ids = (0..3).map(|host| (host, format!("p{host}.{round}")));
         let requests: Vec<u64> = ids.map(|(host, id)| world.command(host, allocate(id), 3_000)).collect();
         let results = requests.into_iter().map(|request| world.outcome(request));
-        stopped = results.filter(|result| matches!(result, Err(error) if error.is_transient())).count();
+        stopped = results.filter(|result| matches!(result, Err(error) if is_transient(error))).count();
         if stopped == 3 {
             break;
         }
@@ -41,7 +41,7 @@ fn partition_to_exhaustion(seed: u64) {
         assert!(world.get(at % 3, &format!("rest{at}")).is_ok(), "seed {seed}: address {at} of 62");
     }
     let exhausted = world.get(alone, "one too many");
-    assert!(matches!(exhausted, Err(IpamError::Exhausted { .. })), "seed {seed}: {exhausted:?}");
+    assert!(matches!(exhausted, Err(IpamError::Exhausted(_))), "seed {seed}: {exhausted:?}");
 }
 
 fn allocate(id: String) -> Command {
@@ -76,7 +76,7 @@ fn random_faults(seed: u64) {
             1..=2 => world.heal(),
             3..=4 => {
                 let id = format!("c{}", world.rng.random_range(0..step + 1));
-                world.command(at, Command::Release { id, address: None }, 1_000);
+                world.release(at, &id);
             }
             5..=6 => {
                 let address = std::net::Ipv4Addr::new(10, 32, 0, world.rng.random_range(1..127));
@@ -93,7 +93,7 @@ fn random_faults(seed: u64) {
     world.run(3_000);
     world.heal();
     world.run(20_000);
-    let seeded = (0..count).any(|at| world.live(at).pool.cluster.is_some());
+    let seeded = (0..count).any(|at| world.live(at).cluster().is_some());
     assert!(seeded, "seed {seed}: nobody ever got an address");
     world.assert_agreement();
     assert!((0..count).all(|at| world.state(at) == IpamState::Ready), "seed {seed}");
@@ -102,7 +102,7 @@ fn random_faults(seed: u64) {
     for at in used..126 {
         assert!(world.get(at % count, &format!("rest{at}")).is_ok(), "seed {seed}: address {at} of 126");
     }
-    assert!(matches!(world.get(0, "one too many"), Err(IpamError::Exhausted { .. })), "seed {seed}");
+    assert!(matches!(world.get(0, "one too many"), Err(IpamError::Exhausted(_))), "seed {seed}");
 }
 
 #[test]
@@ -134,8 +134,7 @@ fn removals(seed: u64) {
         }
         for operator in 0..5 {
             if operator != victim && world.rng.random_bool(0.6) {
-                let peer = super::world::name(victim);
-                world.command(operator, Command::RemovePeer { peer, force: false }, 1_000);
+                world.remove(operator, victim);
             }
         }
         for at in 0..20 {
@@ -172,7 +171,7 @@ fn a_simulation_replays_exactly() {
             world.command(at % 4, allocate(format!("c{at}")), 2_000);
             world.run(70);
         }
-        let leases: Vec<_> = (0..4).map(|at| world.leases(at)).collect();
+        let leases: Vec<_> = (0..4).map(|at| world.leases(at).to_vec()).collect();
         (world.messages, leases)
     };
     assert_eq!(run(7), run(7));
@@ -186,7 +185,7 @@ fn many_commands_at_once_are_all_answered() {
     for request in requests {
         assert!(matches!(world.outcome(request), Ok(Reply::Address(_))));
     }
-    assert!(matches!(world.get(3, "one too many"), Err(IpamError::Exhausted { .. })));
+    assert!(matches!(world.get(3, "one too many"), Err(IpamError::Exhausted(_))));
     world.run(1_000);
     world.assert_agreement();
 }

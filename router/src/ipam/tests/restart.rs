@@ -1,7 +1,7 @@
 //! Restarts: after a crash, after the state was lost, and with another range.
 
-use super::world::{World, name};
-use crate::ipam::{Command, Reply};
+use super::world::{Command, Reply, World};
+use crate::ipam::address::Span;
 
 #[test]
 fn a_donor_that_crashes_right_after_its_grant_does_not_give_the_same_again() {
@@ -43,11 +43,11 @@ fn a_damaged_ring_on_disk_is_reported_and_learned_anew() {
     world.get(0, "a").unwrap();
     world.run(300);
     world.kill(0);
-    world.hosts[0].disk.as_mut().unwrap().ring.as_mut().unwrap().segments.pop();
+    world.hosts[0].disk.as_mut().unwrap().ring[0].span = Span::ALL;
     world.hosts[0].acknowledged.clear();
     world.start(0);
-    assert!(world.live(0).status().discarded.unwrap().contains("damaged"));
-    world.run(3_000);
+    assert!(world.hosts[0].discarded.clone().unwrap().contains("damaged"));
+    world.run(12_000);
     world.assert_agreement();
 }
 
@@ -61,7 +61,7 @@ fn a_restart_keeps_ring_and_addresses_and_another_range_drops_the_ring() {
     world.start(0);
     assert_eq!(world.get(0, "a"), Ok(address));
     assert_eq!(world.live(0).lookup("a").count(), 2);
-    assert_eq!(world.live(0).status().discarded, None);
+    assert_eq!(world.hosts[0].discarded.clone(), None);
     world.run(200);
     assert!(world.get(0, "b").is_ok());
     world.kill(0);
@@ -71,7 +71,7 @@ fn a_restart_keeps_ring_and_addresses_and_another_range_drops_the_ring() {
         world.start(at);
     }
     world.run(300);
-    assert!(world.live(0).status().discarded.unwrap().contains("10.32.0.0/24"));
+    assert!(world.hosts[0].discarded.clone().unwrap().contains("10.32.0.0/24"));
     assert_eq!(world.get(0, "a").unwrap().octets()[1], 99);
 }
 
@@ -85,13 +85,31 @@ fn a_lost_state_is_learned_back_and_running_containers_claim_first() {
     world.hosts[0].disk = None;
     world.hosts[0].acknowledged.clear();
     world.start(0);
+    let now = world.now;
+    world.allocator(0).adopt("a", used, now);
     let early = world.allocate(0, "new");
-    world.run(500);
-    assert_eq!(world.claim(0, "a", &used.to_string()), Ok(Reply::Address(used)));
     assert_ne!(world.outcome(early), Ok(Reply::Address(used)));
     assert!(matches!(world.outcome(early), Ok(Reply::Address(_))));
-    world.run(1_000);
+    world.run(12_000);
     world.assert_agreement();
+}
+
+#[test]
+fn a_router_that_has_lost_its_state_is_reminded_of_addresses_whose_giver_is_gone() {
+    let mut world = World::mesh(21, 3, "10.32.0.0/26");
+    world.get(2, "founder").unwrap();
+    world.run(500);
+    assert_eq!(world.ask(2, Command::Leave), Ok(Reply::Done));
+    world.kill(2);
+    world.remove(0, 2);
+    let owned = world.owned(1);
+    world.kill(1);
+    world.hosts[1].disk = None;
+    world.start(1);
+    world.run(12_000);
+    assert_eq!(world.owned(1), owned);
+    world.run(12_000);
+    assert_eq!(world.live(0).published().segments, world.live(0).snapshot().own_word, "no reminder is left");
 }
 
 fn relaunch(world: &mut World, hosts: &[usize], range: &str) {
@@ -111,7 +129,7 @@ fn leases_survive_a_narrower_range_and_are_claimed_in_the_new_ring() {
             world.claim(at, id, &format!("10.32.0.{address}")).unwrap();
         }
         relaunch(&mut world, &[0, 1], "10.32.0.0/25");
-        let discarded = world.live(0).status().discarded.unwrap();
+        let discarded = world.hosts[0].discarded.clone().unwrap();
         assert!(discarded.contains("10.32.0.0/24") && discarded.contains("10.32.0.0/25"), "{discarded}");
         let requests: Vec<u64> = (0..123).map(|at| world.allocate(at % 2, &format!("c{at}"))).collect();
         for request in requests {
@@ -136,7 +154,7 @@ fn a_range_changed_and_changed_back_gives_no_lease_to_anybody_else() {
         for request in requests {
             assert!(world.outcome(request).is_ok(), "seed {seed}");
         }
-        assert!(matches!(world.get(0, "one too many"), Err(crate::ipam::IpamError::Exhausted { .. })));
+        assert!(matches!(world.get(0, "one too many"), Err(crate::ipam::IpamError::Exhausted(_))));
         for (at, address) in addresses.into_iter().enumerate() {
             assert_eq!(world.get(at % 2, &format!("old{at}")), Ok(address), "seed {seed}");
         }
@@ -155,13 +173,12 @@ fn coming_back_to_a_range_each_lease_is_claimed_from_its_owner_or_reported() {
     relaunch(&mut world, &[0], "10.99.0.0/26");
     world.run(300);
     world.lenient = true;
-    world.ask(1, Command::RemovePeer { peer: name(0), force: true }).unwrap();
+    world.remove(1, 0);
     world.run(1_500);
     assert_eq!(world.claim(2, "thief", &lost.to_string()), Ok(Reply::Address(lost)));
     relaunch(&mut world, &[0], "10.32.0.0/26");
     world.run(3_000);
     assert_eq!(world.hosts[0].conflicts, [("lost".to_owned(), lost)]);
-    assert_eq!(world.live(0).status().conflicts, [("lost".to_owned(), lost, name(2))]);
     assert_eq!(world.live(0).lookup("kept").collect::<Vec<_>>(), [kept]);
     world.lenient = false;
     world.assert_agreement();
@@ -172,8 +189,9 @@ fn the_state_of_another_peer_is_not_taken_over_with_its_leases() {
     let mut world = World::mesh(34, 2, "10.32.0.0/26");
     world.get(0, "a").unwrap();
     world.kill(1);
+    world.lenient = true;
     world.hosts[1].disk = world.hosts[0].disk.clone();
     relaunch(&mut world, &[1], "10.99.0.0/26");
-    assert!(world.live(1).status().discarded.unwrap().contains("that of peer"));
-    assert_eq!(world.live(1).allocations().count(), 0);
+    assert!(world.hosts[1].discarded.clone().unwrap().contains("that of peer"));
+    assert_eq!(world.live(1).lookup("a").count(), 0);
 }

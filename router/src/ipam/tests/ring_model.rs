@@ -6,8 +6,7 @@ use weft_gossip::PeerName;
 use super::world::name;
 use crate::ipam::{
     address::Span,
-    ring::{BadRing, Epoch, Holding, Ring, Segment},
-    wire::{self, Body, Header},
+    ring::{Epoch, Holding, Ring, Segment},
 };
 
 const FIRST: u32 = 0x0a20_0000;
@@ -82,13 +81,10 @@ fn apply(rings: &mut [Ring], models: &mut [Model], step: &Step, removals: bool) 
             let span = span(first, size);
             let places = (span.first() - FIRST) as usize..=(span.last() - FIRST) as usize;
             let owner = name(from);
-            let allowed = models[from].0[places.clone()].iter().all(|holding| holding.owner == owner);
-            prop_assert_eq!(rings[from].grant(span, owner, name(to)).is_ok(), allowed);
-            if allowed {
-                for holding in &mut models[from].0[places] {
-                    holding.owner = name(to);
-                    holding.epoch.grant += 1;
-                }
+            rings[from].grant(span, owner, name(to));
+            for holding in models[from].0[places].iter_mut().filter(|holding| holding.owner == owner) {
+                holding.owner = name(to);
+                holding.epoch.grant += 1;
             }
         }
         Step::TakeOver { by, from } if removals && by != from => {
@@ -111,7 +107,8 @@ fn apply(rings: &mut [Ring], models: &mut [Model], step: &Step, removals: bool) 
         Step::Tell { from, to, first, size } => {
             let span = span(first, size);
             let told = rings[from].segments_in(span);
-            let news = rings[to].merge(&told).unwrap();
+            let news: Vec<Segment> = told.iter().flat_map(|segment| rings[to].newer_in(segment)).collect();
+            rings[to].merge(&told);
             let before = models[to].clone();
             let mut partial = before.clone();
             for segment in &told {
@@ -141,8 +138,7 @@ proptest! {
             apply(&mut rings, &mut models, step, true)?;
             for (ring, model) in rings.iter().zip(&models) {
                 prop_assert_eq!(&flat(ring), model);
-                let rebuilt = Ring::from_segments(range(), &ring.segments());
-                prop_assert_eq!(rebuilt.as_ref(), Ok(ring), "one form per content");
+                prop_assert_eq!(&Ring::from(ring.segments().as_slice()), ring, "one form per content");
             }
         }
         // After all peers have exchanged their rings, all rings are equal and cover the range.
@@ -150,13 +146,12 @@ proptest! {
             for from in &order {
                 for to in 0..5 {
                     let told = rings[*from].segments();
-                    rings[to].merge(&told).unwrap();
+                    rings[to].merge(&told);
                 }
             }
         }
         for ring in &rings {
             prop_assert_eq!(ring, &rings[0]);
-            prop_assert_eq!(ring.digest(), rings[0].digest());
             prop_assert_eq!(ring.owners_in(range()).values().sum::<u64>(), u64::from(SIZE));
         }
     }
@@ -190,14 +185,14 @@ proptest! {
         for step in &right { apply(&mut two, &mut models, step, true)?; }
         let (mut one, mut two) = (one.remove(0), two.remove(0));
         let told = one.segments();
-        two.merge(&told).unwrap();
-        let answer = two.newer_than(&told);
-        one.merge(&answer).unwrap();
+        two.merge(&told);
+        let answer: Vec<Segment> = two.segments().iter().flat_map(|segment| one.newer_in(segment)).collect();
+        one.merge(&answer);
         prop_assert_eq!(one, two);
     }
 
     #[test]
-    fn bad_segments_change_nothing_and_never_panic(
+    fn valid_segments_keep_the_ring_within_its_range(
         raw in prop::collection::vec((0_u32..140, 0_u32..140, 0_usize..5, any::<u32>(), any::<u32>()), 0..8),
     ) {
         let start = Ring::divided(range(), &[name(0), name(1)]).unwrap();
@@ -205,40 +200,9 @@ proptest! {
             span: Span::new(FIRST - 30 + first, FIRST - 30 + last)?,
             holding: Holding { owner: name(*owner), epoch: Epoch { fence: fence % (1 << 29) * 3, grant: *grant } },
         })).collect();
-        let mut ring = start.clone();
-        if ring.merge(&segments).is_err() {
-            prop_assert_eq!(&ring, &start);
-        }
-        prop_assert_eq!(ring.owners_in(range()).values().sum::<u64>(), u64::from(SIZE));
-        let _ = Ring::from_segments(range(), &segments);
-    }
-
-    #[test]
-    fn noise_never_decodes_into_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0_u8..12) {
-        let mut framed = vec![kind];
-        framed.extend(&bytes);
-        let _ = wire::decode(&framed);
-    }
-
-    #[test]
-    fn segments_survive_the_wire(steps in prop::collection::vec(step(), 1..60)) {
-        let start = Ring::divided(range(), &(0..5).map(name).collect::<Vec<_>>()).unwrap();
-        let mut rings = vec![start.clone(); 5];
-        let mut models = vec![flat(&start); 5];
-        for step in &steps { apply(&mut rings, &mut models, step, true)?; }
-        let header = Header {
-            author: name(0), stamp: (1, 2), range: "10.32.0.0/26".parse().unwrap(), observer: false, ring: None, free: 3,
-        };
-        for body in [
-            Body::State(rings[0].segments()),
-            Body::Delta { segments: rings[1].segments_in(span(7, 20)), removed: vec![name(3)] },
-        ] {
-            let bytes = wire::encode(&header, &body);
-            prop_assert_eq!(wire::decode(&bytes).unwrap(), (header.clone(), body));
-            for cut in 0..bytes.len() {
-                prop_assert!(wire::decode(&bytes[..cut]).is_err());
-            }
-        }
+        let mut ring = start;
+        ring.merge(&segments.into_iter().filter(|segment| segment.is_valid(range())).collect::<Vec<_>>());
+        prop_assert_eq!(ring.owners_in(Span::ALL).values().sum::<u64>(), u64::from(SIZE));
     }
 }
 
@@ -267,30 +231,9 @@ fn a_removed_owner_cannot_take_back_what_it_gave_away_later() {
     let mut dead = living.clone();
     living.take_over(name(1), name(0));
     for _ in 0..100 {
-        dead.grant(range().halves().unwrap().1, name(1), name(1)).unwrap();
+        dead.grant(range().halves().unwrap().1, name(1), name(1));
     }
-    living.merge(&dead.segments()).unwrap();
+    living.merge(&dead.segments());
     assert_eq!(living.owners_in(range()).len(), 1);
-    assert_eq!(dead.grant(range(), name(1), name(0)), Err(BadRing::NotOwner(range())));
-}
-
-#[test]
-fn a_ring_of_ten_thousand_segments_stays_small_on_the_wire() {
-    let range = Span::new(0, (1 << 20) - 1).unwrap();
-    let mut ring = Ring::divided(range, &[name(0), name(1)]).unwrap();
-    for at in 0..5_000 {
-        ring.grant(Span::single(at * 64), if at * 64 < 1 << 19 { name(0) } else { name(1) }, name(2))
-            .unwrap();
-    }
-    assert!(ring.segments().len() >= 10_000);
-    let header = Header {
-        author: name(0),
-        stamp: (1, 1),
-        range: "0.0.0.0/12".parse().unwrap(),
-        observer: false,
-        ring: None,
-        free: 0,
-    };
-    let bytes = wire::encode(&header, &Body::State(ring.segments()));
-    assert!(bytes.len() < 60_000, "{} bytes", bytes.len());
+    assert_eq!(living.grant(range(), name(1), name(2)), []);
 }

@@ -1,16 +1,16 @@
 //! The first division of the range, and what happens when two clusters meet.
 
-use std::{collections::BTreeMap, net::Ipv4Addr};
+use std::net::Ipv4Addr;
 
-use super::world::{World, name};
-use crate::ipam::{Command, InitMode, IpamError, IpamState, PeerKnowledge, Reply};
+use super::world::{Command, Reply, World, is_transient, name};
+use crate::ipam::{InitMode, IpamError, IpamState, Member, cluster::placeholder};
 
 const CONSENSUS: InitMode = InitMode::Consensus(None);
 
 #[test]
 fn three_peers_divide_the_range_at_the_first_demand_only() {
     let mut world = World::mesh(1, 3, "10.32.0.0/12");
-    assert!((0..3).all(|at| world.live(at).pool.cluster.is_none() && world.state(at) == IpamState::Ready));
+    assert!((0..3).all(|at| world.live(at).cluster().is_none() && world.state(at) == IpamState::Ready));
     let asked = world.now;
     let address = world.get(0, "a").unwrap();
     assert!(world.now - asked < std::time::Duration::from_secs(1));
@@ -29,7 +29,7 @@ fn without_a_quorum_commands_end_at_their_deadline() {
     let IpamState::Waiting(reason) = world.state(0) else { panic!("not waiting") };
     assert!(reason.contains("1 of 3"), "{reason}");
     let result = world.get(0, "a");
-    assert!(matches!(&result, Err(IpamError::NotYet { reason }) if reason.contains("1 of 3")), "{result:?}");
+    assert!(matches!(&result, Err(IpamError::Undivided(reason)) if reason.contains("1 of 3")), "{result:?}");
     let outside = world.claim(0, "b", "192.168.1.1");
     assert_eq!(outside, Ok(Reply::Address(Ipv4Addr::new(192, 168, 1, 1))));
     world.launch("10.32.0.0/24", CONSENSUS, 2, 0);
@@ -48,11 +48,11 @@ fn the_electorate_does_not_shrink_when_peers_go_away() {
     world.partition(&[0, 0, 1, 1, 1]);
     world.run(300);
     assert!(matches!(world.state(0), IpamState::Waiting(_)));
-    assert!(matches!(world.get(0, "a"), Err(IpamError::NotYet { .. })));
+    assert!(matches!(world.get(0, "a"), Err(IpamError::Undivided(_))));
     world.hosts[0].allocator = None;
     world.start(0);
     world.run(300);
-    assert!(matches!(world.get(0, "a"), Err(IpamError::NotYet { .. })), "not even by a restart");
+    assert!(matches!(world.get(0, "a"), Err(IpamError::Undivided(_))), "not even by a restart");
     assert!(world.get(4, "b").is_ok());
     world.heal();
     world.run(1_000);
@@ -189,7 +189,7 @@ fn a_split_ends_when_the_other_router_was_reset_and_returns_under_a_new_name() {
 }
 
 #[test]
-fn a_split_ends_when_the_other_router_lost_its_state_and_counts_its_starts_anew() {
+fn a_split_ends_when_the_other_router_lost_its_state() {
     let mut world = two_clusters(39);
     for _ in 0..3 {
         world.kill(1);
@@ -199,7 +199,6 @@ fn a_split_ends_when_the_other_router_lost_its_state_and_counts_its_starts_anew(
     world.kill(1);
     world.hosts[1].disk = None;
     world.hosts[1].acknowledged.clear();
-    world.hosts[1].incarnation = 0;
     world.start(1);
     world.run(3_000);
     assert_eq!((world.state(0), world.state(1)), (IpamState::Ready, IpamState::Ready));
@@ -209,17 +208,16 @@ fn a_split_ends_when_the_other_router_lost_its_state_and_counts_its_starts_anew(
 #[test]
 fn the_ring_of_a_peer_that_is_gone_is_not_adopted() {
     let mut world = two_clusters(40);
-    let old = world.hosts[1].published.clone();
+    let old = world.live(1).published();
     world.kill(1);
     world.hosts[1].disk = None;
     world.partition(&[1, 0]);
     let new = world.launch("10.32.0.0/24", CONSENSUS, 2, 0);
-    let gone = PeerKnowledge { nickname: "host1".to_owned(), reachable: false, incarnation: 1 };
+    let gone = Member { nickname: "host1".to_owned(), reachable_since: None, is_removable: false, said: old };
     let now = world.now;
-    let allocator = world.hosts[new].allocator.as_mut().unwrap();
-    allocator.handle_peers(BTreeMap::from([(name(1), gone)]), now);
-    allocator.handle_gossip(name(1), &old, now);
-    assert!(allocator.snapshot().ring().is_none());
+    world.allocator(new).set_member(name(1), Some(gone), now);
+    world.allocator(new).advance(now);
+    assert!(world.live(new).cluster().is_none());
 }
 
 #[test]
@@ -247,8 +245,8 @@ fn an_observer_never_votes_but_can_call_for_an_election() {
     world.launch("10.32.0.0/24", InitMode::Consensus(Some(2)), 2, 0);
     world.launch("10.32.0.0/24", InitMode::Observer, 2, 0);
     world.run(300);
-    assert!(matches!(world.get(1, "a"), Err(IpamError::NotYet { .. })), "an observer is no quorum");
-    assert!(matches!(world.get(0, "a"), Err(IpamError::NotYet { .. })));
+    assert!(matches!(world.get(1, "a"), Err(IpamError::Undivided(_))), "an observer is no quorum");
+    assert!(matches!(world.get(0, "a"), Err(IpamError::Undivided(_))));
     world.launch("10.32.0.0/24", InitMode::Consensus(Some(2)), 2, 0);
     world.run(300);
     assert!(world.get(1, "a").is_ok());
@@ -299,18 +297,11 @@ fn the_share_of_a_missing_seed_is_waited_for_and_can_be_taken_over() {
         last = world.get(0, &format!("c{at}"));
     }
     assert!(
-        matches!(&last, Err(IpamError::TimedOut { waiting_for }) if waiting_for.contains("host9")),
+        matches!(&last, Err(IpamError::Waiting(waiting_for)) if waiting_for.contains("host9")),
         "{last:?}"
     );
-    let seat = *world
-        .live(0)
-        .status()
-        .owners
-        .iter()
-        .map(|(owner, _)| owner)
-        .find(|owner| **owner != name(0))
-        .unwrap();
-    world.ask(0, Command::RemovePeer { peer: seat, force: false }).unwrap();
+    let now = world.now;
+    assert_eq!(world.allocator(0).take_over(placeholder("host9"), now), 4);
     assert!(world.get(0, "c3").is_ok());
 }
 
@@ -339,8 +330,10 @@ fn peers_with_another_range_are_reported_and_do_not_count() {
     world.launch("10.40.0.0/24", CONSENSUS, 0, 0);
     world.run(500);
     assert!(world.get(0, "a").is_ok() && world.get(1, "b").is_ok());
-    let faults = world.live(0).status().faults;
-    assert!(faults.len() == 1 && faults[0].1.contains("10.40.0.0/24"), "{faults:?}");
+    assert_eq!(
+        world.live(0).other_ranges().collect::<Vec<_>>(),
+        [(name(1), "10.40.0.0/24".parse().unwrap())]
+    );
     assert!(world.live(0).split_peers().is_empty());
 }
 
@@ -351,8 +344,8 @@ fn a_peer_that_is_no_seed_waits_until_one_has_been_seen() {
     world.run(100);
     let reason = "host host1, which seeds the range, has not been seen".to_owned();
     assert_eq!(world.state(0), IpamState::Waiting(reason.clone()));
-    assert_eq!(world.ask(0, Command::Prime), Err(IpamError::NotYet { reason: reason.clone() }));
-    assert!(world.get(0, "early").unwrap_err().is_transient());
+    assert_eq!(world.ask(0, Command::Prime), Err(IpamError::Undivided(reason.clone())));
+    assert!(is_transient(&world.get(0, "early").unwrap_err()));
     assert_eq!(world.state(0), IpamState::Waiting(reason), "a missing seed gives no addresses");
     world.launch("10.32.0.0/24", seeds(&["host1"]), 1, 0);
     world.run(500);
@@ -381,13 +374,23 @@ fn a_reason_names_the_peers_that_do_not_count_because_of_their_range() {
     let IpamState::Waiting(reason) = world.state(0) else { panic!("not waiting") };
     let expected = "host1 does not count, it uses the range 10.78.0.0/16, we use 10.77.0.0/16";
     assert!(reason.contains(expected), "{reason}");
-    let status = world.live(0).status();
-    assert_eq!(status.other_ranges, [(name(1), "10.78.0.0/16".parse().unwrap())]);
-    assert_eq!(status.faults, [(name(1), "uses the range 10.78.0.0/16, we use 10.77.0.0/16".to_owned())]);
     world.kill(1);
     world.hosts[1].config.range = "10.77.0.0/16".parse().unwrap();
     world.start(1);
     world.run(500);
-    let status = world.live(0).status();
-    assert_eq!((status.state, status.other_ranges, status.faults), (IpamState::Ready, vec![], vec![]));
+    assert_eq!((world.state(0), world.live(0).other_ranges().count()), (IpamState::Ready, 0));
+}
+
+#[test]
+fn nobody_divides_the_range_while_a_neighbour_waits_for_the_cluster_that_it_was_told_to_join() {
+    let mut world = World::mesh(39, 3, "10.32.0.0/24");
+    let now = world.now;
+    world.allocator(2).set_expectations(2, vec!["quic://192.0.2.1:6783".to_owned()], now);
+    world.run(100);
+    assert!(
+        matches!(world.get(0, "a"), Err(IpamError::Undivided(why)) if why.contains("host2 is waiting for quic://"))
+    );
+    let now = world.now;
+    world.allocator(2).set_expectations(2, Vec::new(), now);
+    assert!(world.get(0, "a").is_ok());
 }

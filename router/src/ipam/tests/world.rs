@@ -1,9 +1,9 @@
-//! Simulates a network of allocators in virtual time. Messages can be late, lost, repeated or reordered, the network
+//! Simulates a network of allocators in virtual time. Records can be late, lost, repeated or reordered, the network
 //! can be partitioned, and hosts can crash.
 //!
-//! The mesh delivers a delta to all reachable peers, and a state to peers that become reachable later. A restarted host
-//! continues with the last saved state. After every event the simulator checks that no address is in use twice and that
-//! no acknowledged address was forgotten.
+//! The mesh sends a changed record to all reachable peers. A repair brings all records of a peer: when that becomes reachable, and
+//! some time after a loss. A restarted host continues with the last saved state. After every event the simulator checks that no
+//! address is in use twice and that no acknowledged address was forgotten.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,37 +11,65 @@ use std::{
     time::{Duration, Instant},
 };
 
+use ipnet::Ipv4Net;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft_gossip::PeerName;
 
 use crate::ipam::{
-    Allocator, AllocatorConfig, Command, InitMode, IpamError, IpamState, Output, PeerKnowledge, Reply,
-    RequestId, Snapshot, address::Span,
+    Allocator, AllocatorConfig, InitMode, IpamError, IpamState, Member, Published, Snapshot, address::Span,
+    ring::Ring,
 };
 
 pub(super) fn name(number: usize) -> PeerName {
-    format!("{:016x}", number * 0x1111 + 7).parse().unwrap()
+    PeerName::from_u64(number as u64 * 0x1111 + 7)
 }
+
+/// A call, which is repeated until its deadline as the router does.
+#[derive(Clone, Debug)]
+pub(super) enum Command {
+    Allocate { id: String, within: Option<Ipv4Net> },
+    Claim { id: String, address: Ipv4Addr },
+    Prime,
+    Leave,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Reply {
+    Address(Ipv4Addr),
+    Done,
+}
+
+/// A record, or a removal if it has no facts. The higher stamp counts.
+#[derive(Clone)]
+struct Entry {
+    stamp: (u64, u64),
+    facts: Option<Published>,
+}
+
+type Directory = BTreeMap<usize, Entry>;
 
 pub(super) struct Host {
     pub(super) allocator: Option<Allocator>,
     pub(super) disk: Option<Snapshot>,
     pub(super) config: AllocatorConfig,
-    pub(super) nickname: String,
-    pub(super) incarnation: u64,
-    pub(super) group: usize,
-    pub(super) published: Vec<u8>,
-    known: BTreeSet<usize>,
-    reached: BTreeSet<(usize, u64)>,
+    peers_given: usize,
+    group: usize,
+    directory: Directory,
+    reached: BTreeSet<usize>,
+    /// Calls with their numbers and deadlines.
+    waiting: Vec<(u64, Command, Instant)>,
     /// Addresses that were acknowledged and not released since.
     pub(super) acknowledged: BTreeSet<(String, Ipv4Addr)>,
     pub(super) conflicts: Vec<(String, Ipv4Addr)>,
-    pub(super) removed: Vec<PeerName>,
+    /// Why a part of the saved state was not used.
+    pub(super) discarded: Option<String>,
+    /// A liar publishes nothing by itself.
+    lies: bool,
 }
 
 enum Event {
-    Gossip { from: usize, to: usize, bytes: Vec<u8> },
-    Unicast { from: usize, to: usize, bytes: Vec<u8> },
+    Records { from: usize, to: usize, records: Directory, is_repair: bool },
+    Repair { from: usize, to: usize },
     View(usize),
     Restart(usize),
 }
@@ -54,22 +82,24 @@ pub(super) struct World {
     pub(super) doubling: f64,
     pub(super) crashes: f64,
     pub(super) latency: (u64, u64),
+    /// The settings of the hosts that are launched next.
+    pub(super) has_operator: bool,
+    pub(super) remove_after: Option<Duration>,
     /// Allows that two containers use the same address, as after a forced removal or in two clusters.
     pub(super) lenient: bool,
     pub(super) messages: usize,
-    pub(super) largest: usize,
     queue: BTreeMap<(Instant, u64), Event>,
     order: u64,
-    requests: BTreeMap<u64, (usize, Option<String>)>,
     pub(super) replies: BTreeMap<u64, Result<Reply, IpamError>>,
+}
+
+pub(super) fn is_transient(error: &IpamError) -> bool {
+    matches!(error, IpamError::Undivided(_) | IpamError::Waiting(_))
 }
 
 impl World {
     pub(super) fn new(seed: u64) -> Self {
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "an Instant can only be had from the clock; only differences count"
-        )]
+        #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
         let now = Instant::now();
         Self {
             now,
@@ -79,69 +109,72 @@ impl World {
             doubling: 0.0,
             crashes: 0.0,
             latency: (1, 5),
+            has_operator: false,
+            remove_after: None,
             lenient: false,
             messages: 0,
-            largest: 0,
             queue: BTreeMap::new(),
             order: 0,
-            requests: BTreeMap::new(),
             replies: BTreeMap::new(),
         }
     }
 
     /// Hosts that know each other from the start, as after a launch with all peers given.
     pub(super) fn mesh(seed: u64, count: usize, range: &str) -> Self {
-        let mut world = Self::new(seed);
+        Self::new(seed).with_mesh(count, range)
+    }
+
+    pub(super) fn with_mesh(mut self, count: usize, range: &str) -> Self {
         for _ in 0..count {
-            world.launch(range, InitMode::Consensus(None), count - 1, 0);
+            self.launch(range, InitMode::Consensus(None), count - 1, 0);
         }
-        world.run(300);
-        world
+        self.run(300);
+        self
     }
 
     pub(super) fn launch(&mut self, range: &str, init: InitMode, peers_given: usize, group: usize) -> usize {
-        let config = AllocatorConfig { range: range.parse().unwrap(), init, peers_given };
-        let host = Host {
+        let (remove_after, has_operator) = (self.remove_after, self.has_operator);
+        self.hosts.push(Host {
             allocator: None,
             disk: None,
-            config,
-            nickname: format!("host{}", self.hosts.len()),
-            incarnation: 0,
+            config: AllocatorConfig { range: range.parse().unwrap(), init, remove_after, has_operator },
+            peers_given,
             group,
-            published: Vec::new(),
-            known: BTreeSet::new(),
+            directory: Directory::new(),
             reached: BTreeSet::new(),
+            waiting: Vec::new(),
             acknowledged: BTreeSet::new(),
             conflicts: Vec::new(),
-            removed: Vec::new(),
-        };
-        self.hosts.push(host);
+            discarded: None,
+            lies: false,
+        });
         self.start(self.hosts.len() - 1);
         self.hosts.len() - 1
     }
 
     pub(super) fn start(&mut self, at: usize) {
-        let seed = self.rng.random();
+        let (seed, now) = (self.rng.random(), self.now);
         let host = &mut self.hosts[at];
-        host.incarnation += 1;
-        host.reached.clear();
-        let (config, nickname) = (host.config.clone(), host.nickname.clone());
-        let allocator =
-            Allocator::new(config, name(at), nickname, host.incarnation, host.disk.clone(), seed, self.now);
-        if allocator.status().discarded.is_some() {
-            host.disk = None; // Overwritten only when there is something to write.
-        }
+        let mut allocator = Allocator::new(host.config.clone(), name(at), format!("host{at}"), seed, now);
+        host.discarded = host.disk.clone().and_then(|saved| allocator.restore(saved, now).err());
+        allocator.set_expectations(host.peers_given, Vec::new(), now);
         for (id, address) in &host.acknowledged {
             let held = allocator.lookup(id).any(|held| held == *address);
-            assert!(held || host.disk.is_none() || self.lenient, "host{at} forgot {address} of {id}");
+            assert!(held || host.discarded.is_some() || self.lenient, "host{at} forgot {address} of {id}");
         }
-        host.allocator = Some(allocator);
-        self.drain(at);
+        let incarnation = host.directory.get(&at).map_or(1, |own| own.stamp.0 + 1);
+        host.directory.insert(at, Entry { stamp: (incarnation, 0), facts: Some(allocator.published()) });
+        (host.allocator, host.reached) = (Some(allocator), BTreeSet::new());
+        for other in 0..self.hosts.len() {
+            self.hosts[other].reached.remove(&at);
+        }
+        self.step(at);
         self.views();
     }
 
     pub(super) fn kill(&mut self, at: usize) {
         self.hosts[at].allocator = None;
+        self.hosts[at].waiting.clear();
         self.views();
     }
 
@@ -158,7 +191,7 @@ impl World {
 
     fn reaches(&self, from: usize, to: usize) -> bool {
         let (one, two) = (&self.hosts[from], &self.hosts[to]);
-        one.group == two.group && one.allocator.is_some() && two.allocator.is_some()
+        from != to && one.group == two.group && one.allocator.is_some() && two.allocator.is_some()
     }
 
     fn views(&mut self) {
@@ -174,34 +207,47 @@ impl World {
     }
 
     pub(super) fn command(&mut self, at: usize, command: Command, timeout: u64) -> u64 {
-        let request = self.requests.len() as u64;
-        let id = match &command {
-            Command::Allocate { id, .. } | Command::Claim { id, .. } => Some(id.clone()),
-            Command::Release { id, address } => {
-                let freed =
-                    |held: &(String, Ipv4Addr)| held.0 == *id && address.is_none_or(|it| it == held.1);
-                self.hosts[at].acknowledged.retain(|held| !freed(held));
-                None
-            }
-            Command::Leave => {
-                self.hosts[at].acknowledged.clear();
-                None
-            }
-            Command::Lookup { .. } | Command::Prime | Command::RemovePeer { .. } | Command::Cancel { .. } => {
-                None
-            }
-        };
-        self.requests.insert(request, (at, id));
-        let (deadline, now) = (self.now + Duration::from_millis(timeout), self.now);
-        if let Some(allocator) = &mut self.hosts[at].allocator {
-            allocator.handle_command(RequestId(request), command, deadline, now);
-            self.drain(at);
+        self.order += 1;
+        let request = self.order;
+        if matches!(command, Command::Leave) {
+            self.hosts[at].acknowledged.clear();
+        }
+        if self.hosts[at].allocator.is_some() {
+            self.hosts[at].waiting.push((request, command, self.now + Duration::from_millis(timeout)));
+            self.step(at);
         }
         request
     }
 
     pub(super) fn allocate(&mut self, at: usize, id: &str) -> u64 {
         self.command(at, Command::Allocate { id: id.to_owned(), within: None }, 10_000)
+    }
+
+    pub(super) fn release(&mut self, at: usize, id: &str) {
+        let host = &mut self.hosts[at];
+        let Some(allocator) = &mut host.allocator else { return };
+        host.acknowledged.retain(|(holder, _)| holder != id);
+        allocator.release(id, None, self.now);
+        self.step(at);
+    }
+
+    /// Removes a peer from the mesh and takes over its addresses. Returns how many there were.
+    pub(super) fn remove(&mut self, at: usize, peer: usize) -> u64 {
+        if let Some(entry) = self.hosts[at].directory.get_mut(&peer) {
+            *entry = Entry { stamp: (entry.stamp.0, u64::MAX), facts: None };
+        }
+        self.tell(at, peer);
+        let now = self.now;
+        let taken = self.allocator(at).take_over(name(peer), now);
+        self.broadcast(at, peer);
+        self.step(at);
+        taken
+    }
+
+    /// Has a host publish these facts from now on.
+    pub(super) fn lie(&mut self, at: usize, facts: Published) {
+        self.hosts[at].lies = true;
+        self.publish(at, facts);
     }
 
     /// Runs until the reply is there.
@@ -212,14 +258,14 @@ impl World {
             }
             self.run(10);
         }
-        panic!("no reply to request {request}: {:?}", self.requests.get(&request));
+        panic!("no reply to request {request}");
     }
 
     pub(super) fn get(&mut self, at: usize, id: &str) -> Result<Ipv4Addr, IpamError> {
         let request = self.allocate(at, id);
         self.outcome(request).map(|reply| match reply {
             Reply::Address(address) => address,
-            Reply::Addresses(_) | Reply::Removed(_) | Reply::Done => panic!("{reply:?} for an allocation"),
+            Reply::Done => panic!("no address for an allocation"),
         })
     }
 
@@ -238,233 +284,247 @@ impl World {
         while let Some(at) = self.next().filter(|at| *at <= end) {
             self.now = self.now.max(at);
             self.turn();
-            self.check();
         }
         self.now = end;
     }
 
+    fn due(host: &Host) -> Option<Instant> {
+        let deadlines = host.waiting.iter().map(|(.., deadline)| *deadline);
+        deadlines.chain(host.allocator.as_ref().map(Allocator::poll_timeout)).min()
+    }
+
     fn next(&self) -> Option<Instant> {
-        let timers = self.hosts.iter().filter_map(|host| host.allocator.as_ref()?.poll_timeout());
-        timers.chain(self.queue.keys().next().map(|(at, _)| *at)).min()
+        self.hosts.iter().filter_map(Self::due).chain(self.queue.keys().next().map(|(at, _)| *at)).min()
     }
 
     fn turn(&mut self) {
         for at in 0..self.hosts.len() {
-            let due = |allocator: &Allocator, now| allocator.poll_timeout().is_some_and(|due| due <= now);
-            let now = self.now;
-            if let Some(allocator) = self.hosts[at].allocator.as_mut().filter(|allocator| due(allocator, now))
-            {
-                allocator.handle_timeout(now);
-                assert!(!due(allocator, now), "a timer of host{at} does not advance");
-                self.drain(at);
+            if Self::due(&self.hosts[at]).is_some_and(|due| due <= self.now) {
+                self.step(at);
             }
         }
         while let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= self.now) {
             match entry.remove() {
-                Event::Gossip { from, to, bytes } if self.reaches(from, to) => {
-                    let allocator = self.hosts[to].allocator.as_mut().unwrap();
-                    allocator.handle_gossip(name(from), &bytes, self.now);
-                    self.drain(to);
+                Event::Records { from, to, records, is_repair } if self.reaches(from, to) => {
+                    self.receive(to, records, is_repair);
                 }
-                Event::Unicast { from, to, bytes } if self.reaches(from, to) => {
-                    let allocator = self.hosts[to].allocator.as_mut().unwrap();
-                    allocator.handle_unicast(name(from), &bytes, self.now);
-                    self.drain(to);
+                Event::Repair { from, to } if self.reaches(from, to) => {
+                    self.post(from, to, &self.hosts[from].directory.clone(), true);
                 }
-                Event::Gossip { .. } | Event::Unicast { .. } => {}
-                Event::View(at) => self.view(at),
-                Event::Restart(at) => {
-                    if self.hosts[at].allocator.is_none() {
-                        self.start(at);
-                    }
-                }
+                Event::View(at) if self.hosts[at].allocator.is_some() => self.view(at),
+                Event::Restart(at) if self.hosts[at].allocator.is_none() => self.start(at),
+                Event::Records { .. } | Event::Repair { .. } | Event::View(_) | Event::Restart(_) => {}
             }
         }
     }
 
-    /// A host learns whom it can reach now, and gets the states of those who are new.
+    /// A host learns whom it can reach now, and gets the records of those who are new.
     fn view(&mut self, at: usize) {
-        if self.hosts[at].allocator.is_none() {
-            return;
+        let reached: BTreeSet<usize> =
+            (0..self.hosts.len()).filter(|other| self.reaches(at, *other)).collect();
+        let before = std::mem::replace(&mut self.hosts[at].reached, reached.clone());
+        for other in reached.difference(&before) {
+            self.schedule(0, Event::Repair { from: *other, to: at });
         }
-        let reached: Vec<usize> =
-            (0..self.hosts.len()).filter(|other| *other != at && self.reaches(at, *other)).collect();
-        for other in &reached {
-            let session = (*other, self.hosts[*other].incarnation);
-            if !self.hosts[at].reached.contains(&session) {
-                let bytes = self.hosts[*other].published.clone();
-                self.post(*other, at, bytes, false);
+        (0..self.hosts.len()).for_each(|other| self.tell(at, other));
+        self.step(at);
+    }
+
+    fn receive(&mut self, at: usize, records: Directory, is_repair: bool) {
+        for (owner, entry) in records {
+            if self.hosts[at].directory.get(&owner).is_some_and(|known| known.stamp >= entry.stamp) {
+                continue;
+            }
+            if owner == at {
+                self.hosts[at].directory.get_mut(&at).unwrap().stamp = (entry.stamp.0 + 1, 0);
+                self.broadcast(at, at);
+                continue;
+            }
+            self.hosts[at].directory.insert(owner, entry);
+            self.tell(at, owner);
+            if is_repair {
+                self.broadcast(at, owner);
             }
         }
-        let sessions = reached.iter().map(|other| (*other, self.hosts[*other].incarnation)).collect();
-        self.hosts[at].reached = sessions;
-        self.hosts[at].known.extend(&reached);
-        let peers = self.hosts[at].known.iter().map(|other| {
-            let host = &self.hosts[*other];
-            let (nickname, incarnation) = (host.nickname.clone(), host.incarnation);
-            (name(*other), PeerKnowledge { nickname, reachable: reached.contains(other), incarnation })
+        let now = self.now;
+        if is_repair {
+            self.allocator(at).caught_up(now);
+        }
+        self.step(at);
+    }
+
+    /// Tells the allocator of a host what its mesh knows of another one.
+    fn tell(&mut self, at: usize, about: usize) {
+        let (host, now) = (&self.hosts[at], self.now);
+        let facts = host.directory.get(&about).and_then(|entry| entry.facts.clone()).filter(|_| about != at);
+        let member = facts.map(|said| Member {
+            nickname: format!("host{about}"),
+            reachable_since: host.reached.contains(&about).then_some(now),
+            is_removable: self.hosts[about].config.remove_after.is_some(),
+            said,
         });
-        let peers = peers.collect();
-        self.hosts[at].allocator.as_mut().unwrap().handle_peers(peers, self.now);
-        self.drain(at);
+        if member.is_some() || host.directory.contains_key(&about) {
+            self.allocator(at).set_member(name(about), member, now);
+        }
     }
 
-    fn post(&mut self, from: usize, to: usize, bytes: Vec<u8>, alone: bool) {
+    fn publish(&mut self, at: usize, facts: Published) {
+        let own = self.hosts[at].directory.get_mut(&at).unwrap();
+        if own.facts.as_ref().is_none_or(|before| !facts.is_like(before)) {
+            *own = Entry { stamp: (own.stamp.0, own.stamp.1 + 1), facts: Some(facts) };
+            self.broadcast(at, at);
+        }
+    }
+
+    fn broadcast(&mut self, from: usize, about: usize) {
+        let records =
+            self.hosts[from].directory.get(&about).map(|entry| (about, entry.clone())).into_iter().collect();
+        for to in 0..self.hosts.len() {
+            if self.reaches(from, to) {
+                self.post(from, to, &records, false);
+            }
+        }
+    }
+
+    fn post(&mut self, from: usize, to: usize, records: &Directory, is_repair: bool) {
         self.messages += 1;
-        self.largest = self.largest.max(bytes.len());
         if self.rng.random_bool(self.loss) {
+            return self.schedule(500, Event::Repair { from, to });
+        }
+        for _ in 0..=usize::from(self.rng.random_bool(self.doubling)) {
+            let delay = self.rng.random_range(self.latency.0..self.latency.1);
+            self.schedule(delay, Event::Records { from, to, records: records.clone(), is_repair });
+        }
+    }
+
+    /// One turn of a router: calls and steps, then the disk, then answers and facts. It may crash before each of these.
+    fn step(&mut self, at: usize) {
+        let (host, now) = (&mut self.hosts[at], self.now);
+        let Some(allocator) = &mut host.allocator else { return };
+        let mut answers = Vec::new();
+        for round in 0.. {
+            assert!(round < 100, "host{at} never comes to rest");
+            host.waiting.retain(|(request, command, deadline)| {
+                let result = attempt(allocator, command, now);
+                let waits = now < *deadline && result.as_ref().is_err_and(is_transient);
+                answers.extend((!waits).then(|| (*request, command.clone(), result)));
+                waits
+            });
+            if !allocator.advance(now) {
+                break;
+            }
+        }
+        let (changes, facts) = (allocator.take_changes(), allocator.published());
+        let snapshot = (changes.must_save || changes.may_save).then(|| allocator.snapshot());
+        if self.crashes(at) {
             return;
         }
-        let copies = 1 + usize::from(self.rng.random_bool(self.doubling));
-        for _ in 0..copies {
-            let delay = self.rng.random_range(self.latency.0..self.latency.1);
-            let bytes = bytes.clone();
-            self.schedule(
-                delay,
-                if alone { Event::Unicast { from, to, bytes } } else { Event::Gossip { from, to, bytes } },
-            );
+        let host = &mut self.hosts[at];
+        host.disk = snapshot.or(host.disk.take());
+        for (id, address, _) in changes.conflicts {
+            host.acknowledged.remove(&(id.clone(), address));
+            host.conflicts.push((id, address));
+        }
+        if self.crashes(at) {
+            return;
+        }
+        for (request, command, result) in answers {
+            if let (Command::Allocate { id, .. } | Command::Claim { id, .. }, Ok(Reply::Address(address))) =
+                (command, &result)
+            {
+                self.hosts[at].acknowledged.insert((id, *address));
+            }
+            self.replies.insert(request, result);
+        }
+        if !self.hosts[at].lies {
+            self.publish(at, facts);
+        }
+        if changes.must_save {
+            self.check();
         }
     }
 
-    fn drain(&mut self, at: usize) {
-        while let Some(output) = self.hosts[at].allocator.as_mut().and_then(Allocator::poll_output) {
-            if self.rng.random_bool(self.crashes) {
-                self.kill(at);
-                let delay = self.rng.random_range(20..2_000);
-                self.schedule(delay, Event::Restart(at));
-                return;
-            }
-            self.carry_out(at, output);
+    fn crashes(&mut self, at: usize) -> bool {
+        let crashes = self.rng.random_bool(self.crashes);
+        if crashes {
+            self.kill(at);
+            let delay = self.rng.random_range(20..2_000);
+            self.schedule(delay, Event::Restart(at));
         }
-    }
-
-    /// What others may rely on is on disk before they hear of anything.
-    fn assert_durable(&self, at: usize) {
-        let host = &self.hosts[at];
-        let now = host.allocator.as_ref().map(Allocator::snapshot).expect("a running router");
-        let owned = |snapshot: &Snapshot| {
-            let ring = snapshot.ring.as_ref();
-            ring.map(|ring| {
-                let mine = ring.segments.iter().filter(|segment| segment.holding.owner == name(at));
-                (ring.charter, mine.copied().collect::<Vec<_>>())
-            })
-        };
-        let nothing = now.ring.is_none() && now.leases.is_empty() && now.vote.is_none();
-        let Some(disk) = &host.disk else { return assert!(nothing, "host{at} spoke before it wrote") };
-        assert_eq!(owned(disk), owned(&now), "host{at}: what it owns is not on disk");
-        assert_eq!(
-            (&disk.leases, &disk.vote),
-            (&now.leases, &now.vote),
-            "host{at}: leases and vote are not on disk"
-        );
-    }
-
-    fn carry_out(&mut self, at: usize, output: Output) {
-        if matches!(output, Output::Reply { .. } | Output::Publish { .. } | Output::Unicast { .. }) {
-            self.assert_durable(at);
-        }
-        match output {
-            Output::Persist => {
-                let host = &mut self.hosts[at];
-                host.disk = host.allocator.as_ref().map(Allocator::snapshot);
-            }
-            Output::Reply { request, result } => {
-                let (_, id) = &self.requests[&request.0];
-                if let (Ok(Reply::Address(address)), Some(id)) = (&result, id) {
-                    self.hosts[at].acknowledged.insert((id.clone(), *address));
-                }
-                let before = self.replies.insert(request.0, result);
-                assert!(before.is_none(), "two replies to one request");
-            }
-            Output::Publish { delta, state } => {
-                self.hosts[at].published = state;
-                let Some(delta) = delta else { return };
-                for to in 0..self.hosts.len() {
-                    if to != at && self.reaches(at, to) {
-                        self.post(at, to, delta.clone(), false);
-                    }
-                }
-            }
-            Output::Unicast { to, bytes } => {
-                let to = (0..self.hosts.len()).find(|other| name(*other) == to).expect("a host");
-                if self.reaches(at, to) {
-                    self.post(at, to, bytes, true);
-                }
-            }
-            Output::Conflict { id, address, .. } => {
-                self.hosts[at].acknowledged.remove(&(id.clone(), address));
-                self.hosts[at].conflicts.push((id, address));
-            }
-            Output::Removed { peer } => {
-                let gone = (0..self.hosts.len()).find(|other| name(*other) == peer);
-                self.hosts[at].known.retain(|other| Some(*other) != gone);
-                self.hosts[at].removed.push(peer);
-                self.schedule(0, Event::View(at));
-            }
-            Output::SplitChanged | Output::ClusterChanged | Output::StateChanged => {}
-        }
+        crashes
     }
 
     /// No address twice, dead hosts' disks included; everything acknowledged is still there.
     pub(super) fn check(&self) {
+        if self.lenient {
+            return;
+        }
         let mut users: BTreeMap<Ipv4Addr, usize> = BTreeMap::new();
         for (at, host) in self.hosts.iter().enumerate() {
-            let range = Span::from(host.config.range);
-            let leases = self.leases(at);
-            for address in
-                leases.iter().map(|(address, _)| *address).filter(|it| range.contains((*it).into()))
-            {
-                let other = users.insert(address, at);
-                assert!(other.is_none() || self.lenient, "{address} is in use on host{at} and host{other:?}");
+            let leases: BTreeMap<_, _> = self.leases(at).iter().map(|(address, id)| (*address, id)).collect();
+            for address in leases.keys().filter(|address| host.config.range.contains(*address)) {
+                let other = users.insert(*address, at);
+                assert!(other.is_none(), "{address} is in use on host{at} and host{other:?}");
             }
             for (id, address) in &host.acknowledged {
-                let held = leases.iter().any(|(held, holder)| held == address && holder == id);
-                assert!(held || self.lenient, "host{at} lost {address} of {id}");
+                assert_eq!(leases.get(address), Some(&id), "host{at} lost {address}");
             }
         }
     }
 
-    pub(super) fn leases(&self, at: usize) -> Vec<(Ipv4Addr, String)> {
-        let host = &self.hosts[at];
-        match (&host.allocator, &host.disk) {
-            (Some(allocator), _) => {
-                allocator.allocations().map(|(id, address)| (address, id.to_owned())).collect()
-            }
-            (None, Some(disk)) => disk.leases.clone(),
-            (None, None) => Vec::new(),
-        }
+    /// The addresses in use on a host, as its disk says.
+    pub(super) fn leases(&self, at: usize) -> &[(Ipv4Addr, String)] {
+        self.hosts[at].disk.as_ref().map_or(&[], |disk| &disk.leases)
     }
 
     pub(super) fn live(&self, at: usize) -> &Allocator {
         self.hosts[at].allocator.as_ref().expect("a running router")
     }
 
+    pub(super) fn allocator(&mut self, at: usize) -> &mut Allocator {
+        self.hosts[at].allocator.as_mut().expect("a running router")
+    }
+
+    pub(super) fn ring(&self, at: usize) -> Ring {
+        Ring::from(self.live(at).snapshot().ring.as_slice())
+    }
+
     pub(super) fn state(&self, at: usize) -> IpamState {
-        self.live(at).status().state
+        self.live(at).state(self.now)
     }
 
     pub(super) fn owned(&self, at: usize) -> u64 {
         self.live(at).status().owned
     }
 
-    /// All running hosts have the same ring, and every lease lies in what its host owns.
+    /// All running hosts have the same whole ring, and every lease lies in what its host owns.
     pub(super) fn assert_agreement(&self) {
         let running: Vec<usize> =
             (0..self.hosts.len()).filter(|at| self.hosts[*at].allocator.is_some()).collect();
-        let first = self.live(running[0]).pool.cluster.as_ref().expect("a ring");
-        for at in &running {
-            let cluster = self.live(*at).pool.cluster.as_ref().expect("a ring");
-            assert_eq!(cluster.charter, first.charter, "host{at} has another ring");
-            assert_eq!(cluster.ring(), first.ring(), "host{at} sees the ring otherwise");
-            let range = Span::from(self.hosts[*at].config.range);
-            for (address, id) in self.leases(*at) {
-                let number = u32::from(address);
-                let owner = cluster.ring().owner_of(number);
+        let (cluster, ring) = (self.live(running[0]).cluster().expect("a ring"), self.ring(running[0]));
+        for at in running {
+            assert_eq!(self.live(at).cluster(), Some(cluster), "host{at} has another ring");
+            assert_eq!(self.ring(at), ring, "host{at} sees the ring otherwise");
+            let range = Span::from(self.hosts[at].config.range);
+            assert_eq!(ring.owners_in(range).values().sum::<u64>(), range.size(), "the ring has gaps");
+            for (address, id) in self.leases(at) {
+                let number = u32::from(*address);
                 assert!(
-                    !range.contains(number) || owner == Some(name(*at)),
+                    !range.contains(number) || ring.owner_of(number) == Some(name(at)),
                     "{address} of {id} is not host{at}'s"
                 );
             }
         }
+    }
+}
+
+fn attempt(allocator: &mut Allocator, command: &Command, now: Instant) -> Result<Reply, IpamError> {
+    match command {
+        Command::Allocate { id, within } => allocator.allocate(id, *within, now).map(Reply::Address),
+        Command::Claim { id, address } => {
+            allocator.claim(id, &[*address], now).map(|()| Reply::Address(*address))
+        }
+        Command::Prime => allocator.prime(now).map(|()| Reply::Done),
+        Command::Leave => allocator.leave(now).map(|()| Reply::Done),
     }
 }

@@ -6,47 +6,20 @@ use std::net::IpAddr;
 use ipnet::{IpNet, Ipv4Net};
 use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::{
-    ContainerLink, ContainerPort, DefaultRoute, Desired, HostRules, LocalPorts, Lock, Masquerade,
-    OtherInterfaces, Sleeve,
+    ContainerPort, Desired, HostRules, LocalPorts, Lock, Masquerade, OtherInterfaces, Sleeve,
 };
 
-use super::{Containers, PodOptions};
-use crate::node::attachments::{Attachment, LinkKey};
+use super::Containers;
+use crate::node::attachments::Attachment;
 
 /// The address of the name server, which every host has.
-const NAME_SERVER: Ipv4Net = Ipv4Net::new_assert(weft_api::DNS_ADDRESS, 32);
+pub(super) const NAME_SERVER: Ipv4Net = Ipv4Net::new_assert(weft_api::DNS_ADDRESS, 32);
 
 impl Containers {
-    /// Returns the link that the kernel task has to make for an attachment.
-    pub(super) fn link(&self, attachment: &Attachment, pod: Option<&PodOptions>) -> ContainerLink {
-        let settings = &self.settings;
-        let gateway = match (attachment.wiring.default_route, self.host_address()) {
-            (false, _) => DefaultRoute::None,
-            (true, Some(gateway)) => DefaultRoute::Via(gateway),
-            (true, None) => DefaultRoute::None, // Nobody on the bridge would pass packets on.
-        };
-        let mut link = ContainerLink {
-            id: attachment.key.id.clone(),
-            ifname: attachment.key.ifname.clone(),
-            mac: attachment.mac,
-            addresses: settings.with_ipv6(&attachment.addresses),
-            gateway,
-            gateway6: settings.gateway6(gateway),
-            mtu: settings.kernel.mtu,
-            routes: settings.kernel.dns.then_some((NAME_SERVER.into(), None)).into_iter().collect(),
-            hairpin: true,
-            plain_lock: attachment.has_plain_lock(),
-        };
-        if let Some(options) = pod {
-            options.apply(&mut link, self.host_address(), settings);
-        }
-        link
-    }
-
     /// Returns the desired bridge with its ports and addresses.
     pub(in crate::node) fn desired_links(&self) -> Desired {
         let kernel = &self.settings.kernel;
-        let exposed = self.exposed.iter().flat_map(|exposed| self.settings.with_ipv6(&exposed.addresses));
+        let exposed = self.settings.with_ipv6(&self.host.exposed).into_iter();
         Desired {
             addresses: exposed.chain(kernel.dns.then_some(NAME_SERVER.into())).collect(),
             ranges: self.settings.with_ipv6(self.settings.range.as_slice()).into_iter().collect(),
@@ -57,7 +30,7 @@ impl Containers {
     }
 
     fn port(&self, attachment: &Attachment) -> ContainerPort {
-        let pod = self.pods.links.get(&attachment.key);
+        let pod = attachment.pod.as_ref();
         ContainerPort {
             mtu: pod.and_then(|pod| pod.mtu).unwrap_or(self.settings.kernel.mtu),
             up: attachment.conflicts.is_empty(),
@@ -68,12 +41,13 @@ impl Containers {
     /// Returns the firewall rules for this host.
     pub(in crate::node) fn firewall(&self, others: &OtherInterfaces) -> HostRules {
         let settings = &self.settings;
-        let locks = self.iter().filter_map(|attachment| {
-            Some((settings.host_end(&attachment.key)?, self.lock(&attachment.key)?))
+        let locks = self.iter().filter(|attachment| attachment.locked).filter_map(|attachment| {
+            let lock = Lock { mac: attachment.mac, addresses: self.all_addresses(attachment) };
+            Some((settings.host_end(&attachment.key)?, lock))
         });
-        let unlocked = self.iter().filter(|attachment| self.lock(&attachment.key).is_none());
+        let unlocked = self.iter().filter(|attachment| !attachment.locked);
         let addresses = self.connected().flat_map(|attachment| &attachment.addresses);
-        let exposed = self.exposed.iter().flat_map(|exposed| &exposed.addresses);
+        let exposed = &self.host.exposed;
         let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
         let (masquerade, masquerade6) = self.masquerades();
         HostRules {
@@ -96,17 +70,17 @@ impl Containers {
 
     /// Returns the address translation of IPv4 and of IPv6.
     fn masquerades(&self) -> (Option<Masquerade>, Option<Masquerade>) {
-        let exposed = self.exposed.as_ref().and_then(|exposed| exposed.addresses.first());
+        let exposed = self.host.exposed.first();
         // Also where pods keep their addresses towards the outside, their answers to this host must not travel in clear.
         let guards_answers = exposed.is_some() && !self.settings.psk.is_open();
-        if !self.pods.outward && !guards_answers {
+        if !self.host.outward && !guards_answers {
             return (None, None);
         }
         let masquerade = |range: IpNet| {
             let here = self.connected().flat_map(|attachment| self.all_addresses(attachment));
             Masquerade {
                 range,
-                outward: self.pods.outward,
+                outward: self.host.outward,
                 here: here.filter(|address| range.contains(address)).collect(),
             }
         };
@@ -117,21 +91,11 @@ impl Containers {
 
     fn nat(&self) -> Nat {
         let containers = self.connected().filter_map(|attachment| {
-            let ports = self.pods.links.get(&attachment.key).map(|pod| pod.ports.clone()).unwrap_or_default();
+            let ports = attachment.ports().to_vec();
             let target = NatTarget { addresses: self.all_addresses(attachment), ports };
             Some((self.settings.host_end(&attachment.key)?, target))
         });
         Nat { reserved: self.settings.kernel.reserved.clone(), containers: containers.collect() }
-    }
-
-    /// Returns the addresses that a container may send from; `None` if it was attached with `--no-lock`, because it contains a
-    /// bridge or uses further addresses.
-    fn lock(&self, key: &LinkKey) -> Option<Lock> {
-        let attachment = self.attachments.get(key)?;
-        if !attachment.wiring.locked && !self.pods.links.contains_key(key) {
-            return None;
-        }
-        Some(Lock { mac: attachment.mac, addresses: self.all_addresses(attachment) })
     }
 
     /// Returns the addresses of a container, of both kinds.

@@ -9,13 +9,13 @@
 //! The data half is told first, so it is ready when the kernel begins to send it the frames for a peer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use weft_fastpath::{MacAddr, Remote, Uplink};
 use weft_gossip::{Mesh, PeerName};
 
 use super::locations::Locations;
-use crate::carrier::Carriers;
+use crate::carrier::{Carriers, Peer};
 use crate::dataplane::Command;
 use crate::facts::Endpoint;
 use crate::node::Output;
@@ -26,12 +26,10 @@ use crate::node::wishes::Wishes;
 pub(super) struct Distribution {
     /// Peers that may have changed since the last flush.
     changed: BTreeSet<PeerName>,
-    /// Where the data half sends the datagrams for each peer.
-    addresses: BTreeMap<PeerName, SocketAddr>,
     /// The ports at which QUIC reaches other gateways. Behind NAT, these are not the ports that they offer.
     quic_ports: BTreeMap<PeerName, u16>,
-    /// Peers whose MAC addresses the data half knows.
-    located: BTreeSet<PeerName>,
+    /// The address of each peer and the MAC addresses behind it, as the data half knows them.
+    told: BTreeMap<PeerName, (Option<SocketAddr>, BTreeSet<MacAddr>)>,
     /// Peers to which the data half sends broadcasts.
     flooded: BTreeSet<PeerName>,
 }
@@ -48,12 +46,7 @@ impl Distribution {
         self.changed.insert(peer);
     }
 
-    /// Returns the peers that may have changed since the last flush.
-    pub(super) fn changed(&self) -> impl Iterator<Item = PeerName> + '_ {
-        self.changed.iter().copied()
-    }
-
-    /// Tells the kernel and the data half about all changed peers; returns false if there are none.
+    /// Tells the kernel and the data half about all changed peers, and returns these.
     pub(super) fn flush(
         &mut self,
         mesh: &Mesh,
@@ -61,28 +54,21 @@ impl Distribution {
         locations: &Locations,
         wishes: &mut Wishes,
         outputs: &mut VecDeque<Output>,
-    ) -> bool {
-        if self.changed.is_empty() {
-            return false;
-        }
-        let mut flooded = self.flooded.clone();
-        for peer in std::mem::take(&mut self.changed) {
+    ) -> BTreeSet<PeerName> {
+        let (changed, mut floods_others) = (std::mem::take(&mut self.changed), false);
+        for peer in changed.iter().copied().filter(|peer| *peer != mesh.name()) {
             let remote = Self::remote(peer, mesh, carriers, locations);
             let by_sleeve =
-                remote.as_ref().is_some_and(|r| r.carrier == Some(Uplink::Sleeve) && !r.endpoints.is_empty());
-            if by_sleeve {
-                flooded.insert(peer)
-            } else {
-                flooded.remove(&peer)
-            };
-            self.update_data_half(peer, remote.as_ref(), carriers, outputs);
+                |remote: &Remote| remote.carrier == Some(Uplink::Sleeve) && !remote.endpoints.is_empty();
+            let is_flooded = remote.as_ref().is_some_and(by_sleeve);
+            floods_others |= if is_flooded { self.flooded.insert(peer) } else { self.flooded.remove(&peer) };
+            self.update_data_half(peer, carriers.peer(peer).zip(remote.as_ref()), outputs);
             wishes.change_remote(peer, remote);
         }
-        if flooded != self.flooded {
-            outputs.push_back(Output::Data(Command::Flood { peers: flooded.clone() }));
+        if floods_others {
+            outputs.push_back(Output::Data(Command::Flood { peers: self.flooded.clone() }));
         }
-        self.flooded = flooded;
-        true
+        changed
     }
 
     /// Returns what the kernel must know of a peer; `None` if the peer is gone or belongs to another cluster.
@@ -92,51 +78,36 @@ impl Distribution {
         carriers: &Carriers,
         locations: &Locations,
     ) -> Option<Remote> {
-        let (record, peer) =
-            mesh.record(name).zip(carriers.peer(name)).filter(|(_, peer)| !peer.is_other_cluster())?;
-        let port = carriers.permitted_port(name);
-        let endpoints = locations.behind(name).map(|mac| {
-            let endpoint = record.facts.get::<Endpoint>(&mac);
-            (mac, endpoint.map(|endpoint| endpoint.addresses).unwrap_or_default())
-        });
-        Some(Remote {
-            address: peer.profile().address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
-            port: port.unwrap_or_default(),
-            probed: port.is_some(),
-            carrier: carriers.uplink(name),
-            direct: carriers.hop(name),
-            endpoints: endpoints.collect(),
-        })
+        let (record, mut remote) = (mesh.record(name)?, carriers.remote(name)?);
+        for mac in locations.behind(name) {
+            remote.endpoints.insert(mac, record.facts.get::<Endpoint>(&mac).unwrap_or_default().addresses);
+        }
+        Some(remote)
     }
 
     fn update_data_half(
         &mut self,
         peer: PeerName,
-        remote: Option<&Remote>,
-        carriers: &Carriers,
+        known: Option<(&Peer, &Remote)>,
         outputs: &mut VecDeque<Output>,
     ) {
-        let known = carriers.peer(peer).filter(|_| remote.is_some());
-        let address = known.and_then(|known| {
-            let profile = known.profile();
-            let offered = profile.offer.as_ref().and_then(|offer| offer.sleeve)?;
-            let port = self.quic_ports.get(&peer).copied().unwrap_or(offered);
-            Some(SocketAddr::new(profile.address?, port))
+        let address = known.and_then(|(known, _)| {
+            let offered = known.profile().offer.as_ref()?.sleeve?;
+            Some(SocketAddr::new(
+                known.profile().address?,
+                self.quic_ports.get(&peer).copied().unwrap_or(offered),
+            ))
         });
-        if self.addresses.get(&peer).copied() != address {
-            match address {
-                Some(address) => self.addresses.insert(peer, address),
-                None => self.addresses.remove(&peer),
-            };
+        let by_sleeve = known.filter(|(known, _)| known.has_sleeve()).into_iter();
+        let macs: BTreeSet<MacAddr> =
+            by_sleeve.flat_map(|(_, remote)| remote.endpoints.keys().copied()).collect();
+        let (told_address, told_macs) = self.told.remove(&peer).unwrap_or_default();
+        if address != told_address {
             outputs.push_back(Output::Data(Command::Address { peer, address }));
         }
-        let located = known.is_some_and(|peer| peer.has_sleeve());
-        let macs = remote.filter(|_| located).map(|remote| remote.endpoints.keys().copied().collect());
-        let macs: BTreeSet<MacAddr> = macs.unwrap_or_default();
-        let was_located =
-            if macs.is_empty() { self.located.remove(&peer) } else { !self.located.insert(peer) };
-        if was_located || !macs.is_empty() {
-            outputs.push_back(Output::Data(Command::Endpoints { peer, macs }));
+        if !macs.is_empty() || !told_macs.is_empty() {
+            outputs.push_back(Output::Data(Command::Endpoints { peer, macs: macs.clone() }));
         }
+        self.told.extend(known.map(|_| (peer, (address, macs))));
     }
 }

@@ -18,7 +18,7 @@ const NAMED: usize = 5;
 
 const SAME_SITE: &str = "if both hosts are in one place, launch both routers with the same --site";
 const CHECK_LINK: &str = "check that the gateways of both sites run, and that UDP gets from one to the other; both sites go on working, and join again by themselves";
-/// In advice, this stands for the name of the peer. It is replaced if the line is about a single peer.
+/// In advice, this stands for the arguments with which `weft peer remove` removes the peers of the line.
 const PEER_NAME: &str = "NAME";
 const SAME_SECRET: &str = "launch both routers with the same secret (--secret-file or WEFT_SECRET)";
 
@@ -38,15 +38,15 @@ impl Network {
         let mut problems: BTreeMap<Finding, (Vec<String>, Vec<PeerName>)> = BTreeMap::new();
         let cut_off = self.cut_off_sites();
         let mut peers: Vec<_> =
-            self.mesh.peers().filter(|peer| !cut_off.contains_key(peer.record.site.as_str())).collect();
-        peers.sort_by_key(|peer| &peer.record.nickname);
+            self.mesh.records().filter(|peer| !cut_off.contains_key(peer.site.as_str())).collect();
+        peers.sort_by_key(|peer| &peer.nickname);
         for peer in peers {
-            let (id, name) = (peer.record.name, peer.record.nickname.clone());
+            let (id, name) = (peer.name, peer.nickname.clone());
             let known = self.carriers.peer(id);
-            if known.is_some_and(carrier::Peer::is_other_cluster) {
+            if self.is_other_cluster(id) {
                 continue; // The line about addresses names it. Nothing is wrong with the path to it.
             }
-            let problem = match known.filter(|_| peer.reachable) {
+            let problem = match known.filter(|_| self.mesh.reaches(id)) {
                 // Right after the start, peers from the last run are being dialled.
                 None if self.mesh.lost_since(id).is_none()
                     && !errors.contains_key(id.to_string().as_str()) =>
@@ -62,7 +62,7 @@ impl Network {
                         )
                     };
                     let held = known.is_some_and(by_kernel);
-                    let site = self.is_elsewhere(id).then_some(peer.record.site.as_str());
+                    let site = self.is_elsewhere(id).then_some(peer.site.as_str());
                     Some(silent(held, site, errors.get(id.to_string().as_str()).copied()))
                 }
                 Some(known) => obstacle(known, self.carriers.config(), relayed.contains(&id), now),
@@ -89,10 +89,7 @@ impl Network {
         }
         lines.extend(problems.into_iter().rev().map(|((severity, finding, advice), (names, peers))| {
             let text = format!("{}: {finding}", list(&names));
-            let advice = match names.as_slice() {
-                [name] => advice.replace(PEER_NAME, name),
-                _ => advice,
-            };
+            let advice = advice.replace(PEER_NAME, &self.removal_arguments(&peers));
             let line = match severity {
                 Severity::Error => DoctorLine::error("peer", text, advice),
                 Severity::Warning | Severity::Skipped | Severity::Info => {
@@ -107,6 +104,20 @@ impl Network {
         }
         lines.extend(self.link_lines());
         lines
+    }
+
+    /// Returns the arguments with which `weft peer remove` removes these silent peers.
+    pub(in crate::node) fn removal_arguments(&self, peers: &[PeerName]) -> String {
+        if peers.len() > NAMED {
+            return "--silent".to_owned();
+        }
+        let word = |peer: &PeerName| {
+            let nickname = self.nickname(*peer);
+            let is_clear = nickname != self.settings.nickname
+                && self.resolve(&nickname, [].into_iter()).ok() == Some(*peer);
+            if is_clear { nickname } else { peer.to_string() }
+        };
+        peers.iter().map(word).collect::<Vec<_>>().join(" ")
     }
 
     /// Describes a path that works: its carrier, the relays on it, and its MTU.

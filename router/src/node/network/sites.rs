@@ -6,7 +6,7 @@ use std::time::Instant;
 use weft_api::{BadLink, DoctorLine};
 use weft_gossip::{PeerName, Record};
 
-use super::{Event, Network};
+use super::Network;
 use crate::carrier::BadLinks;
 use crate::dataplane::{self, Command};
 use crate::facts::LinkQuality;
@@ -31,7 +31,7 @@ impl Network {
     }
 
     /// Whether a peer is in another site.
-    pub(super) fn is_elsewhere(&self, peer: PeerName) -> bool {
+    pub(in crate::node) fn is_elsewhere(&self, peer: PeerName) -> bool {
         self.mesh.record(peer).is_some_and(|record| record.site != self.settings.site)
     }
 
@@ -44,9 +44,9 @@ impl Network {
             self.carriers.handle_return(peer, now);
             self.handshakes.hurry(peer, now);
         } else if self.is_elsewhere(peer) {
-            self.events.push_back(Event::Do(Output::Data(Command::Ask { peer })));
+            self.outputs.push_back(Output::Data(Command::Ask { peer }));
         }
-        self.events.push_back(Event::Changed);
+        self.news.peers.insert(peer);
     }
 
     /// Forgets the links of a peer that was removed.

@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use weft_api::{Carrier, Connection, ConnectionState, Direction, Peer, Transport};
-use weft_gossip::{ConnectionView, PeerName, PeerView, TransportKind};
+use weft_gossip::{ConnectionView, PeerName, Record, TransportKind};
 
 use super::Network;
 use crate::carrier;
 use crate::dataplane::Counters;
+use crate::facts::NoFrames;
 
 /// How frames reach a peer, with the types of the status document.
 #[derive(Default)]
@@ -33,7 +34,7 @@ impl Network {
             weft_gossip::ConnectionState::Retrying => ConnectionState::Retrying,
             weft_gossip::ConnectionState::Failed => ConnectionState::Failed,
         };
-        let peer = view.peer.as_ref().map(|(name, _)| *name);
+        let peer = view.peer;
         let reached = peer.filter(|_| state == ConnectionState::Established).map(|name| self.reached(name));
         let Reach { carrier, reason, mtu, round_trip, .. } = reached.unwrap_or_default();
         Connection {
@@ -45,7 +46,8 @@ impl Network {
             direction: if view.outbound { Direction::Outbound } else { Direction::Inbound },
             state,
             peer: peer.map(|name| name.to_string()),
-            nickname: view.peer.map(|(_, nickname)| nickname),
+            nickname: peer
+                .map(|peer| self.mesh.record(peer).map(|record| record.nickname.clone()).unwrap_or_default()),
             carrier,
             reason,
             encrypted: carrier == Some(Carrier::Sleeve),
@@ -77,34 +79,36 @@ impl Network {
 
     /// Returns every peer, with what sleeve has counted for it.
     pub(in crate::node) fn peers(&self, counters: &Counters, now: Instant) -> Vec<Peer> {
-        self.mesh.peers().map(|view| self.peer(&view, counters, now)).collect()
+        self.mesh.records().map(|record| self.peer(record, counters, now)).collect()
     }
 
-    fn peer(&self, view: &PeerView<'_>, counters: &Counters, now: Instant) -> Peer {
-        let Reach { carrier, path, reason, mtu, round_trip, loss } = self.reached(view.record.name);
-        let record = view.record;
-        let others = self.mesh.peers().filter(|other| other.reachable && other.record.name != record.name);
-        let has_session = |other: &PeerView<'_>| {
-            !record.no_session.contains(&other.record.name) && !other.record.no_session.contains(&record.name)
-        };
-        let links = others.filter(has_session).map(|other| other.record.name.to_string());
+    fn peer(&self, record: &Record, counters: &Counters, now: Instant) -> Peer {
+        let Reach { carrier, path, reason, mtu, round_trip, loss } = self.reached(record.name);
+        let reachable = self.mesh.reaches(record.name);
+        let links = self
+            .reachable()
+            .filter(|other| *other != record.name && self.mesh.connected(record.name, *other));
+        let links = links.map(|other| other.to_string());
         let direct = self.mesh.has_session(record.name).then(|| self.settings.me.to_string());
         // The path of frames can differ from that of gossip, which is shown only if there is no carrier.
-        let relays = if path.is_empty() && carrier.is_none() { view.relays.clone() } else { path };
+        let relays = if path.is_empty() && carrier.is_none() { self.mesh.relays(record.name) } else { path };
         let sleeve = counters.sessions.get(&record.name);
         // A peer without a session of its own answers through others, and is asked all the time.
-        let contact =
-            if view.reachable { view.heard.or(Some(now)) } else { self.mesh.lost_since(record.name) };
+        let contact = if reachable {
+            self.mesh.last_heard(record.name).or(Some(now))
+        } else {
+            self.mesh.lost_since(record.name)
+        };
         Peer {
             name: record.name.to_string(),
             nickname: record.nickname.clone(),
             site: record.site.clone(),
-            reachable: view.reachable,
-            hops: view.reachable.then(|| u32::try_from(relays.len()).unwrap_or(u32::MAX).saturating_add(1)),
+            reachable,
+            hops: reachable.then(|| u32::try_from(relays.len()).unwrap_or(u32::MAX).saturating_add(1)),
             via: relays.first().map(ToString::to_string),
             path: relays.iter().map(ToString::to_string).collect(),
-            links: links.filter(|_| view.reachable).chain(direct).collect(),
-            relayed: record.no_frames.iter().map(ToString::to_string).collect(),
+            links: links.filter(|_| reachable).chain(direct).collect(),
+            relayed: record.facts.all::<NoFrames>().map(|(peer, _)| peer.to_string()).collect(),
             gateway: record.gateway.is_some(),
             carrier,
             reason,

@@ -8,19 +8,62 @@ use weft_fastpath::Member;
 use weft_policy::{Object, Objects, Pod, Policies, labels};
 
 use super::PolicyKeeper;
+use crate::dns::Named;
+use crate::node::{attachments::Attachment, config::Settings, containers::Containers, names::Directory};
+
+/// All containers that policies can be about.
+pub(in crate::node) struct Everybody<'a> {
+    pub(super) here: Vec<Local>,
+    /// Of containers on other hosts, only those with names are known.
+    pub(super) elsewhere: Vec<&'a Named>,
+}
+
+impl<'a> Everybody<'a> {
+    pub(in crate::node) fn new(containers: &Containers, names: &'a Directory, settings: &Settings) -> Self {
+        let local = |attachment: &Attachment| Local {
+            id: attachment.key.id.clone(),
+            names: attachment.names.iter().cloned().collect(),
+            pod: attachment.pod_name().cloned(),
+            host_end: settings.host_end(&attachment.key),
+            addresses: containers.all_addresses(attachment),
+            link_local: attachment.mac.link_local().into(),
+        };
+        Self { here: containers.connected().map(local).collect(), elsewhere: names.elsewhere().collect() }
+    }
+
+    /// Returns these policies together with all containers. Our own containers come first, in order.
+    pub(super) fn objects(&self, policies: &[Object]) -> Objects {
+        let ours = self.here.iter().map(|one| {
+            let names = one.names.iter().flat_map(|name| name_labels(name));
+            Pod {
+                name: one.id.clone(),
+                labels: labels([("id", one.id.clone())].into_iter().chain(names)),
+                addresses: one.addresses.clone(),
+                ..Pod::default()
+            }
+        });
+        let others = self.elsewhere.iter().map(|one| Pod {
+            name: one.names.first().cloned().unwrap_or_default(),
+            labels: labels(one.names.iter().flat_map(|name| name_labels(name))),
+            addresses: one.addresses.clone(),
+            ..Pod::default()
+        });
+        Objects { pods: ours.chain(others).collect(), policies: policies.to_vec(), ..Objects::default() }
+    }
+}
 
 /// A container of this host.
 #[derive(Debug)]
-pub(in crate::node) struct Local {
-    pub(in crate::node) id: String,
-    pub(in crate::node) names: Vec<String>,
+pub(super) struct Local {
+    pub(super) id: String,
+    pub(super) names: Vec<String>,
     /// What Kubernetes calls it.
-    pub(in crate::node) pod: Option<PodName>,
+    pub(super) pod: Option<PodName>,
     /// The name of its interface on the host.
-    pub(in crate::node) host_end: Option<String>,
-    pub(in crate::node) addresses: BTreeSet<IpAddr>,
+    pub(super) host_end: Option<String>,
+    pub(super) addresses: BTreeSet<IpAddr>,
     /// The address that its kernel makes by itself.
-    pub(in crate::node) link_local: IpAddr,
+    pub(super) link_local: IpAddr,
 }
 
 impl Local {
@@ -44,19 +87,20 @@ fn name_labels(full: &str) -> impl Iterator<Item = (&'static str, String)> {
 
 impl PolicyKeeper {
     /// Returns all policies with the addresses of our containers in them, and our containers by their host ends.
-    pub(super) fn members(&self, here: &[Local]) -> (Policies, BTreeMap<String, Member>) {
-        let given = &self.given;
+    pub(super) fn members(&self, everybody: &Everybody<'_>) -> (Policies, BTreeMap<String, Member>) {
+        let (given, here) = (&self.given, &everybody.here);
         let mut policies = given.cluster.clone().unwrap_or_default();
         let of_cluster = self.place(&mut policies, here);
         let before = u32::try_from(policies.endpoints.len()).unwrap_or(u32::MAX);
         if !given.host.is_empty() {
-            policies = policies.join(self.host_objects(&given.host, here).resolve());
+            policies = policies.join(everybody.objects(&given.host).resolve());
         }
         let mut members = BTreeMap::new();
         for ((at, one), endpoint) in (before..).zip(here).zip(of_cluster) {
             let Some(host_end) = one.host_end.clone() else { continue };
             let of_host = (!given.host.is_empty()).then_some(at);
-            let endpoints = endpoint.map(|endpoint| endpoint.into_iter().chain(of_host).collect());
+            let is_known = one.pod.as_ref().is_none_or(|pod| endpoint.is_some() || given.knows(pod));
+            let endpoints = is_known.then(|| endpoint.into_iter().chain(of_host).collect());
             let mut addresses = one.addresses.clone();
             addresses.insert(one.link_local);
             members.insert(host_end, Member { addresses, other_ports: Vec::new(), endpoints });
@@ -66,10 +110,10 @@ impl PolicyKeeper {
     }
 
     /// Writes the addresses of our containers into the policies of Kubernetes: what the API server says about them comes later.
-    /// Returns the endpoint of each container, or `None` if there may be one that is not known yet.
-    fn place(&self, policies: &mut Policies, here: &[Local]) -> Vec<Option<Option<u32>>> {
+    /// Returns the position of each container among their endpoints, if it has one.
+    fn place(&self, policies: &mut Policies, here: &[Local]) -> Vec<Option<u32>> {
         if policies.policies.is_empty() {
-            return vec![Some(None); here.len()];
+            return vec![None; here.len()];
         }
         let ours: BTreeSet<IpAddr> = here.iter().flat_map(|one| &one.addresses).copied().collect();
         let names: BTreeMap<&str, u32> =
@@ -79,47 +123,23 @@ impl PolicyKeeper {
             holders.extend(endpoint.addresses.intersection(&ours).map(|address| (*address, at)));
         }
         let find = |one: &Local| match &one.pod {
-            Some(pod) => {
-                let found = names.get(full_name(pod).as_str()).copied();
-                (found.is_some() || self.given.knows(pod)).then_some(found)
-            }
+            Some(pod) => names.get(full_name(pod).as_str()).copied(),
             // Nobody has told its name, as for containers that are not pods.
-            None => Some(one.addresses.iter().find_map(|address| holders.get(address)).copied()),
+            None => one.addresses.iter().find_map(|address| holders.get(address)).copied(),
         };
-        let found: Vec<Option<Option<u32>>> = here.iter().map(find).collect();
+        let found: Vec<Option<u32>> = here.iter().map(find).collect();
         let endpoint = |at: u32| usize::try_from(at).unwrap_or(usize::MAX);
         // An address of a pod that is gone may belong to another one now.
         for (address, at) in holders {
             policies.endpoints.get_mut(endpoint(at)).map(|one| one.addresses.remove(&address));
         }
         for (container, at) in here.iter().zip(&found) {
-            let at = at.flatten().map(endpoint);
+            let at = at.map(endpoint);
             if let Some(one) = at.and_then(|at| policies.endpoints.get_mut(at)) {
                 one.addresses.extend(&container.addresses);
             }
         }
         found
-    }
-
-    /// Returns the containers that policies of this host can be about, and these policies. Our own containers come first, in
-    /// order. Of others, only the names are known.
-    pub(super) fn host_objects(&self, policies: &[Object], here: &[Local]) -> Objects {
-        let ours = here.iter().map(|one| {
-            let names = one.names.iter().flat_map(|name| name_labels(name));
-            Pod {
-                name: one.id.clone(),
-                labels: labels([("id", one.id.clone())].into_iter().chain(names)),
-                addresses: one.addresses.clone(),
-                ..Pod::default()
-            }
-        });
-        let others = self.given.elsewhere.iter().map(|(names, addresses)| Pod {
-            name: names.first().cloned().unwrap_or_default(),
-            labels: labels(names.iter().flat_map(|name| name_labels(name))),
-            addresses: addresses.clone(),
-            ..Pod::default()
-        });
-        Objects { pods: ours.chain(others).collect(), policies: policies.to_vec(), ..Objects::default() }
     }
 
     /// Returns the pods of this host that are isolated because their policies are not known.

@@ -6,21 +6,19 @@ use std::net::IpAddr;
 use weft_api::{ApiError, Judgement};
 use weft_policy::{Connection, Direction, Protocol};
 
-use super::{Local, PolicyKeeper};
-use crate::dns::Named;
+use super::{Everybody, PolicyKeeper};
 
 impl PolicyKeeper {
     /// Judges a connection as the kernels of both hosts do, as far as this host knows their policies. Names can be those of
     /// containers here and elsewhere.
-    pub(in crate::node) fn judge<'a>(
+    pub(in crate::node) fn judge(
         &self,
         (from, to, port): (&str, &str, &str),
-        here: &[Local],
-        elsewhere: impl Iterator<Item = &'a Named> + Clone,
+        everybody: &Everybody<'_>,
     ) -> Result<Judgement, ApiError> {
         let port = parse(port)?;
-        let called = |word: &str| self.addresses_called(word, here, elsewhere.clone());
-        let (clients, servers) = (called(from)?, called(to)?);
+        let (clients, servers) =
+            (self.addresses_called(from, everybody)?, self.addresses_called(to, everybody)?);
         let pair = |client: &IpAddr| {
             let server = servers.iter().find(|server| server.is_ipv4() == client.is_ipv4())?;
             Some((*client, *server))
@@ -43,17 +41,13 @@ impl PolicyKeeper {
     }
 
     /// Returns the addresses that belong to a word, IPv4 first.
-    fn addresses_called<'a>(
-        &self,
-        word: &str,
-        here: &[Local],
-        elsewhere: impl Iterator<Item = &'a Named>,
-    ) -> Result<BTreeSet<IpAddr>, ApiError> {
+    fn addresses_called(&self, word: &str, everybody: &Everybody<'_>) -> Result<BTreeSet<IpAddr>, ApiError> {
         if let Ok(address) = word.parse() {
             return Ok([address].into());
         }
-        let here = here.iter().filter(|one| one.id == word || one.names.iter().any(|name| name == word));
-        let elsewhere = elsewhere.filter(|container| container.names.contains(word));
+        let here =
+            everybody.here.iter().filter(|one| one.id == word || one.names.iter().any(|name| name == word));
+        let elsewhere = everybody.elsewhere.iter().filter(|container| container.names.contains(word));
         let pods = self.policies.endpoints.iter().filter(|endpoint| endpoint.name == word);
         let found: BTreeSet<BTreeSet<IpAddr>> = here
             .map(|one| one.addresses.clone())

@@ -43,14 +43,11 @@ fn a_container_keeps_its_names_over_a_restart_and_one_that_is_gone_does_not() {
     bench.attached("c2");
     bench.call(named(&["web"]));
     bench.quiet();
-    let names = bench.node.changed_names().unwrap();
-    assert_eq!(bench.node.changed_names(), None);
     let mut state = State::decode(&bench.node.state().encode()).unwrap();
     state.attachments.retain(|attachment| attachment.key.id == "c1");
-    let mut again = Bench::with(state);
-    again.node.load_names(&names, again.now);
-    assert_eq!(told(again.quiet()).unwrap(), ["web 10.32.0.1"]);
-    again.node.load_names(b"damaged", again.now);
+    let again = Bench::with(state);
+    let named = again.node.network.mesh.own_record().facts.all::<crate::facts::ContainerNames>();
+    assert_eq!(named.flat_map(|(_, names)| names.0).collect::<Vec<_>>(), ["web"]);
     assert_eq!(again.node.status(again.now).attachments[0].names, ["web"]);
 }
 

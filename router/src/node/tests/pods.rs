@@ -77,7 +77,7 @@ fn the_first_pod_gives_the_host_an_address_which_is_the_gateway_of_all() {
     let (_, link) = bench.pod(add("c2"));
     assert_eq!(link.unwrap().gateway, DefaultRoute::Via("10.32.0.1".parse().unwrap()));
     assert_eq!(bench.node.status(bench.now).exposed, ["10.32.0.1/24"]);
-    assert!(bench.node.state().cni.outward);
+    assert!(bench.node.state().host.outward);
 }
 
 #[test]
@@ -110,8 +110,8 @@ fn a_host_that_will_have_pods_is_prepared_for_them_but_founds_no_cluster_alone()
     let mut bench = Bench::new();
     for _ in 0..3 {
         bench.call(Request::CniInstalled);
-        assert_eq!(words(&bench.quiet()).last(), Some(&"no"), "the note stays until there is an address");
-        assert!(!bench.node.addresses.awaits_gateway() && bench.node.status(bench.now).exposed.is_empty());
+        assert!(words(&bench.quiet()).contains(&"no"), "the note stays until there is an address");
+        assert!(bench.node.status(bench.now).exposed.is_empty());
     }
     assert!(bench.node.desired_host().rules.masquerade.is_some());
     bench.wired(add("c1"));
@@ -169,15 +169,10 @@ fn a_pod_is_shown_with_its_name_in_kubernetes_as_long_as_it_is_there() {
         bench.node.status(bench.now).attachments.into_iter().map(|a| a.pod).collect::<Vec<_>>()
     };
     assert_eq!(names(&bench), [called("web-0"), None], "a name that Kubernetes would refuse is not kept");
-    let saved = bench.node.changed_pod_names().unwrap();
-    assert_eq!(bench.node.changed_pod_names(), None);
     let mut again = Bench::with(State::decode(&bench.node.state().encode()).unwrap());
-    assert_eq!(names(&again), [None, None]);
-    again.node.load_pod_names(&saved);
     assert_eq!(names(&again), [called("web-0"), None]);
     again.call(Request::CniDel(name("c1")));
     again.quiet();
-    again.node.load_pod_names(b"nonsense");
     assert_eq!(names(&again), [None]);
 }
 
@@ -227,7 +222,7 @@ fn an_address_that_no_host_can_have_is_refused_however_it_is_asked_for() {
             bench.call(request.clone());
             let error = replies(&bench.quiet()).pop().unwrap().unwrap_err();
             assert!(error.code == ErrorCode::Failed && error.message.contains(bad), "{request:?}: {error}");
-            assert!(bench.held("c1").is_empty() && bench.node.state().cni.leases.is_empty());
+            assert!(bench.held("c1").is_empty() && bench.node.state().host.leases.is_empty());
         }
     }
 }
@@ -242,7 +237,7 @@ fn a_pod_deleted_while_it_is_added_is_never_attached() {
         bench.call(Request::CniDel(name("c1")));
         let outputs = bench.quiet();
         let (refused, done): (Vec<_>, Vec<_>) = replies(&outputs).into_iter().partition(Result::is_err);
-        assert_eq!((refused.len(), done.len()), (1, 0), "the delete is answered by the kernel task");
+        assert_eq!((refused.len(), done.len()), (1, 1));
         bench.now += Duration::from_secs(10);
         assert!(!words(&bench.quiet()).contains(&"attach") && bench.held("c1").is_empty());
     }
@@ -252,11 +247,10 @@ fn a_pod_deleted_while_it_is_added_is_never_attached() {
     bench.call(Request::CniDel(name("c2")));
     let outputs = bench.quiet();
     assert!(words(&outputs).contains(&"detach"), "{:?}", words(&outputs));
-    assert_eq!(replies(&outputs).len(), 1, "the add is refused, the delete answered by the kernel task");
     bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
-    bench.quiet();
+    assert_eq!(words(&bench.quiet()), ["no"]);
     assert!(bench.held("c2").is_empty());
-    assert!(bench.node.status(bench.now).attachments.is_empty() && bench.node.state().cni.links.is_empty());
+    assert!(bench.node.status(bench.now).attachments.is_empty());
 }
 
 #[test]
@@ -346,5 +340,5 @@ fn a_check_fails_for_a_pod_that_is_not_attached() {
     bench.quiet();
     bench.call(Request::CniCheck(name("c1")));
     assert_eq!(words(&bench.quiet()), ["no"], "its namespace has vanished");
-    assert!(bench.node.state().cni.links.is_empty());
+    assert!(bench.node.state().attachments.is_empty());
 }

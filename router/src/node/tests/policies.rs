@@ -49,8 +49,7 @@ impl Bench {
 
     /// Returns the reason why this connection is allowed or denied.
     fn judge(&self, from: &str, to: &str, port: &str) -> Result<String, ApiError> {
-        let (here, elsewhere) = (self.node.here(), self.node.names.elsewhere());
-        self.node.policies.judge((from, to, port), &here, elsewhere).map(|found| found.reason)
+        self.node.policies.judge((from, to, port), &self.node.everybody()).map(|found| found.reason)
     }
 }
 
@@ -77,7 +76,7 @@ fn a_pod_whose_policies_are_not_known_waits_for_them_but_not_for_ever() {
     bench.call(Request::CniAdd(Box::new(named("default", "forgotten"))));
     assert_eq!(jobs(&bench.drain()).len(), 0);
     assert_eq!(jobs(&bench.quiet()), [2], "after a while it is attached and isolated");
-    let lines = bench.node.doctor(bench.now);
+    let lines = bench.node.overview(bench.now).doctor();
     assert!(lines.iter().any(|line| !line.ok && line.message.contains("pod default/forgotten")), "{lines:?}");
 }
 
@@ -107,7 +106,6 @@ fn a_call_is_answered_when_the_policies_are_in_force_or_with_the_reason_why_not(
     assert_eq!(words(&bench.quiet()), ["persist"], "the kernel has not answered yet");
     bench.applied(None);
     assert_eq!(words(&bench.drain()), ["yes"]);
-    assert!(bench.node.changed_policies().is_some() && bench.node.changed_policies().is_none());
 
     bench.call(Request::PolicyApply { policies: vec![object("other")] });
     bench.quiet();
@@ -128,11 +126,7 @@ fn policies_are_enforced_from_the_first_moment_after_a_restart() {
     bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
     bench.quiet();
     let state = State::decode(&bench.node.state().encode()).unwrap();
-    let mut again = Bench::with(state);
-    assert!(again.node.desired_host().isolation.is_empty());
-    again.node.load_pod_names(&bench.node.changed_pod_names().unwrap());
-    let saved = bench.node.changed_policies().unwrap();
-    again.node.load_policies(&saved, again.now).unwrap();
+    let again = Bench::with(state);
     let isolation = again.node.desired_host().isolation;
     assert!(!isolation.is_empty() && isolation.judges_like(&bench.node.desired_host().isolation));
 }
@@ -192,7 +186,7 @@ fn who_forbids_a_connection_is_told_by_name() {
     assert_eq!(test("10.99.0.1", "web", "80").unwrap(), "denied by web (ingress)");
     assert_eq!(test("web", "front", "icmp").unwrap(), "allowed");
     assert!(test("web", "nobody", "80").unwrap_err().message.contains("no container is called nobody"));
-    let shown = bench.node.policies.views(&bench.node.here());
+    let shown = bench.node.policies.views(&bench.node.everybody());
     assert_eq!((shown[0].here.join(" "), &shown[0].egress), ("web".to_owned(), &None));
     assert_eq!(shown[0].ingress.as_deref(), Some(&["containers id=front: TCP 80".to_owned()][..]));
 }
@@ -206,7 +200,6 @@ fn a_policy_that_is_not_understood_is_refused_and_changes_nothing() {
     let outputs = bench.quiet();
     let refused = |output: &Output| matches!(output, Output::Reply(_, Err(error)) if error.message.contains("no namespaces"));
     assert!(outputs.iter().any(refused));
-    assert!(bench.node.changed_policies().is_none());
     let reply = bench.call(Request::PolicyShow);
     assert!(
         matches!(&bench.drain()[..], [Output::Reply(to, Ok(Response::Policies(none)))] if *to == reply && none.is_empty())

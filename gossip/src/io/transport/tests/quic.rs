@@ -33,12 +33,6 @@ impl Router {
     fn quic(&self) -> SocketAddr {
         self.transport.quic_addr().unwrap()
     }
-
-    fn has_heard(&self, from: PeerName, length: usize) -> bool {
-        self.reports.iter().any(|output| {
-            matches!(output, Output::Deliver { source, bytes, .. } if *source == from && bytes.len() == length)
-        })
-    }
 }
 
 /// Two gateways with a session; the second has dialled the first.
@@ -49,14 +43,6 @@ async fn joined() -> Vec<Router> {
     let mut routers = vec![first, Router::gateway(2, &psk, &contact).await];
     until(&mut routers, |all| all.iter().all(|router| router.established() == 1)).await;
     routers
-}
-
-/// Sends a message from one router to another and waits for it.
-async fn talk(routers: &mut [Router], from: usize, to: usize, length: usize) {
-    let (sender, receiver) = (routers[from].mesh.name(), routers[to].mesh.name());
-    routers[from].mesh.unicast(IPAM, receiver, vec![7; length], now());
-    routers[from].drain();
-    until(routers, |all| all[to].has_heard(sender, length)).await;
 }
 
 #[tokio::test(flavor = "current_thread")]

@@ -1,0 +1,90 @@
+//! One timer for each of many keys, such as peers. Finding the next or the expired timers does not visit all keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+/// At most one timer for each key.
+#[derive(Clone, Debug)]
+pub struct Alarms<K> {
+    by_key: BTreeMap<K, Instant>,
+    queue: BTreeSet<(Instant, K)>,
+}
+
+impl<K> Default for Alarms<K> {
+    fn default() -> Self {
+        Self { by_key: BTreeMap::new(), queue: BTreeSet::new() }
+    }
+}
+
+impl<K: Copy + Ord> Alarms<K> {
+    /// Sets the timer of a key, or clears it with `None`.
+    pub fn set(&mut self, key: K, when: Option<Instant>) {
+        let before = match when {
+            Some(when) => self.by_key.insert(key, when),
+            None => self.by_key.remove(&key),
+        };
+        if before == when {
+            return;
+        }
+        if let Some(before) = before {
+            self.queue.remove(&(before, key));
+        }
+        if let Some(when) = when {
+            self.queue.insert((when, key));
+        }
+    }
+
+    /// Sets the timer of a key, unless it expires earlier already.
+    pub fn set_no_later(&mut self, key: K, when: Instant) {
+        self.set(key, Some(self.by_key.get(&key).map_or(when, |before| when.min(*before))));
+    }
+
+    /// Clears the first timer that has expired, and returns its key.
+    pub fn take_due(&mut self, now: Instant) -> Option<K> {
+        let (_, key) = *self.queue.first().filter(|(when, _)| *when <= now)?;
+        self.set(key, None);
+        Some(key)
+    }
+
+    /// When the next timer expires.
+    #[must_use]
+    pub fn next(&self) -> Option<Instant> {
+        self.queue.first().map(|(when, _)| *when)
+    }
+
+    /// The keys whose timers have expired, in the order of the keys. They stay expired until they are set again.
+    #[must_use]
+    pub fn due(&self, now: Instant) -> Vec<K> {
+        let mut due: Vec<K> =
+            self.queue.iter().take_while(|(when, _)| *when <= now).map(|(_, key)| *key).collect();
+        due.sort_unstable();
+        due
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::time::Duration;
+
+    proptest! {
+        #[test]
+        fn timers_behave_like_a_plain_map(
+            steps in proptest::collection::vec((0_u8..6, proptest::option::of(0_u64..20)), 0..60),
+            now in 0_u64..20,
+        ) {
+            let start = Instant::now();
+            let at = |seconds| start + Duration::from_secs(seconds);
+            let (mut alarms, mut plain) = (Alarms::default(), BTreeMap::new());
+            for (who, when) in steps {
+                alarms.set(who, when.map(at));
+                plain.insert(who, when.map(at));
+                prop_assert_eq!(alarms.next(), plain.values().flatten().min().copied());
+            }
+            let due = plain.iter().filter(|(_, when)| when.is_some_and(|when| when <= at(now)));
+            prop_assert_eq!(alarms.due(at(now)), due.map(|(who, _)| *who).collect::<Vec<_>>());
+        }
+    }
+}

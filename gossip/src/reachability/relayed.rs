@@ -1,0 +1,195 @@
+//! Which peers without a session answer through others.
+//!
+//! Such a peer is asked now and then, through relays. Once it has answered twice, our record lists it, so that nobody tries
+//! to reach it through us. (Twice, because a session that is merely being replaced should cost nobody a message.) A peer that
+//! is down never answers, so nobody lists it, and its death costs no updates. Only gateways list it all the same, because
+//! other sites have no other way to learn that it is down.
+//!
+//! ```text
+//!  unknown ──answer──► answers ──second answer──► listed
+//!     ▲                   │ three questions          │
+//!     └───────────────────┴──── without answer ──────┘
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use crate::alarms::Alarms;
+use crate::liveness::IDLE_INTERVAL;
+use crate::peer::PeerName;
+
+/// The first and the longest wait before a peer that has not answered is asked again; it grows fourfold.
+const FIRST_WAIT: Duration = Duration::from_secs(1);
+const LONGEST_WAIT: Duration = Duration::from_secs(60);
+/// A peer that answered is asked again this soon if it did not answer the last question, and after its first answer.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
+/// After this many unanswered questions, the peer counts as gone.
+const UNANSWERED_LIMIT: u32 = 3;
+/// When this many questions were not answered, a gateway lists the peer.
+pub(crate) const SILENT_AFTER: u32 = 1;
+
+#[derive(Debug, Default)]
+struct Asked {
+    answers: u32,
+    /// Questions since the last answer.
+    unanswered: u32,
+    /// It did not answer when it was asked last.
+    silent: bool,
+}
+
+/// What has to be done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Ask this peer; `attempt` counts the questions since its last answer.
+    Ask { peer: PeerName, attempt: u32 },
+    /// This peer does not answer any more.
+    Gone(PeerName),
+}
+
+/// Watches all peers that are known and have no session.
+#[derive(Debug, Default)]
+pub(crate) struct RelayedPeers {
+    /// Whether this router is a gateway.
+    gateway: bool,
+    peers: BTreeMap<PeerName, Asked>,
+    timers: Alarms<PeerName>,
+}
+
+impl RelayedPeers {
+    pub(crate) fn new(gateway: bool) -> Self {
+        Self { gateway, ..Self::default() }
+    }
+
+    /// Watches a peer and asks it at this time, or earlier if that was planned.
+    pub(crate) fn watch(&mut self, peer: PeerName, at: Instant) {
+        self.peers.entry(peer).or_default();
+        self.timers.set_no_later(peer, at);
+    }
+
+    /// The peer has a session now, or left the mesh. Says whether it was listed.
+    pub(crate) fn forget(&mut self, peer: PeerName) -> bool {
+        let Some(asked) = self.peers.remove(&peer) else { return false };
+        self.timers.set(peer, None);
+        self.lists(&asked)
+    }
+
+    fn lists(&self, asked: &Asked) -> bool {
+        asked.answers > 1 || self.gateway && asked.silent
+    }
+
+    pub(crate) fn answers(&self, peer: PeerName) -> bool {
+        self.peers.get(&peer).is_some_and(|asked| asked.answers > 0)
+    }
+
+    /// The peers that answer.
+    pub(crate) fn answering(&self) -> Vec<PeerName> {
+        self.peers.iter().filter(|(_, asked)| asked.answers > 0).map(|(peer, _)| *peer).collect()
+    }
+
+    /// The peers that our record should list.
+    pub(crate) fn listed(&self) -> BTreeSet<PeerName> {
+        self.peers.iter().filter(|(_, asked)| self.lists(asked)).map(|(peer, _)| *peer).collect()
+    }
+
+    /// A peer answered. Returns how often it has done so in a row; none if it is not watched.
+    pub(crate) fn answered(&mut self, peer: PeerName, now: Instant) -> Option<u32> {
+        let asked = self.peers.get_mut(&peer)?;
+        if asked.unanswered == 0 {
+            return None; // the same question went through several relays
+        }
+        asked.answers = asked.answers.saturating_add(1);
+        (asked.unanswered, asked.silent) = (0, false);
+        let answers = asked.answers;
+        self.timers.set(peer, Some(now + if answers == 1 { CONFIRM_INTERVAL } else { IDLE_INTERVAL }));
+        Some(answers)
+    }
+
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.timers.next()
+    }
+
+    /// The next thing that is due.
+    pub(crate) fn next_step(&mut self, now: Instant) -> Option<Step> {
+        let peer = self.timers.take_due(now)?;
+        let asked = self.peers.get_mut(&peer)?;
+        if asked.answers > 0 && asked.unanswered >= UNANSWERED_LIMIT {
+            (asked.answers, asked.unanswered) = (0, 0);
+            self.timers.set(peer, Some(now + FIRST_WAIT));
+            return Some(Step::Gone(peer));
+        }
+        let attempt = asked.unanswered;
+        asked.unanswered = attempt.saturating_add(1);
+        asked.silent |= attempt >= SILENT_AFTER;
+        let wait = (FIRST_WAIT * 4u32.pow(attempt.min(4))).min(LONGEST_WAIT);
+        let wait = if asked.answers > 0 { CONFIRM_INTERVAL } else { wait };
+        self.timers.set(peer, Some(now + wait));
+        Some(Step::Ask { peer, attempt })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[expect(clippy::disallowed_methods, reason = "an origin for virtual time")]
+    fn origin() -> Instant {
+        Instant::now()
+    }
+
+    fn peer() -> PeerName {
+        PeerName::from_u64(7)
+    }
+
+    fn questions(reach: &mut RelayedPeers, from: Instant, to: Instant) -> usize {
+        let mut count = 0;
+        while let Some(due) = reach.due().filter(|due| *due < to) {
+            count += usize::from(matches!(reach.next_step(due.max(from)), Some(Step::Ask { .. })));
+        }
+        count
+    }
+
+    #[test]
+    fn a_peer_that_is_down_is_never_listed_and_asked_less_and_less() {
+        let (mut reach, start) = (RelayedPeers::default(), origin());
+        reach.watch(peer(), start);
+        assert_eq!(questions(&mut reach, start, start + 10 * SECOND), 3);
+        questions(&mut reach, start, start + 600 * SECOND);
+        assert_eq!(questions(&mut reach, start, start + 900 * SECOND), 5);
+        assert!(!reach.answers(peer()) && reach.listed().is_empty());
+    }
+
+    #[test]
+    fn a_peer_is_listed_after_its_second_answer_until_it_has_a_session() {
+        let (mut reach, start) = (RelayedPeers::default(), origin());
+        reach.watch(peer(), start);
+        assert_eq!(reach.next_step(start), Some(Step::Ask { peer: peer(), attempt: 0 }));
+        assert_eq!(reach.answered(peer(), start), Some(1));
+        assert_eq!(reach.answered(peer(), start), None, "a second copy of the same answer");
+        assert!(reach.answers(peer()) && reach.listed().is_empty());
+        let now = reach.due().unwrap();
+        reach.next_step(now);
+        assert_eq!(reach.answered(peer(), now), Some(2));
+        assert_eq!(reach.listed(), [peer()].into());
+        assert!(reach.forget(peer()) && reach.listed().is_empty() && reach.due().is_none());
+    }
+
+    #[test]
+    fn a_listed_peer_that_dies_is_noticed_within_twenty_seconds() {
+        let (mut reach, start) = (RelayedPeers::default(), origin());
+        reach.watch(peer(), start);
+        for _ in 0..2 {
+            let now = reach.due().unwrap();
+            reach.next_step(now);
+            reach.answered(peer(), now);
+        }
+        let gone = std::iter::repeat_with(|| {
+            let now = reach.due().unwrap();
+            (now, reach.next_step(now))
+        });
+        let (at, _) = gone.take(10).find(|(_, step)| *step == Some(Step::Gone(peer()))).unwrap();
+        assert!(at < start + 20 * SECOND);
+        assert!(!reach.answers(peer()));
+    }
+}

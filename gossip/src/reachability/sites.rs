@@ -1,0 +1,151 @@
+//! How sites hang together, and on which path a change travels from one to another.
+//!
+//! Within a site every router has a session with every other; between sites only gateways have. A change leaves the site
+//! of its origin once for each other site, over one pair of gateways, and the gateway that receives it tells its own site:
+//!
+//! ```text
+//!   origin ──► everybody in its site
+//!                └─ gateway ══ once ══► gateway of another site ──► everybody there
+//!                                         └─ on to sites that the first one has no session with
+//! ```
+//!
+//! All gateways find the same pairs, because they all know the same records. While gateways or their sessions change, they may
+//! disagree; then each of them sends a change itself, and copies are dropped where they arrive.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::peer::PeerName;
+
+/// Which gateways of different sites have a session with each other.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Sites {
+    /// For each site and each other site: the pairs of gateways, the one in the first site first.
+    links: BTreeMap<String, BTreeMap<String, Vec<(PeerName, PeerName)>>>,
+}
+
+impl Sites {
+    /// Takes all gateways with their sites; `connected` says whether two of them have a session.
+    pub(crate) fn new(gateways: &[(PeerName, &str)], connected: impl Fn(PeerName, PeerName) -> bool) -> Self {
+        let mut links: BTreeMap<String, BTreeMap<String, Vec<_>>> = BTreeMap::new();
+        for (one, here) in gateways {
+            for (two, there) in gateways.iter().filter(|(_, there)| there != here) {
+                if connected(*one, *two) {
+                    let towards = links.entry((*here).to_owned()).or_default();
+                    towards.entry((*there).to_owned()).or_default().push((*one, *two));
+                }
+            }
+        }
+        Self { links }
+    }
+
+    /// The gateways of other sites to which the gateway `me` passes a change that comes from the site `origin`. `key` spreads
+    /// the changes over the gateways.
+    pub(crate) fn next(&self, me: PeerName, here: &str, origin: &str, key: u64) -> Vec<PeerName> {
+        let before = self.tree(origin);
+        let next = self.links.get(here).into_iter().flatten();
+        let next = next.filter(|(site, _)| before.get(site.as_str()) == Some(&here));
+        let chosen = next.filter_map(|(_, pairs)| pairs.iter().min_by_key(|pair| rank(**pair, key)));
+        chosen.filter(|(from, _)| *from == me).map(|(_, to)| *to).collect()
+    }
+
+    /// The same while others may not know what this gateway knows: one gateway of each site that it has a session with.
+    pub(crate) fn all(&self, me: PeerName, here: &str, origin: &str, key: u64) -> Vec<PeerName> {
+        let others = self.links.get(here).into_iter().flatten().filter(|(site, _)| *site != origin);
+        let own = others.filter_map(|(_, pairs)| {
+            pairs.iter().filter(|(from, _)| *from == me).min_by_key(|pair| rank(**pair, key))
+        });
+        own.map(|(_, to)| *to).collect()
+    }
+
+    /// The gateways through which frames and messages enter the other sites, by site.
+    pub(crate) fn entrances(&self, here: &str) -> BTreeMap<String, BTreeSet<PeerName>> {
+        let reached = self.tree(here);
+        let entrances = |site: &&str| {
+            let pairs = self.links.get(*site)?.values().flatten();
+            Some(((*site).to_owned(), pairs.map(|(gateway, _)| *gateway).collect()))
+        };
+        reached.keys().filter_map(entrances).collect()
+    }
+
+    /// For each site that can be reached from `root`, the site before it on a shortest path.
+    fn tree<'a>(&'a self, root: &'a str) -> BTreeMap<&'a str, &'a str> {
+        let mut before: BTreeMap<&str, &str> = BTreeMap::new();
+        let mut found = vec![root];
+        let mut at = 0;
+        while let Some(site) = found.get(at).copied() {
+            for next in self.links.get(site).into_iter().flat_map(BTreeMap::keys) {
+                if next != root && !before.contains_key(next.as_str()) {
+                    before.insert(next, site);
+                    found.push(next);
+                }
+            }
+            at += 1;
+        }
+        before
+    }
+}
+
+/// Orders the pairs of gateways between two sites differently for each key.
+fn rank((one, two): (PeerName, PeerName), key: u64) -> (u64, PeerName, PeerName) {
+    let mixed = (one.as_u64() ^ two.as_u64().rotate_left(32) ^ key).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (mixed ^ (mixed >> 32), one, two)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+
+    /// Gateway 10·n + k is the k-th of site n.
+    fn sites(connected: impl Fn(u64, u64) -> bool) -> Sites {
+        let all = (0..4u64).flat_map(|site| [site * 10, site * 10 + 1]);
+        let gateways: Vec<_> =
+            all.map(|name| (PeerName::from_u64(name), NAMES[usize::try_from(name / 10).unwrap()])).collect();
+        Sites::new(&gateways, |one, two| connected(one.as_u64(), two.as_u64()))
+    }
+
+    /// Follows a change from the first site to all others; returns how often each site got it.
+    fn follow(sites: &Sites, key: u64) -> [usize; 4] {
+        let mut arrived = [0; 4];
+        let mut reached = vec![0u64];
+        while let Some(site) = reached.pop() {
+            for me in [site * 10, site * 10 + 1] {
+                let here = NAMES[usize::try_from(site).unwrap()];
+                for next in sites.next(PeerName::from_u64(me), here, NAMES[0], key) {
+                    let to = next.as_u64() / 10;
+                    arrived[usize::try_from(to).unwrap()] += 1;
+                    reached.push(to);
+                }
+            }
+        }
+        arrived
+    }
+
+    #[test]
+    fn a_change_reaches_every_other_site_once_and_all_gateways_share_the_work() {
+        let full = sites(|_, _| true);
+        let chain = sites(|one, two| (one / 10).abs_diff(two / 10) == 1);
+        let mut busy = BTreeSet::new();
+        for key in 0..64 {
+            assert_eq!(follow(&full, key), [0, 1, 1, 1]);
+            assert_eq!(follow(&chain, key), [0, 1, 1, 1]);
+            for me in [0, 1] {
+                let next = full.next(PeerName::from_u64(me), "a", "a", key);
+                busy.extend(next.into_iter().map(|next| (me, next)));
+            }
+        }
+        assert_eq!(busy.len(), 12, "both gateways send to both gateways of three sites");
+    }
+
+    #[test]
+    fn a_site_is_entered_through_gateways_that_have_a_session_with_another_site() {
+        let sites = sites(|one, two| one % 10 == 0 && two % 10 == 0 && (one / 10).abs_diff(two / 10) == 1);
+        let all = sites.entrances("a");
+        let first = |name: u64| BTreeSet::from([PeerName::from_u64(name)]);
+        assert_eq!(
+            all,
+            [("b", 10), ("c", 20), ("d", 30)].map(|(site, name)| (site.to_owned(), first(name))).into()
+        );
+    }
+}

@@ -1,0 +1,83 @@
+//! What an allocator tells those who ask about it. Nothing changes here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::time::Instant;
+
+use ipnet::Ipv4Net;
+use weft_gossip::PeerName;
+
+use super::Allocator;
+use crate::ipam::{IpamState, IpamStatus, Member, cluster::Cluster};
+
+impl Allocator {
+    /// The cluster of this router; `None` before the range was divided.
+    pub fn cluster(&self) -> Option<Cluster> {
+        self.ownership.as_ref().map(|ownership| ownership.cluster)
+    }
+
+    /// The number of addresses that each router owns.
+    pub fn owners(&self) -> BTreeMap<PeerName, u64> {
+        self.ownership.as_ref().map(|ownership| ownership.ring().owners_in(self.range())).unwrap_or_default()
+    }
+
+    /// The addresses of an id, lowest first.
+    pub fn lookup(&self, id: &str) -> impl Iterator<Item = Ipv4Addr> + '_ {
+        self.pool.leases.of(id)
+    }
+
+    /// The known routers of other clusters, if both clusters have addresses in use. No frames may pass between them and this one.
+    pub fn split_peers(&self) -> BTreeSet<PeerName> {
+        let is_split = |member: &Member| {
+            member
+                .said
+                .standing
+                .cluster
+                .zip(self.cluster())
+                .is_some_and(|(theirs, ours)| ours.is_split_from(theirs))
+        };
+        self.members.iter().filter(|(_, member)| is_split(member)).map(|(name, _)| name).collect()
+    }
+
+    /// The routers that use another range, with that range.
+    pub fn other_ranges(&self) -> impl Iterator<Item = (PeerName, Ipv4Net)> {
+        self.members.strangers().map(|(name, member)| (name, member.said.standing.range))
+    }
+
+    /// Whether the division waits for a router that somebody was told to join.
+    pub fn awaits_join(&self) -> bool {
+        self.ownership.is_none() && self.election.who_waits(&self.members).is_some()
+    }
+
+    /// Whether addresses can be allocated.
+    pub fn state(&self, now: Instant) -> IpamState {
+        // A router that was reset has a new name, and its old one never becomes reachable again.
+        let is_reachable = |name: &PeerName| self.members.get(*name).is_some_and(Member::is_reachable);
+        let split: Vec<PeerName> = self.split_peers().into_iter().filter(is_reachable).collect();
+        if !split.is_empty() {
+            return IpamState::Split(split);
+        }
+        let obstacle = if self.ownership.is_none() {
+            self.election.obstacle(&self.members)
+        } else {
+            self.holdback.cut_off(now)
+        };
+        obstacle.map_or(IpamState::Ready, IpamState::Waiting)
+    }
+
+    /// The current figures.
+    pub fn status(&self) -> IpamStatus {
+        let owners = self.owners();
+        let elsewhere = self.cluster().into_iter().flat_map(|cluster| self.members.reachable_in(cluster));
+        let free = elsewhere
+            .map(|(_, member)| member.said.standing.free)
+            .fold(self.pool.free_count(), u64::saturating_add);
+        IpamStatus {
+            owned: owners.get(&self.me).copied().unwrap_or(0),
+            used: self.pool.leases.addresses_in(self.range()).map(|_| 1).sum(),
+            // Until all owners are known, what they have counts as free.
+            free: free.saturating_add(self.range().size() - owners.values().sum::<u64>()),
+            owners,
+        }
+    }
+}

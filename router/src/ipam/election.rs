@@ -1,0 +1,237 @@
+//! The first division of the range. It happens when somebody needs an address, in the configured way.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use ipnet::Ipv4Net;
+use rand::{RngExt, rngs::StdRng};
+use weft_gossip::{PeerName, is_majority};
+
+use super::{
+    cluster::{Charter, seeded},
+    consensus::{Ballot, Decree, SHARE_LIMIT, Vote},
+    contract::InitMode,
+    members::Members,
+    ring::Ring,
+};
+
+/// How long a proposer that has a quorum waits for the promises of the other voters, so that they get a share too.
+const GATHERING_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long a ballot may make no progress before a higher one is opened, in milliseconds. It needs two round trips and four writes
+/// to disks, which take seconds between busy hosts.
+const BALLOT_TIMEOUT: std::ops::Range<u64> = 4_000..8_000;
+/// Most peers that may vote.
+const VOTER_LIMIT: usize = 4096;
+/// Most peers with other ranges that a message names.
+const NAMED_PEER_LIMIT: usize = 3;
+
+/// Our vote, the voters and the timers.
+#[derive(Debug)]
+pub(super) struct Election {
+    me: PeerName,
+    nickname: String,
+    range: Ipv4Net,
+    init: InitMode,
+    /// It must be saved before anybody else sees it.
+    pub(super) vote: Vote,
+    /// The peers that may vote. Those that fall silent remain in it. Otherwise both sides of a partition could have a quorum.
+    pub(super) voters: BTreeSet<PeerName>,
+    /// How many peers were given at launch. There are at least that many other voters.
+    pub(super) expected: usize,
+    /// The targets that this router was told to join and has not reached.
+    pub(super) awaited: Vec<String>,
+    /// When the ballot that was promised last counts as stuck.
+    stuck_at: Option<Instant>,
+    /// When the proposer stops waiting for promises beyond the quorum.
+    gathering_until: Option<Instant>,
+}
+
+impl Election {
+    pub(super) fn new(me: PeerName, nickname: String, range: Ipv4Net, init: InitMode) -> Self {
+        let (vote, voters, awaited) = (Vote::default(), BTreeSet::new(), Vec::new());
+        Self {
+            me,
+            nickname,
+            range,
+            init,
+            vote,
+            voters,
+            expected: 0,
+            awaited,
+            stuck_at: None,
+            gathering_until: None,
+        }
+    }
+
+    /// Forgets the vote, because the range has been divided.
+    pub(super) fn end(&mut self) {
+        (self.vote, self.stuck_at, self.gathering_until) = (Vote::default(), None, None);
+        self.voters.clear();
+    }
+
+    pub(super) fn timers(&self) -> [Option<Instant>; 2] {
+        [self.stuck_at, self.gathering_until]
+    }
+
+    /// The nicknames of `--init seed=`.
+    pub(super) fn seeds(&self) -> &[String] {
+        if let InitMode::Seed(nicknames) = &self.init { nicknames } else { &[] }
+    }
+
+    /// Our nickname, if it is among the seeds.
+    pub(super) fn own_seed(&self) -> Option<&String> {
+        self.seeds().iter().find(|seed| **seed == self.nickname)
+    }
+
+    /// Takes the next step, and returns the division if this router has brought it about. Without `is_needed` it only votes.
+    pub(super) fn advance(
+        &mut self,
+        members: &Members,
+        is_needed: bool,
+        rng: &mut StdRng,
+        now: Instant,
+    ) -> Option<(Charter, Ring)> {
+        self.update_voters(members);
+        let is_needed =
+            is_needed || members.reachable().any(|(_, member)| member.said.standing.needs_division);
+        match &self.init {
+            InitMode::Seed(nicknames) if is_needed && self.missing_seeds(members).is_none() => {
+                return seeded(self.range.into(), nicknames);
+            }
+            InitMode::Consensus(_) if self.who_waits(members).is_none() => {}
+            InitMode::Seed(_) | InitMode::Consensus(_) | InitMode::Observer => return None,
+        }
+        let before = self.vote.clone();
+        votes(members).for_each(|(_, vote)| self.vote.follow(vote));
+        let is_stuck = self.vote == before && self.stuck_at.is_none_or(|at| at <= now);
+        let may_propose = is_needed && self.obstacle(members).is_none();
+        let has_proposer = self.vote.promised.is_some_and(|Ballot { proposer, .. }| {
+            proposer == self.me || members.get(proposer).is_some_and(|member| member.is_reachable())
+        });
+        if may_propose && (is_stuck || !has_proposer) {
+            self.vote.propose(self.me);
+        }
+        if self.vote != before {
+            self.stuck_at = Some(now + Duration::from_millis(rng.random_range(BALLOT_TIMEOUT)));
+            self.gathering_until = None;
+        }
+        let ballot = self.vote.promised.filter(|ballot| may_propose && ballot.proposer == self.me)?;
+        if self.vote.accepted_in(ballot).is_none() {
+            self.fill(ballot, members, rng, now);
+        }
+        let decree = self.vote.accepted_in(ballot)?;
+        let accepted = votes(members).filter(|(_, vote)| vote.accepted_in(ballot).is_some()).count();
+        let ring = Ring::divided(self.range.into(), &decree.members)?;
+        is_majority(1 + accepted, self.voter_count()).then_some((decree.charter, ring))
+    }
+
+    fn update_voters(&mut self, members: &Members) {
+        for (name, member) in members.iter() {
+            if member.said.standing.vote.is_none() {
+                self.voters.remove(&name);
+            } else if self.voters.len() < VOTER_LIMIT {
+                self.voters.insert(name);
+            }
+        }
+        members.strangers().for_each(|(name, _)| _ = self.voters.remove(&name));
+    }
+
+    /// Proposes a division among all that have promised our ballot, as soon as they are a quorum.
+    fn fill(&mut self, ballot: Ballot, members: &Members, rng: &mut StdRng, now: Instant) {
+        let promises = votes(members).filter(|(_, vote)| vote.promised == Some(ballot));
+        let promised = promises.clone().count();
+        if !is_majority(1 + promised, self.voter_count()) {
+            return;
+        }
+        let until = *self.gathering_until.get_or_insert(now + GATHERING_TIMEOUT);
+        if now < until && promised < votes(members).count() {
+            return;
+        }
+        let mut shares: Vec<_> = promises.clone().map(|(name, _)| name).take(SHARE_LIMIT - 1).collect();
+        shares.push(self.me);
+        shares.sort_unstable();
+        let charter = Charter::new(shares.len(), self.me, rng.random());
+        self.vote.fill(promises.map(|(_, vote)| vote), Decree { charter, members: shares });
+    }
+
+    /// The number of voters. This router counts if it votes.
+    fn voter_count(&self) -> usize {
+        match self.init {
+            InitMode::Consensus(Some(given)) => given.max(1),
+            InitMode::Observer => self.voters.len().max(self.expected),
+            InitMode::Consensus(None) | InitMode::Seed(_) => 1 + self.voters.len().max(self.expected),
+        }
+    }
+
+    /// Why the range cannot be divided now; `None` if it can.
+    pub(super) fn obstacle(&self, members: &Members) -> Option<String> {
+        if let InitMode::Seed(_) = self.init {
+            return self.missing_seeds(members);
+        }
+        let (voters, here) =
+            (self.voter_count(), votes(members).count() + usize::from(self.init != InitMode::Observer));
+        let reason = if self.init == InitMode::Observer && self.voters.is_empty() {
+            "an observer waits for a peer that can divide the range, and none has been seen".to_owned()
+        } else if let Some(reason) = self.who_waits(members) {
+            return Some(reason);
+        } else if is_majority(here, voters) {
+            return None;
+        } else {
+            format!(
+                "{here} of {voters} expected peers are here, but dividing the range takes {}",
+                voters / 2 + 1
+            )
+        };
+        Some(reason + &self.other_ranges(members))
+    }
+
+    /// Says who waits for whom, and how to go on without them. A quorum is not enough to keep a new site from founding a cluster of its
+    /// own, because its hosts are a majority of all that they know. Whoever gives the number of voters has said whom to wait for.
+    pub(super) fn who_waits(&self, members: &Members) -> Option<String> {
+        if self.init != InitMode::Consensus(None) {
+            return None;
+        }
+        let in_use = members
+            .iter()
+            .find(|(_, member)| member.said.standing.cluster.is_some_and(|cluster| cluster.used));
+        if let Some((_, member)) = in_use {
+            return Some(format!("waiting for the addresses of the cluster of {}", member.nickname));
+        }
+        let others = members.iter().map(|(_, member)| (&member.nickname, &member.said.standing.awaited));
+        let mut all = [(&self.nickname, &self.awaited)].into_iter().chain(others);
+        let (router, targets) = all.find(|(_, targets)| !targets.is_empty())?;
+        Some(format!(
+            "{router} is waiting for {}; to go on alone, as a cluster that can never join one in use, run `weft peer forget {}` on {router}",
+            targets.join(" and "),
+            targets.join(" "),
+        ))
+    }
+
+    /// Which seeds a router without a share of its own waits for. Before one of them has appeared, nobody can give it addresses.
+    fn missing_seeds(&self, members: &Members) -> Option<String> {
+        if self.own_seed().is_some()
+            || members.iter().any(|(_, member)| self.seeds().contains(&member.nickname))
+        {
+            return None;
+        }
+        let reason = match self.seeds() {
+            [one] => format!("host {one}, which seeds the range, has not been seen"),
+            many => format!("hosts {}, which seed the range, have not been seen", many.join(", ")),
+        };
+        Some(reason + &self.other_ranges(members))
+    }
+
+    /// The peers that do not count because of their range, to be appended to a message.
+    fn other_ranges(&self, members: &Members) -> String {
+        let named = members.strangers().take(NAMED_PEER_LIMIT).map(|(_, member)| {
+            let (peer, theirs, ours) = (&member.nickname, member.said.standing.range, self.range);
+            format!("; {peer} does not count, it uses the range {theirs}, we use {ours}")
+        });
+        named.collect()
+    }
+}
+
+/// The votes of the peers that can be reached.
+fn votes(members: &Members) -> impl Iterator<Item = (PeerName, &Vote)> + Clone {
+    members.reachable().filter_map(|(name, member)| Some((name, member.said.standing.vote.as_ref()?)))
+}

@@ -1,0 +1,87 @@
+//! The other allocators: what each has published, and whether it can be reached.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use ipnet::Ipv4Net;
+use weft_gossip::PeerName;
+
+use super::{cluster::Cluster, published::Published};
+
+/// Another router that has an allocator.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Member {
+    /// Its name for people.
+    pub nickname: String,
+    /// Since when it has been reachable without a break; `None` if it is not reachable.
+    pub reachable_since: Option<Instant>,
+    /// Whether it may be removed when it falls silent (`--remove-after`).
+    pub is_removable: bool,
+    /// Its facts.
+    pub said: Published,
+}
+
+impl Member {
+    pub(super) fn is_reachable(&self) -> bool {
+        self.reachable_since.is_some()
+    }
+
+    pub(super) fn is_of(&self, cluster: Cluster) -> bool {
+        self.said.standing.cluster.is_some_and(|theirs| theirs.charter == cluster.charter)
+    }
+}
+
+/// All other allocators.
+#[derive(Debug)]
+pub(super) struct Members {
+    range: Ipv4Net,
+    all: BTreeMap<PeerName, Member>,
+}
+
+impl Members {
+    pub(super) fn new(range: Ipv4Net) -> Self {
+        Self { range, all: BTreeMap::new() }
+    }
+
+    /// Replaces what is known of a router. Returns whether that is a change.
+    pub(super) fn set(&mut self, name: PeerName, mut member: Option<Member>) -> bool {
+        let before = self.all.remove(&name);
+        if let Some(member) = member.as_mut().filter(|member| member.is_reachable()) {
+            member.reachable_since =
+                before.as_ref().and_then(|before| before.reachable_since).or(member.reachable_since);
+        }
+        let changed = before != member;
+        self.all.extend(member.map(|member| (name, member)));
+        changed
+    }
+
+    /// A member that uses our range.
+    pub(super) fn get(&self, name: PeerName) -> Option<&Member> {
+        self.all.get(&name).filter(|member| member.said.standing.range == self.range)
+    }
+
+    /// All members that use our range.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (PeerName, &Member)> + Clone {
+        let ours = self.all.iter().filter(|(_, member)| member.said.standing.range == self.range);
+        ours.map(|(name, member)| (*name, member))
+    }
+
+    pub(super) fn reachable(&self) -> impl Iterator<Item = (PeerName, &Member)> + Clone {
+        self.iter().filter(|(_, member)| member.is_reachable())
+    }
+
+    /// The reachable members of a cluster.
+    pub(super) fn reachable_in(&self, cluster: Cluster) -> impl Iterator<Item = (PeerName, &Member)> + Clone {
+        self.reachable().filter(move |(_, member)| member.is_of(cluster))
+    }
+
+    /// The routers that use another range.
+    pub(super) fn strangers(&self) -> impl Iterator<Item = (PeerName, &Member)> {
+        let others = self.all.iter().filter(|(_, member)| member.said.standing.range != self.range);
+        others.map(|(name, member)| (*name, member))
+    }
+
+    pub(super) fn nickname(&self, name: PeerName) -> Option<&str> {
+        self.all.get(&name).map(|member| member.nickname.as_str())
+    }
+}

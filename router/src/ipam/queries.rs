@@ -1,0 +1,198 @@
+//! Asks other owners for addresses, and answers their queries.
+//!
+//! ```text
+//!  asker                          the owner with most free addresses
+//!  publishes a query ───────────► gives some away, saves that, and publishes it in its word; or publishes a refusal
+//!  finds that it owns them ◄────┘
+//! ```
+//!
+//! If an owner refuses or does not answer in time, the next one is asked as well. An unreachable owner cannot be asked, so the
+//! caller waits for it. Only when every owner refuses, no address is left.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use rand::{RngExt, rngs::StdRng};
+use weft_gossip::PeerName;
+
+use super::{
+    address::Span,
+    members::{Member, Members},
+    ownership::Ownership,
+    pool::Pool,
+    published::{Goal, Query, QueryId},
+};
+
+/// How many addresses a newcomer gets: enough for the containers of most hosts. Later it gets as many as it owns already. So a host
+/// that dies takes few addresses with it.
+const FIRST_GRANT: u64 = 256;
+/// How long an owner may take to answer before another one is asked.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(600);
+/// How long a query stays open after somebody has last needed it.
+pub(super) const NEED_LIFETIME: Duration = Duration::from_secs(2);
+/// Most queries of one router that are open at the same time.
+const QUERY_LIMIT: usize = 256;
+
+/// A query of ours.
+#[derive(Debug)]
+struct Open {
+    number: u64,
+    asked: BTreeSet<PeerName>,
+    next_owner_at: Instant,
+    needed_until: Instant,
+}
+
+/// What a query is waiting for.
+pub(super) enum Progress {
+    /// These owners may still grant it: those that cannot be reached, and those whose answer is due.
+    Waiting { unreachable: Vec<PeerName>, asked: Vec<PeerName> },
+    /// All owners refuse.
+    Refused,
+}
+
+/// Our own queries.
+#[derive(Debug, Default)]
+pub(super) struct Queries(BTreeMap<Goal, Open>);
+
+impl Queries {
+    /// Opens or continues the query for a goal.
+    pub(super) fn ask(
+        &mut self,
+        me: PeerName,
+        goal: Goal,
+        (ownership, members): (&Ownership, &Members),
+        rng: &mut StdRng,
+        now: Instant,
+    ) -> Progress {
+        if self.0.len() >= QUERY_LIMIT && !self.0.contains_key(&goal) {
+            return Progress::Waiting { unreachable: Vec::new(), asked: Vec::new() };
+        }
+        let new =
+            || Open { number: rng.random(), asked: BTreeSet::new(), next_owner_at: now, needed_until: now };
+        let query = self.0.entry(goal).or_insert_with(new);
+        let owners = ownership.ring().owners_in(goal.span());
+        let (mut unreachable, mut willing) = (Vec::new(), Vec::new());
+        for owner in owners.keys().copied().filter(|owner| *owner != me) {
+            match members.get(owner).filter(|member| member.is_reachable() && member.is_of(ownership.cluster))
+            {
+                Some(member) if member.said.refusals.contains(&(me, query.number)) => {}
+                Some(member) => willing.push((Reverse(member.said.standing.free), owner)),
+                None => unreachable.push(owner),
+            }
+        }
+        if unreachable.is_empty() && willing.is_empty() && owners.values().sum::<u64>() == goal.span().size()
+        {
+            query.needed_until = now;
+            return Progress::Refused;
+        }
+        query.needed_until = now + NEED_LIFETIME;
+        willing.sort_unstable();
+        let (awaited, unasked): (Vec<_>, Vec<_>) =
+            willing.iter().partition(|(_, owner)| query.asked.contains(owner));
+        match unasked.first() {
+            Some(_) if !awaited.is_empty() && now < query.next_owner_at => {}
+            // None of them has said that it has any, so all can refuse at once.
+            Some((Reverse(0), _)) => query.asked.extend(unasked.iter().map(|(_, owner)| owner)),
+            Some((_, richest)) => {
+                query.asked.insert(*richest);
+                query.next_owner_at = now + ANSWER_TIMEOUT;
+            }
+            None => {}
+        }
+        let may_have_some = |(Reverse(free), owner): &(Reverse<u64>, PeerName)| {
+            (query.asked.contains(owner) && (*free > 0 || unreachable.is_empty())).then_some(*owner)
+        };
+        Progress::Waiting { asked: willing.iter().filter_map(may_have_some).collect(), unreachable }
+    }
+
+    /// Closes the queries that nobody needs any more, and those for which something is free now.
+    pub(super) fn close(&mut self, pool: &Pool, now: Instant) {
+        self.0.retain(|goal, query| {
+            let is_met = match *goal {
+                Goal::Within(subnet) => pool.free.lowest_in(subnet.into()).is_some(),
+                Goal::Exactly(address) => pool.owns(address),
+            };
+            now < query.needed_until && !is_met
+        });
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn timers(&self) -> impl Iterator<Item = Option<Instant>> {
+        self.0.values().flat_map(|query| [Some(query.next_owner_at), Some(query.needed_until)])
+    }
+
+    pub(super) fn published(&self) -> BTreeMap<u64, Query> {
+        self.0
+            .iter()
+            .map(|(goal, open)| (open.number, Query { goal: *goal, asked: open.asked.clone() }))
+            .collect()
+    }
+}
+
+/// Our answers to the queries that others publish now.
+#[derive(Debug, Default)]
+pub(super) struct Answers {
+    /// Each query is granted only once.
+    granted: BTreeSet<QueryId>,
+    pub(super) refused: BTreeSet<QueryId>,
+}
+
+impl Answers {
+    /// Grants or refuses the queries for this router. Without `gives_blocks`, only those for single addresses are answered.
+    pub(super) fn update(
+        &mut self,
+        me: PeerName,
+        members: &Members,
+        (ownership, pool): (&mut Ownership, &mut Pool),
+        gives_blocks: bool,
+    ) {
+        let mut open = BTreeSet::new();
+        self.refused.clear();
+        for (asker, member) in members.reachable_in(ownership.cluster) {
+            for (number, goal) in queries_for(me, member) {
+                open.insert((asker, number));
+                if self.granted.contains(&(asker, number)) || !gives_blocks && matches!(goal, Goal::Within(_))
+                {
+                    continue;
+                }
+                if let Some(span) = choose(goal, asker, ownership, pool) {
+                    ownership.grant(span, me, asker);
+                    ownership.cluster.used = true;
+                    pool.free.remove(span);
+                    self.granted.insert((asker, number));
+                } else if is_final(goal, pool) {
+                    self.refused.insert((asker, number));
+                }
+            }
+        }
+        self.granted.retain(|query| open.contains(query));
+    }
+}
+
+fn queries_for(me: PeerName, asker: &Member) -> impl Iterator<Item = (u64, Goal)> {
+    let ours = asker.said.queries.iter().filter(move |(_, query)| query.asked.contains(&me));
+    ours.take(QUERY_LIMIT).map(|(number, query)| (*number, query.goal))
+}
+
+/// The addresses to give to a router for a goal.
+fn choose(goal: Goal, asker: PeerName, ownership: &Ownership, pool: &Pool) -> Option<Span> {
+    match goal {
+        Goal::Exactly(address) => pool.free.contains(address).then_some(Span::single(address)),
+        Goal::Within(subnet) => {
+            let owned: u64 = ownership.ring().owned(asker).into_iter().map(Span::size).sum();
+            pool.free.donation(subnet.into(), owned.max(FIRST_GRANT))
+        }
+    }
+}
+
+/// Whether a goal that cannot be met now is refused. An asker that takes us for the owner by mistake learns better from the records.
+fn is_final(goal: Goal, pool: &Pool) -> bool {
+    match goal {
+        Goal::Exactly(address) => pool.leases.holder(address.into()).is_some() && pool.owns(address),
+        Goal::Within(subnet) => !pool.is_quarantined(subnet.into()),
+    }
+}

@@ -1,0 +1,135 @@
+//! The addresses on this host that belong to no attachment: those of the host itself on the bridge, and *leases*, which `weft-ipam`
+//! has got for containers that another plugin connects.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Instant;
+
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+use weft_api::CniLease;
+
+use crate::node::addresses::Addresses;
+use crate::node::arguments::{assignable, optional};
+use crate::node::config::Settings;
+use crate::node::waiting::Failure;
+
+/// The id under which the host's own address is allocated. No container can have it, because their ids never begin with a slash.
+const EXPOSE_ID: &str = "/expose";
+
+/// The part of the state about them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Host {
+    /// The addresses of the host itself on the bridge, with their prefix lengths.
+    pub exposed: Vec<Ipv4Net>,
+    /// Whether containers get a way to the outside, because a pod, `weft cni install` or `weft expose` has asked for it.
+    pub outward: bool,
+    /// The network of each lease, by the id of its addresses.
+    pub leases: BTreeMap<String, String>,
+    /// The boot of the host during which the leases were given.
+    boot: Option<String>,
+}
+
+impl Host {
+    /// Returns the host's address on the bridge, which is the gateway of containers.
+    pub(in crate::node) fn gateway(&self) -> Option<Ipv4Addr> {
+        self.exposed.first().map(Ipv4Net::addr)
+    }
+
+    pub(super) fn uses(&self, id: &str) -> bool {
+        id == EXPOSE_ID && !self.exposed.is_empty()
+    }
+
+    /// Gives the host an address on the bridge, unless it has one or no addresses are given out.
+    pub(in crate::node) fn find_gateway(
+        &mut self,
+        addresses: &mut Addresses,
+        settings: &Settings,
+        now: Instant,
+    ) -> Result<(), Failure> {
+        if self.exposed.is_empty() && settings.range.is_some() {
+            self.exposed = addresses.assign(EXPOSE_ID, &[], None, settings, now)?;
+        }
+        Ok(())
+    }
+
+    /// Gives the host this address on the bridge, or any if it has none, and its containers a way to the outside.
+    pub(in crate::node) fn expose(
+        &mut self,
+        wanted: Option<Ipv4Net>,
+        addresses: &mut Addresses,
+        settings: &Settings,
+        now: Instant,
+    ) -> Result<(), Failure> {
+        if wanted.map_or(self.exposed.is_empty(), |wanted| !self.exposed.contains(&wanted)) {
+            self.exposed.extend(addresses.assign(EXPOSE_ID, wanted.as_slice(), None, settings, now)?);
+        }
+        self.outward = true;
+        Ok(())
+    }
+
+    /// Removes the host's addresses from the bridge, and returns what people should know. They stay reserved while one `is_gateway`
+    /// of a container: whoever got it next would receive all that this container sends to the outside.
+    pub(in crate::node) fn hide(
+        &mut self,
+        is_gateway: bool,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) -> Vec<String> {
+        let gateway = self.gateway();
+        (self.exposed, self.outward) = (Vec::new(), false);
+        if !is_gateway {
+            addresses.release(EXPOSE_ID, None, now);
+        }
+        let Some(gateway) = gateway.filter(|_| is_gateway) else { return Vec::new() };
+        vec![
+            format!("{gateway} stays reserved, because containers here use it as their gateway"),
+            "they reach the outside again after `weft expose`".to_owned(),
+        ]
+    }
+
+    /// Allocates an address without an interface.
+    pub(in crate::node) fn lease(
+        &mut self,
+        lease: &CniLease,
+        addresses: &mut Addresses,
+        settings: &Settings,
+        now: Instant,
+    ) -> Result<Vec<Ipv4Net>, Failure> {
+        addresses.allocator()?;
+        let within = optional(lease.subnet.as_deref())?.map(|subnet| subnet.trunc());
+        let wanted = lease.address.as_deref().map(assignable).transpose()?;
+        let wanted = settings.with_length(wanted.map(|net| net.addr()).as_slice());
+        let given = addresses.assign(&lease.name.lease_id(), &wanted, within, settings, now)?;
+        self.leases.insert(lease.name.lease_id(), lease.network.clone());
+        Ok(given)
+    }
+
+    /// Ends the leases that are `chosen` by their id and their network, and returns their ids.
+    pub(in crate::node) fn end_leases(
+        &mut self,
+        chosen: impl Fn(&str, &str) -> bool,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) -> Vec<String> {
+        let ended: Vec<String> =
+            self.leases.extract_if(.., |id, network| chosen(id, network)).map(|(id, _)| id).collect();
+        ended.iter().for_each(|id| addresses.release(id, None, now));
+        ended
+    }
+
+    /// Ends all leases if the host has rebooted. Their containers are gone, but no runtime says so, and no link of ours shows it.
+    pub(super) fn end_leases_of_last_boot(
+        &mut self,
+        boot: Option<&String>,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) {
+        let Some(boot) = boot else { return };
+        if self.boot.replace(boot.clone()).is_some_and(|last| last != *boot) {
+            for id in self.end_leases(|_, _| true, addresses, now) {
+                tracing::info!(id, "the host has rebooted: the addresses of this container are released");
+            }
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! What a call wants for a container: its checked arguments, the link that follows from them, and the answer.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::{IpNet, Ipv4Net};
+use weft_api::{ApiError, Attach, CniAdd, CniAttached, CniRoute, PodName, Response};
+use weft_fastpath::{ContainerLink, DefaultRoute, MacAddr};
+
+use super::desired::NAME_SERVER;
+use super::published;
+use crate::config::Ipv6Addresses;
+use crate::node::arguments::{gateway, optional, route, unicast_mac, with_length_of};
+use crate::node::attachments::{Attachment, LinkKey, Pod};
+use crate::node::config::Settings;
+use crate::node::names::{self, Names};
+
+/// The smallest MTU of a link, in bytes: the minimum of IPv4 (RFC 791).
+const SMALLEST_MTU: u32 = 576;
+/// How long each part of a pod's name may be: the limit of Kubernetes.
+const NAME_LIMIT: usize = 253;
+
+/// A destination and its gateway.
+type Route = (Ipv4Net, Option<Ipv4Addr>);
+
+/// The checked arguments of a call that attaches a container.
+#[derive(Debug, Default)]
+pub(in crate::node) struct Wanted {
+    /// Without addresses it gets a free one, and without names it keeps those that it has.
+    pub(in crate::node) attachment: Attachment,
+    /// Its names if it is new and was given none.
+    pub(super) default_names: Names,
+    /// The subnet that its address is allocated from.
+    pub(super) within: Option<Ipv4Net>,
+    pub(super) mac: Option<MacAddr>,
+    /// Whether the containers of this host need a way to the outside.
+    pub(super) outward: bool,
+    /// The routes of a pod, and the gateway of those that name none.
+    routes: Vec<Route>,
+    gateway: Option<Ipv4Addr>,
+}
+
+impl Wanted {
+    /// Checks the arguments of `weft attach`.
+    pub(in crate::node) fn container(attach: &Attach, settings: &Settings) -> Result<Self, ApiError> {
+        let attachment = Attachment {
+            key: LinkKey { id: attach.id(), ifname: attach.ifname.clone() },
+            netns: attach.netns.clone(),
+            addresses: addresses(&attach.addresses, settings)?,
+            names: names::checked(&attach.names)?,
+            default_route: attach.default_route,
+            locked: !attach.unlocked,
+            ..Attachment::default()
+        };
+        Ok(Self { attachment, default_names: names::of_namespace(&attach.netns), ..Self::default() })
+    }
+
+    /// Checks the arguments of an ADD call.
+    pub(in crate::node) fn pod(add: &CniAdd, settings: &Settings) -> Result<Self, ApiError> {
+        let kernel = &settings.kernel;
+        if let Some(bridge) = add.bridge.as_ref().filter(|bridge| *bridge != kernel.bridge.as_str()) {
+            return Err(ApiError::usage(format!(
+                "bridge {bridge}: the bridge of this router is {}",
+                kernel.bridge
+            )));
+        }
+        let smallest = if settings.ipv6.is_some() { Ipv6Addresses::SMALLEST_MTU } else { SMALLEST_MTU };
+        if let Some(mtu) = add.mtu.filter(|mtu| !(smallest..=kernel.mtu).contains(mtu)) {
+            return Err(ApiError::usage(format!("mtu {mtu} is not between {smallest} and {}", kernel.mtu)));
+        }
+        let is_valid = |pod: &PodName| {
+            [&pod.namespace, &pod.name].iter().all(|part| (1..=NAME_LIMIT).contains(&part.len()))
+        };
+        let pod = Pod {
+            network: add.network.clone(),
+            name: add.pod.clone().filter(is_valid),
+            mtu: add.mtu.filter(|mtu| *mtu != kernel.mtu),
+            hairpin: add.hairpin,
+            ports: published::parse(&add.ports, &kernel.reserved)?,
+        };
+        let group = add.pod.as_ref().map(|pod| pod.namespace.as_str());
+        let names: Vec<String> = add.names.iter().map(|name| weft_api::full_name(name, group)).collect();
+        let attachment = Attachment {
+            key: add.name.clone().into(),
+            netns: add.netns.clone(),
+            addresses: addresses(&add.addresses, settings)?,
+            names: names::checked(&names)?,
+            default_route: true,
+            locked: true,
+            pod: Some(pod),
+            ..Attachment::default()
+        };
+        let routes = add.routes.as_ref().map(|routes| routes.iter().map(route).collect()).transpose()?;
+        Ok(Self {
+            attachment,
+            default_names: Names::new(),
+            within: optional(add.subnet.as_deref())?.map(|net| net.trunc()),
+            mac: add.mac.as_deref().map(unicast_mac).transpose()?,
+            outward: add.outward,
+            routes: routes.unwrap_or_else(|| vec![(Ipv4Net::default(), None)]),
+            gateway: add.gateway.as_deref().map(gateway).transpose()?,
+        })
+    }
+
+    /// Whether the host needs an address on the bridge: for published ports, or for a route without a gateway.
+    pub(super) fn needs_gateway(&self) -> bool {
+        !self.attachment.ports().is_empty()
+            || self.gateway.is_none() && self.routes.iter().any(|(_, by)| by.is_none())
+    }
+
+    /// Returns the link that the kernel task has to make. `host` is the host's address on the bridge.
+    pub(super) fn link(
+        &self,
+        attachment: &Attachment,
+        host: Option<Ipv4Addr>,
+        settings: &Settings,
+    ) -> ContainerLink {
+        let (mut gateway, mut routes) = (DefaultRoute::None, Vec::new());
+        if self.attachment.pod.is_some() {
+            // The runtime is told every route, and a pod reaches the name server by its gateway.
+            let is_on_link =
+                |address: &Ipv4Addr| attachment.addresses.iter().any(|net| net.contains(address));
+            let usual = self.gateway.or(host).filter(is_on_link);
+            for (net, by) in &self.routes {
+                match (net.prefix_len(), by.or(usual)) {
+                    (0, by) => gateway = by.map_or(DefaultRoute::OnLink, DefaultRoute::Via),
+                    (_, by) => routes.push((IpNet::V4(*net), by.map(IpAddr::V4))),
+                }
+            }
+        } else {
+            gateway = host.filter(|_| attachment.default_route).map_or(DefaultRoute::None, DefaultRoute::Via);
+            routes.extend(settings.kernel.dns.then_some((NAME_SERVER.into(), None)));
+        }
+        ContainerLink {
+            id: attachment.key.id.clone(),
+            ifname: attachment.key.ifname.clone(),
+            mac: attachment.mac,
+            addresses: settings.with_ipv6(&attachment.addresses),
+            gateway,
+            gateway6: settings.gateway6(gateway),
+            mtu: attachment.pod.as_ref().and_then(|pod| pod.mtu).unwrap_or(settings.kernel.mtu),
+            routes,
+            hairpin: attachment.pod.as_ref().is_none_or(|pod| pod.hairpin),
+            plain_lock: attachment.has_plain_lock(),
+        }
+    }
+
+    /// Returns what the caller is told when the link is made.
+    pub(super) fn answer(
+        &self,
+        attachment: &Attachment,
+        link: &ContainerLink,
+        settings: &Settings,
+    ) -> Response {
+        if self.attachment.pod.is_none() {
+            return settings.addresses_reply(&attachment.addresses);
+        }
+        let gateway = if let DefaultRoute::Via(by) = link.gateway { Some(by) } else { None };
+        let default =
+            (link.gateway != DefaultRoute::None).then(|| ("0.0.0.0/0".to_owned(), gateway.map(IpAddr::V4)));
+        let default6 = link.gateway6.map(|by| ("::/0".to_owned(), Some(by.into())));
+        let others = link.routes.iter().map(|(net, by)| (net.to_string(), *by));
+        let routes = default.into_iter().chain(default6).chain(others);
+        Response::CniAttached(Box::new(CniAttached {
+            bridge: settings.kernel.bridge.to_string(),
+            bridge_mac: settings.bridge_mac().to_string(),
+            host_interface: settings.host_end(&attachment.key).unwrap_or_default(),
+            host_mac: MacAddr::facing(attachment.addresses[0].addr(), link.plain_lock).to_string(),
+            mac: attachment.mac.to_string(),
+            mtu: link.mtu,
+            addresses: link.addresses.iter().map(ToString::to_string).collect(),
+            gateway: self.gateway.or(gateway).map(|gateway| gateway.to_string()),
+            gateway6: link.gateway6.map(|gateway| gateway.to_string()),
+            routes: routes.map(|(dst, by)| CniRoute { dst, gw: by.map(|by| by.to_string()) }).collect(),
+        }))
+    }
+}
+
+/// Reads the addresses that a container is to have. One that is named twice counts once.
+fn addresses(texts: &[String], settings: &Settings) -> Result<Vec<Ipv4Net>, ApiError> {
+    let mut addresses = Vec::new();
+    for text in texts {
+        let address = with_length_of(settings.range, text)?;
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    Ok(addresses)
+}

@@ -1,0 +1,299 @@
+//! Builds the documents of `weft status`, `weft report` and `/metrics`.
+
+mod doctor;
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use weft_api::{
+    Attachment, AttachmentState, Counter, Endpoint, Ipam, IpamState, Metrics, Owner, Report, Response,
+    Severity, Status, ThisPeer,
+};
+use weft_fastpath::Part;
+use weft_gossip::{PeerName, Psk};
+
+use super::config::Settings;
+use super::containers::Containers;
+use super::counters::{Document, Observed};
+use super::network::Network;
+use super::policies::PolicyKeeper;
+use super::wishes::Wishes;
+use super::{CallId, Inspection, Output, attachments, counters};
+use crate::ipam::{self, Allocator};
+
+/// What to do when this router is connected to another cluster.
+pub(crate) const SPLIT_ADVICE: &str = "run `weft reset` on every host of one of the two, and launch those again with a host of the other as their peer";
+
+/// Says why routers without a secret can join.
+pub(crate) fn without_secret(psk: &Psk) -> &'static str {
+    match psk.is_changing() {
+        true => "the secret still has a line 'none'",
+        false => "no secret is set",
+    }
+}
+
+/// The parts of the control half at one moment, to be looked at.
+pub(super) struct Overview<'a> {
+    pub(super) settings: &'a Settings,
+    pub(super) network: &'a Network,
+    pub(super) allocator: Option<&'a Allocator>,
+    pub(super) containers: &'a Containers,
+    pub(super) policies: &'a PolicyKeeper,
+    pub(super) wishes: &'a Wishes,
+    pub(super) observed: &'a Observed,
+    /// Whether the last write of the state has failed.
+    pub(super) cannot_save: bool,
+    pub(super) now: Instant,
+}
+
+impl Overview<'_> {
+    /// Returns the document of `weft status`.
+    pub(super) fn status(&self) -> Status {
+        Status {
+            version: self.settings.version.clone(),
+            ready: self.is_ready(),
+            peer: ThisPeer {
+                name: self.settings.me.to_string(),
+                nickname: self.settings.nickname.clone(),
+                incarnation: self.observed.incarnation,
+                site: self.settings.site.clone(),
+                gateway: self.settings.gateway,
+            },
+            encryption: !self.settings.psk.is_open(),
+            targets: self.network.mesh.targets().iter().map(ToString::to_string).collect(),
+            connections: self.network.connections(self.now),
+            peers: self.network.peers(&self.observed.data, self.now),
+            ipam: self.ipam_status(),
+            attachments: self.attachment_list(),
+            exposed: self.exposed(),
+            drops: self.drops(),
+            warnings: self.warnings(),
+            bridge: self.settings.kernel.bridge.to_string(),
+            dns: self.answers_names().then(|| weft_api::DNS_ADDRESS.to_string()),
+            bad_links: self.network.bad_links(),
+            problems: self.doctor().into_iter().filter(|line| line.severity >= Severity::Warning).collect(),
+        }
+    }
+
+    /// Whether the bridge is set up and addresses can be given out.
+    pub(super) fn is_ready(&self) -> bool {
+        matches!(self.wishes.check(Part::Bridge), Some(Ok(())))
+            && self.allocator.is_none_or(|allocator| allocator.state(self.now) == ipam::IpamState::Ready)
+    }
+
+    /// Returns why no pod can be connected now. That no peer is reachable, or that one belongs to another cluster, is no
+    /// reason: the runtime would take the node out of service, and with it the last one that can take over the pods.
+    pub(super) fn takes_pods(&self, with_addresses: bool) -> Result<(), String> {
+        // While the bridge is still being set up, a pod waits for it and is connected.
+        self.wishes.check(Part::Bridge).transpose()?;
+        if self.cannot_save {
+            return Err("the state cannot be written to disk".to_owned());
+        }
+        if !with_addresses {
+            return Ok(());
+        }
+        let allocator = self.allocator.ok_or("address allocation is off (--range none)")?;
+        if let ipam::IpamState::Waiting(reason) = allocator.state(self.now) {
+            return Err(format!("no addresses yet: {reason}"));
+        }
+        if allocator.status().free == 0 { Err("no free address is left".to_owned()) } else { Ok(()) }
+    }
+
+    /// Says why no address can be given out yet. If the reason is only a lack of peers, it names those that nobody has reached.
+    pub(super) fn waiting_reason(&self, reason: String) -> String {
+        let lacks_peers =
+            self.allocator.is_some_and(|allocator| allocator.cluster().is_none() && !allocator.awaits_join());
+        if lacks_peers { self.network.waiting_reason(reason) } else { reason }
+    }
+
+    /// Whether containers can ask this router for names; it begins with that when the bridge is set up.
+    fn answers_names(&self) -> bool {
+        self.settings.kernel.dns && !matches!(self.observed.name_server, Some(Err(_)))
+    }
+
+    /// Returns the dropped frames by reason: those of the data half with the names that its counters have, and those that network
+    /// policies have dropped.
+    fn drops(&self) -> BTreeMap<String, u64> {
+        let counted = serde_json::to_value(&self.observed.data.drops).and_then(serde_json::from_value);
+        let mut drops: BTreeMap<String, u64> = counted.unwrap_or_default();
+        drops.extend(self.policies.dropped().iter().map(|(reason, count)| (reason.clone(), *count)));
+        drops
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.settings.psk.is_open() {
+            let reason = without_secret(&self.settings.psk);
+            warnings.push(format!("{reason}: anyone can join the mesh, and frames travel unencrypted"));
+        }
+        warnings.extend(self.network.flapping().map(|mac| {
+            format!("{mac} is announced by this host and by another one in turn: does a container run twice?")
+        }));
+        if let Some(Err(error)) = self.wishes.check(Part::Bridge) {
+            warnings.push(format!("the bridge cannot be set up: {error}"));
+        }
+        warnings.extend(self.faults());
+        if let Some(Err(error)) = &self.observed.name_server {
+            warnings.push(format!("containers cannot ask for names: {error}"));
+        }
+        if self.cannot_save {
+            warnings.push("the state cannot be written: new containers and addresses are refused".to_owned());
+        }
+        warnings
+    }
+
+    /// Returns the peers that use another range or another IPv6 prefix.
+    fn faults(&self) -> Vec<String> {
+        let ours = self.settings.range.unwrap_or_default();
+        let ranges = self.allocator.into_iter().flat_map(Allocator::other_ranges);
+        let ranges = ranges.map(|(peer, theirs)| {
+            format!("{}: uses the range {theirs}, we use {ours}", self.network.nickname(peer))
+        });
+        ranges.chain(self.network.other_prefixes()).collect()
+    }
+
+    /// Returns the addresses of the host itself on the bridge.
+    fn exposed(&self) -> Vec<String> {
+        self.settings.with_ipv6(&self.containers.host().exposed).iter().map(ToString::to_string).collect()
+    }
+
+    /// Returns every MAC address of the container network and where it is.
+    pub(super) fn endpoints(&self) -> Vec<Endpoint> {
+        let endpoints = self.network.all_endpoints().map(|(peer, mac, endpoint)| Endpoint {
+            mac: mac.to_string(),
+            addresses: endpoint.addresses.iter().map(ToString::to_string).collect(),
+            peer: peer.to_string(),
+            nickname: self.network.nickname(peer),
+            names: super::names::published(&self.network.mesh, peer, mac),
+        });
+        endpoints.collect()
+    }
+
+    /// All attachments, in the order in which people look for them.
+    fn attachment_list(&self) -> Vec<Attachment> {
+        let mut list: Vec<_> = self.containers.iter().map(|attachment| self.attachment(attachment)).collect();
+        list.sort_by(|one, other| (&one.netns, &one.interface).cmp(&(&other.netns, &other.interface)));
+        list
+    }
+
+    pub(super) fn attachment(&self, attachment: &attachments::Attachment) -> Attachment {
+        let conflict = !attachment.conflicts.is_empty();
+        Attachment {
+            id: attachment.key.id.clone(),
+            netns: attachment.netns.clone(),
+            interface: attachment.key.ifname.clone(),
+            mac: attachment.mac.to_string(),
+            addresses: self
+                .settings
+                .with_ipv6(&attachment.addresses)
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            state: if conflict { AttachmentState::Conflict } else { AttachmentState::Ok },
+            locked: attachment.locked,
+            default_route: attachment.default_route && attachment.pod.is_none(),
+            pod: attachment.pod_name().cloned(),
+            names: attachment.names.iter().cloned().collect(),
+        }
+    }
+
+    /// Returns the part of the status about addresses.
+    pub(super) fn ipam_status(&self) -> Ipam {
+        let Some(ipam) = self.allocator else {
+            return Ipam {
+                state: IpamState::Off,
+                reason: None,
+                range: None,
+                owned: 0,
+                used: 0,
+                owners: Vec::new(),
+                free: 0,
+            };
+        };
+        let status = ipam.status();
+        let (state, reason) = match ipam.state(self.now) {
+            ipam::IpamState::Waiting(reason) => (IpamState::Waiting, Some(self.waiting_reason(reason))),
+            ipam::IpamState::Ready => (IpamState::Ready, None),
+            ipam::IpamState::Split(peers) => {
+                (IpamState::Split, Some(format!("{}: {SPLIT_ADVICE}", self.split_text(&peers))))
+            }
+        };
+        let owners = status.owners.iter().map(|(name, addresses)| self.owner(*name, *addresses)).collect();
+        Ipam {
+            state,
+            reason,
+            range: self.settings.range.map(|range| range.to_string()),
+            owned: status.owned,
+            used: status.used,
+            owners,
+            free: status.free,
+        }
+    }
+
+    pub(super) fn split_text(&self, peers: &[PeerName]) -> String {
+        let names: Vec<String> = peers.iter().map(|peer| self.network.nickname(*peer)).collect();
+        let belong = if names.len() == 1 { "belongs" } else { "belong" };
+        format!("{} {belong} to another cluster; the two cannot be joined", names.join(", "))
+    }
+
+    fn owner(&self, name: PeerName, addresses: u64) -> Owner {
+        let reachable = name == self.settings.me || self.network.mesh.reaches(name);
+        Owner { peer: name.to_string(), nickname: self.network.nickname(name), addresses, reachable }
+    }
+
+    /// Answers a call that has waited for the counters of the data half.
+    pub(super) fn with_counters(&self, call: CallId, document: Document) -> Output {
+        let (status, mut counters) = (self.status(), self.counter_list());
+        match document {
+            Document::Metrics => {
+                // The number of peers that ever were has no limit, and a scraper keeps every name.
+                counters.retain(|counter| !counter.name.starts_with("data_sessions"));
+                counters.extend(counters::sleeve(&self.observed.data));
+                let age = self.observed.last_contact.map(|at| self.now.saturating_duration_since(at));
+                let last_contact_ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+                let metrics =
+                    Metrics { status, counters, last_contact_ms, cni: Vec::new(), detached: Vec::new() };
+                Output::Reply(call, Ok(Response::Metrics(Box::new(metrics))))
+            }
+            Document::Report => {
+                let report = Report {
+                    status,
+                    configuration: self.settings.described.clone(),
+                    state: self.views(),
+                    counters,
+                    plan: Vec::new(),
+                    doctor: self.doctor(),
+                    log: Vec::new(),
+                };
+                Output::Inspect(call, Inspection::Report(Box::new(report)))
+            }
+        }
+    }
+
+    /// Returns the counters of all parts.
+    fn counter_list(&self) -> Vec<Counter> {
+        let (mut list, none) = (Vec::new(), BTreeMap::new());
+        counters::list("data", &serde_json::json!(self.observed.data), &none, &mut list);
+        counters::list("mesh", &serde_json::json!(self.network.mesh.counters()), &none, &mut list);
+        counters::list("node", &serde_json::json!(self.observed), &none, &mut list);
+        list.sort_by(|a, b| a.name.cmp(&b.name));
+        list
+    }
+
+    /// Returns the internal state of the parts, for a bug report.
+    fn views(&self) -> BTreeMap<String, serde_json::Value> {
+        let known = self
+            .network
+            .mesh
+            .records()
+            .filter_map(|record| Some((record.name, self.network.carriers.peer(record.name)?)));
+        let carriers: BTreeMap<String, serde_json::Value> =
+            known.map(|(name, peer)| (name.to_string(), peer.report())).collect();
+        let mut views = BTreeMap::new();
+        views.insert("carriers".to_owned(), serde_json::json!(carriers));
+        if let Some(ipam) = self.allocator {
+            views.insert("ipam".to_owned(), serde_json::json!(ipam.snapshot()));
+        }
+        views
+    }
+}
