@@ -11,6 +11,8 @@ pub(crate) struct Arguments {
     pub(crate) mac: Option<String>,
     /// `K8S_POD_NAMESPACE` and `K8S_POD_NAME`: what Kubernetes calls the pod.
     pub(crate) pod: Option<PodName>,
+    /// `K8S_POD_UID`, if it comes from the API server.
+    pub(crate) pod_uid: Option<String>,
     /// `K8S_POD_NAME` alone: the name of a container of Podman.
     pub(crate) container: Option<String>,
 }
@@ -33,6 +35,8 @@ impl Arguments {
                 }
                 "K8S_POD_NAMESPACE" => namespace = value,
                 "K8S_POD_NAME" => name = value,
+                // For a static pod, the kubelet makes one by itself. That one has no hyphens.
+                "K8S_POD_UID" if value.contains('-') => arguments.pod_uid = Some(value.to_owned()),
                 _ if key.starts_with("K8S_") => {}
                 _ => unknown.push(key.chars().take(60).collect::<String>()),
             }
@@ -81,6 +85,13 @@ mod tests {
         assert_eq!(Arguments::parse(text).unwrap().pod, Some(pod));
         let podman = Arguments::parse("IgnoreUnknown=1;K8S_POD_NAME=web").unwrap();
         assert_eq!((podman.pod, podman.container.as_deref()), (None, Some("web")));
+    }
+
+    #[test]
+    fn a_static_pod_has_no_uid_of_the_api_server() {
+        let uid = |uid: &str| Arguments::parse(&format!("K8S_POD_UID={uid}")).unwrap().pod_uid;
+        assert!(uid("0b6f1a52-3c1e-4d0a-9a57-6f7c2f1d8e90").is_some());
+        assert_eq!(uid("0b6f1a523c1e4d0a9a576f7c2f1d8e90"), None);
     }
 
     #[test]

@@ -80,6 +80,8 @@ pub struct Config {
     pub discovery: bool,
     /// Whether the targets of the last launch are kept in addition to the given ones.
     pub resume: bool,
+    /// Whether pods of Kubernetes wait until `weft-kube` has told their policies.
+    pub await_policies: bool,
     /// The data centre of this peer.
     pub site: Nickname,
     /// Whether this peer keeps connections to other sites.

@@ -422,6 +422,11 @@ impl Node {
         Ok(())
     }
 
+    /// From now on, a pod of Kubernetes is attached only when `weft-kube` has told its policies.
+    pub fn wait_for_policies(&mut self) {
+        self.policies.wait_for_confirmation();
+    }
+
     /// Notes which saved files were left out because two starts failed with them. That of the policies is given apart.
     pub fn started_without(&mut self, files: Vec<PathBuf>, policies: Option<PathBuf>) {
         self.left_out = files;

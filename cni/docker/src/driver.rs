@@ -169,6 +169,7 @@ fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
         outward: false,
         timeout_ms: ADDRESS_TIMEOUT_MS,
         pod: None,
+        pod_uid: None,
         names: Vec::new(),
     };
     match system.connect(&add, &host_name(&request.endpoint), START_PATIENCE) {

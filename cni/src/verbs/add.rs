@@ -75,6 +75,7 @@ fn request(call: &Call, conf: &NetConf) -> CniAdd {
         ports: conf.published_ports(),
         timeout_ms: ADDRESS_TIMEOUT_MS,
         pod: call.arguments.pod.clone(),
+        pod_uid: call.arguments.pod_uid.clone(),
         names: call.arguments.container.as_deref().and_then(container_name).into_iter().collect(),
     }
 }

@@ -52,6 +52,9 @@ pub struct CniAdd {
     /// What Kubernetes calls the pod, for the status. Older plugins do not say it.
     #[serde(default)]
     pub pod: Option<PodName>,
+    /// The UID that the API server has given to the pod. A static pod has none, and some runtimes do not say it.
+    #[serde(default)]
+    pub pod_uid: Option<String>,
     /// The names under which other containers find it, as in [`Attach::names`](crate::Attach::names).
     #[serde(default)]
     pub names: Vec<String>,

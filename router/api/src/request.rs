@@ -3,6 +3,7 @@
 //! Peers, addresses and subnets are strings, as the user typed them. The router parses them itself, because other
 //! programs than `weft` may use the socket.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -171,6 +172,9 @@ pub enum Request {
     SetPolicies {
         /// The policies, with all pods of the cluster. The router itself knows the addresses of its own.
         policies: Box<Policies>,
+        /// The UIDs of the pods of this node that may start, because no policy that is older than they are is missing.
+        #[serde(default)]
+        confirmed: BTreeSet<String>,
     },
     /// Enforce these network policies for the containers of this host, in place of those that were given before. Answered with
     /// `Response::Done` when they are in force, or refused when a part of them is not understood.

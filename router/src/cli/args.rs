@@ -549,6 +549,9 @@ pub(super) struct Launch {
     /// Also dial the peers that were added before the last restart
     #[arg(long, env = "WEFT_RESUME", value_parser = switch)]
     pub resume: bool,
+    /// Attach no pod of Kubernetes until weft-kube has told its policies; `weft-kube launch` sets this
+    #[arg(long, env = "WEFT_AWAIT_POLICIES", value_parser = switch, hide = true)]
+    pub await_policies: bool,
     /// Name of the site (data centre) of this router
     #[arg(long, value_name = "NAME", env = "WEFT_SITE", default_value = "default")]
     pub site: Nickname,

@@ -87,6 +87,7 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         dns: !launch.no_dns,
         discovery: !launch.no_discovery,
         resume: launch.resume,
+        await_policies: launch.await_policies,
         site: launch.site,
         gateway: launch.gateway,
         bridge: places.bridge,

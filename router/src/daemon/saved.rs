@@ -59,6 +59,9 @@ pub(super) async fn restore(
     if let Some(policies) = store.policies()? {
         node.load_policies(&policies, clock::now()).context("the saved network policies cannot be used")?;
     }
+    if config.await_policies {
+        node.wait_for_policies();
+    }
     node.started_without(left_out, attempt.left_out.clone());
     Ok((node, identity, attempt))
 }

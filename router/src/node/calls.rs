@@ -106,8 +106,7 @@ impl Node {
             Request::Plan => return self.outputs.push_back(Output::Inspect(call, Inspection::Plan)),
             Request::CniAdd(add) => match AttachRequest::of_pod(*add, &self.settings) {
                 Ok(request) => {
-                    let pod = request.options.as_ref().and_then(|options| options.name.as_ref());
-                    let known = pod.is_none_or(|pod| self.policies.knows(pod));
+                    let known = self.policies.lets_start(request.options.as_ref());
                     return self.containers.attach(call, request, known, now);
                 }
                 Err(error) => Err(error),
@@ -129,7 +128,9 @@ impl Node {
             Request::CniStatus { addresses } => {
                 self.cni_status(addresses).map(|()| done()).map_err(ApiError::not_now)
             }
-            Request::SetPolicies { policies } => return self.set_policies(call, *policies, now),
+            Request::SetPolicies { policies, confirmed } => {
+                return self.set_policies(call, *policies, confirmed, now);
+            }
             Request::PolicyApply { policies } => return self.apply_policies(call, policies, now),
             Request::PolicyShow => Ok(Response::Policies(self.policies.views(&self.here()))),
             Request::PolicyTest { from, to, port } => {
@@ -348,11 +349,11 @@ impl Node {
     }
 
     /// Takes the policies of Kubernetes. Pods may have waited for them.
-    fn set_policies(&mut self, call: CallId, policies: Policies, now: Instant) {
-        match self.policies.set_cluster(policies) {
+    fn set_policies(&mut self, call: CallId, policies: Policies, confirmed: BTreeSet<String>, now: Instant) {
+        match self.policies.set_cluster(policies, confirmed) {
             Ok(changed) => {
                 self.enforce(call, changed, Vec::new());
-                self.containers.policies_changed();
+                self.containers.policies_changed(|options| self.policies.lets_start(options));
             }
             Err(error) => self.reply(call, Err(error), now),
         }

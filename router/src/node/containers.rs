@@ -237,26 +237,28 @@ impl Containers {
         }
     }
 
-    /// Goes on with the pods that have waited for their policies.
-    pub(super) fn policies_changed(&mut self) {
-        let waiting =
-            self.attaching.iter_mut().filter_map(|(call, one)| one.policies_due.take().map(|_| *call));
-        for call in waiting.collect::<Vec<_>>() {
+    /// Goes on with the waiting pods whose policies are known now.
+    pub(super) fn policies_changed(&mut self, known: impl Fn(Option<&PodOptions>) -> bool) {
+        let ready = |(call, one): (&CallId, &mut Attaching)| {
+            one.policies_due.take_if(|_| known(one.options.as_ref())).map(|_| *call)
+        };
+        for call in self.attaching.iter_mut().filter_map(ready).collect::<Vec<_>>() {
             self.find_gateway(call);
         }
     }
 
-    /// Attaches pods that have waited for their policies in vain. They are isolated until the policies are known.
+    /// Refuses the pods that have waited for their policies in vain.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        let due = |(call, one): (&CallId, &mut Attaching)| {
-            one.policies_due.take_if(|due| *due <= now).map(|_| (*call, one.key.id.clone()))
+        let due = |(call, one): (&CallId, &Attaching)| {
+            one.policies_due.filter(|due| *due <= now)?;
+            Some((*call, one.options.as_ref()?.name.clone()?))
         };
-        for (call, id) in self.attaching.iter_mut().filter_map(due).collect::<Vec<_>>() {
-            tracing::warn!(
-                id,
-                "the policies of this pod are not known yet: it gets no connections until then"
+        for (call, pod) in self.attaching.iter().filter_map(due).collect::<Vec<_>>() {
+            let text = format!(
+                "the network policies of pod {}/{} are not known yet; if this lasts, read the log of weft-kube on this node",
+                pod.namespace, pod.name
             );
-            self.find_gateway(call);
+            self.refuse(call, ApiError::not_now(text));
         }
     }
 

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! weft-kube knows the labels of a pod before the kubelet asks for its network, but not its address. The router knows that first,
-//! because it gives it out. So the policies name pods, and the router adds the addresses of its own. A pod that they do not name
-//! yet waits for a moment (`containers.rs`), and after that it is attached without any connection.
+//! because it gives it out. So the policies name pods, and the router adds the addresses of its own. A new pod waits until its
+//! policies are known (`containers.rs`), and is refused after a moment. The kubelet then tries again.
 
 mod members;
 mod others;
@@ -25,6 +25,7 @@ use weft_api::{ApiError, DoctorLine, PodName, PolicyView};
 use weft_fastpath::{BridgeName, Isolation, OtherInterfaces};
 use weft_policy::{Direction, Kind, Object, Policies};
 
+use super::containers::PodOptions;
 use crate::dns::Named;
 pub(super) use members::Local;
 
@@ -41,6 +42,9 @@ pub(super) struct PolicyKeeper {
     /// The next version of what the kernel must enforce.
     version: u64,
     given: Given,
+    /// The UIDs of the pods that weft-kube lets start; `None` if none is waited for. They are not saved, because policies may
+    /// change while the host is off.
+    confirmed: Option<BTreeSet<String>>,
     /// The file with the policies of the last run, if they were left out and no others have been given since.
     left_out: Option<PathBuf>,
     /// Whether they have changed since they were handed over for writing.
@@ -127,6 +131,22 @@ impl PolicyKeeper {
         self.given.knows(pod)
     }
 
+    /// From now on, pods wait for weft-kube.
+    pub(super) fn wait_for_confirmation(&mut self) {
+        self.confirmed = Some(BTreeSet::new());
+    }
+
+    /// Whether the policies of a new container are known, so that it may be attached.
+    pub(super) fn lets_start(&self, options: Option<&PodOptions>) -> bool {
+        let Some(PodOptions { name: Some(pod), uid, .. }) = options else { return true };
+        match (&self.confirmed, uid) {
+            (Some(confirmed), Some(uid)) => confirmed.contains(uid),
+            // A static pod must start without the API server, so the policies that were told last have to do.
+            (Some(_), None) => self.given.cluster.is_some() && self.knows(pod),
+            (None, _) => self.knows(pod),
+        }
+    }
+
     /// Returns all policies, with the addresses of all containers.
     pub(super) fn policies(&self) -> &Arc<Policies> {
         &self.policies
@@ -168,13 +188,20 @@ impl PolicyKeeper {
         }
     }
 
-    /// Takes the policies of Kubernetes; returns whether they are others.
-    pub(super) fn set_cluster(&mut self, policies: Policies) -> Result<bool, ApiError> {
+    /// Takes the policies of Kubernetes, and the pods that may start. Returns whether the policies are others.
+    pub(super) fn set_cluster(
+        &mut self,
+        policies: Policies,
+        confirmed: BTreeSet<String>,
+    ) -> Result<bool, ApiError> {
         if !policies.is_sound() {
             return Err(ApiError::usage("the policies refer to groups that they do not have"));
         }
         let differs = self.given.cluster.as_ref() != Some(&policies);
         self.given.cluster = Some(policies);
+        if let Some(before) = &mut self.confirmed {
+            *before = confirmed;
+        }
         Ok(self.note_given(differs))
     }
 

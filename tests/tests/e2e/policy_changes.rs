@@ -89,7 +89,7 @@ fn enforce(hosts: &[Host], objects: &Objects) -> Result<()> {
         let calls: Vec<_> = hosts
             .iter()
             .map(|host| {
-                let request = Request::SetPolicies { policies: policies.clone() };
+                let request = Request::SetPolicies { policies: policies.clone(), confirmed: [].into() };
                 scope.spawn(move || Client::new(host.socket()).call(&request))
             })
             .collect();

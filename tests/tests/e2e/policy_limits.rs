@@ -113,7 +113,7 @@ fn thousands_of_policies_in_one_namespace_cost_only_that_namespace() -> Result<(
                 ..Objects::default()
             };
             let (policies, before) = (Box::new(objects.resolve()), host.running()?.processor_time()?);
-            Client::new(host.socket()).call(&Request::SetPolicies { policies })?;
+            Client::new(host.socket()).call(&Request::SetPolicies { policies, confirmed: [].into() })?;
             let (time, bytes) =
                 (host.running()?.processor_time()? - before, host.running()?.resident_bytes()?);
             println!("{time:?} of processor time, {} MiB", bytes >> 20);

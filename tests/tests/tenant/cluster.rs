@@ -56,7 +56,7 @@ impl<'a> Cluster<'a> {
             }
         }
         let policies = Box::new(weft_kube::pods::policies(&self.objects()));
-        let request = weft_api::Request::SetPolicies { policies };
+        let request = weft_api::Request::SetPolicies { policies, confirmed: [].into() };
         // These must never be refused, because the policies of all other tenants come in the same call.
         let tell = |host: &Host| {
             let call = || Ok(Some(Client::new(host.socket()).call(&request)?));

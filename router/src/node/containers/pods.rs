@@ -67,6 +67,8 @@ pub(in crate::node) struct PodOptions {
     routes: Option<Vec<(Ipv4Net, Option<Ipv4Addr>)>>,
     outward: bool,
     pub(in crate::node) name: Option<PodName>,
+    /// See [`CniAdd::pod_uid`].
+    pub(in crate::node) uid: Option<String>,
 }
 
 impl PodOptions {
@@ -127,6 +129,7 @@ impl AttachRequest {
             routes: add.routes.map(|routes| routes.iter().map(route).collect()).transpose()?,
             outward: add.outward,
             name: add.pod,
+            uid: add.pod_uid,
         };
         let address = |address: &String| with_length_of(settings.range, address);
         Ok(Self {

@@ -26,6 +26,7 @@ pub(super) fn add(container: &str) -> CniAdd {
         outward: true,
         timeout_ms: 5_000,
         pod: None,
+        pod_uid: None,
         names: Vec::new(),
     }
 }

@@ -44,7 +44,7 @@ fn jobs(outputs: &[Output]) -> Vec<usize> {
 
 impl Bench {
     fn set_policies(&mut self, policies: &Policies) -> CallId {
-        self.call(Request::SetPolicies { policies: Box::new(policies.clone()) })
+        self.call(Request::SetPolicies { policies: Box::new(policies.clone()), confirmed: [].into() })
     }
 
     /// Returns the reason why this connection is allowed or denied.
@@ -75,10 +75,40 @@ fn a_pod_whose_policies_are_not_known_waits_for_them_but_not_for_ever() {
     bench.set_policies(&isolate(&["early"]));
     assert_eq!(jobs(&bench.quiet()), [1]);
     bench.call(Request::CniAdd(Box::new(named("default", "forgotten"))));
-    assert_eq!(jobs(&bench.drain()).len(), 0);
-    assert_eq!(jobs(&bench.quiet()), [2], "after a while it is attached and isolated");
+    bench.set_policies(&isolate(&["early", "other"]));
+    let outputs = bench.quiet();
+    assert_eq!(jobs(&outputs).len(), 0);
+    let refused = |output: &Output| matches!(output, Output::Reply(_, Err(error)) if error.message.contains("pod default/forgotten"));
+    assert!(outputs.iter().any(refused), "{outputs:?}");
+}
+
+#[test]
+fn beside_weft_kube_a_pod_starts_only_when_it_is_confirmed() {
+    let mut bench = Bench::new();
+    bench.node.wait_for_policies();
+    let starts = |bench: &mut Bench, name: &str, uid: Option<&str>| {
+        let add = CniAdd { pod_uid: uid.map(str::to_owned), ..named("default", name) };
+        bench.call(Request::CniAdd(Box::new(add)));
+        !jobs(&bench.quiet()).is_empty()
+    };
+    assert!(!starts(&mut bench, "web", Some("1-1")), "weft-kube has said nothing yet");
+    assert!(!starts(&mut bench, "static", None));
+    bench.call(Request::SetPolicies { policies: Box::default(), confirmed: ["1-1".to_owned()].into() });
+    assert!(!starts(&mut bench, "web", Some("2-2")), "another pod of that name may have other policies");
+    assert!(starts(&mut bench, "web", Some("1-1")));
+    assert!(starts(&mut bench, "static", None));
+}
+
+#[test]
+fn a_running_pod_that_the_policies_no_longer_name_is_isolated_and_reported() {
+    let mut bench = Bench::new();
+    let (call, _) = bench.pod(named("default", "web"));
+    bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+    bench.set_policies(&isolate(&[]));
+    bench.quiet();
+    assert_eq!(bench.node.desired_host().isolation.count(), 1);
     let lines = bench.node.doctor(bench.now);
-    assert!(lines.iter().any(|line| !line.ok && line.message.contains("pod default/forgotten")), "{lines:?}");
+    assert!(lines.iter().any(|line| !line.ok && line.message.contains("pod default/web")), "{lines:?}");
 }
 
 #[test]
