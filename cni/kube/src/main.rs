@@ -125,7 +125,7 @@ async fn run(args: Args) -> Result<()> {
             }
             let companion = Companion::new(node.clone(), settings, files.settings()?, files.members()?);
             let router = Router::new(args.socket);
-            let policies = io::policies::serve(api.client(), router.clone());
+            let policies = io::policies::serve(api.client(), node.clone(), router.clone());
             let shell = Shell { node, api, router, files, companion, complaint: String::new() };
             tokio::select! {
                 done = shell.serve() => done,
@@ -148,9 +148,9 @@ async fn launch(files: &Files) -> Result<()> {
         _ = terminated.recv() => return Ok(()),
     }
     let weft = std::env::current_exe()?.with_file_name("weft");
-    let error =
-        std::process::Command::new(&weft).arg("launch").arg("--config").arg(files.settings_path()).exec();
-    Err(error).with_context(|| format!("cannot start {}", weft.display()))
+    let mut command = std::process::Command::new(&weft);
+    command.args(["launch", "--await-policies", "--config"]).arg(files.settings_path());
+    Err(command.exec()).with_context(|| format!("cannot start {}", weft.display()))
 }
 
 /// Saves the settings for the first start of the router. Without the other nodes, it would give out addresses alone.

@@ -9,6 +9,8 @@ use weft_policy::{NamedPort, Objects, Pod, Policies, Protocol, labels};
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodSpec {
+    /// The node that it runs on; empty until it is scheduled.
+    pub node_name: String,
     host_network: bool,
     containers: Vec<Container>,
     init_containers: Vec<Container>,

@@ -19,11 +19,9 @@ use super::watched::watch;
 /// The condition that network plugins clear. Some clouds set it on new nodes, and nothing is scheduled there meanwhile.
 const CONDITION: &str = "NetworkUnavailable";
 /// How long a list or a patch may take.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a connection may take. On a new node, the first one is lost when kube-proxy has no rules yet.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time between a failed watch and the next.
-const RETRY: Duration = Duration::from_secs(2);
 
 /// What is read of a Node object. The rest, such as its list of images, is skipped.
 pub(crate) type NodeObject = Object<IgnoredAny, NodeStatus>;
@@ -81,6 +79,8 @@ impl ApiServer {
     pub(crate) async fn new() -> Result<Self> {
         let mut config = Config::infer().await.context("this is no pod with a service account")?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
+        // Every call is repeated by its caller. The client's own pauses would grow to minutes.
+        config.default_retry = false;
         let client = Client::try_from(config).context("the way to the API server")?;
         let resource = ApiResource::erase::<k8s_openapi::api::core::v1::Node>(&());
         Ok(Self(Api::all_with(client, &resource)))
@@ -88,7 +88,7 @@ impl ApiServer {
 
     /// Reports every change of the nodes.
     pub(crate) fn watch(&self) -> impl Stream<Item = Result<Event<NodeObject>, watcher::Error>> + use<> {
-        watch(self.0.clone(), RETRY)
+        watch(self.0.clone())
     }
 
     /// The connection, for other kinds of objects.
@@ -137,7 +137,8 @@ impl ApiServer {
     }
 }
 
-async fn within<T>(call: impl Future<Output = kube::Result<T>>) -> Result<T> {
+/// Gives a call to the API server a deadline.
+pub(crate) async fn within<T>(call: impl Future<Output = kube::Result<T>>) -> Result<T> {
     let answer = tokio::time::timeout(CALL_TIMEOUT, call).await;
     answer.context("the API server does not answer")?.context("the API server")
 }

@@ -1,6 +1,7 @@
 //! Network policies of the cluster: watched together with the pods and namespaces that they select, and told to the router.
 //!
 //! The router gets everything whenever something has changed. So nothing can be missed, and its last word is the right one.
+//! With the policies, it learns which new pods may start ([`weft_kube::confirmation`]).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,20 +9,24 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::Result;
-use futures_util::stream::{StreamExt as _, select};
+use futures_util::future::try_join3;
+use futures_util::stream::{Stream, StreamExt as _, select};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::api::{ApiResource, Object as ApiObject};
+use kube::api::{ApiResource, ListParams, Object as ApiObject};
 use kube::runtime::watcher::{Error, Event};
-use kube::{Api, Client, ResourceExt as _};
+use kube::{Api, Client, Resource, ResourceExt as _};
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+use weft_kube::confirmation::{Confirmations, LocalPod, Snapshot};
 use weft_kube::pods::{self, NodeStatus, PodSpec, PodStatus};
 use weft_policy::{Kind, Labels, Object, Objects, Policies, labels};
 
+use super::api_server::within;
 use super::router::Router;
-use super::watched::{Watched, watch};
+use super::watched::{Watched, is_missing, watch};
 
 /// Changes that come together are told together.
 const GATHERING: Duration = Duration::from_millis(30);
@@ -29,12 +34,10 @@ const GATHERING: Duration = Duration::from_millis(30);
 /// cost a node a processor; but never longer than this.
 const REST: u32 = 10;
 const LONGEST_REST: Duration = Duration::from_secs(1);
-/// The time between a failed call or watch and the next.
+/// The time between a failed call and the next.
 const RETRY: Duration = Duration::from_secs(2);
 /// How often everything is told again, in case that the router has lost it.
 const REPEAT: Duration = Duration::from_secs(60);
-/// How often the API server is asked for a kind of object that it does not know.
-const UNKNOWN_KIND_RETRY: Duration = Duration::from_secs(60);
 
 type PodObject = ApiObject<PodSpec, PodStatus>;
 type NamespaceObject = ApiObject<IgnoredAny, IgnoredAny>;
@@ -53,7 +56,10 @@ enum News {
 /// All objects that matter.
 #[derive(Debug, Default)]
 struct Known {
-    pods: Watched<Option<weft_policy::Pod>>,
+    /// The name of our node.
+    node: String,
+    /// Each pod with an address of its own, and for those of our node their UID.
+    pods: Watched<Option<(weft_policy::Pod, Option<String>)>>,
     namespaces: Watched<Labels>,
     nodes: Watched<weft_policy::Pod>,
     policies: Watched<Object>,
@@ -61,22 +67,11 @@ struct Known {
 }
 
 /// Tells the router of this node all policies for as long as this runs.
-pub(crate) async fn serve(client: Client, router: Router) -> Infallible {
-    let resource = ApiResource::erase::<Pod>(&());
-    let pods = watch(Api::<PodObject>::all_with(client.clone(), &resource), RETRY).map(News::Pod);
-    let resource = ApiResource::erase::<Namespace>(&());
-    let namespaces =
-        watch(Api::<NamespaceObject>::all_with(client.clone(), &resource), RETRY).map(News::Namespace);
-    let resource = ApiResource::erase::<Node>(&());
-    let nodes = watch(Api::<NodeObject>::all_with(client.clone(), &resource), RETRY).map(News::Node);
-    let resource = ApiResource::erase::<NetworkPolicy>(&());
-    let policies = watch(Api::<PolicyObject>::all_with(client.clone(), &resource), RETRY).map(News::Policy);
-    let all = Api::<PolicyObject>::all_with(client, &cluster_network_policy());
-    let cluster_policies = watch(all, UNKNOWN_KIND_RETRY).map(News::ClusterPolicy);
-    let selected = select(select(pods, namespaces), nodes);
-    let mut news = pin!(select(selected, select(policies, cluster_policies)));
-
-    let mut known = Known::default();
+pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infallible {
+    let mut news = pin!(watch_all(&client));
+    let mut known = Known { node, ..Known::default() };
+    let (mut confirmations, mut reads) =
+        (Confirmations::default(), JoinSet::<(String, Result<Snapshot>)>::new());
     let (mut told, mut complaint) = (None, String::new());
     let (mut next, mut rested) = (Instant::now() + REPEAT, Instant::now());
     loop {
@@ -86,17 +81,27 @@ pub(crate) async fn serve(client: Client, router: Router) -> Infallible {
                 Ok(true) => next = next.min(rested.max(Instant::now() + GATHERING)),
                 Err(error) => complain(&mut complaint, format!("network policies: the API server: {error:#}")),
             },
+            Some(Ok((namespace, read))) = reads.join_next() => {
+                let read = read.map_err(|error| complain(&mut complaint, format!("new pods wait for their policies: {error:#}")));
+                let confirmed = confirmations.handle_read(&namespace, read.ok().as_ref(), &known.snapshot(&namespace));
+                next = next.min(rested.max(Instant::now() + if confirmed { GATHERING } else { RETRY }));
+            }
             () = sleep_until(next) => {
                 let begin = Instant::now();
                 next = begin + REPEAT;
                 let Some(policies) = known.policies() else { continue };
+                for namespace in confirmations.handle_pods(&known.local_pods()) {
+                    let client = client.clone();
+                    reads.spawn(async move { (namespace.clone(), read_snapshot(client, &namespace).await) });
+                }
+                let new = (policies, confirmations.confirmed().clone());
                 // What was told a minute ago is told again.
-                if told.as_ref().is_some_and(|(at, before)| *before == policies && begin < *at + REPEAT) {
+                if told.as_ref().is_some_and(|(at, before)| *before == new && begin < *at + REPEAT) {
                     continue;
                 }
-                match router.set_policies(policies.clone()).await {
+                match router.set_policies(new.0.clone(), new.1.clone()).await {
                     Ok(()) => {
-                        told = Some((begin, policies));
+                        told = Some((begin, new));
                         complaint.clear();
                     }
                     Err(error) => {
@@ -108,6 +113,21 @@ pub(crate) async fn serve(client: Client, router: Router) -> Infallible {
             }
         }
     }
+}
+
+/// Reports every change of the five kinds of objects.
+fn watch_all(client: &Client) -> impl Stream<Item = News> + use<> {
+    let pods = watch(all(client, &ApiResource::erase::<Pod>(&()))).map(News::Pod);
+    let namespaces = watch(all(client, &ApiResource::erase::<Namespace>(&()))).map(News::Namespace);
+    let nodes = watch(all(client, &ApiResource::erase::<Node>(&()))).map(News::Node);
+    let policies = watch(all(client, &ApiResource::erase::<NetworkPolicy>(&()))).map(News::Policy);
+    let cluster_policies = watch(all(client, &cluster_network_policy())).map(News::ClusterPolicy);
+    select(select(select(pods, namespaces), nodes), select(policies, cluster_policies))
+}
+
+/// The objects of one kind in all namespaces.
+fn all<K: Resource<DynamicType = ApiResource>>(client: &Client, kind: &ApiResource) -> Api<K> {
+    Api::all_with(client.clone(), kind)
 }
 
 /// Logs an error once, although everything is tried again and again.
@@ -136,21 +156,15 @@ impl Known {
             News::Pod(event) => self.pods.handle(event?, |object| {
                 let namespace = object.namespace().unwrap_or_default();
                 let status = object.status.clone().unwrap_or_default();
-                pods::pod(&namespace, &object.name_any(), object.labels(), &object.spec, &status)
+                let pod = pods::pod(&namespace, &object.name_any(), object.labels(), &object.spec, &status)?;
+                Some((pod, object.uid().filter(|_| object.spec.node_name == self.node)))
             }),
-            News::Namespace(event) => self.namespaces.handle(event?, |object| {
-                let mut all = object.labels().clone();
-                // Kubernetes sets this label itself since 1.21.
-                all.insert("kubernetes.io/metadata.name".to_owned(), object.name_any());
-                labels(all)
-            }),
+            News::Namespace(event) => self.namespaces.handle(event?, namespace_labels),
             News::Node(event) => self.nodes.handle(event?, |object| {
                 pods::node(&object.name_any(), object.labels(), &object.status.clone().unwrap_or_default())
             }),
             News::Policy(event) => self.policies.handle(event?, |object| policy(Kind::NetworkPolicy, object)),
-            News::ClusterPolicy(Err(Error::InitialListFailed(kube::Error::Api(status))))
-                if status.code == 404 =>
-            {
+            News::ClusterPolicy(Err(Error::InitialListFailed(error))) if is_missing(&error) => {
                 self.cluster_policies.all.replace(BTreeMap::new()).is_none_or(|before| !before.is_empty())
             }
             News::ClusterPolicy(event) => {
@@ -163,12 +177,61 @@ impl Known {
     fn policies(&self) -> Option<Policies> {
         let (policies, cluster) = (self.policies.all.as_ref()?, self.cluster_policies.all.as_ref()?);
         Some(pods::policies(&Objects {
-            pods: self.pods.all.as_ref()?.values().flatten().cloned().collect(),
+            pods: self.pods.all.as_ref()?.values().flatten().map(|(pod, _)| pod.clone()).collect(),
             nodes: self.nodes.all.as_ref()?.values().cloned().collect(),
             namespaces: self.namespaces.all.clone()?,
             policies: policies.values().chain(cluster.values()).cloned().collect(),
         }))
     }
+
+    /// The pods of our node.
+    fn local_pods(&self) -> Vec<LocalPod> {
+        let local = |(pod, uid): &(weft_policy::Pod, Option<String>)| {
+            Some(LocalPod {
+                uid: uid.clone()?,
+                namespace: pod.namespace.clone(),
+                started: !pod.addresses.is_empty(),
+            })
+        };
+        self.pods.values().flatten().filter_map(local).collect()
+    }
+
+    /// A namespace as the watches have reported it.
+    fn snapshot(&self, namespace: &str) -> Snapshot {
+        let own = self.policies.values().filter(|policy| policy.namespace == namespace);
+        let labels = self.namespaces.all.as_ref().and_then(|all| all.get(namespace));
+        Snapshot::new(labels.cloned(), own.chain(self.cluster_policies.values()).cloned())
+    }
+}
+
+/// Reads a namespace as it is now. A list without a resource version is never answered from a cache that lags behind.
+async fn read_snapshot(client: Client, namespace: &str) -> Result<Snapshot> {
+    let namespaces = all::<NamespaceObject>(&client, &ApiResource::erase::<Namespace>(&()));
+    let policies = Api::<PolicyObject>::namespaced_with(
+        client.clone(),
+        namespace,
+        &ApiResource::erase::<NetworkPolicy>(&()),
+    );
+    let (every, named) =
+        (ListParams::default(), ListParams::default().fields(&format!("metadata.name={namespace}")));
+    let cluster_policies = async {
+        match all::<PolicyObject>(&client, &cluster_network_policy()).list(&every).await {
+            Err(error) if is_missing(&error) => Ok(Vec::new()),
+            list => Ok(list?.items),
+        }
+    };
+    let (namespaces, own, cluster) =
+        within(try_join3(namespaces.list(&named), policies.list(&every), cluster_policies)).await?;
+    let own = own.iter().map(|object| policy(Kind::NetworkPolicy, object));
+    let cluster = cluster.iter().map(|object| policy(Kind::ClusterNetworkPolicy, object));
+    Ok(Snapshot::new(namespaces.items.first().map(namespace_labels), own.chain(cluster)))
+}
+
+fn namespace_labels(object: &NamespaceObject) -> Labels {
+    let mut all = object.labels().clone();
+    // Kubernetes sets this label itself since 1.21.
+    all.insert("kubernetes.io/metadata.name".to_owned(), object.name_any());
+    labels(all)
 }
 
 fn policy(kind: Kind, object: &PolicyObject) -> Object {

@@ -1,5 +1,6 @@
 //! Calls to the router of this host.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
@@ -40,9 +41,9 @@ impl Router {
         }
     }
 
-    /// Returns when the policies are in force.
-    pub(crate) async fn set_policies(&self, policies: Policies) -> Result<()> {
-        self.call(Request::SetPolicies { policies: Box::new(policies) }).await?;
+    /// Returns when the policies are in force. `confirmed` are the UIDs of the pods that may start.
+    pub(crate) async fn set_policies(&self, policies: Policies, confirmed: BTreeSet<String>) -> Result<()> {
+        self.call(Request::SetPolicies { policies: Box::new(policies), confirmed }).await?;
         Ok(())
     }
 

@@ -4,16 +4,18 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
 
-use futures_util::Stream;
+use futures_util::stream::{Stream, StreamExt as _, unfold};
 use kube::api::Object;
-use kube::runtime::WatchStreamExt as _;
-use kube::runtime::utils::Backoff;
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, ResourceExt as _};
 use serde::de::DeserializeOwned;
 
 /// How long one watch lasts. A connection that died in silence is noticed a little later.
 const WATCH_SECONDS: u32 = 30;
+/// The pause after an error. It does not grow: when the API server is back after an hour, all must soon agree.
+const RETRY: Duration = Duration::from_secs(2);
+/// How often the API server is asked for a kind of object that it does not know.
+const UNKNOWN_KIND_RETRY: Duration = Duration::from_secs(20);
 
 /// What is known of all objects of one kind, by name; one in a namespace is called `NAMESPACE/NAME`.
 #[derive(Debug)]
@@ -30,6 +32,11 @@ impl<T> Default for Watched<T> {
 }
 
 impl<T: PartialEq> Watched<T> {
+    /// All objects; none before the first list is complete.
+    pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
+        self.all.iter().flat_map(BTreeMap::values)
+    }
+
     /// Takes an event; `read` takes from an object what matters here. Returns whether anything of that has changed.
     pub(crate) fn handle<P: Clone + Debug, U: Clone + Debug>(
         &mut self,
@@ -63,30 +70,30 @@ fn full_name<P: Clone + Debug, U: Clone + Debug>(object: &Object<P, U>) -> Strin
     }
 }
 
-/// The pause after an error, always the same: when the API server is back after an hour, all must soon agree.
-struct Pause(Duration);
-
-impl Iterator for Pause {
-    type Item = Duration;
-
-    fn next(&mut self) -> Option<Duration> {
-        Some(self.0)
-    }
+/// Whether the API server does not know a kind of object, or has no such object.
+pub(crate) fn is_missing(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if status.code == 404)
 }
 
-impl Backoff for Pause {
-    fn reset(&mut self) {}
-}
-
-/// Reports every change of the objects of one kind, over expired watches and restarts of the API server. After an error it waits
-/// for this long.
+/// Reports every change of the objects of one kind, over expired watches and restarts of the API server.
 pub(crate) fn watch<P, U>(
     api: Api<Object<P, U>>,
-    pause: Duration,
 ) -> impl Stream<Item = Result<Event<Object<P, U>>, watcher::Error>>
 where
     P: Clone + Debug + DeserializeOwned + Send + 'static,
     U: Clone + Debug + Default + DeserializeOwned + Send + 'static,
 {
-    watcher::watcher(api, watcher::Config::default().timeout(WATCH_SECONDS)).backoff(Pause(pause))
+    let events = watcher::watcher(api, watcher::Config::default().timeout(WATCH_SECONDS)).boxed();
+    unfold((events, None), async |(mut events, pause)| {
+        if let Some(pause) = pause {
+            tokio::time::sleep(pause).await;
+        }
+        let event = events.next().await?;
+        let pause = match &event {
+            Ok(_) => None,
+            Err(watcher::Error::InitialListFailed(error)) if is_missing(error) => Some(UNKNOWN_KIND_RETRY),
+            Err(_) => Some(RETRY),
+        };
+        Some((event, (events, pause)))
+    })
 }
