@@ -106,6 +106,8 @@ pub struct Node {
     name_server: Option<Result<(), String>>,
     /// The saved files that this run does not use, because two starts failed with them.
     left_out: Vec<PathBuf>,
+    /// The problems that `weft-kube` has found.
+    told_problems: Vec<weft_api::DoctorLine>,
     /// Whether the log already says "ready". It says so only once.
     logged_ready: bool,
     /// This router is leaving the cluster and accepts no more connections.
@@ -172,6 +174,7 @@ impl Node {
             name_server: None,
             wishes: Wishes::default(),
             left_out: Vec::new(),
+            told_problems: Vec::new(),
             logged_ready: false,
             leaving: false,
             outputs: VecDeque::new(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use weft_policy::{Object, Policies};
 
-use crate::{CniAdd, CniLease, CniName};
+use crate::{CniAdd, CniLease, CniName, DoctorLine};
 
 /// Longest timeout of any request, in milliseconds: one hour.
 const TIMEOUT_LIMIT_MS: u64 = 3_600_000;
@@ -176,6 +176,12 @@ pub enum Request {
         #[serde(default)]
         confirmed: BTreeSet<String>,
     },
+    /// Show these problems, which `weft-kube` has found, in place of those that it has told before. They are not kept over a
+    /// restart. Answered with `Response::Done`.
+    SetProblems {
+        /// What `weft status` and `weft doctor` show.
+        problems: Vec<DoctorLine>,
+    },
     /// Enforce these network policies for the containers of this host, in place of those that were given before. Answered with
     /// `Response::Done` when they are in force, or refused when a part of them is not understood.
     PolicyApply {
@@ -274,6 +280,7 @@ impl Request {
             | Self::CniGc { .. }
             | Self::CniInstalled
             | Self::SetPolicies { .. }
+            | Self::SetProblems { .. }
             | Self::PolicyApply { .. }
             | Self::PolicyShow
             | Self::PolicyTest { .. }

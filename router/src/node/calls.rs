@@ -131,6 +131,10 @@ impl Node {
             Request::SetPolicies { policies, confirmed } => {
                 return self.set_policies(call, *policies, confirmed, now);
             }
+            Request::SetProblems { problems } => {
+                self.told_problems = problems;
+                Ok(done())
+            }
             Request::PolicyApply { policies } => return self.apply_policies(call, policies, now),
             Request::PolicyShow => Ok(Response::Policies(self.policies.views(&self.here()))),
             Request::PolicyTest { from, to, port } => {

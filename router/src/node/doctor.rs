@@ -46,6 +46,7 @@ impl Node {
                 "check with `weft status` that all containers and peers are there",
             )
         }));
+        lines.extend(self.told_problems.iter().cloned());
         lines.extend(self.name_server_line());
         lines.extend(self.wishes.outcome().into_iter().flat_map(Outcome::lines));
         lines.extend(self.policies.doctor(self.wishes.check(Part::Policies)));
