@@ -1,7 +1,8 @@
-# Weft on every node of a cluster. Nothing needs to be edited; the secret encrypts everything that leaves a node:
+# Weft on every node of a cluster. The secret encrypts everything that leaves a node:
 #   kubectl apply -f weft.yaml
 #   kubectl -n weft create secret generic weft --from-literal=secret="$(weft secret generate)"
 #
+# If your runtime has folders of its own for CNI, as on k3s and MicroK8s, README.md says which two lines to change.
 # `kustomization.yaml` and the Helm chart beside this file are made of it.
 apiVersion: v1
 kind: Namespace
@@ -30,6 +31,9 @@ rules:
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
   - {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
   - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
+  # The addresses of services, which pods must not get. Before Kubernetes 1.33, only the first one can be known.
+  - {apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list]}
+  - {apiGroups: [""], resources: [services], resourceNames: [kubernetes], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -39,7 +43,26 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weft}
 subjects:
   - {kind: ServiceAccount, name: weft, namespace: weft}
 ---
-# Every flag of `weft launch` has its variable: WEFT_MTU, WEFT_TRUSTED_SUBNETS, … After a change:
+# The first node chooses the range of pods, and records it for the others in a ConfigMap that cannot be changed.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: weft
+  namespace: weft
+rules:
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [weft-range], verbs: [get, create, patch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: weft
+  namespace: weft
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: weft}
+subjects:
+  - {kind: ServiceAccount, name: weft, namespace: weft}
+---
+# Every flag of `weft launch` has its variable: WEFT_MTU, WEFT_TRUSTED_SUBNETS, … Without WEFT_RANGE, a new cluster gets a range that
+# collides with nothing. After a change:
 #   kubectl -n weft rollout restart daemonset weft
 apiVersion: v1
 kind: ConfigMap
@@ -47,7 +70,6 @@ metadata:
   name: weft
   namespace: weft
 data:
-  WEFT_RANGE: "10.32.0.0/12"
   WEFT_SECRET_FILE: "/etc/weft/secret"
 ---
 apiVersion: apps/v1

@@ -1,7 +1,9 @@
 //! What touches the operating system: the API server, the router's socket and the saved files.
 
 pub(crate) mod api_server;
+pub(crate) mod complaint;
 pub(crate) mod files;
 pub(crate) mod policies;
+pub(crate) mod range;
 pub(crate) mod router;
 pub(crate) mod watched;

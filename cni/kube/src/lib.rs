@@ -4,3 +4,4 @@ pub mod companion;
 pub mod confirmation;
 pub mod node;
 pub mod pods;
+pub mod range;

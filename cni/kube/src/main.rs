@@ -6,6 +6,8 @@
 //!        the router's status ──┘
 //!
 //!  NetworkPolicy, Pod, Namespace objects ──watch──► the router's socket: who may talk to whom
+//!
+//!  services, kube-proxy, routes ──► the range of a new cluster; later: the router's socket, if they collide with it
 //! ```
 //!
 //! `weft-kube run` saves the settings of the router that depend on the node, and stays beside it. `weft-kube launch` becomes the
@@ -30,7 +32,9 @@ use weft_kube::companion::{Action, Companion};
 use weft_kube::node::{Nodes, Settings};
 
 use io::api_server::{self, ApiServer};
+use io::complaint::Complaint;
 use io::files::{self, Files};
+use io::range::RangeKeeper;
 use io::router::Router;
 use io::watched::Watched;
 
@@ -61,6 +65,12 @@ struct Args {
     /// Peers outside this cluster that the router dials as well
     #[arg(long, env = "WEFT_PEERS", value_delimiter = ',')]
     peers: Vec<String>,
+    /// The addresses of pods [default: chosen for a new cluster so that they collide with nothing]
+    #[arg(long, env = "WEFT_RANGE")]
+    range: Option<String>,
+    /// The bridge of the router
+    #[arg(long, env = "WEFT_BRIDGE", default_value = "weft")]
+    bridge: String,
     /// What to log: error, warn, info, debug or trace
     #[arg(long, env = "WEFT_LOG", default_value = "info")]
     log: String,
@@ -109,7 +119,7 @@ async fn run(args: Args) -> Result<()> {
     }
     let files = Files::new(args.folder);
     if matches!(args.command, Command::Launch) {
-        return launch(&files).await;
+        return launch(&files, args.range).await;
     }
     let node = args.node.context("give the name of this node: --node or NODE_NAME")?;
     let settings = Settings {
@@ -120,16 +130,24 @@ async fn run(args: Args) -> Result<()> {
     let api = ApiServer::new().await?;
     match args.command {
         Command::Run => {
+            let range = RangeKeeper {
+                client: api.client(),
+                files: files.clone(),
+                configured: args.range,
+                bridge: args.bridge,
+            };
             if files.settings()?.is_empty() {
-                prepare(&node, &settings, &api, &files).await?;
+                prepare(&node, &settings, &api, &range, &files).await?;
             }
             let companion = Companion::new(node.clone(), settings, files.settings()?, files.members()?);
             let router = Router::new(args.socket);
             let policies = io::policies::serve(api.client(), node.clone(), router.clone());
-            let shell = Shell { node, api, router, files, companion, complaint: String::new() };
+            let range = range.serve(router.clone());
+            let shell = Shell { node, api, router, files, companion, complaint: Complaint::default() };
             tokio::select! {
                 done = shell.serve() => done,
                 never = policies => match never {},
+                never = range => match never {},
             }
         }
         Command::Leave { remove } => {
@@ -141,7 +159,7 @@ async fn run(args: Args) -> Result<()> {
 }
 
 /// Becomes the router, in the same process.
-async fn launch(files: &Files) -> Result<()> {
+async fn launch(files: &Files, range: Option<String>) -> Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
     tokio::select! {
         saved = files.saved() => saved?,
@@ -150,25 +168,35 @@ async fn launch(files: &Files) -> Result<()> {
     let weft = std::env::current_exe()?.with_file_name("weft");
     let mut command = std::process::Command::new(&weft);
     command.args(["launch", "--await-policies", "--config"]).arg(files.settings_path());
+    let range = range.map_or_else(|| files.range(), Ok)?;
+    if !range.is_empty() {
+        command.env("WEFT_RANGE", range);
+    }
     Err(command.exec()).with_context(|| format!("cannot start {}", weft.display()))
 }
 
 /// Saves the settings for the first start of the router. Without the other nodes, it would give out addresses alone.
-async fn prepare(name: &str, settings: &Settings, api: &ApiServer, files: &Files) -> Result<()> {
-    let mut complaint = String::new();
-    let nodes = loop {
-        match api.list().await.map_err(|error| format!("{error:#}")) {
-            Ok(nodes) => break nodes,
-            Err(error) if error == complaint => {}
-            Err(error) => {
-                tracing::warn!("the first start needs the API server: {error}");
-                complaint = error;
-            }
+async fn prepare(
+    name: &str,
+    settings: &Settings,
+    api: &ApiServer,
+    range: &RangeKeeper,
+    files: &Files,
+) -> Result<()> {
+    let attempt = async || -> Result<String> {
+        let nodes = api.list().await?;
+        let here = nodes.get(name).with_context(|| format!("the cluster has no node {name}"))?;
+        range.prepare(name, &nodes).await?;
+        Ok(settings.file(name, here, &nodes))
+    };
+    let mut complaint = Complaint::default();
+    loop {
+        match attempt().await {
+            Ok(file) => return files.save_settings(&file),
+            Err(error) => complaint.log(format!("the router cannot start yet: {error:#}")),
         }
         sleep(RETRY).await;
-    };
-    let here = nodes.get(name).with_context(|| format!("the cluster has no node {name}"))?;
-    files.save_settings(&settings.file(name, here, &nodes))
+    }
 }
 
 /// Carries out what the companion decides.
@@ -178,8 +206,7 @@ struct Shell {
     router: Router,
     files: Files,
     companion: Companion,
-    /// The last error. It is logged once, although everything is tried again and again.
-    complaint: String,
+    complaint: Complaint,
 }
 
 impl Shell {
@@ -197,7 +224,7 @@ impl Shell {
                             next = next.min(Instant::now() + GATHERING);
                         }
                     }
-                    Err(error) => self.complain(&anyhow::Error::from(error).context("the API server")),
+                    Err(error) => self.complaint.log(format!("the API server: {error}")),
                 },
                 () = sleep_until(next) => {
                     let looked = match &watched.all {
@@ -206,7 +233,7 @@ impl Shell {
                     };
                     next = Instant::now() + if looked.is_ok() { self.companion.interval() } else { RETRY };
                     if let Err(error) = looked {
-                        self.complain(&error);
+                        self.complaint.log(format!("{error:#}"));
                     }
                 }
             }
@@ -245,13 +272,5 @@ impl Shell {
             }
         }
         Ok(())
-    }
-
-    fn complain(&mut self, error: &anyhow::Error) {
-        let complaint = format!("{error:#}");
-        if complaint != self.complaint {
-            tracing::warn!("{complaint}");
-            self.complaint = complaint;
-        }
     }
 }

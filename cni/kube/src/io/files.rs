@@ -1,4 +1,4 @@
-//! Two files that outlive a restart: the router's settings, and the peers of this cluster, one a line.
+//! Three files that outlive a restart: the router's settings, its range, and the peers of this cluster, one a line.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,11 +9,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 
 const SETTINGS: &str = "weft.toml";
+const RANGE: &str = "range";
 const MEMBERS: &str = "members";
 /// The time between two looks for the first settings.
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// The folder with both files.
+/// The folder with these files.
 #[derive(Clone, Debug)]
 pub(crate) struct Files(PathBuf);
 
@@ -42,6 +43,15 @@ impl Files {
 
     pub(crate) fn save_settings(&self, settings: &str) -> Result<()> {
         self.write(SETTINGS, settings)
+    }
+
+    /// The range of the router if `WEFT_RANGE` names none; empty if nothing was saved.
+    pub(crate) fn range(&self) -> Result<String> {
+        read(&self.0.join(RANGE))
+    }
+
+    pub(crate) fn save_range(&self, range: &str) -> Result<()> {
+        self.write(RANGE, range)
     }
 
     /// The peers that run or ran on nodes of this cluster.

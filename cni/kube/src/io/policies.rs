@@ -25,6 +25,7 @@ use weft_kube::pods::{self, NodeStatus, PodSpec, PodStatus};
 use weft_policy::{Kind, Labels, Object, Objects, Policies, labels};
 
 use super::api_server::within;
+use super::complaint::Complaint;
 use super::router::Router;
 use super::watched::{Watched, is_missing, watch};
 
@@ -72,17 +73,17 @@ pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infal
     let mut known = Known { node, ..Known::default() };
     let (mut confirmations, mut reads) =
         (Confirmations::default(), JoinSet::<(String, Result<Snapshot>)>::new());
-    let (mut told, mut complaint) = (None, String::new());
+    let (mut told, mut complaint) = (None, Complaint::default());
     let (mut next, mut rested) = (Instant::now() + REPEAT, Instant::now());
     loop {
         tokio::select! {
             Some(news) = news.next() => match known.handle(news) {
                 Ok(false) => {}
                 Ok(true) => next = next.min(rested.max(Instant::now() + GATHERING)),
-                Err(error) => complain(&mut complaint, format!("network policies: the API server: {error:#}")),
+                Err(error) => complaint.log(format!("network policies: the API server: {error:#}")),
             },
             Some(Ok((namespace, read))) = reads.join_next() => {
-                let read = read.map_err(|error| complain(&mut complaint, format!("new pods wait for their policies: {error:#}")));
+                let read = read.map_err(|error| complaint.log(format!("new pods wait for their policies: {error:#}")));
                 let confirmed = confirmations.handle_read(&namespace, read.ok().as_ref(), &known.snapshot(&namespace));
                 next = next.min(rested.max(Instant::now() + if confirmed { GATHERING } else { RETRY }));
             }
@@ -106,7 +107,7 @@ pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infal
                     }
                     Err(error) => {
                         next = begin + RETRY;
-                        complain(&mut complaint, format!("network policies: {error:#}"));
+                        complaint.log(format!("network policies: {error:#}"));
                     }
                 }
                 rested = Instant::now() + (begin.elapsed() * REST).min(LONGEST_REST);
@@ -128,14 +129,6 @@ fn watch_all(client: &Client) -> impl Stream<Item = News> + use<> {
 /// The objects of one kind in all namespaces.
 fn all<K: Resource<DynamicType = ApiResource>>(client: &Client, kind: &ApiResource) -> Api<K> {
     Api::all_with(client.clone(), kind)
-}
-
-/// Logs an error once, although everything is tried again and again.
-fn complain(before: &mut String, complaint: String) {
-    if complaint != *before {
-        tracing::warn!("{complaint}");
-        *before = complaint;
-    }
 }
 
 /// The kind of object that exists only where somebody has installed its definition.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
-use weft_api::{ApiError, Client, ErrorCode, Request, Response, Status};
+use weft_api::{ApiError, Client, DoctorLine, ErrorCode, Request, Response, Status};
 use weft_policy::Policies;
 
 /// The router behind a socket.
@@ -44,6 +44,12 @@ impl Router {
     /// Returns when the policies are in force. `confirmed` are the UIDs of the pods that may start.
     pub(crate) async fn set_policies(&self, policies: Policies, confirmed: BTreeSet<String>) -> Result<()> {
         self.call(Request::SetPolicies { policies: Box::new(policies), confirmed }).await?;
+        Ok(())
+    }
+
+    /// Has `weft status` and `weft doctor` show these problems.
+    pub(crate) async fn set_problems(&self, problems: Vec<DoctorLine>) -> Result<()> {
+        self.call(Request::SetProblems { problems }).await?;
         Ok(())
     }
 

@@ -1,0 +1,178 @@
+//! Gives the router its range at the first start, and reports what collides with it later.
+//!
+//! All nodes must have the same range, but each knows only its own routes. So the first one that chooses records its choice in a
+//! ConfigMap that cannot be changed, and the others take it from there.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use ipnet::Ipv4Net;
+use k8s_openapi::api::core::v1::{ConfigMap, Service};
+use kube::api::{ApiResource, GetParams, GroupVersionKind, ListParams, Object, Patch, PatchParams};
+use kube::{Api, Client, Config};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+use weft_api::DoctorLine;
+use weft_kube::node::Nodes;
+use weft_kube::range::{self, Networks, Services};
+
+use super::api_server::within;
+use super::complaint::Complaint;
+use super::files::Files;
+use super::router::Router;
+use super::watched::is_missing;
+
+/// The name of the ConfigMap, in our own namespace.
+const RECORD: &str = "weft-range";
+/// Where kube-proxy shows its settings, unless its `metricsBindAddress` was changed.
+const PROXY: &str = "http://127.0.0.1:10249";
+const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time between two checks, and between a failed one and the next.
+const INTERVAL: Duration = Duration::from_secs(30);
+const RETRY: Duration = Duration::from_secs(2);
+
+/// The spec of a `ServiceCIDR`.
+#[derive(Clone, Debug, Deserialize)]
+struct ServiceRanges {
+    cidrs: Vec<String>,
+}
+
+/// Looks after the range of this node's router.
+pub(crate) struct RangeKeeper {
+    pub(crate) client: Client,
+    pub(crate) files: Files,
+    /// The value of `WEFT_RANGE`.
+    pub(crate) configured: Option<String>,
+    /// The name of the router's bridge.
+    pub(crate) bridge: String,
+}
+
+impl RangeKeeper {
+    /// Saves the range for the first start of the router on the node `name`. After an error, it is called again.
+    pub(crate) async fn prepare(&self, name: &str, nodes: &Nodes) -> Result<()> {
+        let is_new = nodes.iter().all(|(other, node)| other == name || node.peer.is_none());
+        if let Some(configured) = &self.configured {
+            // A node that joins a running cluster must have its range, even if that is a bad one.
+            if is_new
+                && let Ok(range) = configured.parse()
+                && let Some(collision) = self.networks().await?.collision(range)
+            {
+                bail!("{}; remove WEFT_RANGE, and a free range is chosen", collision.message);
+            }
+            return Ok(());
+        }
+        let range = match self.recorded().await? {
+            Some(range) => range,
+            None if is_new => self.record(&self.choose(nodes).await?.to_string()).await?,
+            None => bail!(
+                "no other node has written its range into the ConfigMap {RECORD}; if they are all gone, set WEFT_RANGE"
+            ),
+        };
+        tracing::info!("pods get their addresses from {range}");
+        self.files.save_range(&range)
+    }
+
+    /// Checks the range in use for as long as this runs.
+    pub(crate) async fn serve(self, router: Router) -> Infallible {
+        let mut complaint = Complaint::default();
+        loop {
+            let checked = self.check(&router).await;
+            match &checked {
+                Ok(()) => complaint.clear(),
+                Err(error) => complaint.log(format!("the range cannot be checked: {error:#}")),
+            }
+            sleep(if checked.is_ok() { INTERVAL } else { RETRY }).await;
+        }
+    }
+
+    async fn check(&self, router: &Router) -> Result<()> {
+        let Some(text) = router.status().await?.ipam.range else { return Ok(()) };
+        // So the range stays when WEFT_RANGE is removed.
+        if self.files.range()? != text {
+            self.files.save_range(&text)?;
+        }
+        let (range, networks) = (text.parse()?, self.networks().await?);
+        let mut problems = Vec::from_iter(networks.collision(range).or(networks.unknown_to_proxy(range)));
+        if self.configured.is_none() {
+            let recorded = match self.recorded().await? {
+                Some(recorded) => recorded,
+                None => self.record(&text).await?,
+            };
+            if recorded != text {
+                let text = format!("this node has the range {range}, but a new one would get {recorded}");
+                let advice =
+                    format!("delete the ConfigMap {RECORD}, which is then written again, or set WEFT_RANGE");
+                problems.push(DoctorLine::warning("range", text, advice));
+            }
+        }
+        router.set_problems(problems).await
+    }
+
+    async fn choose(&self, nodes: &Nodes) -> Result<Ipv4Net> {
+        let table = std::fs::read_to_string("/proc/net/route").context("cannot read /proc/net/route")?;
+        let mut taken = range::routes(&table, &self.bridge);
+        for address in nodes.values().flat_map(|node| [node.internal, node.external]) {
+            if let Some(IpAddr::V4(address)) = address {
+                taken.push(address.into());
+            }
+        }
+        let chosen = self.networks().await?.choose(&taken);
+        chosen.context(
+            "services, nodes and the routes of this node leave none of the usual ranges free: set WEFT_RANGE",
+        )
+    }
+
+    async fn recorded(&self) -> Result<Option<String>> {
+        let record =
+            within(Api::<ConfigMap>::default_namespaced(self.client.clone()).get_opt(RECORD)).await?;
+        Ok(record.and_then(|record| record.data?.remove("range")))
+    }
+
+    /// Records a range and returns it. This fails if another one was recorded first.
+    async fn record(&self, range: &str) -> Result<String> {
+        // Unlike `create`, `apply` can be allowed for one name only.
+        let record = Patch::Apply(json!({
+            "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": RECORD}, "immutable": true, "data": {"range": range},
+        }));
+        let all = Api::<ConfigMap>::default_namespaced(self.client.clone());
+        within(all.patch(RECORD, &PatchParams::apply("weft-kube"), &record)).await?;
+        Ok(range.to_owned())
+    }
+
+    async fn networks(&self) -> Result<Networks> {
+        Ok(Networks { services: within(self.services()).await?, proxy: proxy_range().await? })
+    }
+
+    async fn services(&self) -> kube::Result<Services> {
+        let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("networking.k8s.io", "v1", "ServiceCIDR"));
+        let all = Api::<Object<ServiceRanges, IgnoredAny>>::all_with(self.client.clone(), &kind);
+        match all.list(&ListParams::default()).await {
+            Ok(list) => {
+                let ranges = list.iter().flat_map(|one| &one.spec.cidrs);
+                Ok(Services::Ranges(ranges.filter_map(|range| range.parse().ok()).collect()))
+            }
+            Err(error) if is_missing(&error) => {
+                let service =
+                    Api::<Service>::namespaced(self.client.clone(), "default").get("kubernetes").await?;
+                let first = service.spec.and_then(|spec| spec.cluster_ip?.parse().ok());
+                Ok(first.map_or(Services::Ranges(Vec::new()), Services::First))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Asks the kube-proxy of this node for its range of pods. `None` if it has none, or if there is no kube-proxy.
+async fn proxy_range() -> Result<Option<Ipv4Net>> {
+    let mut config = Config::new(PROXY.parse()?);
+    config.root_cert = Some(Vec::new()); // or the client looks for those of the system, and the image has none
+    let client = Client::try_from(config)?;
+    let request = kube::core::Request::new("").get("configz", &GetParams::default())?;
+    let answer = timeout(PROXY_TIMEOUT, client.request::<Value>(request)).await;
+    let answer = answer.with_context(|| format!("kube-proxy does not answer at {PROXY}"))?;
+    Ok(answer.ok().as_ref().and_then(range::proxy_range))
+}

@@ -1,0 +1,183 @@
+//! The range from which pods get their addresses: which one a new cluster gets, and what is wrong with one that is in use.
+//!
+//! A pod looks for every address of the range on its own link, so it reaches no service that has one of them. And if kube-proxy
+//! was told a range for pods (`clusterCIDR`), it hides the address of every caller outside of that.
+
+use std::net::Ipv4Addr;
+
+use ipnet::Ipv4Net;
+use serde_json::Value;
+use weft_api::DoctorLine;
+
+/// The size of the ranges that are tried, and of the largest range of services before Kubernetes 1.33.
+const PREFIX: u8 = 12;
+
+/// The addresses of services.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Services {
+    /// The ranges in the `ServiceCIDR` objects.
+    Ranges(Vec<Ipv4Net>),
+    /// Before Kubernetes 1.33, only the first address is known: that of the service `kubernetes`.
+    First(Ipv4Addr),
+}
+
+/// What else has addresses in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Networks {
+    /// The addresses of services.
+    pub services: Services,
+    /// The range that kube-proxy takes for that of pods, if it has one.
+    pub proxy: Option<Ipv4Net>,
+}
+
+impl Networks {
+    /// Chooses the range of a new cluster: that of kube-proxy, or else 10.32.0.0/12 or one of the same size. `taken` are the routes
+    /// of this node and the addresses of all nodes. `None` if every range that is tried collides with something.
+    pub fn choose(&self, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
+        let free = |range: &Ipv4Net, taken: &[Ipv4Net]| !taken.iter().any(|other| overlap(*range, *other));
+        let usable = |range: &Ipv4Net| (8..=29).contains(&range.prefix_len()) && free(range, &self.certain());
+        let tens = (32..=240).step_by(16).map(|second| [10, second]);
+        let others = tens.chain([[172, 16], [100, 80]]);
+        let others = others.map(|[first, second]| Ipv4Net::new_assert([first, second, 0, 0].into(), PREFIX));
+        let others = others.filter(|range| free(range, &self.possible()));
+        self.proxy.filter(usable).into_iter().chain(others).find(|range| free(range, taken))
+    }
+
+    /// The error if services have addresses in this range.
+    pub fn collision(&self, range: Ipv4Net) -> Option<DoctorLine> {
+        let services = self.certain().into_iter().find(|services| overlap(range, *services))?;
+        let text = format!(
+            "the range of pods, {range}, overlaps the addresses of services ({services}): pods cannot reach those"
+        );
+        let example = self.choose(&[]).map(|free| format!(", such as {free}")).unwrap_or_default();
+        let advice = format!(
+            "set another WEFT_RANGE{example}; running pods can stay, see \"The range of pods\" in docs/pods.md"
+        );
+        Some(DoctorLine::error("range", text, advice))
+    }
+
+    /// The warning if kube-proxy does not take all addresses of this range for those of pods.
+    pub fn unknown_to_proxy(&self, range: Ipv4Net) -> Option<DoctorLine> {
+        let proxy = self.proxy.filter(|proxy| !proxy.contains(&range))?;
+        let text = format!(
+            "kube-proxy takes only {proxy} for pods: behind a service, servers and their policies see a node in place of the caller"
+        );
+        Some(DoctorLine::warning("range", text, format!("set clusterCIDR of kube-proxy to {range}")))
+    }
+
+    /// Addresses that belong to services.
+    fn certain(&self) -> Vec<Ipv4Net> {
+        match &self.services {
+            Services::Ranges(ranges) => ranges.clone(),
+            Services::First(address) => vec![Ipv4Net::from(*address)],
+        }
+    }
+
+    /// Addresses that may belong to services. Their range is not larger than [`PREFIX`].
+    fn possible(&self) -> Vec<Ipv4Net> {
+        match &self.services {
+            Services::Ranges(ranges) => ranges.clone(),
+            Services::First(address) => vec![Ipv4Net::new_assert(*address, PREFIX).trunc()],
+        }
+    }
+}
+
+fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
+    one.contains(&other.network()) || other.contains(&one.network())
+}
+
+/// Reads the IPv4 range of pods from what kube-proxy answers at `/configz`. The field has had three names.
+pub fn proxy_range(answer: &Value) -> Option<Ipv4Net> {
+    let config = &answer["kubeproxy.config.k8s.io"];
+    let list = config["DetectLocal"]["ClusterCIDRs"].as_array().into_iter().flatten();
+    let texts = list.chain([&config["ClusterCIDR"], &config["clusterCIDR"]]).filter_map(Value::as_str);
+    texts
+        .flat_map(|text| text.split(','))
+        .find_map(|range| range.parse().ok())
+        .map(|range: Ipv4Net| range.trunc())
+}
+
+/// Reads the destinations in `/proc/net/route`, without those of our own bridge. Default routes are left out, too, and the two
+/// halves with which VPNs override them.
+pub fn routes(table: &str, bridge: &str) -> Vec<Ipv4Net> {
+    let address = |word: &str| Some(Ipv4Addr::from(u32::from_str_radix(word, 16).ok()?.to_ne_bytes()));
+    let route = |line: &str| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let [device, destination, _, _, _, _, _, mask, ..] = words[..] else { return None };
+        Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok().filter(|_| device != bridge)
+    };
+    table.lines().filter_map(route).filter(|route| route.prefix_len() > 1).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn net(text: &str) -> Ipv4Net {
+        text.parse().unwrap()
+    }
+
+    /// `services` is a range, or the first address on an old cluster. `proxy` may be empty.
+    fn networks(services: &str, proxy: &str) -> Networks {
+        let services =
+            services.parse().map_or_else(|_| Services::Ranges(vec![net(services)]), Services::First);
+        Networks { services, proxy: proxy.parse().ok() }
+    }
+
+    #[test]
+    fn a_new_cluster_gets_the_range_of_kube_proxy_or_the_first_free_one() {
+        for (services, proxy, taken, chosen) in [
+            ("10.96.0.0/12", "", "192.168.0.0/24", "10.32.0.0/12"),
+            ("10.43.0.0/16", "10.42.0.0/16", "192.168.0.0/24", "10.42.0.0/16"),
+            ("10.43.0.1", "10.42.0.0/16", "192.168.0.0/24", "10.42.0.0/16"),
+            ("10.43.0.0/16", "", "192.168.0.0/24", "10.48.0.0/12"),
+            ("10.43.0.1", "", "10.50.0.7/32", "10.64.0.0/12"),
+            ("10.43.0.0/16", "10.42.0.0/16", "10.42.1.0/24", "10.48.0.0/12"), // Flannel still runs
+            ("10.96.0.0/12", "10.0.0.0/8", "192.168.0.0/24", "10.32.0.0/12"),
+            ("10.96.0.0/12", "", "10.0.0.0/8", "172.16.0.0/12"),
+            ("172.20.0.0/16", "", "10.0.0.0/8", "100.80.0.0/12"),
+        ] {
+            assert_eq!(
+                networks(services, proxy).choose(&[net(taken)]),
+                Some(net(chosen)),
+                "{services} {proxy} {taken}"
+            );
+        }
+        assert_eq!(networks("172.20.0.0/16", "").choose(&[net("10.0.0.0/8"), net("100.64.0.0/10")]), None);
+    }
+
+    #[test]
+    fn a_range_in_use_is_blamed_only_for_what_is_certain() {
+        for services in ["10.43.0.0/16", "10.43.0.1"] {
+            let k3s = networks(services, "10.42.0.0/16");
+            let collision = k3s.collision(net("10.32.0.0/12")).unwrap();
+            assert!(!collision.ok && collision.advice.unwrap().contains("such as 10.42.0.0/16"));
+            assert!(k3s.unknown_to_proxy(net("10.32.0.0/12")).is_some());
+            assert_eq!(
+                (k3s.collision(net("10.42.0.0/17")), k3s.unknown_to_proxy(net("10.42.0.0/17"))),
+                (None, None)
+            );
+        }
+    }
+
+    #[test]
+    fn the_range_of_kube_proxy_is_read_in_every_form() {
+        let read = |config| proxy_range(&json!({"kubeproxy.config.k8s.io": config}));
+        let pods = Some(net("10.42.0.0/16"));
+        assert_eq!(read(json!({"DetectLocal": {"ClusterCIDRs": ["fd00::/56", "10.42.0.0/16"]}})), pods);
+        assert_eq!(read(json!({"DetectLocal": {}, "ClusterCIDR": "fd00::/56,10.42.0.0/16"})), pods);
+        assert_eq!(read(json!({"clusterCIDR": "10.42.0.0/16"})), pods);
+        assert_eq!(read(json!({"DetectLocal": {"ClusterCIDRs": null}})), None);
+    }
+
+    #[test]
+    fn routes_are_read_without_the_default_and_our_own() {
+        let table = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
+                     eth0\t00000000\t01071FAC\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
+                     weft\t0000200A\t00000000\t0001\t0\t0\t0\t0000F0FF\t0\t0\t0\n\
+                     eth0\t00071FAC\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n";
+        assert_eq!(routes(table, "weft"), [net("172.31.7.0/24")]);
+    }
+}
