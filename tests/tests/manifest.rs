@@ -1,7 +1,5 @@
-//! The manifest of `examples/daemonset`: the rights it asks for, and that the Helm chart and the kustomize base, which are
-//! made of it, say the same.
+//! The manifest of `examples/daemonset`: the rights it asks for. `tests/kubernetes` tries it and the Helm chart on a real cluster.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -43,8 +41,14 @@ fn the_api_server_is_asked_for_nodes_and_for_what_policies_need() -> Result<()> 
         {"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": ["list", "watch"]},
         {"apiGroups": ["policy.networking.k8s.io"], "resources": ["clusternetworkpolicies"], "verbs": ["list", "watch"]},
         {"apiGroups": [""], "resources": ["nodes/status"], "verbs": ["patch"]},
+        {"apiGroups": ["networking.k8s.io"], "resources": ["servicecidrs"], "verbs": ["list"]},
+        {"apiGroups": [""], "resources": ["services"], "resourceNames": ["kubernetes"], "verbs": ["get"]},
     ]);
     ensure!(find(&documents, "ClusterRole")?["rules"] == rules);
+    let rules = json!([
+        {"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["weft-range"], "verbs": ["get", "create", "patch"]},
+    ]);
+    ensure!(find(&documents, "Role")?["rules"] == rules);
     let (pod, containers) = pod("weft.yaml")?;
     ensure!(pod["automountServiceAccountToken"] == false);
     let mounts = |container: &&Value, volume: &str| {
@@ -98,20 +102,6 @@ fn the_uninstaller_takes_the_place_of_the_routers() -> Result<()> {
 }
 
 #[test]
-fn the_values_of_the_chart_are_those_of_the_manifest() -> Result<()> {
-    let manifest = text("weft.yaml")?;
-    let values: Value = serde_saphyr::from_str(&text("values.yaml")?)?;
-    ensure!(find(&documents(&manifest)?, "ConfigMap")?["data"] == values["settings"]);
-    let (_, containers) = pod("weft.yaml")?;
-    ensure!(containers.iter().all(|container| container["image"] == values["image"]));
-    // What the template replaces must be there.
-    let template = text("templates/weft.yaml")?;
-    ensure!(template.contains(values["image"].as_str().unwrap_or_default()) && template.contains("^data:"));
-    ensure!(manifest.matches("\ndata:\n  ").count() == 1);
-    Ok(())
-}
-
-#[test]
 fn no_router_starts_without_the_secret_unless_the_setting_is_taken_out() -> Result<()> {
     let documents = documents(&text("weft.yaml")?)?;
     let file = find(&documents, "ConfigMap")?["data"]["WEFT_SECRET_FILE"].clone();
@@ -132,10 +122,10 @@ fn the_bill_of_materials_names_every_crate_and_the_libraries_that_no_scanner_fin
     let programs = env!("CARGO_TARGET_TMPDIR");
     let libraries = "libpcap v1.10.3-1|BSD-3-Clause|deb/debian\nglibc v2.36-9|LGPL-2.1-or-later|deb/debian\n";
     std::fs::write(format!("{programs}/libraries"), libraries)?;
-    let setting = format!("PROGRAMS={programs}");
-    let command = [&setting, "../../packages/sbom.sh", "weft-router", "weft-cni", "weft-kube"];
-    let printed = printed("env", &command)?.context("no env")?;
-    let document: Value = serde_json::from_str(&printed)?;
+    let mut command = Command::new(folder().join("../../packages/sbom.sh"));
+    let output = command.env("PROGRAMS", programs).args(["weft-router", "weft-cni", "weft-kube"]).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let document: Value = serde_json::from_slice(&output.stdout)?;
     let components = list(&document["components"]);
     for name in ["weft-router", "weft-cni", "weft-kube", "ring", "snow", "quinn", "libpcap", "glibc"] {
         let component = components.iter().find(|component| component["name"] == name);
@@ -149,44 +139,6 @@ fn the_bill_of_materials_names_every_crate_and_the_libraries_that_no_scanner_fin
     for component in foreign {
         let checksum = component["hashes"][0]["content"].as_str().unwrap_or_default();
         ensure!(checksum.len() == 64 && component["licenses"][0]["expression"].is_string(), "{component}");
-    }
-    Ok(())
-}
-
-/// What a program prints; none if it is not installed.
-fn printed(program: &str, arguments: &[&str]) -> Result<Option<String>> {
-    let output = match Command::new(program).args(arguments).current_dir(folder()).output() {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        output => output?,
-    };
-    ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(Some(String::from_utf8(output.stdout)?))
-}
-
-/// Helm and kustomize render exactly the manifest. This part needs those programs; the tests above do not.
-#[test]
-fn helm_and_kustomize_render_the_manifest_where_they_are_installed() -> Result<()> {
-    let sorted = |yaml: &str| -> Result<BTreeSet<String>> {
-        Ok(documents(yaml)?.iter().filter(|document| !document.is_null()).map(Value::to_string).collect())
-    };
-    let manifest = sorted(&text("weft.yaml")?)?;
-    let chart = ["template", "weft", ".", "--kube-version=1.30.0"];
-    if let Some(rendered) = printed("helm", &chart)? {
-        ensure!(sorted(&rendered)? == manifest, "helm renders\n{rendered}");
-        let changed =
-            [&chart[..], &["--set", "image=x:1,settings.WEFT_MTU=1400,settings.WEFT_SECRET_FILE=null"]];
-        let changed = printed("helm", &changed.concat())?.unwrap_or_default();
-        let data = json!({"WEFT_MTU": "1400", "WEFT_RANGE": "10.32.0.0/12"});
-        ensure!(
-            find(&documents(&changed)?, "ConfigMap")?["data"] == data && !changed.contains("weft.invalid")
-        );
-        let old = printed("helm", &["template", "weft", ".", "--kube-version=1.29.0"])?.unwrap_or_default();
-        ensure!(old.contains("kind: DaemonSet") && !old.contains("kind: ValidatingAdmissionPolicy"), "{old}");
-    }
-    for (program, arguments) in [("kustomize", ["build", "."]), ("kubectl", ["kustomize", "."])] {
-        if let Some(rendered) = printed(program, &arguments)? {
-            ensure!(sorted(&rendered)? == manifest, "{program} renders\n{rendered}");
-        }
     }
     Ok(())
 }

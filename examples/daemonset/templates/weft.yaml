@@ -1,11 +1,25 @@
-{{- /* The chart is the manifest of its folder, with the values in place of what stands there. */ -}}
-{{- $settings := "data:\n" -}}
+{{- /* The chart is weft.yaml of its folder, with the values in place of what stands there. The namespace is not part of it. */ -}}
+{{- $settings := dict -}}
 {{- range $name, $value := .Values.settings -}}
-{{- $settings = printf "%s  %s: %s\n" $settings $name (quote $value) -}}
+  {{- if kindIs "float64" $value -}}{{- $value = int64 $value -}}{{- end -}}
+  {{- if not (kindIs "invalid" $value) -}}{{- $_ := set $settings $name (toString $value) -}}{{- end -}}
 {{- end -}}
-{{- $manifest := .Files.Get "weft.yaml" -}}
-{{- $manifest = regexReplaceAllLiteral "(?m)^data:\n(  .*\n)+" $manifest $settings -}}
-{{- if semverCompare "<1.30.0-0" .Capabilities.KubeVersion.Version -}}
-{{- $manifest = regexReplaceAllLiteral "(?s)---\n# The rest needs Kubernetes 1.30.*" $manifest "" -}}
-{{- end -}}
-{{ replace "weft.invalid/weft:latest" .Values.image $manifest }}
+{{- $hasAdmissionPolicies := semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version -}}
+
+{{- range $text := splitList "\n---\n" (.Files.Get "weft.yaml") -}}
+  {{- if and $.Values.uninstall (eq (fromYaml $text).kind "DaemonSet") -}}
+    {{- $text = $.Files.Get "uninstall.yaml" -}}
+  {{- end -}}
+  {{- $text = replace "namespace: weft" (printf "namespace: %q" $.Release.Namespace) $text -}}
+  {{- $text = replace "serviceaccount:weft:" (printf "serviceaccount:%s:" $.Release.Namespace) $text -}}
+  {{- $object := fromYaml $text -}}
+  {{- if eq $object.kind "ConfigMap" -}}
+    {{- $_ := set $object "data" $settings -}}
+  {{- else if eq $object.kind "DaemonSet" -}}
+    {{- include "weft.pod" (dict "template" $object.spec.template "values" $.Values "settings" $settings) -}}
+  {{- end -}}
+  {{- if and (ne $object.kind "Namespace") (or $hasAdmissionPolicies (not (hasPrefix "ValidatingAdmissionPolicy" $object.kind))) }}
+---
+{{ toYaml $object }}
+  {{- end -}}
+{{- end }}
