@@ -83,10 +83,9 @@ e2e-kernel: tested ## the important tests of real hosts on the kernels of Debian
 e2e-package: tested ## the Debian package on a fresh Debian in a virtual machine
 	@tests/package/debian.sh $(BEFORE)
 
-# MODES=clear: only unencrypted. SUITE=no: without the tests of Kubernetes itself. The first time takes half an hour
-# more: Kubernetes is built, into ~/.cache/weft-kubernetes (WEFT_KUBERNETES).
-e2e-kubernetes: tested ## the DaemonSet on a real cluster of three nodes, and Kubernetes' network tests; docs/kubernetes.md
-	@tests/kubernetes/build.sh
+# MODES="k3s helm": only these. Needs micromamba, which installs Kubernetes into ~/.cache/weft-kubernetes (WEFT_KUBERNETES).
+e2e-kubernetes: tested ## the DaemonSet on real clusters; docs/kubernetes.md
+	@tests/kubernetes/install.sh $(MODES)
 	@tests/kubernetes/e2e.sh $(MODES)
 
 # Needs etcd, kube-apiserver and kubectl in the PATH, or micromamba, which installs them into the target folder.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what building needs and is not there yet, and says so. Debian and its like; elsewhere it names what is missing.
 # `setup.sh test` adds what the tests need, `setup.sh check` the tools of `make check`, `setup.sh kernels` the virtual machine.
-# `setup.sh cross` adds what builds for ARM64, `setup.sh release` what tests a release.
+# `setup.sh cross` adds what builds for ARM64, `setup.sh release` what tests a release, `setup.sh kubernetes` what the real cluster needs.
 set -euo pipefail
 for_tests=
 [ "${1:-}" != test ] || for_tests=yes
@@ -20,6 +20,12 @@ if [ "$for_tests" ]; then
 fi
 case ${1:-} in
   kernels) package_of+=([qemu-system-x86_64]=qemu-system-x86 [busybox]=busybox-static [depmod]=kmod [xz]=xz-utils) ;;
+  kubernetes)
+    package_of+=(
+      [containerd]=containerd [runc]=runc [jq]=jq [busybox]=busybox-static [iptables]=iptables [ipset]=ipset [curl]=curl [pkill]=procps
+      [nc.openbsd]=netcat-openbsd [openssl]=openssl [tcpdump]=tcpdump [dig]=bind9-dnsutils [mmdebstrap]=mmdebstrap
+      [/usr/lib/cni/loopback]=containernetworking-plugins
+    ) ;;
   cross) package_of+=([aarch64-linux-gnu-gcc]=gcc-aarch64-linux-gnu [qemu-aarch64]=qemu-user) ;;
   release) package_of+=([busybox]=busybox-static [mmdebstrap]=mmdebstrap [qemu-system-aarch64]=qemu-system-arm [depmod]=kmod) ;;
 esac

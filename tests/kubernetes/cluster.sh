@@ -1,53 +1,91 @@
 #!/bin/bash
-# A Kubernetes cluster on this machine. Its nodes get their network from whatever you apply.
+# A Kubernetes cluster on this machine, after install.sh. Its nodes get their network from whatever you apply.
 #
 #   cluster.sh up [NODE...]          the control plane on node1, and these nodes (node1 node2 node3)
 #   cluster.sh start NODE [FLAG...]  one more machine (node1 to node9), with these flags for its kubelet
-#   cluster.sh load IMAGE.tar        puts an image on every node
-#   cluster.sh kubectl ...
+#   cluster.sh load IMAGE.tar        puts an image on every node, also on later ones
+#   cluster.sh kubectl ...           and likewise: helm
 #   cluster.sh in NODE COMMAND...    a command on a node; `outside` is a machine beside the cluster
 #   cluster.sh gone NODE             its plug is pulled; `start NODE` is then a reboot
-#   cluster.sh stop NODE SERVICE     as a crash. SERVICE: kubelet, containerd, apiserver, …; `apiserver` starts that one again
+#   cluster.sh signal NODE SERVICE KILL|STOP|CONT   SERVICE: kubelet, containerd, apiserver, …
+#   cluster.sh apiserver             starts that one again, and `proxy NODE` kube-proxy
 #   cluster.sh spawn NODE SERVICE COMMAND...   a service of your own; its output is in now/log
 #   cluster.sh down                  ends everything and removes it; logs stay in $WEFT_KUBERNETES/now/log
 #
-# DUAL_STACK=1 cluster.sh up: pods, services and nodes have IPv6 as well.
+# Settings for `up`:
+#   LIKE=kubeadm|flannel|k3s|rke2|microk8s   whose address ranges and folders it has; `flannel` is kubeadm with a range for pods
+#   PROXY=iptables|nftables|ipvs             the mode of kube-proxy
+#   API=1.31                                 the API server behaves like this older version
+#   DUAL_STACK=1                             pods, services and nodes have IPv6 as well
 #
-#   outside ── switch ─┬─ node1: kubelet, kube-proxy, Debian's containerd, and the control plane
-#                      ├─ node2: kubelet, kube-proxy, containerd 2     each a network, mount and UTS namespace
+#   outside ── switch ─┬─ node1: kubelet, kube-proxy, containerd, and the control plane
+#                      ├─ node2: kubelet, kube-proxy, containerd       each a network, mount, PID and UTS namespace
 #                      └─ node3: …                                     172.31.7.11, .12, .13, …; the switch is .1
 set -euo pipefail
 shopt -s nullglob
 here=$(cd "$(dirname "$0")" && pwd)
 K=${WEFT_KUBERNETES:-$HOME/.cache/weft-kubernetes}
+B=$K/conda/bin
 S=$K/now # all of the running cluster
 C=$S/etc
 IPV4=172.31.7 IPV6=fd00:31:7:
 PATH=$PATH:/usr/sbin:/sbin
+unset {http,https}_proxy {HTTP,HTTPS}_PROXY
+
+fail() {
+  echo "cluster.sh: $*" >&2
+  exit 1
+}
+
+settings() { # prints them, as each distribution's documentation has them. SERVICES: the first three numbers of that range
+  local SERVICES=10.96.0 SERVICE_BITS=12 PODS= CNI_BIN=/opt/cni/bin CNI_CONF=/etc/cni/net.d RUNTIME=/run/containerd/containerd.sock
+  local PROXY=${PROXY:-iptables} API=${API:-} DUAL_STACK=${DUAL_STACK:-}
+  case ${LIKE:-kubeadm} in
+    kubeadm) ;;
+    flannel) PODS=10.244.0.0/16 ;;
+    k3s | rke2) SERVICES=10.43.0 SERVICE_BITS=16 PODS=10.42.0.0/16 RUNTIME=/run/k3s/containerd/containerd.sock ;;&
+    k3s) CNI_BIN=/var/lib/rancher/k3s/data/cni CNI_CONF=/var/lib/rancher/k3s/agent/etc/cni/net.d ;;
+    rke2) ;;
+    microk8s)
+      SERVICES=10.152.183 SERVICE_BITS=24 PODS=10.1.0.0/16 RUNTIME=/var/snap/microk8s/common/run/containerd.sock
+      CNI_BIN=/var/snap/microk8s/current/opt/cni/bin CNI_CONF=/var/snap/microk8s/current/args/cni-network ;;
+    *) fail "LIKE is kubeadm, flannel, k3s, rke2 or microk8s" ;;
+  esac
+  local name
+  for name in SERVICES SERVICE_BITS PODS CNI_BIN CNI_CONF RUNTIME PROXY API DUAL_STACK; do echo "$name=${!name}"; done
+}
 
 address() { echo "$IPV4.1${1#node}"; }
-inside() {
-  if [ "$1" = outside ]; then nsenter --net=/run/netns/k8s-net "${@:2}"; return; fi
-  nsenter -t "$(cat "$S/run/$1")" --mount --net --uts "${@:2}"
+
+first_process() { # NODE: fails if the node does not run. Its number may then belong to another process
+  local pid
+  read -r pid 2>/dev/null <"$S/run/$1" && [ "/proc/$pid/ns/net" -ef "/run/netns/k8s-$1" ] && echo "$pid"
 }
-kubectl() { nsenter --net=/run/netns/k8s-node1 "$K/bin/kubectl" --kubeconfig="$C/admin.conf" "$@"; }
+
+inside() { # NODE COMMAND...
+  local pid
+  pid=$(first_process "$1") || fail "$1 does not run"
+  CONTAINERD_ADDRESS=$RUNTIME nsenter -t "$pid" --mount --net --pid --uts "${@:2}"
+}
+
+as_admin() { KUBECONFIG=$C/admin.conf KUBECACHEDIR=$S/cache nsenter --net=/run/netns/k8s-node1 "$@"; }
+kubectl() { as_admin "$B/kubectl" "$@"; }
+helm() { as_admin "$B/helm" "$@"; }
 
 spawn() { # NODE SERVICE COMMAND...
-  inside "$1" setsid sh -c 'echo $$ >"$0"; exec "$@"' "$S/run/pid/$1-$2" "${@:3}" >>"$S/log/$1-$2" 2>&1 </dev/null &
+  inside "$1" setsid --fork sh -c 'echo $$ >"$0"; exec "$@"' "/run/$2.service" "${@:3}" >>"$S/log/$1-$2" 2>&1 </dev/null
 }
 
-stop() { # NODE SERVICE
-  local pid
-  pid=$(cat "$S/run/pid/$1-$2")
-  kill -9 "$pid"
-  wait_for "the end of $2" sh -c "! kill -0 $pid"
+signal() { # NODE SERVICE SIGNAL
+  inside "$1" sh -c "kill -$3 \$(cat /run/$2.service)"
+  [ "$3" != KILL ] || wait_for "the end of $2" inside "$1" sh -c "! kill -0 \$(cat /run/$2.service)"
 }
 
-wait_for() { # WHAT COMMAND...: tries for three minutes
-  local end=$((SECONDS + 180))
-  until "${@:2}" >/dev/null 2>&1; do
-    [ $SECONDS -lt $end ] || { echo "cluster.sh: waited in vain for $1; see $S/log" >&2; exit 1; }
-    sleep 0.1
+wait_for() { # WHAT COMMAND...: tries for five minutes, times SLOW
+  local end=$((SECONDS + 300 * ${SLOW:-1}))
+  until ("${@:2}") >/dev/null 2>&1; do
+    [ $SECONDS -lt $end ] || fail "waited in vain for $1; see $S/log"
+    sleep 0.3
   done
 }
 
@@ -55,7 +93,7 @@ certificate() { # NAME SUBJECT [NAMES]: a key pair, and a kubeconfig that uses i
   openssl req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout "$C/$1.key" -subj "$2" 2>/dev/null |
     openssl x509 -req -CA "$C/ca.crt" -CAkey "$C/ca.key" -set_serial "0x$(openssl rand -hex 8)" -days 3650 \
       -out "$C/$1.crt" 2>/dev/null -extfile <(printf 'extendedKeyUsage=serverAuth,clientAuth\nsubjectAltName=%s\n' "${3:-DNS:$1}")
-  cat >"$C/$1.conf" <<YAML
+  install -m 600 /dev/stdin "$C/$1.conf" <<YAML
 apiVersion: v1
 kind: Config
 current-context: weft
@@ -68,15 +106,15 @@ YAML
 configure() {
   openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout "$C/ca.key" -out "$C/ca.crt" \
     -subj /CN=kubernetes -days 3650 2>/dev/null
-  certificate apiserver /CN=apiserver "IP:$(address node1),IP:10.96.0.1,DNS:kubernetes.default,DNS:kubernetes.default.svc"
+  certificate apiserver /CN=apiserver "IP:$(address node1),IP:$SERVICES.1,DNS:kubernetes.default,DNS:kubernetes.default.svc"
   certificate admin /O=system:masters/CN=admin
   for part in scheduler controller-manager proxy; do certificate $part /CN=system:kube-$part; done
   echo "nameserver $IPV4.1" >"$C/resolv.conf"
-  # As kubeadm has it: no clusterCIDR.
   cat >"$C/proxy.yaml" <<YAML
 apiVersion: kubeproxy.config.k8s.io/v1alpha1
 kind: KubeProxyConfiguration
-mode: iptables
+mode: $PROXY
+clusterCIDR: "$PODS"
 clientConnection: {kubeconfig: $C/proxy.conf}
 conntrack: {maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s}
 YAML
@@ -84,15 +122,17 @@ YAML
 
 configure_node() { # NODE
   certificate "$1" "/O=system:nodes/CN=system:node:$1" "IP:$(address "$1"),DNS:$1"
-  # Where a runtime looks for CNI plugins: upstream's folder on node1, that of Debian's package on the others.
-  local plugins=/usr/lib/cni
-  [ "$1" != node1 ] || plugins=/opt/cni/bin
+  # In place of the usual folder for CNI plugins, node2 has that of Debian's packages.
+  local plugins=$CNI_BIN
+  [ "$1 $plugins" != "node2 /opt/cni/bin" ] || plugins=/usr/lib/cni
   cat >"$C/$1.toml" <<TOML
 version = 2
+grpc = { address = "$RUNTIME" }
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "local/pause:1"
   restrict_oom_score_adj = true
-  cni = { bin_dir = "$plugins", conf_dir = "/etc/cni/net.d" }
+  disable_apparmor = true
+  cni = { bin_dir = "$plugins", conf_dir = "$CNI_CONF" }
 TOML
   cat >"$C/$1.yaml" <<YAML
 apiVersion: kubelet.config.k8s.io/v1beta1
@@ -101,14 +141,15 @@ cgroupDriver: cgroupfs
 cgroupRoot: /k8s-$1
 enforceNodeAllocatable: []
 failSwapOn: false
+maxPods: 250
 imageGCHighThresholdPercent: 100
 evictionHard: {memory.available: 100Mi}
 staticPodPath: /etc/kubernetes/manifests
-# When the API server is back, a node is ready a second later and not ten.
-nodeStatusUpdateFrequency: 1s
-containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
+# When the API server is back, a node is ready two seconds later and not ten.
+nodeStatusUpdateFrequency: 2s
+containerRuntimeEndpoint: unix://$RUNTIME
 volumePluginDir: /run/volume
-clusterDNS: [10.96.0.10]
+clusterDNS: [$SERVICES.10]
 clusterDomain: cluster.local
 resolvConf: $C/resolv.conf
 tlsCertFile: $C/$1.crt
@@ -118,37 +159,57 @@ authorization: {mode: Webhook}
 YAML
 }
 
-hold() { # runs in a node's new namespaces: a /run and /sys of its own, and nothing that it writes reaches the machine
+hold() { # NODE: its first process. It gives the node a /run, /proc and /sys of its own, and nothing that it writes reaches the machine
+  local pid own="$S/nodes/$1" folder setting
+  read -r pid _ </proc/self/stat # as the machine counts
   hostname "$1"
-  mount --make-rprivate /
+  mount -t proc proc /proc
   mount -t tmpfs tmpfs /run
   mkdir -p /run/lock /run/netns /run/cgroup
   mount --rbind /sys/fs/cgroup /run/cgroup
   mount -t sysfs sysfs /sys
   mount --rbind /run/cgroup /sys/fs/cgroup
   umount -l /run/cgroup
-  local own="$S/nodes/$1" folder
+  # The kubelet would change these for the whole machine.
+  for setting in vm/{overcommit_memory=1,panic_on_oom=0} kernel/{panic=10,panic_on_oops=1,keys/root_max{keys=1000000,bytes=25000000}}; do
+    echo "${setting#*=}" >"/run/${setting##*/}"
+    mount --bind "/run/${setting##*/}" "/proc/sys/${setting%=*}"
+  done
   for folder in etc opt usr var; do
     mkdir -p "$own/$folder" "$own/work/$folder"
     mount -t overlay "$1-$folder" -o "lowerdir=/$folder,upperdir=$own/$folder,workdir=$own/work/$folder" "/$folder"
   done
-  cp "$C/resolv.conf" /etc/resolv.conf # the machine's own resolver cannot be reached, and each question would take seconds
-  # An overlay cannot stand on an overlay, and containerd makes many.
-  mkdir -p "$own/containerd" /var/lib/containerd /opt/cni /etc/cni/net.d /etc/kubernetes/manifests
-  mount --bind "$own/containerd" /var/lib/containerd
-  [ -e /opt/cni/bin ] || cp -a /usr/lib/cni /opt/cni/bin
+  # The machine's own resolver cannot be reached, and each question would take seconds.
+  cp --remove-destination "$C/resolv.conf" /etc/resolv.conf
+  # An overlay cannot stand on an overlay, and containerd makes many. The other folders hide what the machine has there.
+  for folder in /var/lib/{containerd,kubelet} "$CNI_CONF"; do
+    mkdir -p "$own/bound$folder" "$folder"
+    mount --bind "$own/bound$folder" "$folder"
+  done
+  mkdir -p "$CNI_BIN" /etc/kubernetes/manifests
+  cp -u /usr/lib/cni/{bandwidth,bridge,host-local,loopback,portmap} "$CNI_BIN"
   mount --make-rshared /
-  echo $$ >"$S/run/$1"
-  exec sleep infinity
+  echo "$pid" >"$S/run/$1"
+  while :; do sleep infinity; done # while bash waits, it collects the orphans of the node
+}
+
+boot() { # NODE
+  setsid --fork nsenter --net="/run/netns/k8s-$1" unshare --mount --pid --uts --fork "$here/cluster.sh" hold "$1" \
+    >"$S/log/$1" 2>&1 </dev/null
+  wait_for "$1" first_process "$1"
+}
+
+cgroups() { # prints the root of each hierarchy
+  if [ -e /sys/fs/cgroup/cgroup.controllers ]; then echo /sys/fs/cgroup; else realpath /sys/fs/cgroup/*/ | sort -u; fi
 }
 
 machine() { # NODE: its namespaces and its cable to the switch
-  [ ! -e "$S/run/$1" ] || return 0
+  ! first_process "$1" >/dev/null || return 0
   local net="k8s-$1" group file
   configure_node "$1"
   ip netns add "$net"
-  ip -n k8s-net link add "$1" type veth peer name eth0 netns "$net"
-  ip -n k8s-net link set "$1" master switch up
+  ip -n k8s-outside link add "$1" type veth peer name eth0 netns "$net"
+  ip -n k8s-outside link set "$1" master switch up
   ip -n "$net" link set lo up
   ip -n "$net" link set eth0 up
   ip -n "$net" address add "$(address "$1")/24" dev eth0
@@ -158,9 +219,9 @@ machine() { # NODE: its namespaces and its cable to the switch
   ip -n "$net" address add "$IPV6:1${1#node}/64" dev eth0 nodad
   ip -n "$net" route add default via $IPV6:1
   nsenter --net="/run/netns/$net" sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
-  setsid nsenter --net="/run/netns/$net" unshare --mount --uts "$0" hold "$1" >"$S/log/$1" 2>&1 </dev/null &
-  wait_for "$1" test -e "$S/run/$1"
-  for group in /sys/fs/cgroup/{cpu,cpuacct,cpuset,memory,devices,freezer,blkio,pids,systemd}; do
+  boot "$1"
+  [ ! -e /sys/fs/cgroup/cgroup.controllers ] || sed 's/[a-z_]\+/+&/g' /sys/fs/cgroup/cgroup.controllers >/sys/fs/cgroup/cgroup.subtree_control
+  for group in $(cgroups); do
     mkdir -p "$group/k8s-$1"
     [ -e "$group/cpuset.cpus" ] || continue
     for file in cpuset.cpus cpuset.mems; do cat "$group/$file" >"$group/k8s-$1/$file"; done
@@ -169,102 +230,96 @@ machine() { # NODE: its namespaces and its cable to the switch
 
 load() { # NODE IMAGE...
   local image
-  for image in "${@:2}"; do inside "$1" ctr -n k8s.io images import "$image" >/dev/null; done
+  for image in "${@:2}"; do inside "$1" ctr -n k8s.io images import --digests --base-name weft.invalid/by-digest "$image" >/dev/null; done
 }
 
 start() { # NODE [FLAG...]: runtime, images, kubelet, kube-proxy
   machine "$1"
-  # The old and the new one: node1 has Debian's, the others the current one.
-  local path=$PATH
-  [ "$1" = node1 ] || path=$K/containerd2:$PATH
-  spawn "$1" containerd env "PATH=$path" containerd -c "$C/$1.toml"
+  spawn "$1" containerd containerd -c "$C/$1.toml"
   wait_for "containerd of $1" inside "$1" ctr version
-  load "$1" "$K"/images/*.tar "$S"/images/*.tar
-  local ip
-  ip=$(address "$1")
-  [ "$DUAL" = false ] || ip=$ip,$IPV6:1${1#node}
-  spawn "$1" kubelet "$K/bin/kubelet" --config="$C/$1.yaml" --kubeconfig="$C/$1.conf" --hostname-override="$1" \
-    --node-ip="$ip" "${@:2}"
-  spawn "$1" kube-proxy "$K/bin/kube-proxy" --config="$C/proxy.yaml" --hostname-override="$1"
+  load "$1" "$K"/images/{pause,tools}.tar "$S"/images/*.tar
+  spawn "$1" kubelet "$B/kubelet" --config="$C/$1.yaml" --kubeconfig="$C/$1.conf" --hostname-override="$1" \
+    --node-ip="$(address "$1")${DUAL_STACK:+,$IPV6:1${1#node}}" "${@:2}"
   wait_for "$1" kubectl get node "$1"
+  proxy "$1"
 }
 
+proxy() { spawn "$1" kube-proxy "$B/kube-proxy" --config="$C/proxy.yaml" --hostname-override="$1"; } # NODE
+
 apiserver() {
-  spawn node1 apiserver "$K/bin/kube-apiserver" --etcd-servers=http://127.0.0.1:2379 --advertise-address="$(address node1)" \
+  spawn node1 apiserver "$B/kube-apiserver" --etcd-servers=http://127.0.0.1:2379 --advertise-address="$(address node1)" \
     --client-ca-file="$C/ca.crt" --tls-cert-file="$C/apiserver.crt" --tls-private-key-file="$C/apiserver.key" \
     --kubelet-client-certificate="$C/admin.crt" --kubelet-client-key="$C/admin.key" \
     --kubelet-preferred-address-types=InternalIP --service-account-issuer=https://kubernetes.default.svc \
     --service-account-key-file="$C/ca.crt" --service-account-signing-key-file="$C/ca.key" \
-    --allow-privileged=true --authorization-mode=Node,RBAC \
-    --service-cluster-ip-range="$([ "$DUAL" = false ] && echo 10.96.0.0/16 || echo 10.96.0.0/16,fd00:96::/112)"
+    --allow-privileged=true --authorization-mode=Node,RBAC ${API:+"--emulated-version=$API"} \
+    --service-cluster-ip-range="$SERVICES.0/$SERVICE_BITS${DUAL_STACK:+,fd00:96::/112}"
   wait_for "the API server" kubectl get --raw /readyz
 }
 
 control() { # on node1, as kubeadm has it: the API server must reach pods
-  spawn node1 etcd etcd --data-dir="$S/etcd"
+  spawn node1 etcd "$B/etcd" --data-dir="$S/etcd" --unsafe-no-fsync
   apiserver
-  spawn node1 controller-manager "$K/bin/kube-controller-manager" --kubeconfig="$C/controller-manager.conf" \
+  spawn node1 controller-manager "$B/kube-controller-manager" --kubeconfig="$C/controller-manager.conf" \
     --use-service-account-credentials --service-account-private-key-file="$C/ca.key" --root-ca-file="$C/ca.crt" \
-    --leader-elect=false
-  spawn node1 scheduler "$K/bin/kube-scheduler" --kubeconfig="$C/scheduler.conf" --leader-elect=false
+    --leader-elect=false ${API:+"--emulated-version=$API"}
+  spawn node1 scheduler "$B/kube-scheduler" --kubeconfig="$C/scheduler.conf" --leader-elect=false ${API:+"--emulated-version=$API"}
 }
 
 up() { # NODE...
-  [ ! -e /run/netns/k8s-net ] || { echo "cluster.sh: a cluster is up; end it with: $0 down" >&2; exit 1; }
+  ! first_process outside >/dev/null || fail "a cluster is up; end it with: $0 down"
+  down # what a run has left that was killed
   rm -rf "$S"
-  mkdir -p "$C" "$S/log" "$S/run/pid" "$S/images"
-  echo "$DUAL" >"$S/dual"
+  mkdir -p "$C" "$S"/{log,run,images}
+  settings >"$S/settings"
+  . "$S/settings"
   configure
-  ip netns add k8s-net
-  ip -n k8s-net link set lo up
+  ip netns add k8s-outside
+  ip -n k8s-outside link set lo up
   # With an address of its own: it would otherwise take that of a node, and change it when another node comes.
-  ip -n k8s-net link add switch address 02:00:ac:1f:07:01 type bridge
-  ip -n k8s-net address add $IPV4.1/24 dev switch
-  ip -n k8s-net address add $IPV6:1/64 dev switch nodad
-  ip -n k8s-net link set switch up
+  ip -n k8s-outside link add switch address 02:00:ac:1f:07:01 type bridge
+  ip -n k8s-outside address add $IPV4.1/24 dev switch
+  ip -n k8s-outside address add $IPV6:1/64 dev switch nodad
+  ip -n k8s-outside link set switch up
+  boot outside
   machine node1
   control
-  local node starts=()
+  local node starts=() one
   for node in "$@"; do start "$node" & starts+=($!); done
-  wait "${starts[@]}"
-  kubectl apply -f "$here/dns.yaml" >/dev/null
+  for one in "${starts[@]}"; do wait "$one"; done
+  sed "s/\$SERVICES/$SERVICES/" "$here/dns.yaml" | kubectl apply -f - >/dev/null
+  wait_for "the controllers" kubectl get serviceaccount default # no pod can be created without it
 }
 
-end_all() { # NODE MOUNT-NAMESPACE: kills what runs there and in its containers. True when nothing was left
-  local process left=0
-  for process in /proc/[0-9]*; do
-    [ "$(readlink "$process/ns/mnt")" = "$2" ] || continue
-    left=1
-    kill -9 "${process#/proc/}"
+remove_cgroups() { # NODE: those that are left over slow the next kubelet down
+  local group
+  for group in $(cgroups); do
+    [ ! -e "$group/k8s-$1" ] || find "$group/k8s-$1" -depth -type d -exec rmdir {} + || return 1
   done
-  while read -r process; do
-    left=1
-    kill -9 "$process"
-  done < <(find "/sys/fs/cgroup/pids/k8s-$1" -name cgroup.procs -exec cat {} +)
-  # Cgroups that are left over slow the next kubelet down.
-  [ $left = 0 ] && find /sys/fs/cgroup/*/"k8s-$1" -depth -type d -exec rmdir {} +
 }
 
 gone() { # NODE: its disk stays, so `start` is then a reboot
-  local space
-  space=$(readlink "/proc/$(cat "$S/run/$1")/ns/mnt")
-  ip -n k8s-net link delete "$1"
-  wait_for "the end of $1" end_all "$1" "$space"
-  rm "$S/run/$1"
+  local pid
+  ip -n k8s-outside link delete "$1" 2>/dev/null || true
+  # All processes of a PID namespace end with its first one.
+  if pid=$(first_process "$1"); then
+    kill -KILL "$pid"
+    wait_for "the end of $1" test ! -e "/proc/$pid"
+  fi
+  wait_for "the end of the containers of $1" remove_cgroups "$1"
+  rm -f "$S/run/$1"
   ip netns delete "k8s-$1"
 }
 
 down() {
-  local node
-  for node in "$S"/run/node*; do [ ! -e "$node" ] || gone "${node##*/}"; done
-  [ ! -e /run/netns/k8s-net ] || ip netns delete k8s-net
-  rm -rf "${S:?}"/{nodes,etcd,etc,run,images}
+  local net
+  for net in /run/netns/k8s-{node[1-9],outside}; do [ ! -e "$net" ] || gone "${net##*-}"; done
+  rm -rf "${S:?}"/{nodes,etcd,etc,run,images,cache}
 }
 
-DUAL=$(cat "$S/dual" 2>/dev/null || echo false)
+[ "${1:-}" = up ] || [ ! -e "$S/settings" ] || . "$S/settings"
 case ${1:-help} in
   up)
-    DUAL=$([ -n "${DUAL_STACK:-}" ] && echo true || echo false)
     shift
     [ $# -gt 0 ] || set -- node1 node2 node3
     up "$@" ;;
@@ -272,6 +327,6 @@ case ${1:-help} in
     cp "$2" "$S/images/"
     for node in "$S"/run/node*; do load "${node##*/}" "$S/images/${2##*/}"; done ;;
   in) inside "${@:2}" ;;
-  kubectl | start | gone | stop | spawn | apiserver | down | hold) "$@" ;;
+  kubectl | helm | start | gone | signal | spawn | apiserver | proxy | down | hold) "$@" ;;
   *) sed -n '2,/^set/{/^#/s/^# \?//p}' "$0" ;;
 esac

@@ -38,7 +38,7 @@ apiVersion: v1
 kind: Service
 metadata: {name: kube-dns, namespace: kube-system, labels: {k8s-app: kube-dns}}
 spec:
-  clusterIP: 10.96.0.10
+  clusterIP: $SERVICES.10
   selector: {k8s-app: kube-dns}
   ports:
     - {name: dns, port: 53, protocol: UDP}
@@ -63,7 +63,7 @@ spec:
       containers:
         - name: coredns
           image: local/tools:1
-          command: [/coredns, -conf, /etc/coredns/Corefile]
+          command: [coredns, -conf, /etc/coredns/Corefile]
           readinessProbe: {httpGet: {port: 8181, path: /ready}, periodSeconds: 1}
           volumeMounts: [{name: config, mountPath: /etc/coredns}]
       volumes: [{name: config, configMap: {name: coredns}}]

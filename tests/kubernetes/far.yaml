@@ -6,4 +6,4 @@ spec:
   nodeName: node2
   terminationGracePeriodSeconds: 0
   containers:
-    - {name: server, image: local/tools:1, args: [netexec]}
+    - {name: server, image: local/tools:1}

@@ -7,14 +7,14 @@ spec:
   nodeSelector: {kubernetes.io/hostname: node1}
   terminationGracePeriodSeconds: 0
   containers:
-    - {name: server, image: local/tools:1, args: [netexec]}
+    - {name: server, image: local/tools:1}
 ---
 apiVersion: v1
 kind: Service
 metadata: {name: far}
 spec:
   type: NodePort
-  clusterIP: 10.96.0.80
+  clusterIP: $SERVICES.80
   selector: {name: far}
   ports: [{port: 80, targetPort: 8080, nodePort: 30080}]
 ---
@@ -22,6 +22,6 @@ apiVersion: v1
 kind: Service
 metadata: {name: empty}
 spec:
-  clusterIP: 10.96.0.99
+  clusterIP: $SERVICES.99
   selector: {name: nobody}
   ports: [{port: 80, targetPort: 8080}]

@@ -7,5 +7,4 @@ spec:
   containers:
     - name: server
       image: local/tools:1
-      args: [netexec]
       ports: [{containerPort: 8080, hostPort: 8099}]

@@ -1,0 +1,66 @@
+# The Helm chart, with the real helm.
+
+helm() { cluster helm -n "$namespace" "$@"; }
+chart=$root/examples/daemonset
+
+objects() { # prints the objects on stdin in one form, without what only the chart or only the manifest has
+  kubectl create --dry-run=client -o json -f - |
+    jq -sS 'map(select(.kind != "Namespace") | del(.spec.template.metadata.annotations)) | sort_by(.kind) | if length < 8 then error else . end'
+}
+
+renders_the_manifest() {
+  local namespace=weft manifest
+  manifest=$(objects <"$chart/weft.yaml") && helm lint --strict "$chart" &&
+    diff <(echo "$manifest") <(helm template weft "$chart" --kube-version=1.30.0 | objects) &&
+    diff <(echo "$manifest") <(kubectl kustomize "$chart" | objects) &&
+    helm template weft "$chart" --kube-version=1.29.0 >"$K/now/old" && ! grep ValidatingAdmissionPolicy "$K/now/old" &&
+    says "'imagePullSecret' not allowed" helm template weft "$chart" --set imagePullSecret=typo
+}
+
+helm_install() { # the tag does not exist, so only the digest can find the image
+  local digest
+  digest=$(on node1 ctr -n k8s.io images list | awk '$1 == "weft.invalid/weft:latest" { print $3 }')
+  kubectl label nodes --all network=weft &&
+    helm install weft "$chart" --create-namespace --set "image.repository=weft.invalid/by-digest,image.tag=1,image.digest=$digest" \
+      --set "cni.binDir=$CNI_BIN,cni.confDir=$CNI_CONF,imagePullSecrets[0].name=registry" \
+      --set nodeSelector.network=weft,resources.kube.limits.memory=200Mi &&
+    create_secret && rolled_out && apply "$here/pods.yaml" && apply "$here/far.yaml" && ready pod/near pod/far &&
+    soon pod near curl -fsS -m 2 http://far/hostname &&
+    ours get "$(router node1)" -o json | jq -e '.spec | .imagePullSecrets == [{name: "registry"}] and .nodeSelector.network == "weft"
+      and .containers[1].resources.limits.memory == "200Mi"'
+}
+
+is_limited() { # the admission policy must know the account in this namespace
+  says 'weft-kube may change only' kubectl --as "system:serviceaccount:$namespace:weft" patch node node1 --subresource=status --dry-run=server \
+    -p '{"metadata": {"labels": {"a": "b"}}}' --as-group system:masters
+}
+
+metrics_at() { on node1 curl -fsS -m 2 "http://127.0.0.1:$1/readyz" && on node2 curl -fsS -m 2 "http://127.0.0.1:$1/readyz"; } # PORT
+
+helm_upgrade() { # a setting changes, and changes back
+  traffic
+  helm upgrade weft "$chart" --reuse-values --set settings.WEFT_METRICS=127.0.0.1:6792 && rolled_out && soon metrics_at 6792 &&
+    helm rollback weft && rolled_out && soon metrics_at 6782 && arrived 1 400
+}
+
+has_crashed() { ours get pods -o json | jq -e 'any(.items[].status.containerStatuses[]?; .restartCount > 0)' >/dev/null; }
+
+helm_bad_upgrade() { # no router starts with this setting
+  helm upgrade weft "$chart" --reuse-values --set settings.WEFT_MTU=large && soon has_crashed &&
+    [ "$(ours get daemonset weft -o 'jsonpath={.status.updatedNumberScheduled}')" = 1 ] &&
+    helm rollback weft && rolled_out && soon pod near curl -fsS -m 2 http://far/hostname
+}
+
+helm_uninstall() { # as README says
+  helm upgrade weft "$chart" --reuse-values --set uninstall=true && rolled_out && helm uninstall weft && nothing_left
+}
+
+chart_checks() {
+  local namespace=network
+  holds "helm lint finds nothing, and the chart and the kustomize base render the manifest" renders_the_manifest
+  holds "helm installs an image by its digest into a new namespace, with other values" helm_install || return
+  holds "the token of weft-kube is limited there, too" soon is_limited
+  holds "an upgrade and its rollback reach every router, and break no stream" helm_upgrade
+  holds "a bad upgrade stops at the first node, and a rollback repairs that" helm_bad_upgrade
+  holds "the chart leaves nothing behind" helm_uninstall
+}

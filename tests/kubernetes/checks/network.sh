@@ -1,0 +1,90 @@
+# Weft is installed from its manifest, carries what pods and nodes send, and is removed again.
+
+with_folders() { # FILE: as examples/daemonset/README.md says for a distribution with folders of its own
+  sed -e "s|path: /opt/cni/bin|path: $CNI_BIN|" -e "s|path: /etc/cni/net.d|path: $CNI_CONF|" "$root/examples/daemonset/$1"
+}
+
+manifest() { # without the setting that names the secret's file, nothing is encrypted. There, all routers also have a list of peers
+  with_folders weft.yaml | case $mode in
+    encrypted) sed 's|^  WEFT_SECRET_FILE: .*|&\n  WEFT_THREADS: "4"|' ;; # as on a node with four processors
+    clear) sed 's|^  WEFT_SECRET_FILE: .*|  WEFT_PEERS: "172.31.7.11"|' ;; # this is the first node itself
+    direct) sed 's|^  WEFT_SECRET_FILE: .*|  WEFT_PEERS: "172.31.7.11"\n  WEFT_DIRECT: "eth0"|' ;;
+    dual) sed 's|^  WEFT_SECRET_FILE: .*|&\n  WEFT_IPV6_PREFIX: "fd00:32::/96"|' ;;
+    *) cat ;;
+  esac
+}
+
+create_secret() { ours create secret generic weft --from-literal=secret="$("$programs/weft" secret generate)"; }
+
+one_node() { # as README says
+  manifest | kubectl apply -f - && create_secret && apply "$here/pods.yaml" && ready node/node1 pod/near
+}
+
+new_node() {
+  cluster start node2 && apply "$here/far.yaml" && soon on node1 curl -sf -m 1 "http://$SERVICES.80/hostname" || return 1
+  local started took
+  started=$(sed -n '0,/^I/s/^I[0-9]* \([0-9:]*\).*/\1/p' "$K/now/log/node2-kubelet")
+  took=$(($(date +%s) - $(date -d "$started" +%s)))
+  echo "= $took s"
+  in_time "$took <= 10"
+}
+
+resolves() { on "$1" dig +time=2 +tries=1 "@$SERVICES.10" far.default.svc.cluster.local | grep -F "$SERVICES.80"; }
+
+node_without_pods() {
+  cluster start node3 --register-with-taints=nobody=here:NoSchedule && ready node/node3 &&
+    within 5 on node3 ping -c 1 -W 1 "$(address far)" && within 5 on node3 curl -fsS -m 2 "http://$SERVICES.80/hostname" &&
+    soon resolves node3 && within 5 on outside curl -fsS -m 2 http://172.31.7.13:30080/hostname && kubectl taint node node3 nobody-
+}
+
+is_recorded() { # WORD: sends it over the cable of node1 in clear
+  on node1 bash -c "echo $1 >/dev/udp/172.31.7.12/9" && grep -aq "$1" "$K/now/wire"
+}
+
+unreadable() { # RP_FILTER: what a node says to a service whose pod is on another node
+  local node
+  for node in node1 node2; do on $node sysctl -qw "net.ipv4.conf.all.rp_filter=$1"; done
+  rm -f "$K/now/wire"
+  cluster spawn outside tcpdump tcpdump -Z root -U -i node1 -w "$K/now/wire" not port 6443
+  soon is_recorded BEFORE-IT && soon on node1 curl -fsS -m 2 "http://$SERVICES.80/hostname?NOT-TO-BE-READ" && soon is_recorded AFTER-IT
+  local recorded=$?
+  cluster signal outside tcpdump KILL
+  [ $recorded = 0 ] && ! grep -aq NOT-TO-BE-READ "$K/now/wire"
+}
+
+refused() { # by a service without a pod. curl exits with 7 then, and with 28 when it has waited in vain
+  local ask="curl -sS -m 3 http://$SERVICES.99; [ \$? = 7 ]"
+  pod near sh -c "$ask" && on node1 sh -c "$ask"
+}
+
+doctors() {
+  local node
+  for node in $(nodes); do weft "$node" doctor || return 1; done
+}
+
+all_on() { # CARRIER: do frames between all nodes take it?
+  local node
+  for node in $(nodes); do weft "$node" status -o json | jq -e "all(.peers[]; .carrier == \"$1\")" || return 1; done
+}
+
+connectivity_test() {
+  nsenter --net=/run/netns/k8s-node1 "$programs/weft" connectivity-test --outside=172.31.7.1:8088 --timeout="${PATIENCE}s" \
+    --kubectl="$K/conda/bin/kubectl" --kubeconfig="$K/now/etc/admin.conf"
+}
+
+own_test() { # it has deadlines of its own, which a busy machine may miss once
+  local report
+  report=$(connectivity_test 2>&1) || { [ -n "${BUSY:-}" ] && report=$(connectivity_test 2>&1); } || { grep -v '^ *ok ' <<<"$report"; return 1; }
+  sed -n 's/^The network works. Checks:/=/p' <<<"$report"
+}
+
+nothing_left() {
+  local node
+  for node in $(nodes); do
+    on "$node" sh -c "ip -brief link; nft list tables; ls /var/lib /run $CNI_CONF $CNI_BIN /usr/lib/cni" >"$K/now/left" && ! grep weft "$K/now/left" || return 1
+  done
+}
+
+uninstalled() { # as README says
+  with_folders uninstall.yaml | kubectl replace -f - && rolled_out && manifest | kubectl delete -f - && nothing_left
+}
