@@ -47,6 +47,8 @@ const HERE: &str = "here";
 pub struct Masquerade {
     /// The range of the containers' addresses. It decides whether the table is for IPv4 or for IPv6.
     pub range: IpNet,
+    /// Ranges from before a change in which containers of this host still are. These get the first rule, too.
+    pub earlier: BTreeSet<IpNet>,
     /// Whether containers get the host's address towards the outside.
     pub outward: bool,
     /// The addresses of the containers on this host, which see their clients as they are.
@@ -62,7 +64,7 @@ impl fmt::Display for Masquerade {
 impl Masquerade {
     /// Returns the masquerade in both directions, for a host without containers.
     pub fn new(range: IpNet) -> Self {
-        Self { range, outward: true, here: BTreeSet::new() }
+        Self { range, earlier: BTreeSet::new(), outward: true, here: BTreeSet::new() }
     }
 
     /// The masquerade as a table.
@@ -74,20 +76,22 @@ impl Masquerade {
         };
         // With the final zero, so that the whole name is compared.
         let name = [bridge.as_str().as_bytes(), &[0]].concat();
-        let outward = [
-            inside(version.source(), self.range),
-            outside(version.destination(), self.range),
-            outside(version.destination(), multicast),
-            vec![
-                Expression::Meta(Meta::InterfaceOut),
-                Expression::IsNot(name.clone()),
-                Expression::Masquerade,
-            ],
-        ];
+        let outward = |range| {
+            [
+                inside(version.source(), range),
+                outside(version.destination(), range),
+                outside(version.destination(), multicast),
+                vec![
+                    Expression::Meta(Meta::InterfaceOut),
+                    Expression::IsNot(name.clone()),
+                    Expression::Masquerade,
+                ],
+            ]
+        };
         let inward = [
             outside(version.source(), self.range),
             inside(version.destination(), self.range),
-            vec![Expression::Meta(Meta::InterfaceOut), Expression::Is(name)],
+            vec![Expression::Meta(Meta::InterfaceOut), Expression::Is(name.clone())],
         ]
         .concat();
         let from_host = vec![Expression::SourceKind, Expression::this_host(), Expression::Masquerade];
@@ -101,7 +105,8 @@ impl Masquerade {
         ];
         let mut rules = Vec::new();
         if self.outward {
-            rules.push(rule("containers to the world", outward.concat()));
+            let ranges = [&self.range].into_iter().chain(&self.earlier);
+            rules.extend(ranges.map(|range| rule("containers to the world", outward(*range).concat())));
         }
         rules.push(rule("this host to containers", [inward.clone(), from_host].concat()));
         rules.push(rule("clients to containers of other hosts", [inward, passed_on].concat()));

@@ -188,6 +188,17 @@ impl Containers {
         self.exposed.as_ref().and_then(|exposed| exposed.addresses.first()).map(Ipv4Net::addr)
     }
 
+    /// Returns the host's address in a network. After a change of the range, it has one in the old and one in the new.
+    fn host_address_in(&self, network: Ipv4Net) -> Option<Ipv4Addr> {
+        let addresses = self.exposed.iter().flat_map(|exposed| &exposed.addresses);
+        addresses.map(Ipv4Net::addr).find(|address| network.contains(address))
+    }
+
+    /// Whether the host has no address in the range, so that a new pod would have no gateway.
+    fn lacks_gateway(&self) -> bool {
+        self.settings.range.is_some_and(|range| self.host_address_in(range).is_none())
+    }
+
     /// Returns every MAC address on this host that the others must know, with its addresses.
     pub(super) fn announced(&self) -> BTreeMap<MacAddr, BTreeSet<IpAddr>> {
         let bare = |nets: &[Ipv4Net]| self.settings.with_ipv6(nets).iter().map(IpNet::addr).collect();
@@ -270,7 +281,7 @@ impl Containers {
     fn find_gateway(&mut self, call: CallId) {
         let Some(attaching) = self.attaching.get(&call) else { return };
         let needed = attaching.options.as_ref().is_some_and(PodOptions::needs_gateway);
-        if !needed || self.host_address().is_some() || self.settings.range.is_none() {
+        if !needed || !self.lacks_gateway() {
             return self.find_addresses(call);
         }
         let deadline = attaching.deadline;

@@ -20,7 +20,9 @@ impl Containers {
     /// Returns the link that the kernel task has to make for an attachment.
     pub(super) fn link(&self, attachment: &Attachment, pod: Option<&PodOptions>) -> ContainerLink {
         let settings = &self.settings;
-        let gateway = match (attachment.wiring.default_route, self.host_address()) {
+        let on_link = attachment.addresses.first().and_then(|net| self.host_address_in(*net));
+        let host = on_link.or(self.host_address());
+        let gateway = match (attachment.wiring.default_route, host) {
             (false, _) => DefaultRoute::None,
             (true, Some(gateway)) => DefaultRoute::Via(gateway),
             (true, None) => DefaultRoute::None, // Nobody on the bridge would pass packets on.
@@ -38,7 +40,7 @@ impl Containers {
             plain_lock: attachment.has_plain_lock(),
         };
         if let Some(options) = pod {
-            options.apply(&mut link, self.host_address(), settings);
+            options.apply(&mut link, host, settings);
         }
         link
     }
@@ -104,8 +106,15 @@ impl Containers {
         }
         let masquerade = |range: IpNet| {
             let here = self.connected().flat_map(|attachment| self.all_addresses(attachment));
+            let pods = self.connected().filter(|attachment| self.pods.links.contains_key(&attachment.key));
+            let networks =
+                pods.flat_map(|pod| &pod.addresses).filter(|net| self.host_address_in(**net).is_some());
+            let networks = networks.flat_map(|net| self.settings.with_ipv6(&[*net]));
+            let is_earlier =
+                |net: &IpNet| net.addr().is_ipv4() == range.addr().is_ipv4() && !range.contains(&net.addr());
             Masquerade {
                 range,
+                earlier: networks.filter(is_earlier).map(|net| net.trunc()).collect(),
                 outward: self.pods.outward,
                 here: here.filter(|address| range.contains(address)).collect(),
             }

@@ -177,7 +177,7 @@ impl Containers {
         if !std::mem::replace(&mut self.pods.outward, true) {
             self.outputs.push_back(Output::Changed);
         }
-        if self.settings.range.is_none() || self.host_address().is_some() {
+        if !self.lacks_gateway() {
             return self.reply(call, Ok(done()));
         }
         if request {

@@ -82,6 +82,22 @@ fn the_first_pod_gives_the_host_an_address_which_is_the_gateway_of_all() {
 }
 
 #[test]
+fn after_a_change_of_the_range_old_and_new_pods_have_a_gateway_and_the_outside() {
+    let mut bench = Bench::new();
+    bench.wired(add("old"));
+    let mut state = bench.node.state();
+    let earlier = |host: &str| vec![format!("10.99.0.{host}/24").parse().unwrap()];
+    state.ipam = None;
+    state.exposed.as_mut().unwrap().addresses = earlier("1");
+    state.attachments[0].addresses = earlier("2");
+    let mut bench = Bench::with(state);
+    assert_eq!(bench.wired(add("new")).gateway.as_deref(), Some("10.32.0.1"));
+    assert_eq!(bench.wired(add("old")).gateway.as_deref(), Some("10.99.0.1"));
+    let masquerade = bench.node.desired_host().rules.masquerade.unwrap();
+    assert_eq!(masquerade.earlier, ["10.99.0.0/24".parse().unwrap()].into());
+}
+
+#[test]
 fn with_a_prefix_every_address_has_an_ipv6_address_beside_it() {
     let range = "10.32.0.0/24".parse().unwrap();
     let ipv6 = Ipv6Addresses { prefix: "fd00:32::/96".parse().unwrap(), range };
