@@ -1,12 +1,13 @@
 #!/bin/bash
 # run.sh 12|13 COMMAND...: runs a command as root on the kernel of this Debian release, and exits with its code.
 #
-# The virtual machine needs no KVM and has no network card. It sees the files of this machine, and keeps what it writes in its own
+# The virtual machine needs no KVM. It sees the files of this machine, and keeps what it writes in its own
 # memory. Its /run starts empty. The command gets the current folder, PATH, and
 # the variables WEFT_* and RUST_*.
 #   CLOCK=instructions   (default) One processor, whose clock advances by a nanosecond with each instruction, and in real time while idle. So the
 #                        guest is equally fast by its own clock, however slow or busy this machine is.
 #   CLOCK=real           Two processors and the real time.
+#   TAP=NAME             It has a network card that leads to this tap device; by default it has none.
 #   LIMIT=3600           After this many real seconds, the machine is stopped.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
@@ -44,7 +45,7 @@ echo "$kernel/lib/modules" >"$work/tree/modules/folder"
 
 # The three serial ports carry the kernel's messages, the command's output, and its exit code.
 timeout --foreground "${LIMIT:-3600}" qemu-system-x86_64 "${processors[@]}" -cpu max,-la57 -m 3072 -nodefaults -display none -no-reboot \
-  -kernel "$kernel/vmlinuz" -initrd "$work/initrd" \
+  ${TAP:+-nic "tap,ifname=$TAP,script=no,downscript=no,model=virtio-net-pci"} -kernel "$kernel/vmlinuz" -initrd "$work/initrd" \
   -append "console=ttyS0 quiet panic=-1 mitigations=off no_timer_check cryptomgr.notests init_on_alloc=0 norandmaps" \
   -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
   -serial "file:$work/console" -serial stdio -serial "file:$work/code" </dev/null | cat || true

@@ -3,6 +3,7 @@
 #
 #   cluster.sh up [NODE...]          the control plane on node1, and these nodes (node1 node2 node3)
 #   cluster.sh start NODE [FLAG...]  one more machine (node1 to node9), with these flags for its kubelet
+#   cluster.sh emulate NODE          one more, on Debian 12's kernel in a virtual machine, with kube-proxy in IPVS mode. `in` cannot reach it
 #   cluster.sh load IMAGE.tar        puts an image on every node, also on later ones
 #   cluster.sh kubectl ...           and likewise: helm
 #   cluster.sh in NODE COMMAND...    a command on a node; `outside` is a machine beside the cluster
@@ -14,7 +15,7 @@
 #
 # Settings for `up`:
 #   LIKE=kubeadm|flannel|k3s|rke2|microk8s   whose address ranges and folders it has; `flannel` is kubeadm with a range for pods
-#   PROXY=iptables|nftables|ipvs             the mode of kube-proxy
+#   PROXY=iptables|nftables                  the mode of kube-proxy
 #   API=1.31                                 the API server behaves like this older version
 #   DUAL_STACK=1                             pods, services and nodes have IPv6 as well
 #
@@ -240,8 +241,28 @@ start() { # NODE [FLAG...]: runtime, images, kubelet, kube-proxy
   load "$1" "$K"/images/{pause,tools}.tar "$S"/images/*.tar
   spawn "$1" kubelet "$B/kubelet" --config="$C/$1.yaml" --kubeconfig="$C/$1.conf" --hostname-override="$1" \
     --node-ip="$(address "$1")${DUAL_STACK:+,$IPV6:1${1#node}}" "${@:2}"
-  wait_for "$1" kubectl get node "$1"
+  wait_for "$1" inside "$1" "$B/kubectl" --kubeconfig="$C/admin.conf" --cache-dir=/run/kubectl get node "$1"
   proxy "$1"
+}
+
+emulate() { # NODE
+  "$here/../kernels/fetch.sh" 12 >/dev/null
+  ip -n k8s-outside tuntap add "$1" mode tap
+  ip -n k8s-outside link set "$1" master switch up
+  spawn outside "$1" env CLOCK=real "TAP=$1" LIMIT=10800 nice -n 10 "$here/../kernels/run.sh" 12 "$here/cluster.sh" guest "$1"
+  SLOW=5 wait_for "$1" kubectl get node "$1"
+}
+
+guest() { # NODE: runs in the virtual machine. Its network card leads to the switch, and the node starts as on a real machine
+  modprobe --all virtio_net ip_vs ip_vs_rr dummy
+  mount -t tmpfs tmpfs "$S/nodes" # the root is an overlay there
+  ip netns add k8s-outside
+  ip -n k8s-outside link add switch up type bridge
+  ip link set eth0 netns k8s-outside
+  ip -n k8s-outside link set eth0 master switch up
+  sed -i 's/^mode: .*/mode: ipvs/' "$C/proxy.yaml"
+  SLOW=5 start "$1"
+  tail -n +1 -f "$S/log/$1"-*
 }
 
 proxy() { spawn "$1" kube-proxy "$B/kube-proxy" --config="$C/proxy.yaml" --hostname-override="$1"; } # NODE
@@ -327,6 +348,6 @@ case ${1:-help} in
     cp "$2" "$S/images/"
     for node in "$S"/run/node*; do load "${node##*/}" "$S/images/${2##*/}"; done ;;
   in) inside "${@:2}" ;;
-  kubectl | helm | start | gone | signal | spawn | apiserver | proxy | down | hold) "$@" ;;
+  kubectl | helm | start | gone | signal | spawn | apiserver | proxy | emulate | down | hold | guest) "$@" ;;
   *) sed -n '2,/^set/{/^#/s/^# \?//p}' "$0" ;;
 esac

@@ -19,7 +19,7 @@ target=${CARGO_TARGET_DIR:-$root/target}
 image_file=${WEFT_IMAGE:-$target/image/weft.tar} programs=$target/debug
 namespace=weft
 # How long anything may take whose time is not the point, in seconds.
-PATIENCE=$((180 * ${SLOW:-1}))
+PATIENCE=180
 passed=0 failed=0
 exec </dev/null
 
@@ -126,9 +126,8 @@ up() { # NODE...: the cluster of this mode, without a network
     dual) settings=(DUAL_STACK=1) ;;
     k3s | flannel) settings=("LIKE=$mode") ;;
     rke2) settings=(LIKE=rke2 "PROXY=${PROXY:-nftables}") ;;
-    helm) settings=(LIKE=k3s) ;;
+    helm | ipvs) settings=(LIKE=k3s) ;;
     microk8s) settings=(LIKE=microk8s API=1.31) ;;
-    ipvs) settings=(LIKE=k3s PROXY=ipvs) ;;
   esac
   env "${settings[@]}" "$here/cluster.sh" up "$@" && cluster load "$image_file" || exit 1
   echo "mode=$mode" >>"$K/now/settings"
@@ -144,8 +143,9 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
   . "$K/now/settings"
   case $mode in
     encrypted | clear | dual | direct | k3s) three_nodes && { basics; faults; removal; } ;;
-    rke2 | microk8s | ipvs) three_nodes && { basics; removal; } ;;
+    rke2 | microk8s) three_nodes && { basics; removal; } ;;
     crowd) three_nodes && holds "no new pod sends a forbidden packet while the API server is slow and refuses" crowd "${CROWD:-500}" ;;
+    ipvs) ipvs_checks ;;
     helm) chart_checks ;;
     overlap) range_checks ;;
     neighbours) three_nodes && neighbour_checks ;;
@@ -172,10 +172,6 @@ esac
 trap 'cluster down' EXIT
 all_passed=0 all_failed=0
 for mode in "$@"; do
-  if [ "$mode" = ipvs ] && [ ! -e /proc/net/ip_vs ]; then
-    if "$here/emulated.sh" ipvs; then all_passed=$((all_passed + 1)); else all_failed=$((all_failed + 1)); fi
-    continue
-  fi
   checks && read -r more_passed more_failed <"$K/now/result" || exit 1
   [ $((more_passed + more_failed)) -gt 0 ] || { echo "e2e.sh: there is no mode $mode" >&2; exit 2; }
   all_passed=$((all_passed + more_passed)) all_failed=$((all_failed + more_failed))

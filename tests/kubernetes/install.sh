@@ -61,7 +61,7 @@ SH
 
 neighbours() {
   conda "$K/traefik" traefik=3.7.1
-  copy "$work/traefik" "$K/traefik/bin/traefik"
+  copy "$work/traefik" "$K/traefik/bin/traefik" bash # Traefik needs the loader that comes with bash, but ldd does not say so
   image traefik /usr/bin/traefik
   [ ! -e "$K/images/sidecar.tar" ] || return 0
   mmdebstrap --quiet --variant=extract --include=dash,haproxy,iptables bookworm "$work/sidecar"

@@ -67,9 +67,13 @@ steps() { # PAGE HEADING: prints each command of that section on one line, with 
 }
 
 typed() { # LINE
+  local node
+  mkdir -p "$K/now/reader" && ln -sfn "$root/examples" "$K/now/reader/examples"
+  # Without a deadline, a drain or a rollout could wait for ever.
+  [[ $1 != *" drain "* && $1 != *" rollout status "* ]] || set -- "$1 --timeout=${PATIENCE}s"
   case $1 in
     '$ '*) (weft() { "$programs/weft" "$@"; } && cd "$K/now/reader" && eval "${1#'$ '}") ;;
-    'each # '*) on node1 sh -c "${1#*# }" && on node2 sh -c "${1#*# }" ;;
+    'each # '*) for node in $(nodes); do on "$node" sh -c "${1#*# }" || return 1; done ;;
     *) on "${1%% #*}" sh -c "${1#*# }" ;;
   esac
 }
@@ -86,13 +90,11 @@ tell_kube_proxy() { # as the guide and `weft status` say
 
 move() { # NETWORK PAGE HEADING
   local line lines
-  mkdir -p "$K/now/reader" && ln -sfn "$root/examples" "$K/now/reader/examples" && old_network "$1" && soon all_talk || return 1
+  old_network "$1" && soon all_talk || return 1
   mapfile -t lines < <(steps "$2" "$3")
   for line in "${lines[@]}"; do
     echo "$line"
     if [[ $line = *"delete --ignore-not-found daemonset"* && $PODS ]]; then tell_kube_proxy || return 1; fi
-    # Without a deadline, a drain or a rollout could wait for ever.
-    [[ $line != *" drain "* && $line != *" rollout status "* ]] || line+=" --timeout=${PATIENCE}s"
     typed "$line" && typed "$line" && soon all_talk || return 1
     if [[ $line = *"uncordon node1" ]]; then mix || return 1; fi
   done

@@ -8,3 +8,44 @@ has_range() { # RANGE: on every node
     [ "$found" = "$1" ] || return 1
   done
 }
+
+kube_log() { ours logs daemonset/weft -c kube; }
+
+bad_range_is_refused() { # on a new cluster
+  manifest | sed 's|^data:|&\n  WEFT_RANGE: "10.96.0.0/16"|' | kubectl apply -f - && create_secret &&
+    soon says "overlaps the addresses of services (10.96.0.0/12)" kube_log && ! on node1 ip link show weft && manifest | kubectl delete -f -
+}
+
+service_inside() {
+  apply <<<'{apiVersion: v1, kind: Service, metadata: {name: inside},
+    spec: {clusterIP: 10.43.0.80, selector: {name: far}, ports: [{port: 80, targetPort: 8080}]}}'
+}
+
+collision_is_reported() { # the cluster gets more addresses for services, inside the range of its pods
+  apply <<<'{apiVersion: networking.k8s.io/v1, kind: ServiceCIDR, metadata: {name: more}, spec: {cidrs: [10.43.0.0/16]}}' &&
+    soon service_inside && soon says "overlaps the addresses of services (10.43.0.0/16)" weft node2 doctor -o json && ! weft node2 doctor &&
+    ! pod near curl -sS -m 2 http://10.43.0.80/hostname
+}
+
+reaches_all() { # POD: the old and the new pod of node2, both kinds of service, and the outside
+  pod "$1" bash -c 'for to; do curl -sS -m 2 -o /dev/null "http://$to/hostname" || exit 1; done' - \
+    "$(address far):8080" "$(address new-node2):8080" far inside 172.31.7.1:8088
+}
+
+range_is_changed() { # as docs/pods.md says
+  local line lines node
+  mapfile -t lines < <(steps pods.md "Change the range")
+  traffic
+  for line in "${lines[@]}"; do typed "$line" || return 1; done
+  for node in node1 node2; do
+    kubectl run "new-$node" --image=local/tools:1 --overrides="{\"spec\": {\"nodeName\": \"$node\"}}" && ready "pod/new-$node" || return 1
+  done
+  has_range 10.48.0.0/12 && soon reaches_all near && soon reaches_all new-node1 && soon doctors &&
+    soon on node3 curl -fsS -m 2 "http://$(address new-node2):8080/hostname" && arrived 5 1000
+}
+
+range_checks() {
+  holds "a new cluster does not start with a range that overlaps services" bad_range_is_refused
+  three_nodes && holds "a running cluster reports such a range" collision_is_reported &&
+    holds "it gets another range, and its pods keep their connections" range_is_changed
+}

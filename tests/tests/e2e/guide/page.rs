@@ -30,7 +30,7 @@ pub(super) fn section(page: &str, heading: &str) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// The commands in the `console` blocks of a text. Those after `each #` and `$` go to all hosts, and `>` continues one.
+/// The commands in the `console` blocks of a text. Those after `each #` go to all hosts, and `>` continues one.
 fn steps(text: &str) -> Result<Vec<Step>> {
     let mut steps: Vec<Step> = Vec::new();
     let mut inside = false;
@@ -43,7 +43,7 @@ fn steps(text: &str) -> Result<Vec<Step>> {
             continue;
         }
         ensure!(line.chars().count() <= 80, "this is wider than a terminal: {line}");
-        if let Some(command) = line.strip_prefix("each # ").or(line.strip_prefix("$ ")) {
+        if let Some(command) = line.strip_prefix("each # ") {
             steps.push(Step { host: None, command: command.to_owned(), shown: Vec::new() });
         } else if let Some((host, command)) = line.split_once(" # ") {
             steps.push(Step { host: Some(host.to_owned()), command: command.to_owned(), shown: Vec::new() });

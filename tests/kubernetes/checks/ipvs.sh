@@ -1,0 +1,18 @@
+# kube-proxy in IPVS mode. This machine's kernel may lack IPVS, so node2 runs on Debian's, in a virtual machine. The server and two
+# clients of the check of policies are there.
+
+emulated_node() {
+  cluster emulate node2 && apply "$here/far.yaml" && ready node/node2 pod/far &&
+    soon grep -a 'Using ipvs Proxier' "$K/now/log/outside-node2" && soon pod far curl -fsS -m 5 http://far/hostname &&
+    echo "= Linux $(kubectl get node node2 -o 'jsonpath={.status.nodeInfo.kernelVersion}')"
+}
+
+ipvs_checks() {
+  local BUSY=1 PATIENCE=900
+  holds "the manifest gives a cluster of one node its network" one_node &&
+    holds "a node with IPVS joins, and its pod reaches a service by its name" emulated_node || return
+  holds "pods have the range that suits this cluster" has_range "$PODS"
+  holds "weft doctor finds nothing on any node" soon doctors
+  holds "weft connectivity-test finds nothing wrong" own_test
+  holds "network policies hold, also through services" policies
+}
