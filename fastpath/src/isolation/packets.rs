@@ -16,6 +16,11 @@
 //!   iifname <bridge> oifname <bridge> ct mark & 0xf0000000 == 0x70000000 ct mark set <version>
 //!   ct mark & 0xf0000000 == 0x70000000 ct mark != @current jump judge                 others came meanwhile
 //! }
+//! chain output {
+//!   type filter hook output priority 0; policy accept;
+//!   fib saddr type local accept
+//!   ct state new,established ct direction original jump ends-to                       IPVS passes it on
+//! }
 //! chain judge {
 //!   iifname != @bridges oifname != @bridges accept    ours, and others on which isolated containers are
 //!   icmpv6 ct state untracked accept                  neighbour discovery
@@ -48,7 +53,8 @@
 //! has it judged again.
 //!
 //! **Services.** This hook comes after destinations were translated and before sources are, in both directions. So a packet shows
-//! the containers that talk to each other, and not the address of a service.
+//! the containers that talk to each other, and not the address of a service. IPVS takes another way: the host receives what a client
+//! sends to a service, and sends it on as if it were its own, but with the client's address. The chain `output` judges that.
 //!
 //! **Connections in doubt.** If the kernel has not seen a connection begin, it takes the sender of the next packet for the client.
 //! Ports prove nothing, because a client chooses its own. So such a connection gets a label, and must be allowed whichever end
@@ -60,6 +66,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_nftables::words::Hook;
 use weft_nftables::{Base, Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table, Tracked, state};
 
 use super::Isolated;
@@ -136,6 +143,7 @@ pub(super) fn table(
         }
         sets.insert(ip.itself_set(), itself(isolated, ip));
     }
+    chains.insert("output".to_owned(), Hook::Output.filter(PRIORITY, passed_on()));
     let young =
         Set { elements: BTreeSet::from([Element::Protocol(UDP)]), ..Set::dynamic(Key::Protocol, YOUNG, 1) };
     sets.insert("young".to_owned(), young);
@@ -193,6 +201,19 @@ fn marking(bridge: &BridgeName, mark: u32) -> Vec<Rule> {
         allowed(has(0)),
         allowed(has_ours()),
         rule("others came meanwhile", [has_ours(), is_old, judge()].concat()),
+    ]
+}
+
+/// The rules of the chain `output`. Answers need none, because IPVS lets them pass the chain `forward`.
+fn passed_on() -> Vec<Rule> {
+    let to_server = vec![
+        Expression::Tracked(Tracked::Direction),
+        Expression::Is(vec![0]),
+        Expression::Jump(ends(PacketDirection::To)),
+    ];
+    vec![
+        rule("from this host", vec![Expression::SourceKind, Expression::this_host(), Expression::Accept]),
+        rule("passed on by IPVS", [is_state(state::NEW | state::ESTABLISHED), to_server].concat()),
     ]
 }
 
