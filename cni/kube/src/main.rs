@@ -40,6 +40,10 @@ use io::watched::Watched;
 
 /// The time between two questions to an API server that does not answer.
 const RETRY: Duration = Duration::from_secs(1);
+/// How long a connection to the API server may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// On a new node, connections are lost until kube-proxy has its rules. So this many attempts are given up after [`RETRY`].
+const QUICK_ATTEMPTS: u32 = 5;
 /// Changes that come together are looked at together.
 const GATHERING: Duration = Duration::from_millis(200);
 
@@ -127,7 +131,7 @@ async fn run(args: Args) -> Result<()> {
         site: args.site,
         others: args.peers.into_iter().filter(|peer| !peer.is_empty()).collect(),
     };
-    let api = ApiServer::new().await?;
+    let api = ApiServer::new(CONNECT_TIMEOUT).await?;
     match args.command {
         Command::Run => {
             let range = RangeKeeper {
@@ -137,7 +141,7 @@ async fn run(args: Args) -> Result<()> {
                 bridge: args.bridge,
             };
             if files.settings()?.is_empty() {
-                prepare(&node, &settings, &api, &range, &files).await?;
+                prepare(&node, &settings, &range, &files).await?;
             }
             let companion = Companion::new(node.clone(), settings, files.settings()?, files.members()?);
             let router = Router::new(args.socket);
@@ -176,25 +180,20 @@ async fn launch(files: &Files, range: Option<String>) -> Result<()> {
 }
 
 /// Saves the settings for the first start of the router. Without the other nodes, it would give out addresses alone.
-async fn prepare(
-    name: &str,
-    settings: &Settings,
-    api: &ApiServer,
-    range: &RangeKeeper,
-    files: &Files,
-) -> Result<()> {
-    let attempt = async || -> Result<String> {
-        let nodes = api.list().await?;
+async fn prepare(name: &str, settings: &Settings, range: &RangeKeeper, files: &Files) -> Result<()> {
+    let attempt = async |connect_timeout| -> Result<String> {
+        let nodes = ApiServer::new(connect_timeout).await?.list().await?;
         let here = nodes.get(name).with_context(|| format!("the cluster has no node {name}"))?;
         range.prepare(name, &nodes).await?;
         Ok(settings.file(name, here, &nodes))
     };
-    let mut complaint = Complaint::default();
+    let (mut complaint, mut failures) = (Complaint::default(), 0);
     loop {
-        match attempt().await {
+        match attempt(if failures < QUICK_ATTEMPTS { RETRY } else { CONNECT_TIMEOUT }).await {
             Ok(file) => return files.save_settings(&file),
             Err(error) => complaint.log(format!("the router cannot start yet: {error:#}")),
         }
+        failures += 1;
         sleep(RETRY).await;
     }
 }

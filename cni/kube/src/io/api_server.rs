@@ -20,8 +20,6 @@ use super::watched::watch;
 const CONDITION: &str = "NetworkUnavailable";
 /// How long a list or a patch may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a connection may take. On a new node, the first one is lost when kube-proxy has no rules yet.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What is read of a Node object. The rest, such as its list of images, is skipped.
 pub(crate) type NodeObject = Object<IgnoredAny, NodeStatus>;
@@ -75,10 +73,10 @@ pub(crate) fn node(object: &NodeObject) -> Node {
 pub(crate) struct ApiServer(Api<NodeObject>);
 
 impl ApiServer {
-    /// Connects with the first call.
-    pub(crate) async fn new() -> Result<Self> {
+    /// Connects with the first call. A connection may take this long, with its handshake.
+    pub(crate) async fn new(connect_timeout: Duration) -> Result<Self> {
         let mut config = Config::infer().await.context("this is no pod with a service account")?;
-        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        config.connect_timeout = Some(connect_timeout);
         // Every call is repeated by its caller. The client's own pauses would grow to minutes.
         config.default_retry = false;
         let client = Client::try_from(config).context("the way to the API server")?;
