@@ -19,7 +19,10 @@ if [ "$for_tests" ]; then
   )
 fi
 case ${1:-} in
-  kernels) package_of+=([qemu-system-x86_64]=qemu-system-x86 [busybox]=busybox-static [depmod]=kmod [xz]=xz-utils) ;;
+  kernels)
+    package_of+=(
+      [qemu-system-x86_64]=qemu-system-x86 [busybox]=busybox-static [depmod]=kmod [xz]=xz-utils [ipvsadm]=ipvsadm [nc.openbsd]=netcat-openbsd
+    ) ;;
   kubernetes)
     package_of+=(
       [containerd]=containerd [runc]=runc [jq]=jq [busybox]=busybox-static [iptables]=iptables [ipset]=ipset [curl]=curl [pkill]=procps

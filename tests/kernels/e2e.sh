@@ -26,7 +26,8 @@ script='cd tests; uname -sr; code=0'
 for program in "${!filters_of[@]}"; do
   script+="; ${path_of[$program]@Q} --test-threads=2 ${filters_of[$program]} || code=1"
 done
-[ -n "${QUICK:-}" ] || script+="; kernels/neighbours.sh '${CARGO_TARGET_DIR:-$PWD/target}/debug/weft' || code=1"
+weft=${CARGO_TARGET_DIR:-$PWD/target}/debug/weft
+[ -n "${QUICK:-}" ] || script+="; kernels/ipvs.sh ${weft@Q} || code=1; kernels/neighbours.sh ${weft@Q} || code=1"
 code=0
 for release; do
   "$here/run.sh" "$release" bash -c "$script; exit \$code" || code=1

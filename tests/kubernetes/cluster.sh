@@ -249,7 +249,7 @@ emulate() { # NODE
   "$here/../kernels/fetch.sh" 12 >/dev/null
   ip -n k8s-outside tuntap add "$1" mode tap
   ip -n k8s-outside link set "$1" master switch up
-  spawn outside "$1" env CLOCK=real "TAP=$1" LIMIT=10800 nice -n 10 "$here/../kernels/run.sh" 12 "$here/cluster.sh" guest "$1"
+  spawn outside "$1" env CLOCK=real "TAP=$1" LIMIT=10800 "$here/../kernels/run.sh" 12 "$here/cluster.sh" guest "$1"
   SLOW=5 wait_for "$1" kubectl get node "$1"
 }
 
