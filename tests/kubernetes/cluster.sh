@@ -69,7 +69,10 @@ inside() { # NODE COMMAND...
   CONTAINERD_ADDRESS=$RUNTIME nsenter -t "$pid" --mount --net --pid --uts "${@:2}"
 }
 
-as_admin() { KUBECONFIG=$C/admin.conf KUBECACHEDIR=$S/cache nsenter --net=/run/netns/k8s-node1 "$@"; }
+as_admin() { # COMMAND...: it is ended after DEADLINE seconds, if that is set
+  KUBECONFIG=$C/admin.conf KUBECACHEDIR=$S/cache timeout --foreground "${DEADLINE:-0}" nsenter --net=/run/netns/k8s-node1 "$@"
+}
+
 kubectl() { as_admin "$B/kubectl" "$@"; }
 helm() { as_admin "$B/helm" "$@"; }
 

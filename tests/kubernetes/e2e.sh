@@ -25,7 +25,7 @@ exec </dev/null
 
 # --- words for checks ---
 
-cluster() { "$here/cluster.sh" "$@"; }
+cluster() { DEADLINE=$((3 * PATIENCE)) "$here/cluster.sh" "$@"; }
 kubectl() { cluster kubectl "$@"; }
 ours() { kubectl -n "$namespace" "$@"; }
 on() { cluster in "$@"; }
@@ -62,7 +62,7 @@ holds() { # WHAT COMMAND...
   {
     uniq <<<"$output" | tail -60
     kubectl get pods --all-namespaces -o wide | head -30
-    ours logs -l app.kubernetes.io/name=weft --all-containers --prefix --tail=8
+    ours logs -l app.kubernetes.io/name=weft --all-containers --prefix --tail=5 | cut -c1-250
   } 2>&1 | sed 's/^/    | /'
   return 1
 }
@@ -78,7 +78,7 @@ three_nodes() {
 }
 
 basics() {
-  holds "pods have the range that suits this cluster" has_range "${PODS:-10.32.0.0/12}"
+  holds "pods have the range that suits this cluster" soon has_range "${PODS:-10.32.0.0/12}"
   if encrypts; then
     holds "nobody can read what a node says to a service" unreadable 0
     holds "the same, with strict source checks" unreadable 1

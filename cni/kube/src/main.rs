@@ -100,8 +100,8 @@ enum Command {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    // The client logs every attempt to connect, also while the API server is away for an hour.
-    let filter = |level: &str| format!("{level},kube_client=off").parse::<Targets>();
+    // The client logs every failed attempt, also while the API server is away for an hour.
+    let filter = |level: &str| format!("{level},kube_client=off,kube_runtime=off").parse::<Targets>();
     let filter = filter(&args.log).or_else(|_| filter("info")).unwrap_or_default();
     let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
     tracing_subscriber::registry().with(filter).with(lines).init();

@@ -26,13 +26,16 @@ helm_install() { # the tag does not exist, so only the digest can find the image
       --set nodeSelector.network=weft,resources.kube.limits.memory=200Mi &&
     create_secret && rolled_out && apply "$here/pods.yaml" && apply "$here/far.yaml" && ready pod/near pod/far &&
     soon pod near curl -fsS -m 2 http://far/hostname &&
-    ours get "$(router node1)" -o json | jq -e '.spec | .imagePullSecrets == [{name: "registry"}] and .nodeSelector.network == "weft"
+    soon has_range "$PODS" && ours get "$(router node1)" -o json | jq -e '.spec | .imagePullSecrets == [{name: "registry"}] and .nodeSelector.network == "weft"
       and .containers[1].resources.limits.memory == "200Mi"'
 }
 
-is_limited() { # the admission policy must know the account in this namespace
-  says 'weft-kube may change only' kubectl --as "system:serviceaccount:$namespace:weft" patch node node1 --subresource=status --dry-run=server \
-    -p '{"metadata": {"labels": {"a": "b"}}}' --as-group system:masters
+is_limited() { # the admission policy must know the account in this namespace. (kubectl reads a node first, so it needs a group.)
+  local account=--as=system:serviceaccount:$namespace:weft
+  says 'weft-kube may change only' kubectl "$account" --as-group=system:masters patch node node1 --subresource=status \
+    --dry-run=server -p '{"metadata": {"labels": {"a": "b"}}}' &&
+    says immutable ours "$account" patch configmap weft-range -p '{"data": {"range": "10.1.0.0/16"}}' &&
+    says forbidden ours "$account" create configmap other
 }
 
 metrics_at() { on node1 curl -fsS -m 2 "http://127.0.0.1:$1/readyz" && on node2 curl -fsS -m 2 "http://127.0.0.1:$1/readyz"; } # PORT
@@ -43,11 +46,13 @@ helm_upgrade() { # a setting changes, and changes back
     helm rollback weft && rolled_out && soon metrics_at 6782 && arrived 1 400
 }
 
-has_crashed() { ours get pods -o json | jq -e 'any(.items[].status.containerStatuses[]?; .restartCount > 0)' >/dev/null; }
+is_stuck() { # one router has been replaced, and crashes
+  ours get pods -o json | jq -e 'any(.items[].status.containerStatuses[]?; .restartCount > 1)' >/dev/null &&
+    [ "$(ours get daemonset weft -o 'jsonpath={.status.updatedNumberScheduled}')" = 1 ]
+}
 
 helm_bad_upgrade() { # no router starts with this setting
-  helm upgrade weft "$chart" --reuse-values --set settings.WEFT_MTU=large && soon has_crashed &&
-    [ "$(ours get daemonset weft -o 'jsonpath={.status.updatedNumberScheduled}')" = 1 ] &&
+  helm upgrade weft "$chart" --reuse-values --set settings.WEFT_MTU=large && soon is_stuck &&
     helm rollback weft && rolled_out && soon pod near curl -fsS -m 2 http://far/hostname
 }
 

@@ -3,7 +3,7 @@
 
 emulated_node() {
   cluster emulate node2 && apply "$here/far.yaml" && ready node/node2 pod/far &&
-    soon grep -a 'Using ipvs Proxier' "$K/now/log/outside-node2" && soon pod far curl -fsS -m 5 http://far/hostname &&
+    soon grep -a 'Using ipvs Proxier' "$K/now/log/outside-node2" && soon pod far curl -fsS -m 5 http://far.default/hostname &&
     echo "= Linux $(kubectl get node node2 -o 'jsonpath={.status.nodeInfo.kernelVersion}')"
 }
 

@@ -1,5 +1,7 @@
 # Machines leave the cluster, come back, and are replaced.
 
+has_joined() { kubectl wait --for=condition=NetworkUnavailable=false --timeout="${PATIENCE}s" node "$@"; } # NODE...
+
 remove_node() { # NODE: its plug is pulled, and its objects are deleted
   cluster gone "$1" && kubectl delete node "$1" && ours delete pod --force --field-selector "spec.nodeName=$1"
 }
@@ -31,7 +33,7 @@ replaced() { # MACHINES: three at a time join, get addresses, and are gone for g
   for ((left = $1; left > 0; left -= 3)); do
     for node in node{4..6}; do cluster start $node & done
     wait
-    ready node/node{4..6} || return 1
+    has_joined node{4..6} || return 1
     for node in node{4..6}; do remove_node $node && rm -rf "$K/now/nodes/$node" || return 1; done
     for node in node{4..6}; do within 10 has_nothing $node || return 1; done
   done

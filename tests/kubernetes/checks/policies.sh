@@ -116,11 +116,12 @@ senders() { # NAMESPACE KIND NODE...: a new namespace with a policy, and a pod o
       egress: [{action: Deny, to: [{networks: [0.0.0.0/0]}], protocols: [{udp: {destinationPort: {number: 9}}}]}]}}"
   fi
   for node in "${@:3}"; do
+    number=$((number + 1))
     cat <<YAML
 ---
 apiVersion: v1
 kind: Pod
-metadata: {name: $1-$((number += 1)), namespace: $1, labels: {is: sender}}
+metadata: {name: $1-$number, namespace: $1, labels: {is: sender}}
 spec:
   nodeName: $node
   serviceAccountName: pods
@@ -168,7 +169,8 @@ unheard_policy() {
 
 refused_list() {
   listen && may_list '["get"]' || return 1
-  cluster start node7 && ready node/node7 && senders refused NetworkPolicy node7 | kubectl create -f - && soon has_waited refused
+  cluster start node7 && ready node/node7 && has_joined node7 &&
+    senders refused NetworkPolicy node7 | kubectl create -f - && soon has_waited refused
   local waited=$?
   may_list '["list", "watch"]'
   [ $waited = 0 ] && soon has_ended refused && nobody_was_heard && kubectl delete namespace refused --wait=false &&
