@@ -19,6 +19,9 @@ pub(crate) const ROUTER_TIMEOUT: Duration = Duration::from_secs(9);
 /// Interval between two requests to a router that does not run.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
+/// For this many intervals, ADD waits for a router that is starting. The kubelet would try again only after ten seconds or more.
+const START_RETRIES: u32 = 60;
+
 /// The host this plugin runs on.
 pub(crate) struct Host {
     router: Client,
@@ -65,6 +68,12 @@ impl System for Host {
 
     fn attach(&mut self, add: CniAdd) -> Result<Response, Error> {
         let descriptors = self.opened()?.into_descriptors().map_err(|error| refused(&error))?;
+        let socket = weft_api::attach_socket(&self.socket);
+        for _ in 0..START_RETRIES {
+            if socket.exists() || !self.wait_for_router() {
+                break;
+            }
+        }
         Ok(self.router.call_with(&Request::CniAdd(Box::new(add)), &descriptors)?)
     }
 
