@@ -13,7 +13,7 @@ BUILT := $(TARGET)/quick/debug
 # Tests on real hosts mostly wait, so more of them run at once than there are processors.
 THREADS ?= 10
 
-.PHONY: help build packages image demo demo-sites test tested unit e2e e2e-kernel e2e-package e2e-kubernetes e2e-admission e2e-internet bench bench-internet sim fuzz fuzz-tenant check audit reproducible setup setup-test setup-check
+.PHONY: help build packages image demo demo-sites test tested unit e2e e2e-kernel e2e-package e2e-kubernetes e2e-admission e2e-internet measured bench bench-instructions bench-internet sim fuzz fuzz-tenant check audit reproducible setup setup-test setup-check
 
 help: ## this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -93,20 +93,28 @@ e2e-kubernetes: tested ## the DaemonSet on a real cluster of three nodes, and Ku
 e2e-admission: tested ## what the token of weft-kube may change, on a real API server
 	@tests/kubernetes/admission.sh $(TARGET)
 
-# QUICK=1: a short run. ROUNDS=3. PEERS=none|apt|all: whom to compare with. ONLY=vxlan,vnet: some rows.
-# TCP_SECONDS=5: longer TCP runs.
-bench: setup ## what this build reaches beside the kernel and other tunnels; docs/performance.md
-	$(CARGO) build --quiet --release -p weft-router -p weft-cni -p weft-bench --bins
-	@tests/bench/peers.sh $(TARGET)/bench $(or $(PEERS),apt)
-	@tests/as-root.sh $(TARGET)/release/bench whom=$(PEERS) peers=$(TARGET)/bench json=$(TARGET)/bench.json \
-	  rounds=$(ROUNDS) quick=$(QUICK) only=$(ONLY) seconds=$(TCP_SECONDS)
+# The programs that are measured are optimised fully. The one that measures them is built like the tests.
+MEASURED := WEFT_BIN=$(TARGET)/release/weft WEFT_NET_BIN=$(TARGET)/release/weft-net
+measured:
+	@tests/setup.sh bench
+	$(CARGO) build --quiet --release -p weft-router -p weft-cni --bins
+	$(CARGO) build --quiet $(TESTED) --bin bench
 
-# MBITS=100: the speed of the link. ONLY=100/0.2/16: the row of 100 ms, 0.2 % and 16 streams. ROUNDS and TCP_SECONDS as above.
-bench-internet: build ## links that are long and lose packets, beside wireguard-go and the bare path
-	$(BUILD) --bin bench
-	@tests/bench/peers.sh $(TARGET)/bench apt
-	@tests/as-root.sh $(BUILT)/bench peers=$(TARGET)/bench internet=$(or $(MBITS),100) \
-	  only=$(ONLY) rounds=$(ROUNDS) seconds=$(TCP_SECONDS)
+# ONLY=sleeve,cni: some rows. ROUNDS=12: how many samples of each.
+bench: measured ## speed beside the kernel and WireGuard, by the clock; docs/performance.md
+	@tests/bench/peers.sh $(TARGET)/bench
+	@tests/as-root.sh env $(MEASURED) $(TARGET)/debug/bench clock only=$(ONLY) rounds=$(ROUNDS)
+
+# ONLY=sleeve,direct: some rows. WRITE=1: records the counts in tests/bench/instructions.txt.
+bench-instructions: measured ## the same by instructions, in a virtual machine; fails if Weft needs 3 % more than it did
+	@tests/setup.sh kernels
+	@$(if $(findstring wireguard-go,$(or $(ONLY),wireguard-go)),tests/bench/peers.sh $(TARGET)/bench)
+	@$(MEASURED) $(TARGET)/debug/bench instructions only=$(ONLY) rounds=$(ROUNDS) write=$(WRITE)
+
+# MBITS=100: the speed of the link. ONLY=100/0.2/16: the row of 100 ms, 0.2 % and 16 streams. ROUNDS=3.
+bench-internet: measured ## links that are long and lose packets, beside wireguard-go and the bare path
+	@tests/bench/peers.sh $(TARGET)/bench
+	@tests/as-root.sh env $(MEASURED) $(TARGET)/debug/bench internet mbits=$(MBITS) only=$(ONLY) rounds=$(ROUNDS)
 
 # SIZES="100 1000": how many peers; 1,000 take a quarter of an hour.
 sim: ## how a mesh behaves as it grows, in virtual time; docs/scale.md

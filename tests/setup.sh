@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what building needs and is not there yet, and says so. Debian and its like; elsewhere it names what is missing.
 # `setup.sh test` adds what the tests need, `setup.sh check` the tools of `make check`, `setup.sh kernels` the virtual machine.
-# `setup.sh cross` adds what builds for ARM64, `setup.sh release` what tests a release.
+# `setup.sh cross` adds what builds for ARM64, `setup.sh release` what tests a release, `setup.sh bench` what measures.
 set -euo pipefail
 for_tests=
 [ "${1:-}" != test ] || for_tests=yes
@@ -20,6 +20,7 @@ if [ "$for_tests" ]; then
 fi
 case ${1:-} in
   kernels) package_of+=([qemu-system-x86_64]=qemu-system-x86 [busybox]=busybox-static [depmod]=kmod [xz]=xz-utils) ;;
+  bench) package_of+=([ethtool]=ethtool [wg]=wireguard-tools) ;;
   cross) package_of+=([aarch64-linux-gnu-gcc]=gcc-aarch64-linux-gnu [qemu-aarch64]=qemu-user) ;;
   release) package_of+=([busybox]=busybox-static [mmdebstrap]=mmdebstrap [qemu-system-aarch64]=qemu-system-arm [depmod]=kmod) ;;
 esac
@@ -29,7 +30,7 @@ for tool in "${!package_of[@]}"; do
   PATH="$PATH:/usr/sbin:/sbin" command -v "$tool" >/dev/null || missing+=("${package_of[$tool]}")
 done
 [ -e /usr/include/pcap/pcap.h ] || missing+=(libpcap-dev)
-[ -z "$for_tests" ] || [ -e /usr/lib/cni/portmap ] || missing+=(containernetworking-plugins)
+[[ ${1:-} != @(test|bench) ]] || [ -e /usr/lib/cni/portmap ] || missing+=(containernetworking-plugins)
 [ -e /usr/include/stdlib.h ] || missing+=(libc6-dev)
 
 as_root=()

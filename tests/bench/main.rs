@@ -1,109 +1,95 @@
-//! `make bench`: what this build reaches, beside the kernel and other people's tunnels, in one run.
+//! What this build reaches, beside the kernel and WireGuard. `docs/performance.md` explains the method.
 //!
-//! ```text
-//!   round 1: raw, vxlan, fastpath, …, openvpn        every system stands alone on a fresh stage, is measured, and goes
-//!   round 2: the same, begun at another place        so that a slow minute of the machine hits all of them alike
-//!   …
-//!   medians and spreads → ratios → targets → a table and a JSON file
-//! ```
+//! Each [`system`] connects two containers on a [`stage`], and [`traffic`] takes samples there. Four commands use them:
 //!
-//! The files in the order a figure travels: [`settings`] says what is wanted, [`system`] builds each contender on a
-//! [`stage`], [`measure`] takes samples, [`samples`] makes figures of them, [`targets`] judges, [`report`] prints.
+//! | command | what it does | file |
+//! |---|---|---|
+//! | `clock` | compares samples that were taken one after the other | `clock.rs`, `pods.rs`, `threads.rs` |
+//! | `instructions` | runs `count` in emulated machines, and compares with the repository | `instructions.rs` |
+//! | `count` | takes samples where the clock counts instructions | `instructions.rs` |
+//! | `internet` | sends over links that are long and lose packets | `internet.rs` |
 
+mod clock;
+mod instructions;
 mod internet;
-mod measure;
-mod metric;
-mod programs;
-mod report;
+mod pods;
 mod samples;
-mod settings;
 mod stage;
 mod system;
-mod targets;
+mod threads;
+mod traffic;
 
-use std::process::ExitCode;
-use std::time::Instant;
+use std::io::Write as _;
 
-use anyhow::{Context, Result, ensure};
-use weft_tests::{deadline, scenario};
+use anyhow::{Context, Result, bail};
+use weft_tests::scenario;
 
-use crate::measure::Session;
-use crate::programs::Programs;
-use crate::samples::Samples;
-use crate::settings::{Peers, Settings};
-use crate::system::{Role, System};
+/// What the run is asked to do. The arguments are `word=value`, because `sudo` does not pass the environment on.
+#[derive(Debug, Default)]
+struct Settings {
+    /// Only the rows with these names; empty: all.
+    only: Vec<String>,
+    /// How many samples are taken of each figure; `None`: as many as the command usually takes.
+    rounds: Option<usize>,
+    /// The speed of a long link in Mbit/s.
+    megabits: Option<u32>,
+    /// The counts of instructions replace those in the repository.
+    write: bool,
+}
 
-fn main() -> ExitCode {
-    match scenario::clean_up_when_interrupted(system::sweep).and_then(|()| run()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            report::complain(&error);
-            ExitCode::FAILURE
+impl Settings {
+    /// Reads the arguments after the command. An empty value leaves the default.
+    fn parse(arguments: impl Iterator<Item = String>) -> Result<Self> {
+        let mut settings = Self::default();
+        for argument in arguments {
+            match argument.split_once('=') {
+                Some((_, "")) => {}
+                Some(("only", names)) => settings.only = names.split(',').map(str::to_owned).collect(),
+                Some(("rounds", count)) => {
+                    let count = count.parse().ok().filter(|count| *count > 0);
+                    settings.rounds = Some(count.context("ROUNDS must be a positive number")?);
+                }
+                Some(("mbits", speed)) => {
+                    settings.megabits = Some(speed.parse().context("MBITS must be a number")?);
+                }
+                Some(("write", flag)) => settings.write = flag != "0",
+                _ => bail!("unknown argument `{argument}`; there are only=, rounds=, mbits= and write="),
+            }
+        }
+        Ok(settings)
+    }
+
+    fn wants(&self, row: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|name| name == row)
+    }
+
+    /// Fails if a row is asked for that is not among these.
+    fn check_rows(&self, rows: &[&str]) -> Result<()> {
+        match self.only.iter().find(|name| !rows.contains(&name.as_str())) {
+            Some(name) => bail!("there is no row `{name}`; there are {}", rows.join(", ")),
+            None => Ok(()),
         }
     }
 }
 
-fn run() -> Result<()> {
-    let settings = Settings::from_arguments(std::env::args().skip(1))?;
-    let programs = Programs::new(&settings.peers, settings.whom == Peers::Crates);
-    let iperf3 = programs.find("iperf3").context("iperf3 measures TCP and cannot be had")?;
-    system::sweep();
-    let begin = deadline::now();
-    let asked = |one: &dyn System| {
-        settings.wants(one.name()) && (settings.whom != Peers::None || one.description().role != Role::Peer)
-    };
-    let mut systems = system::all(&programs);
-    let session = Session { iperf3: &iperf3, settings: &settings };
-    if let Some(megabits) = settings.internet {
-        return internet::run(&systems, &session, megabits);
+fn main() -> Result<()> {
+    scenario::clean_up_when_interrupted(|| {
+        system::remove_sockets();
+        threads::remove_groups();
+    })?;
+    let mut arguments = std::env::args().skip(1);
+    let command = arguments.next().unwrap_or_default();
+    let settings = Settings::parse(arguments)?;
+    match command.as_str() {
+        "clock" => scenario::perform(|_| clock::run(&settings)),
+        "instructions" => instructions::run(&settings),
+        "count" => instructions::count(&settings),
+        "internet" => scenario::perform(|_| internet::run(&settings)),
+        _ => bail!("name a command: clock, instructions, count or internet"),
     }
-    systems.retain(|one| asked(one.as_ref()));
-    ensure!(
-        !systems.is_empty()
-            || [measure::SINK[0], measure::ATTACH, measure::PODS[0]].iter().any(|name| settings.wants(name)),
-        "there is no row of the name {}",
-        settings.only.join(", ")
-    );
-    let mut samples = Samples::new(systems.iter().map(|one| one.description()).collect());
-    for round in 0..settings.rounds {
-        play(round, &systems, &session, &mut samples, begin);
-    }
-    let verdicts = targets::judge(&samples);
-    report::print(&samples, &verdicts, &settings, begin.elapsed());
-    report::write(&samples, &verdicts, &settings, begin.elapsed())?;
-    ensure!(samples.measured_anything(), "nothing could be measured");
-    Ok(())
 }
 
-/// One round: every system once.
-fn play(
-    round: usize,
-    systems: &[Box<dyn System>],
-    session: &Session<'_>,
-    samples: &mut Samples,
-    begin: Instant,
-) {
-    let rounds = session.settings.rounds;
-    let announce = |name| report::progress(&format!("round {}/{rounds}  {name}", round + 1), begin.elapsed());
-    let mut order: Vec<&dyn System> = systems.iter().map(AsRef::as_ref).collect();
-    // Who comes first changes from round to round, who follows whom does not.
-    order.rotate_left(round * systems.len() / rounds);
-    for system in order {
-        if samples.absent(system.name()).is_none() {
-            announce(system.name());
-            session.play(system, samples);
-        }
-    }
-    if session.settings.wants(measure::SINK[0]) {
-        announce(measure::SINK[0]);
-        session.sink(samples);
-    }
-    if session.settings.wants(measure::ATTACH) {
-        announce(measure::ATTACH);
-        session.attach(samples);
-    }
-    if session.settings.wants(measure::PODS[0]) {
-        announce(measure::PODS[0]);
-        session.pods(samples);
-    }
+/// Prints a line. It is no error if nobody reads on.
+fn say(line: &str) {
+    let _ = writeln!(std::io::stdout(), "{}", line.trim_end());
 }

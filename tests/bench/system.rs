@@ -1,124 +1,125 @@
-//! The contenders: how each connects the two containers of a stage.
-//!
-//! All that stands in a row of the table is built here, each by the means its own users have: `weft` by its command
-//! line, the kernel by `ip` and `bridge`, the others by their configuration files.
+//! The systems that are compared. Each connects the two containers of a stage, by the commands that its users type.
 
-mod kernel;
-mod taps;
+mod policies;
 mod weft;
 mod wireguard;
 
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use weft_tests::{Fabric, command, deadline};
+use weft_tests::traffic::wait_reaches;
 
-use crate::programs::{Program, Programs};
-use crate::stage::Stage;
-pub(crate) use weft::{encrypted, filter};
-
-/// What a contender is to the comparison.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
-    /// What the machine gives: a limit, not a network for containers.
-    Limit,
-    /// The hand-made kernel VXLAN that ratios are taken against.
-    Kernel,
-    /// This build.
-    Ours,
-    /// Somebody else's tunnel through user space.
-    Peer,
-    /// This build between two sites. Only streams are measured.
-    Gateway,
-}
-
-/// What a row says of itself.
-#[derive(Debug, Clone)]
-pub(crate) struct Description {
-    pub(crate) name: &'static str,
-    pub(crate) role: Role,
-    pub(crate) about: &'static str,
-}
+use crate::stage::{Stage, run};
+pub(crate) use weft::{cipher, encrypted};
+pub(crate) use wireguard::remove_sockets;
 
 /// A way to connect containers on two hosts.
-pub(crate) trait System {
-    /// The name of the row.
-    fn name(&self) -> &'static str {
-        self.description().name
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum System {
+    /// The hosts route, without a tunnel and without any rule.
+    Routed,
+    /// A bridge and a VXLAN device of the kernel, made by hand.
+    Vxlan,
+    /// Weft in clear.
+    Fastpath,
+    /// The same on hosts that track connections, as all hosts with Docker or Kubernetes do.
+    Tracked,
+    /// The same with 1,000 network policies for 5,000 containers.
+    Policies,
+    /// Weft in clear, without a tunnel.
+    Direct,
+    /// The kernel's WireGuard.
+    Wireguard,
+    /// WireGuard in user space.
+    WireguardGo,
+    /// Weft, encrypted.
+    Sleeve,
+    /// The same with libpcap.
+    Pcap,
+    /// Weft between the gateways of two sites.
+    Sites,
+}
+
+impl System {
+    /// The name of its row.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Routed => "routed",
+            Self::Vxlan => "vxlan",
+            Self::Fastpath => "fastpath",
+            Self::Tracked => "tracked",
+            Self::Policies => "policies",
+            Self::Direct => "direct",
+            Self::Wireguard => "wireguard",
+            Self::WireguardGo => "wireguard-go",
+            Self::Sleeve => "sleeve",
+            Self::Pcap => "pcap",
+            Self::Sites => "sites",
+        }
     }
 
-    /// What it is.
-    fn description(&self) -> Description;
-
-    /// Which version runs, when its program says.
-    fn version(&self) -> Option<String> {
-        None
+    /// Builds the system on a fresh stage, and waits until the containers reach each other.
+    pub(crate) fn build(self, mut stage: Stage) -> Result<Stage> {
+        self.connect(&mut stage).with_context(|| format!("cannot set up {}", self.name()))?;
+        wait_reaches(stage.containers[0].netns(), stage.containers[1].address(), Duration::from_secs(20))?;
+        Ok(stage)
     }
 
-    /// Why it can never be measured here: a program that is not there. Asked once before the first round.
-    fn obstacle(&self) -> Option<String> {
-        None
+    fn connect(self, stage: &mut Stage) -> Result<()> {
+        match self {
+            Self::Routed => routed(stage),
+            Self::Vxlan => vxlan(stage),
+            Self::Fastpath => weft::clear(stage, &[], "fastpath"),
+            Self::Tracked => weft::clear(stage, &[], "fastpath").and_then(|()| track_connections(stage)),
+            Self::Policies => {
+                weft::clear(stage, &[], "fastpath").and_then(|()| policies::enforce(stage, 1000))
+            }
+            Self::Direct => weft::clear(stage, &["--direct", "eth0"], "direct"),
+            Self::Wireguard => wireguard::in_kernel(stage),
+            Self::WireguardGo => wireguard::in_user_space(stage),
+            Self::Sleeve => encrypted(stage, &["--capture", "vnet"]),
+            Self::Pcap => encrypted(stage, &["--capture", "pcap"]),
+            Self::Sites => weft::gateways(stage),
+        }
     }
 
-    /// Builds it up on a fresh stage until the two containers can reach each other; dropping the stage takes it down.
-    fn up(&self, fabric: &Fabric, stage: Stage) -> Result<Stage>;
-
-    /// Fails when it is no longer what the row says it is: asked again after measuring.
-    fn verify(&self, _stage: &Stage) -> Result<()> {
-        Ok(())
+    /// Fails if Weft has changed its carrier while it was measured.
+    pub(crate) fn verify(self, stage: &Stage) -> Result<()> {
+        match self {
+            Self::Routed | Self::Vxlan | Self::Wireguard | Self::WireguardGo => Ok(()),
+            Self::Fastpath | Self::Tracked | Self::Policies => weft::is_on(stage, "fastpath"),
+            Self::Direct => weft::is_on(stage, "direct"),
+            Self::Sleeve | Self::Pcap | Self::Sites => weft::is_on(stage, "sleeve"),
+        }
     }
 }
 
-/// Every contender, in the order of the table.
-pub(crate) fn all(programs: &Programs) -> Vec<Box<dyn System>> {
-    let mut all: Vec<Box<dyn System>> = vec![Box::new(kernel::Raw), Box::new(kernel::Vxlan)];
-    all.extend(weft::ALL.iter().map(|one| Box::new(one.clone()) as Box<dyn System>));
-    all.push(Box::new(weft::Gateways));
-    all.extend(wireguard::all(programs).into_iter().map(|one| Box::new(one) as Box<dyn System>));
-    all.push(Box::new(taps::Tinc(programs.find_for("tincd", "tinc"))));
-    all.push(Box::new(taps::Fastd(programs.find("fastd"))));
-    all.push(Box::new(taps::Openvpn(programs.find("openvpn"), programs.find("openssl"))));
-    all.push(Box::new(taps::Vpncloud(programs.find("vpncloud"))));
-    all
-}
-
-/// Removes what killed runs of some contenders leave outside namespaces.
-pub(crate) fn sweep() {
-    wireguard::sweep();
-}
-
-/// A program, or why there is none, as a reason.
-fn missing(program: &Result<Program>) -> Option<String> {
-    program.as_ref().err().map(|error| format!("{error:#}"))
-}
-
-/// A program that was found to be there.
-fn found(program: &Result<Program>) -> Result<&Program> {
-    program.as_ref().map_err(|error| anyhow::anyhow!("{error:#}"))
-}
-
-/// The version a found program tells.
-fn version(program: &Result<Program>) -> Option<String> {
-    program.as_ref().ok()?.version().ok()
-}
-
-/// Runs a helper program to its end and returns what it printed.
-fn ask(mut program: Command, input: &str) -> Result<String> {
-    let what = program.get_program().to_string_lossy().into_owned();
-    command::run(&mut program, input, Duration::from_secs(20))?.success(&what)
-}
-
-/// Writes a configuration file.
-fn write(path: &Path, text: &str) -> Result<()> {
-    if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder)?;
+fn routed(stage: &mut Stage) -> Result<()> {
+    stage.route_containers(1500)?;
+    for (near, far) in [(0, 1), (1, 0)] {
+        let router = if stage.wan.is_some() { stage.fabric.netns() } else { stage.hosts[near].netns() };
+        router.ip(&format!("route add {} via {}", Stage::subnet(far), stage.hosts[far].address()))?;
     }
-    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+    Ok(())
 }
 
-/// Both ends started in the same instant miss each other's first packet and wait for their own timeouts.
-fn stagger() {
-    deadline::pause(Duration::from_millis(300));
+fn vxlan(stage: &mut Stage) -> Result<()> {
+    for (near, far) in [(0, 1), (1, 0)] {
+        stage.plug_in(near, &format!("10.77.0.{}", near + 1), 1450)?;
+        let (host, local, remote) =
+            (stage.hosts[near].netns(), stage.hosts[near].address(), stage.hosts[far].address());
+        host.ip("link add name br0 up type bridge")?;
+        host.ip(&format!(
+            "link add name vx0 mtu 1450 master br0 up type vxlan id 77 local {local} remote {remote} dstport 4789 \
+             nolearning noudpcsum"
+        ))?;
+        host.ip("link set dev port master br0")?;
+    }
+    Ok(())
+}
+
+fn track_connections(stage: &Stage) -> Result<()> {
+    let rules =
+        "table ip bench {\nchain in {\ntype filter hook input priority 0;\nct state new accept\n}\n}\n";
+    stage.hosts.iter().try_for_each(|host| run(host, "nft -f -", rules).map(drop))
 }

@@ -4,6 +4,8 @@
 #   WEFT_KERNELS=FOLDER    where kernels are kept; by default ~/.cache/weft-kernels. Delete it to get newer ones.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
+# shellcheck source=tests/debian-release.sh
+. "$(dirname "$0")/../debian-release.sh"
 
 fail() {
   echo "fetch.sh: $*" >&2
@@ -21,27 +23,10 @@ mkdir -p "$kernels"
 exec 9>"$folder.lock"
 flock 9
 
-# Prints the first source of apt that is Debian's main archive, which has all releases.
-mirror() {
-  # shellcheck disable=SC2016
-  apt-get "$@" indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: Debian' | sed -n 1p
-}
-
-# Downloads the kernel's package into the current folder. The package lists of this machine stay as they are.
+# Downloads the kernel's package into the current folder.
 download() {
-  local apt=(-qq -o "Dir::State::lists=$PWD/lists" -o "Dir::Cache=$PWD/cache" -o Dir::State::status=/dev/null
-    -o "APT::Sandbox::User=$(id -un)" -o Acquire::Languages=none -o Acquire::Retries=5)
-  local source package
-  mkdir -p lists/partial cache
-  source=$(mirror)
-  if [ -z "$source" ]; then # This machine has no package lists yet. Sources of others may fail.
-    apt-get "${apt[@]}" update || true
-    source=$(mirror "${apt[@]}")
-  fi
-  [ -n "$source" ] || fail "apt knows no mirror of Debian; add one to its sources"
-  echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $source $suite main" >sources.list
-  apt+=(-o "Dir::Etc::sourcelist=$PWD/sources.list" -o Dir::Etc::sourceparts=-)
-  apt-get "${apt[@]}" update
+  local package
+  use_release "$suite"
   package=$(apt-cache "${apt[@]}" depends linux-image-amd64 | sed -n 's/.*Depends: \(linux-image-.*\)/\1/p')
   apt-get "${apt[@]}" download "$package"
 }

@@ -7,6 +7,8 @@
 #   CLOCK=instructions   (default) One processor, whose clock advances by a nanosecond with each instruction, and in real time while idle. So the
 #                        guest is equally fast by its own clock, however slow or busy this machine is.
 #   CLOCK=real           Two processors and the real time.
+#   HARDENED=1           The kernel protects itself as it does on real hosts (mitigations, wiped memory), which makes it slower.
+#   FEATURES=-aes        Changes to the features of the processor, with commas between them.
 #   LIMIT=3600           After this many real seconds, the machine is stopped.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
@@ -24,6 +26,8 @@ case ${CLOCK:-instructions} in
   real) processors=(-accel 'tcg,thread=multi' -smp 2) ;;
   *) fail "CLOCK is \`instructions\` or \`real\`" ;;
 esac
+shortcuts='mitigations=off init_on_alloc=0'
+[ -z "${HARDENED:-}" ] || shortcuts=
 kernel=$("$here/fetch.sh" "$1")
 shift
 work=$(mktemp -d)
@@ -43,9 +47,9 @@ echo "$kernel/lib/modules" >"$work/tree/modules/folder"
 (cd "$work/tree" && find . | busybox cpio -o -H newc 2>/dev/null) >"$work/initrd"
 
 # The three serial ports carry the kernel's messages, the command's output, and its exit code.
-timeout --foreground "${LIMIT:-3600}" qemu-system-x86_64 "${processors[@]}" -cpu max,-la57 -m 3072 -nodefaults -display none -no-reboot \
-  -kernel "$kernel/vmlinuz" -initrd "$work/initrd" \
-  -append "console=ttyS0 quiet panic=-1 mitigations=off no_timer_check cryptomgr.notests init_on_alloc=0 norandmaps" \
+timeout --foreground "${LIMIT:-3600}" qemu-system-x86_64 "${processors[@]}" -cpu "max,-la57${FEATURES:+,$FEATURES}" \
+  -m 3072 -nodefaults -display none -no-reboot -kernel "$kernel/vmlinuz" -initrd "$work/initrd" \
+  -append "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests norandmaps $shortcuts" \
   -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
   -serial "file:$work/console" -serial stdio -serial "file:$work/code" </dev/null | cat || true
 code=$(tr -dc 0-9 <"$work/code")

@@ -130,7 +130,7 @@ fn crates_lean_only_on_those_they_may() -> Result<()> {
                 "weft-testbed",
             ],
         ),
-        ("weft-bench", &["weft-api", "weft-policy", "weft-tests"]),
+        ("weft-bench", &["weft-api", "weft-policy", "weft-router", "weft-tests"]),
         ("weft-scale", &["weft-gossip"]),
         ("weft-testbed", &["weft-api", "weft-router"]),
         ("weft-examples", &["weft-testbed"]),

@@ -1,0 +1,172 @@
+//! `make bench-instructions`: what a byte and a round trip cost, in an emulated machine whose clock counts instructions.
+//!
+//! The machine has one processor, which is never idle during a sample. So a nanosecond is one instruction, of whichever host or
+//! container. Kernels and emulators differ between machines; therefore each count is divided by that of plain VXLAN in the same
+//! run before it is compared with `instructions.txt`.
+
+use std::collections::BTreeMap;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::samples::median;
+use crate::stage::Stage;
+use crate::system::System;
+use crate::traffic::{self, Measure};
+use crate::{Settings, say};
+
+const RECORDED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/instructions.txt");
+const MACHINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kernels/run.sh");
+
+/// A row of Weft may cost this much more than it did.
+const TOLERANCE: f64 = 1.03;
+const ROUNDS: usize = 3;
+const STREAM: Duration = Duration::from_millis(150);
+const PINGS: u16 = 200;
+
+const OTHERS: [System; 4] = [System::Vxlan, System::Routed, System::Wireguard, System::WireguardGo];
+const OURS: [System; 5] = [System::Fastpath, System::Direct, System::Policies, System::Sleeve, System::Pcap];
+/// The row of sleeve on a processor without AES, where it has the cipher of WireGuard.
+const CHACHA: &str = "sleeve-chacha";
+
+/// For each row and each of [`Measure::ALL`]: the instructions for a round trip, or for a kilobyte.
+type Counts = BTreeMap<String, Vec<f64>>;
+
+/// Counts in emulated machines, and prints the table. Fails if a row of Weft has become more expensive.
+pub(crate) fn run(settings: &Settings) -> Result<()> {
+    let mut rows: Vec<&str> = OTHERS.iter().chain(&OURS).map(|system| system.name()).collect();
+    settings.check_rows(&[&rows[..], &[CHACHA]].concat())?;
+    rows.retain(|row| settings.wants(row) || *row == System::Vxlan.name());
+    let mut counts = emulate(&rows.join(","), settings, "")?;
+    if settings.wants(CHACHA) {
+        let sleeve = emulate(System::Sleeve.name(), settings, "-aes,-vaes")?;
+        counts.extend(sleeve.into_values().map(|row| (CHACHA.to_owned(), row)));
+        rows.push(CHACHA);
+    }
+    let table = table(&rows, &counts);
+    say(&table);
+    if settings.write {
+        ensure!(settings.only.is_empty(), "WRITE=1 needs all rows; leave ONLY out");
+        return Ok(std::fs::write(RECORDED, table)?);
+    }
+    let worse = regressions(&counts, &parse(&std::fs::read_to_string(RECORDED)?));
+    ensure!(
+        worse.is_empty(),
+        "{}\nIf that is intended, record it with `make bench-instructions WRITE=1`.",
+        worse.join("\n")
+    );
+    Ok(())
+}
+
+/// Runs [`count`] on the kernel of Debian 12, with these changes to the features of the processor.
+fn emulate(rows: &str, settings: &Settings, features: &str) -> Result<Counts> {
+    let mut machine = Command::new(MACHINE);
+    machine.arg("12").arg(std::env::current_exe()?).args(["count", &format!("only={rows}")]);
+    machine.args(settings.rounds.map(|rounds| format!("rounds={rounds}")));
+    machine.env("CLOCK", "instructions").env("HARDENED", "1").env("FEATURES", features);
+    let output = machine.stderr(Stdio::inherit()).output().context("cannot start the emulated machine")?;
+    let printed = String::from_utf8_lossy(&output.stdout);
+    ensure!(output.status.success(), "counting has failed:\n{printed}");
+    Ok(parse(&printed))
+}
+
+/// Runs in the emulated machine: prints a line of counts for each system. They stand one at a time, since even an idle router
+/// would be counted.
+pub(crate) fn count(settings: &Settings) -> Result<()> {
+    for system in OTHERS.into_iter().chain(OURS).filter(|system| settings.wants(system.name())) {
+        let stage = system.build(Stage::new()?)?;
+        let mut line = system.name().to_owned();
+        for measure in Measure::ALL {
+            if let Measure::Stream(cable) = measure {
+                stage.set_cable(cable)?;
+            }
+            let samples = (0..settings.rounds.unwrap_or(ROUNDS)).map(|_| sample(&stage, measure));
+            let samples = samples.collect::<Result<Vec<_>>>()?;
+            say(&format!("# {samples:.0?}"));
+            line += &format!(" {:.0}", median(samples));
+        }
+        system.verify(&stage)?;
+        say(&line);
+    }
+    Ok(())
+}
+
+fn sample(stage: &Stage, measure: Measure) -> Result<f64> {
+    Ok(match measure {
+        Measure::RoundTrip => traffic::round_trip(stage, PINGS, Duration::ZERO)? * 1000.0,
+        Measure::Stream(_) => 8000.0 / traffic::streams(stage, 1, STREAM)?,
+    })
+}
+
+/// Reads the lines that have a name and a number for each measure. Ratios in brackets are skipped.
+fn parse(text: &str) -> Counts {
+    let row = |line: &str| {
+        let mut words = line.split_whitespace().filter(|word| !word.starts_with('('));
+        let name = words.next()?.to_owned();
+        let counts: Vec<f64> = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
+        (counts.len() == Measure::ALL.len()).then_some((name, counts))
+    };
+    text.lines().filter_map(row).collect()
+}
+
+/// The count of a row in a column, divided by that of VXLAN; not a number if one is missing.
+fn ratio(counts: &Counts, row: &str, column: usize) -> f64 {
+    let count = |row: &str| counts.get(row).map_or(f64::NAN, |counts| counts[column]);
+    count(row) / count(System::Vxlan.name())
+}
+
+fn table(rows: &[&str], counts: &Counts) -> String {
+    let mut text =
+        "Instructions for a round trip and for a kilobyte of TCP; in brackets, divided by those of vxlan.\n"
+            .to_owned();
+    text += "sleeve and pcap use AES-256-GCM; sleeve-chacha and WireGuard use ChaCha20-Poly1305.\n\n";
+    text += &" ".repeat(14);
+    text.extend(Measure::ALL.map(|measure| format!("{:>19}", measure.name())));
+    for row in rows {
+        text += &format!("\n{row:<14}");
+        for (column, count) in counts.get(*row).into_iter().flatten().enumerate() {
+            text += &format!("{:>19}", format!("{count} ({:.3})", ratio(counts, row, column)));
+        }
+    }
+    text + "\n"
+}
+
+/// A sentence for each figure of Weft that is worse than the recorded one, or has none.
+fn regressions(counts: &Counts, recorded: &Counts) -> Vec<String> {
+    let mut found = Vec::new();
+    for row in counts.keys().filter(|row| OTHERS.iter().all(|other| other.name() != *row)) {
+        for (column, measure) in Measure::ALL.iter().enumerate() {
+            let (now, before) = (ratio(counts, row, column), ratio(recorded, row, column));
+            if now > before * TOLERANCE || (now / before).is_nan() {
+                found.push(format!(
+                    "{row}, {}: {now:.3} times the instructions of vxlan, and it was {before:.3}",
+                    measure.name()
+                ));
+            }
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_row_of_weft_that_is_worse_beside_vxlan_fails() {
+        let before = parse("vxlan 100 100 100 100\nwireguard 200 200 200 200\nsleeve 300 300 300 300");
+        let recorded = parse(&table(&["vxlan", "wireguard", "sleeve"], &before));
+        assert_eq!(recorded, before);
+        let other_kernel = parse("vxlan 200 200 200 200\nwireguard 900 900 900 900\nsleeve 612 500 624 600");
+        assert_eq!(
+            regressions(&other_kernel, &recorded),
+            ["sleeve, TCP on the wire: 3.120 times the instructions of vxlan, and it was 3.000"]
+        );
+        assert_eq!(
+            regressions(&parse("vxlan 1 1 1 1\npcap 1 1 1 1"), &recorded).len(),
+            4,
+            "it has no record"
+        );
+    }
+}

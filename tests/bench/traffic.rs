@@ -1,0 +1,131 @@
+//! The traffic that samples are taken with: TCP streams and pings, from the first container to the second.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream, UdpSocket};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+use weft_tests::deadline;
+
+use crate::samples::median;
+use crate::stage::{Cable, Stage};
+
+/// Bytes of one read or write, as iperf3 has them.
+const CHUNK: usize = 128 << 10;
+/// A stream that stands still for this long has failed.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
+/// A ping without an answer after this time is lost.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What is measured of a system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Measure {
+    /// One TCP stream over this cable.
+    Stream(Cable),
+    /// The round trip of a ping.
+    RoundTrip,
+}
+
+impl Measure {
+    /// All, in the order of the tables.
+    pub(crate) const ALL: [Self; 4] =
+        [Self::RoundTrip, Self::Stream(Cable::Whole), Self::Stream(Cable::Wire), Self::Stream(Cable::Card)];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::RoundTrip => "round trip",
+            Self::Stream(Cable::Whole) => "TCP",
+            Self::Stream(Cable::Wire) => "TCP on the wire",
+            Self::Stream(Cable::Card) => "TCP between cards",
+        }
+    }
+}
+
+/// Sends on this many new connections for some time, and waits until everything has arrived. Returns Gbit/s.
+pub(crate) fn streams(stage: &Stage, count: u32, time: Duration) -> Result<f64> {
+    let connections = (0..count).map(|_| connect(stage)).collect::<Result<Vec<_>>>()?;
+    let begin = deadline::now();
+    let bytes = std::thread::scope(|scope| {
+        let mut receivers = Vec::new();
+        for (near, far) in &connections {
+            // If the sender fails, its receiver does, too.
+            scope.spawn(move || send(near, begin + time));
+            receivers.push(scope.spawn(move || receive(far)));
+        }
+        let mut bytes = 0;
+        for receiver in receivers {
+            bytes +=
+                receiver.join().map_err(|_| anyhow!("a receiver panicked"))?.context("a stream failed")?;
+        }
+        anyhow::Ok(bytes)
+    })?;
+    Ok(bytes as f64 * 8.0 / begin.elapsed().as_nanos() as f64)
+}
+
+fn connect(stage: &Stage) -> Result<(TcpStream, TcpStream)> {
+    let (from, to) = (&stage.containers[0], &stage.containers[1]);
+    let listener = to.netns().run(|| Ok(TcpListener::bind((to.address(), 0))?))?;
+    let near =
+        from.netns().run(|| Ok(TcpStream::connect_timeout(&listener.local_addr()?, STREAM_TIMEOUT)?))?;
+    let (far, _) = listener.accept()?;
+    near.set_write_timeout(Some(STREAM_TIMEOUT))?;
+    far.set_read_timeout(Some(STREAM_TIMEOUT))?;
+    Ok((near, far))
+}
+
+fn send(mut stream: &TcpStream, until: Instant) -> io::Result<()> {
+    let chunk = vec![1; CHUNK];
+    while deadline::now() < until {
+        stream.write_all(&chunk)?;
+    }
+    stream.shutdown(Shutdown::Write)
+}
+
+fn receive(mut stream: &TcpStream) -> io::Result<usize> {
+    let (mut chunk, mut bytes) = (vec![0; CHUNK], 0);
+    loop {
+        match stream.read(&mut chunk)? {
+            0 => return Ok(bytes),
+            more => bytes += more,
+        }
+    }
+}
+
+/// Sends pings with 56 bytes, each after the answer to the one before and a pause. Returns the median round trip in µs.
+pub(crate) fn round_trip(stage: &Stage, count: u16, pause: Duration) -> Result<f64> {
+    let socket = stage.containers[0].netns().run(|| ping_socket(stage.containers[1].address()))?;
+    let mut times = Vec::new();
+    for number in 0..count {
+        deadline::pause(pause);
+        times.extend(ping(&socket, number)?);
+    }
+    ensure!(times.len() * 2 > count.into(), "only {} of {count} pings were answered", times.len());
+    Ok(median(times.iter().map(|time| time.as_secs_f64() * 1e6)))
+}
+
+/// A socket for which the kernel fills in the identifier and the checksum of each ping.
+fn ping_socket(to: Ipv4Addr) -> Result<UdpSocket> {
+    std::fs::write("/proc/sys/net/ipv4/ping_group_range", "0 0")?;
+    let flags = SockFlag::SOCK_CLOEXEC;
+    let socket = UdpSocket::from(socket(AddressFamily::Inet, SockType::Datagram, flags, SockProtocol::Icmp)?);
+    socket.connect((to, 0))?;
+    socket.set_read_timeout(Some(PING_TIMEOUT))?;
+    Ok(socket)
+}
+
+/// Returns the round trip, or `None` if the ping is lost.
+fn ping(socket: &UdpSocket, number: u16) -> io::Result<Option<Duration>> {
+    const ECHO_REQUEST: u8 = 8;
+    let (mut request, mut answer) = ([0; 64], [0; 64]);
+    request[0] = ECHO_REQUEST;
+    request[6..8].copy_from_slice(&number.to_be_bytes());
+    let begin = deadline::now();
+    socket.send(&request)?;
+    while socket.recv(&mut answer).is_ok() {
+        if answer[6..8] == request[6..8] {
+            return Ok(Some(begin.elapsed()));
+        }
+    }
+    Ok(None)
+}
