@@ -43,7 +43,7 @@ const TIME_WAIT: u32 = 120;
 /// The most connections that are counted for one address. The kernel walks through them for a new one.
 const OPEN_LIMIT: u32 = 8192;
 /// How many addresses are told apart.
-const ADDRESSES: u32 = 65_535;
+const ADDRESSES: u32 = Set::GROWING;
 
 /// The limits for each container while the table of connections is crowded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

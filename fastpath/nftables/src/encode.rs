@@ -183,7 +183,7 @@ impl<'a> Batch<'a> {
                 }
             }
             message.number(NFTA_SET_ID, id);
-            if set.size != 0 {
+            if set.size != 0 && set.size != Set::GROWING {
                 message.nest(NFTA_SET_DESC, |inside| inside.number(NFTA_SET_DESC_SIZE, set.size));
             }
             if set.timeout != 0 {

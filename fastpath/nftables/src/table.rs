@@ -364,6 +364,11 @@ pub struct Set {
 impl Set {
     const DYNAMIC: u32 = NFT_SET_TIMEOUT | NFT_SET_EVAL;
 
+    /// The size that the kernel gives a set to which rules add elements, if it is told none. Such a set begins small and grows.
+    /// One that is told its size has all its buckets from the start, and the kernel looks through them every second: that is five
+    /// million instructions for this size.
+    pub const GROWING: u32 = 65_535;
+
     /// A set whose elements the caller writes.
     pub fn new(key: Key, elements: BTreeSet<Element>) -> Self {
         Self { key, flags: 0, timeout: 0, size: 0, elements }

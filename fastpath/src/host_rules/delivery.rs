@@ -42,8 +42,6 @@ const TAKEN_OVER: &str = "taken_over";
 
 /// How long a port keeps an address that it has taken over, in seconds. A port that uses it renews it every five minutes.
 const TAKEN_OVER_TIMEOUT: u64 = 900;
-/// As many addresses as the bridge may learn.
-const TAKEN_OVER_LIMIT: u32 = 65_535;
 
 /// Where the Ethernet header has its two addresses.
 const DESTINATION: u32 = 0;
@@ -59,7 +57,7 @@ pub(super) fn sets(unlocked: &BTreeMap<String, MacAddr>) -> [(String, Set); 3] {
     [
         (UNLOCKED.to_owned(), Set::new(Key::Interface, ports.collect())),
         (UNLOCKED_MACS.to_owned(), Set::new(Key::InterfaceMac, macs.collect())),
-        (TAKEN_OVER.to_owned(), Set::dynamic(Key::InterfaceMac, TAKEN_OVER_TIMEOUT, TAKEN_OVER_LIMIT)),
+        (TAKEN_OVER.to_owned(), Set::dynamic(Key::InterfaceMac, TAKEN_OVER_TIMEOUT, Set::GROWING)),
     ]
 }
 

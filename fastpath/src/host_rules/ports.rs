@@ -58,9 +58,6 @@ const FLOODING_TIMEOUT: u64 = 60;
 /// How long the bridge remembers an address, in seconds and minutes.
 const AGEING: u64 = 300;
 const AGEING_MINUTES: u32 = 5;
-/// More ports than a bridge can have, and as many addresses as ours may learn.
-const PORTS_LIMIT: u32 = 4096;
-const SENDERS_LIMIT: u32 = 65_535;
 
 /// The rules as a table.
 pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
@@ -73,10 +70,10 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     sets.extend(delivery::sets(&wanted.unlocked));
     if let Some(limits) = limits {
         rules.extend(senders(limits));
-        let ports = |timeout| Set::dynamic(Key::Interface, timeout, PORTS_LIMIT);
+        let ports = |timeout| Set::dynamic(Key::Interface, timeout, Set::GROWING);
         sets.insert(FLOODING.to_owned(), ports(FLOODING_TIMEOUT));
         sets.insert(NEWCOMERS.to_owned(), ports(2 * AGEING));
-        sets.insert(SENDERS.to_owned(), Set::dynamic(Key::InterfaceMac, AGEING, SENDERS_LIMIT));
+        sets.insert(SENDERS.to_owned(), Set::dynamic(Key::InterfaceMac, AGEING, Set::GROWING));
         if let Some(name_server) = limits.name_server {
             input.extend(questions::rules(bridge, name_server));
             sets.insert(questions::ASKING.to_owned(), ports(FLOODING_TIMEOUT));

@@ -79,7 +79,7 @@ const ICMPV6: u8 = 58;
 const SYN: u8 = 2;
 const ACK: u8 = 16;
 /// For how many pairs of addresses ICMP errors are recognised in one second.
-const ERRORS: u32 = 65_535;
+const ERRORS: u32 = Set::GROWING;
 /// The first port that clients use (`net.ipv4.ip_local_port_range`).
 const CLIENT_PORTS: u16 = 32_768;
 /// How many seconds connections are looked for that are older than the table.
