@@ -24,8 +24,8 @@
 //!   }
 //!   chain arrive {
 //!     type filter hook ingress device eth0 priority 0; policy accept;
-//!     ether type != ip accept
 //!     ip daddr != <range> accept
+//!     ether type != ip accept
 //!     ether saddr != @neighbours accept
 //!     ip saddr <first> ip daddr <last>   a probe: swap the addresses, fwd to eth0
 //!     ip saddr <last> ip daddr <first>   the answer to one of ours: fwd to weft-io, for the router
@@ -47,7 +47,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
-use weft_nftables::words::take;
+use weft_nftables::words::{is, network, take};
 use weft_nftables::{Base, Chain, Element, Expression, Family, Header, Key, Place, Rule, Set, Table};
 
 use crate::filter::table_name;
@@ -180,7 +180,7 @@ impl Direct {
     fn arrive(&self, Ways { card: (card, own), capture }: Ways) -> Vec<Rule> {
         let [first, last] = Self::probe_addresses(self.range).map(|address| address.octets());
         let between = |from: [u8; 4], to: [u8; 4]| {
-            vec![take(Header::Network, SOURCE, 8), Expression::Is([from, to].concat())]
+            vec![network(SOURCE, 4), is(&from), network(DESTINATION, 4), is(&to)]
         };
         let stays = || vec![Expression::Accept];
         let no_ipv4 = vec![take(Header::Link, TYPE, 2), Expression::IsNot(IPV4.to_vec())];
@@ -190,14 +190,16 @@ impl Direct {
         let back = vec![take(Header::Link, FROM, 6), write(Header::Link, TO, 6)];
         // The router's socket for probes hears only what is marked as ARP.
         let to_router = [put(Header::Link, TO, &self.device.octets()), put(Header::Link, TYPE, &ARP)];
-        let prefix = &MacAddr::from_ip(Ipv4Addr::UNSPECIFIED).octets()[..2];
-        let macs = [(DESTINATION, TO), (SOURCE, FROM)].map(|(address, mac)| {
-            let rest = vec![take(Header::Network, address, 4), write(Header::Link, mac + 2, 4)];
-            [put(Header::Link, mac, prefix), rest].concat()
-        });
+        // Both prefixes are written at once, and then the two IPv4 addresses behind them.
+        let prefixes = [&MacAddr::CONTAINER_PREFIX[..], &[0; 4], &MacAddr::CONTAINER_PREFIX].concat();
+        let macs = [
+            put(Header::Link, TO, &prefixes),
+            vec![network(DESTINATION, 4), write(Header::Link, TO + 2, 4)],
+            vec![network(SOURCE, 4), write(Header::Link, FROM + 2, 4)],
+        ];
         vec![
-            rule("no IPv4", [no_ipv4, stays()]),
             rule("not for a container", [self.within(DESTINATION, false), stays()]),
+            rule("no IPv4", [no_ipv4, stays()]),
             rule("not from a neighbour", [stranger, stays()]),
             rule(
                 "a probe",

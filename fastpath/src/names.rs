@@ -29,6 +29,9 @@ use crate::vxlan::Underlay;
 /// The link group of our interfaces: `weft` in ASCII.
 pub const GROUP: u32 = u32::from_be_bytes(*b"weft");
 
+/// How the names of the host ends of all container links begin.
+pub(crate) const HOST_END_PREFIX: &str = "wv";
+
 /// How many bytes the kernel allows in an interface name.
 const NAME_LIMIT: usize = 15;
 /// How many bytes of a bridge name leave room for the suffixes.
@@ -85,7 +88,7 @@ impl BridgeName {
     /// The host end of a container link.
     pub fn host_end(&self, port: &PortId) -> String {
         let text = format!("{}\0{}\0{}", self.0, port.id, port.ifname);
-        format!("wv{:011x}", fnv1a(text.as_bytes()) >> 20)
+        format!("{HOST_END_PREFIX}{:011x}", fnv1a(text.as_bytes()) >> 20)
     }
 }
 

@@ -9,14 +9,19 @@
 //!
 //!   chain prerouting {
 //!     type filter hook prerouting priority -300; policy accept;
-//!     iifgroup <ours> ip daddr 127.0.0.0/8 counter drop
-//!     iifgroup <ours> ip saddr 127.0.0.0/8 counter drop
+//!     ip daddr 127.0.0.0/8 iifgroup <ours> counter drop
+//!     ip saddr 127.0.0.0/8 iifgroup <ours> counter drop
 //!   }
 //!   chain input {                           what is sent to this host
 //!     type filter hook input priority -300; policy accept;
-//!     udp dport 6784 goto vxlan
-//!     iifgroup <ours> tcp dport @mesh_tcp counter drop
-//!     iifgroup <ours> udp dport @mesh_udp counter drop
+//!     th sport 512-1023 iifgroup != <ours> ip daddr <destination> ip saddr @sources4 accept
+//!     th sport 512-1023 iifgroup != <ours> ip6 daddr <destination> ip6 saddr @sources6 accept
+//!     iifgroup <ours> goto container
+//!     udp dport 6784 counter drop
+//!   }
+//!   chain container {
+//!     tcp dport @mesh_tcp counter drop
+//!     udp dport @mesh_udp counter drop
 //!   }
 //!   chain forward {                         what this host passes on to another
 //!     type filter hook forward priority -300; policy accept;
@@ -26,17 +31,13 @@
 //!     iifgroup <ours> tcp dport @mesh_tcp counter drop
 //!     iifgroup <ours> udp dport @mesh_udp counter drop
 //!   }
-//!   chain vxlan {
-//!     iifgroup <ours> counter drop
-//!     udp sport != 512-1023 counter drop
-//!     ip daddr <destination> ip saddr @sources4 accept
-//!     ip6 daddr <destination> ip6 saddr @sources6 accept
-//!     counter drop
-//!   }
 //! }
 //! ```
 //!
-//! (`nft` shows the source ports as `udp sport & 65024 == 512`.)
+//! (`nft` shows the source ports as `th sport & 65024 == 512`, and the first byte of an address as `@nh,128,8`.)
+//!
+//! Why the conditions stand in this order: the one that is cheapest and fails most often comes first. Comparing up to four bytes of
+//! an IP or transport header takes half as many instructions as comparing anything else (`docs/performance.md`).
 //!
 //! Why loopback addresses: the kernel accepts them from the bridge once `route_localnet` is on, which published ports and
 //! kube-proxy need. They are checked in `prerouting`, before the replies to such connections get 127.0.0.1 back.
@@ -61,11 +62,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_nftables::words::{
-    Hook, IpVersion, accept, destination_port, drop, goto, inside, is, is_protocol, octets, within,
+    Hook, IpVersion, accept, destination_port, drop, goto, is, is_protocol, network, octets, rule, within,
 };
 use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table};
 
-use super::{Filter, LOOPBACK};
+use super::Filter;
 use crate::names::GROUP;
 use crate::vxlan::SOURCE_PORTS;
 
@@ -81,8 +82,8 @@ const MESH_UDP: &str = "mesh_udp";
 const SOURCES4: &str = "sources4";
 const SOURCES6: &str = "sources6";
 const SOURCES: [(IpVersion, &str); 2] = [(IpVersion::V4, SOURCES4), (IpVersion::V6, SOURCES6)];
-/// The chain for packets to the VXLAN port.
-const VXLAN: &str = "vxlan";
+/// The chain for packets from containers to this host.
+const CONTAINER: &str = "container";
 
 /// The comment of the rules that drop what comes from no peer. The others drop what comes from containers.
 pub(super) const STRANGER: &str = "not from a peer";
@@ -100,7 +101,7 @@ pub(super) fn table(filter: &Filter) -> Table {
         ("prerouting", prerouting()),
         ("input", input(filter)),
         ("forward", forward(filter)),
-        (VXLAN, vxlan(filter)),
+        (CONTAINER, container()),
     ];
     let chains = chains.map(|(name, chain)| (name.to_owned(), chain));
     Table { flags: 0, chains: BTreeMap::from(chains), sets: sets(filter) }
@@ -128,33 +129,59 @@ fn by_family(addresses: &BTreeSet<IpAddr>) -> [BTreeSet<Element>; 2] {
 }
 
 fn prerouting() -> Chain {
-    let rules = [IpVersion::V4.destination(), IpVersion::V4.source()].map(|address| {
-        let conditions = [from_ours(), IpVersion::V4.only(), inside(address, LOOPBACK)];
+    // Where an IPv4 header has its destination and its source.
+    let rules = [16, 12].map(|offset| {
+        let conditions = [vec![network(offset, 1), is(&[127])], IpVersion::V4.only(), from_ours()];
         drop("no container uses a loopback address", conditions.concat())
     });
     Hook::Prerouting.filter(PRIORITY, rules.into())
 }
 
 fn input(filter: &Filter) -> Chain {
-    let vxlan = filter.vxlan_port.map(|number| Rule {
-        expressions: [port(UDP, is(&number.to_be_bytes())), vec![goto(VXLAN)]].concat(),
-        comment: "VXLAN".to_owned(),
-    });
-    let mesh = [
-        drop(NO_CONTAINER, [from_ours(), port(TCP, within(MESH_TCP))].concat()),
-        drop(NO_CONTAINER, [from_ours(), port(UDP, within(MESH_UDP))].concat()),
+    let from_container = rule("from a container", [from_ours(), vec![goto(CONTAINER)]].concat());
+    let Some(number) = filter.vxlan_port else { return Hook::Input.filter(PRIORITY, vec![from_container]) };
+    let stranger =
+        drop(STRANGER, [vec![destination_port(), is(&number.to_be_bytes())], is_protocol(UDP)].concat());
+    Hook::Input.filter(PRIORITY, [from_peers(filter), vec![from_container, stranger]].concat())
+}
+
+/// Accepts what the VXLAN device of a peer may have sent. Protocol and port need no check, since nothing else of a peer is dropped.
+fn from_peers(filter: &Filter) -> Vec<Rule> {
+    let destination = filter.destination.map(|address| address.to_canonical());
+    let destination = destination.filter(|address| !address.is_unspecified());
+    let mut rules = Vec::new();
+    for (version, sources) in SOURCES {
+        let to_us = match destination {
+            None => Vec::new(),
+            Some(address) if IpVersion::of(address) == version => {
+                vec![version.destination(), is(&octets(address))]
+            }
+            // A destination of one family leaves no way in for the other.
+            Some(_) => continue,
+        };
+        let not_ours = vec![Expression::Meta(Meta::GroupIn), Expression::IsNot(GROUP.to_ne_bytes().to_vec())];
+        let from_peer = vec![version.source(), within(sources)];
+        rules.push(accept(
+            "from a peer",
+            [source_port(), not_ours, version.only(), to_us, from_peer].concat(),
+        ));
+    }
+    rules
+}
+
+fn container() -> Chain {
+    let rules = vec![
+        drop(NO_CONTAINER, port(TCP, within(MESH_TCP))),
+        drop(NO_CONTAINER, port(UDP, within(MESH_UDP))),
     ];
-    let rules = vxlan.into_iter().chain(mesh).collect();
-    Hook::Input.filter(PRIORITY, rules)
+    Chain { base: None, rules }
 }
 
 fn forward(filter: &Filter) -> Chain {
     let to_ours = vec![Expression::Meta(Meta::GroupOut), is(&GROUP.to_ne_bytes())];
     let mut rules = vec![accept("to a container", to_ours)];
     if let Some(number) = filter.vxlan_port {
-        let vxlan =
-            [port(UDP, is(&number.to_be_bytes())), source_port(), vec![is(&SOURCE_BITS.to_be_bytes())]]
-                .concat();
+        let vxlan = [port(UDP, is(&number.to_be_bytes())), source_port()].concat();
         for (version, sources) in SOURCES {
             let stranger = vec![version.source(), Expression::NotIn(sources.to_owned())];
             rules.push(drop(
@@ -169,34 +196,10 @@ fn forward(filter: &Filter) -> Chain {
     Hook::Forward.filter(PRIORITY, rules)
 }
 
-fn vxlan(filter: &Filter) -> Chain {
-    let destination = filter.destination.map(|address| address.to_canonical());
-    let destination = destination.filter(|address| !address.is_unspecified());
-    let other_port = Expression::IsNot(SOURCE_BITS.to_be_bytes().to_vec());
-    let mut rules =
-        vec![drop(NO_CONTAINER, from_ours()), drop(STRANGER, [source_port(), vec![other_port]].concat())];
-    for (version, sources) in SOURCES {
-        let to_us = match destination {
-            None => Vec::new(),
-            Some(address) if IpVersion::of(address) == version => {
-                vec![version.destination(), is(&octets(address))]
-            }
-            // A destination of one family leaves no way in for the other.
-            Some(_) => continue,
-        };
-        rules.push(accept(
-            "from a peer",
-            [version.only(), to_us, vec![version.source(), within(sources)]].concat(),
-        ));
-    }
-    rules.push(drop(STRANGER, Vec::new()));
-    Chain { base: None, rules }
-}
-
-/// Takes the bits of the UDP source port that tell whether a VXLAN device may have sent the packet.
+/// Holds for packets from a port that VXLAN devices send from.
 fn source_port() -> Vec<Expression> {
     let taken = Expression::Payload { header: Header::Transport, offset: 0, length: 2 };
-    vec![taken, Expression::Masked(SOURCE_MASK.to_be_bytes().to_vec())]
+    vec![taken, Expression::Masked(SOURCE_MASK.to_be_bytes().to_vec()), is(&SOURCE_BITS.to_be_bytes())]
 }
 
 /// Holds for packets that come from an interface of ours.

@@ -83,7 +83,7 @@ fn what_is_fixed_is_replaced_as_a_whole_and_the_reason_is_said() {
     };
     let replace = |cause: &str| format!("replace the source filter: {cause}");
     assert_eq!(why(&|table| table.flags = 1), replace("it is dormant"));
-    assert_eq!(why(&|table| drop(table.chains.remove("vxlan"))), replace("chain vxlan is missing"));
+    assert_eq!(why(&|table| drop(table.chains.remove("container"))), replace("chain container is missing"));
     assert_eq!(
         why(&|table| drop(table.chains.get_mut("input").unwrap().rules.remove(1))),
         replace("chain input differs")
@@ -122,7 +122,7 @@ fn another_port_or_destination_is_another_filter() {
 fn a_destination_of_one_family_closes_the_other() {
     let mut four = wish();
     four.destination = Some(ip("192.0.2.1"));
-    let rules = four.table().chains["vxlan"].rules.clone();
+    let rules = four.table().chains["input"].rules.clone();
     let accepting = rules.iter().filter(|rule| rule.expressions.contains(&Expression::Accept));
     assert_eq!(accepting.count(), 1);
     assert!(!rules.iter().any(|rule| rule.expressions.contains(&Expression::In("sources6".into()))));

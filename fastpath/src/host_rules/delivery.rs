@@ -10,7 +10,7 @@
 //!   set taken_over    { type ifname . ether_addr; flags dynamic,timeout }      addresses of Weft that they have sent from
 //!
 //!   chain prerouting  { …  ether saddr 0a:58:* update @taken_over { iifname . ether saddr } }
-//!   chain postrouting { oifname != "weft-*" goto deliver  … }
+//!   chain postrouting { oifname "wv*" jump deliver  … }
 //!   chain deliver {
 //!     oifname . ether daddr @macs accept                                       (`macs` and `ports`: see `lock`)
 //!     ether daddr & 01:00:00:00:00:00 != 0 accept
@@ -33,7 +33,7 @@ use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set};
 
 use super::lock;
 use crate::mac::MacAddr;
-use crate::names::BridgeName;
+use crate::names::HOST_END_PREFIX;
 
 const CHAIN: &str = "deliver";
 const UNLOCKED: &str = "unlocked";
@@ -68,11 +68,11 @@ pub(super) fn remember_sender() -> Rule {
 }
 
 /// The rule that sends frames for local ports to [`chain`].
-pub(super) fn entrance(bridge: &BridgeName) -> Rule {
-    let no_uplink = Expression::IsNot(bridge.uplinks());
+pub(super) fn entrance() -> Rule {
+    let to_container = Expression::Is(HOST_END_PREFIX.into());
     rule(
         "to a local port",
-        vec![Expression::Meta(Meta::InterfaceOut), no_uplink, Expression::Goto(CHAIN.to_owned())],
+        vec![Expression::Meta(Meta::InterfaceOut), to_container, Expression::Jump(CHAIN.to_owned())],
     )
 }
 

@@ -6,8 +6,10 @@
 //!   set addresses4 { type ifname . ether_addr . ipv4_addr }
 //!   set addresses6 { type ifname . ipv6_addr }
 //!
-//!   chain prerouting {                              after the rules for every port (see `ports`)
-//!     …
+//!   chain prerouting {
+//!     ether daddr & 09:00:00:00:00:00 == 08:00:00:00:00:00
+//!       ether type ip iifname . ether saddr . ip saddr @addresses4 goto judge_ip      the shortcut
+//!     …                                             the rules for every port (see `ports`)
 //!     ether type ip iifname . ether saddr . ip saddr @addresses4 goto judge_ip
 //!     iifname @ports goto judge
 //!   }
@@ -51,7 +53,7 @@
 //!   }
 //! ```
 //!
-//! (`nft` shows the fields of ARP and IPv6 by their position, `@nh,64,128`, because their type was checked one chain before.)
+//! (`nft` shows a field by its position, such as `@nh,64,128`, unless the same rule has checked the protocol before.)
 //!
 //! Another locked port is an element in each set, in one transaction. A packet of IPv4, which is what most frames carry, costs
 //! one look-up.
@@ -73,7 +75,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::words::{accept, drop, goto, is, link, network, rule, within};
+use weft_nftables::words::{accept, drop, goto, is, is_protocol, link, network, rule, take, within};
 use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set};
 
 use crate::mac::MacAddr;
@@ -113,10 +115,20 @@ pub struct Lock {
     pub addresses: BTreeSet<IpAddr>,
 }
 
+/// The rule that lets most frames skip the rules for every port: IPv4 from a locked port to a container or a bridge. Their
+/// addresses begin with 0a and 0e, which two bits tell from those of groups and of VXLAN devices.
+pub(super) fn shortcut() -> Rule {
+    let to_one_of_ours = vec![link(0, 1), Expression::Masked(vec![0x09]), is(&[0x08])];
+    rule("its address, to one of ours", [to_one_of_ours, from_own_address()].concat())
+}
+
 /// The rules that send frames from locked ports to the chains of the locks.
 pub(super) fn entrance() -> [Rule; 2] {
-    let its_own = [of_type(IPV4), own_ipv4((Header::Link, 6), 12), vec![goto("judge_ip")]].concat();
-    [rule("its address", its_own), rule("a locked port", judged())]
+    [rule("its address", from_own_address()), rule("a locked port", judged())]
+}
+
+fn from_own_address() -> Vec<Expression> {
+    [of_type(IPV4), own_ipv4((Header::Link, 6), 12), vec![goto("judge_ip")]].concat()
 }
 
 fn judged() -> Vec<Expression> {
@@ -159,7 +171,8 @@ pub(super) fn sets(locks: &BTreeMap<String, Lock>) -> BTreeMap<String, Set> {
             };
             addresses.filter(|address| address.is_ipv4() == four).map(element).collect::<Vec<_>>()
         };
-        locks().flat_map(of).collect()
+        // No lock may lead a frame from the address of a VXLAN device into the shortcut.
+        locks().filter(|(_, lock)| !lock.mac.is_vxlan()).flat_map(of).collect()
     };
     let sets = [
         (PORTS, Key::Interface, locks().map(|(name, _)| Element::Interface(name.clone())).collect()),
@@ -212,13 +225,13 @@ fn ipv6() -> Vec<Rule> {
     let judged = || vec![goto("judge_neighbour")];
     let its_own = own(Header::Transport, 8, 16, within(ADDRESSES6));
     let nobody = vec![network(8, 16), is(&[0; 16])];
-    let others = vec![Expression::IsNot(vec![ADVERTISEMENT])];
+    let others = vec![take(Header::Transport, 0, 1), Expression::IsNot(vec![ADVERTISEMENT])];
     vec![
         drop("a router advertisement", transport(ICMPV6, 0, &[134])),
         drop("a redirect", transport(ICMPV6, 0, &[137])),
         drop("a DHCPv6 server", transport(UDP, 0, &547_u16.to_be_bytes())),
         drop("a DHCPv6 server", transport(UDP, 2, &546_u16.to_be_bytes())),
-        accept("asks for a free address", [nobody, taken(ICMPV6, 0, 1), others].concat()),
+        accept("asks for a free address", [nobody, is_protocol(ICMPV6), others].concat()),
         drop("another's IPv6 address", own(Header::Network, 8, 16, Expression::NotIn(ADDRESSES6.to_owned()))),
         rule("looks for a neighbour", [transport(ICMPV6, 0, &[SOLICITATION]), judged()].concat()),
         rule("advertises its address", [advertisement(), its_own, judged()].concat()),
@@ -257,14 +270,8 @@ fn own(header: Header, offset: u32, length: u32, judge: Expression) -> Vec<Expre
     vec![Expression::Meta(Meta::InterfaceIn), Expression::Beside { header, offset, length }, judge]
 }
 
-/// Holds when the header of this protocol has these bytes there.
+/// Holds when the header of this protocol has these bytes there. The bytes are compared first, because that is cheaper.
 fn transport(protocol: u8, offset: u32, bytes: &[u8]) -> Vec<Expression> {
     let length = u32::try_from(bytes.len()).expect("one byte or two");
-    [taken(protocol, offset, length), vec![is(bytes)]].concat()
-}
-
-/// Takes bytes from the header of this protocol; holds for no other.
-fn taken(protocol: u8, offset: u32, length: u32) -> Vec<Expression> {
-    let payload = Expression::Payload { header: Header::Transport, offset, length };
-    vec![Expression::Meta(Meta::Protocol), is(&[protocol]), payload]
+    [vec![take(Header::Transport, offset, length), is(bytes)], is_protocol(protocol)].concat()
 }

@@ -9,7 +9,9 @@
 //!
 //!   chain prerouting {
 //!     type filter hook prerouting priority -300; policy accept;
-//!     iifname "weft-*" accept                                             uplinks
+//!     iifname != "wv*" accept                                             no port of a container
+//!     (the shortcut for IPv4 from locked ports, see `lock`)
+//!     iifname "weft-*" accept                                             uplinks, if the bridge's name begins with wv
 //!     iifgroup != <ours> accept                                           interfaces of others
 //!     ether saddr & ff:ff:00:00:00:00 == 06:77:00:00:00:00 counter drop
 //!     ether daddr & ff:ff:00:00:00:00 == 06:77:00:00:00:00 counter drop
@@ -42,7 +44,7 @@ use weft_nftables::{Expression, Header, Key, Limit, Meta, Rule, Set, Table};
 use super::{HostRules, LocalPorts};
 use super::{arp, delivery, lock, questions};
 use crate::mac::MacAddr;
-use crate::names::{BridgeName, GROUP};
+use crate::names::{BridgeName, GROUP, HOST_END_PREFIX};
 
 /// `NF_BR_PRI_NAT_DST_BRIDGED`, which comes before all other priorities.
 const PRIORITY: i32 = -300;
@@ -83,7 +85,7 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     rules.push(delivery::remember_sender());
     let mut chains = lock::chains();
     chains.extend([delivery::chain()]);
-    let leaving = [vec![delivery::entrance(bridge)], arp::rules(bridge)].concat();
+    let leaving = [vec![delivery::entrance()], arp::rules(bridge)].concat();
     chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, rules));
     chains.insert("input".to_owned(), Hook::Input.filter(PRIORITY, input));
     chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, leaving));
@@ -99,7 +101,10 @@ fn every_port(bridge: &BridgeName, limits: &LocalPorts) -> Vec<Rule> {
     let burst = limits.broadcasts.saturating_mul(BURST);
     let limit = Limit { packets: limits.broadcasts.into(), seconds: 1, burst };
     let above = vec![Expression::Meta(Meta::InterfaceIn), Expression::Above(FLOODING.to_owned(), limit)];
+    let other_port = vec![Expression::Meta(Meta::InterfaceIn), Expression::IsNot(HOST_END_PREFIX.into())];
     vec![
+        accept("no port of a container", other_port),
+        lock::shortcut(),
         accept("an uplink", uplink),
         accept("not an interface of ours", group),
         drop("from the address of a VXLAN device", device(6)),

@@ -88,22 +88,20 @@ const TABLE: &str = r#"table inet weft-weft {
 
 	chain prerouting {
 		type filter hook prerouting priority raw; policy accept;
-		iifgroup 2003134068 ip daddr 127.0.0.0/8 counter packets 0 bytes 0 drop comment "no container uses a loopback address"
-		iifgroup 2003134068 ip saddr 127.0.0.0/8 counter packets 0 bytes 0 drop comment "no container uses a loopback address"
+		@nh,128,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 drop comment "no container uses a loopback address"
+		@nh,96,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 drop comment "no container uses a loopback address"
 	}
 
 	chain input {
 		type filter hook input priority raw; policy accept;
-		udp dport 6784 goto vxlan comment "VXLAN"
-		iifgroup 2003134068 tcp dport @mesh_tcp counter packets 0 bytes 0 drop comment "no container reaches the mesh"
-		iifgroup 2003134068 udp dport @mesh_udp counter packets 0 bytes 0 drop comment "no container reaches the mesh"
+		th sport & 65024 == 512 iifgroup != 2003134068 ip daddr 192.0.2.1 ip saddr @sources4 accept comment "from a peer"
+		iifgroup 2003134068 goto container comment "from a container"
+		th dport 6784 meta l4proto udp counter packets 0 bytes 0 drop comment "not from a peer"
 	}
 
-	chain vxlan {
-		iifgroup 2003134068 counter packets 0 bytes 0 drop comment "no container reaches the mesh"
-		th sport & 65024 != 512 counter packets 0 bytes 0 drop comment "not from a peer"
-		ip daddr 192.0.2.1 ip saddr @sources4 accept comment "from a peer"
-		counter packets 0 bytes 0 drop comment "not from a peer"
+	chain container {
+		tcp dport @mesh_tcp counter packets 0 bytes 0 drop comment "no container reaches the mesh"
+		udp dport @mesh_udp counter packets 0 bytes 0 drop comment "no container reaches the mesh"
 	}
 }
 "#;
@@ -151,7 +149,7 @@ fn what_was_written_is_found_as_it_was_wanted_and_a_restart_changes_nothing() {
 #[test]
 fn elements_come_and_go_and_the_rules_stay() {
     alone(|| {
-        let rules = || nft("-a -s list chain inet weft-weft vxlan");
+        let rules = || nft("-a -s list chain inet weft-weft input");
         let mut fastpath = fastpath();
         let mut filter = filter();
         write_filter(&mut fastpath, Some(&filter));
@@ -183,7 +181,7 @@ fn what_others_do_to_it_is_repaired_and_what_is_theirs_is_left_alone() {
         for (deed, said) in [
             ("flush ruleset", "create the source filter: VXLAN on port 6784 from 2 peers"),
             ("delete table inet weft-weft", "create the source filter: VXLAN on port 6784 from 2 peers"),
-            ("flush table inet weft-weft", "replace the source filter: chain forward differs"),
+            ("flush table inet weft-weft", "replace the source filter: chain container differs"),
             (
                 "add element inet weft-weft sources4 { 198.51.100.9 }",
                 "source filter: remove from sources4: 198.51.100.9",
@@ -193,7 +191,7 @@ fn what_others_do_to_it_is_repaired_and_what_is_theirs_is_left_alone() {
                 "source filter: add to sources6: 2001:db8::2",
             ),
             ("flush set inet weft-weft mesh_tcp", "source filter: add to mesh_tcp: 6783"),
-            ("insert rule inet weft-weft vxlan accept", "replace the source filter: chain vxlan differs"),
+            ("insert rule inet weft-weft input accept", "replace the source filter: chain input differs"),
             (
                 "add chain inet weft-weft input { policy drop ; }",
                 "replace the source filter: chain input differs",
@@ -215,7 +213,7 @@ fn what_others_do_to_it_is_repaired_and_what_is_theirs_is_left_alone() {
             assert_eq!(read_filter(&fastpath).table, Some(filter().table()), "{deed}");
             assert_eq!(nft("list tables").contains("theirs"), theirs, "{deed}");
         }
-        nft(&format!("delete rule inet weft-weft vxlan handle {}", handle("not from a peer")));
+        nft(&format!("delete rule inet weft-weft input handle {}", handle("not from a peer")));
         assert_eq!(write_filter(&mut fastpath, Some(&filter())).len(), 1);
         assert_eq!(converge(Some(&filter())), []);
     });

@@ -286,7 +286,7 @@ fn nft_can_show_the_lock_and_tearing_down_takes_it() {
         "type ifname . ether_addr . ipv4_addr",
         "iifname . ether saddr . ip saddr @addresses4 goto judge_ip comment \"its address\"",
         "iifname @ports goto judge comment \"a locked port\"",
-        "udp sport 67 counter packets",
+        "th sport 67 meta l4proto udp counter packets",
     ] {
         assert!(shown.contains(line), "{line} is not in {shown}");
     }
