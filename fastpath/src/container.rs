@@ -57,6 +57,8 @@ pub struct Attached {
     pub host_end: String,
     /// Its interface index.
     pub ifindex: u32,
+    /// The number by which the host knows the container's namespace.
+    pub namespace: Option<i32>,
     /// Whether this call made it; false: it existed already.
     pub created: bool,
     /// What was not possible but is not worth failing for (ignoring router advertisements in the container).

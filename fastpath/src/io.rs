@@ -146,6 +146,16 @@ impl Fastpath {
         })
     }
 
+    /// Opens netlink anew, on the running runtime. Otherwise each request and its answer would pass through the runtime of
+    /// [`Self::new`], which would also wait for the kernel.
+    ///
+    /// # Errors
+    /// When the kernel gives no netlink socket. The old one then stays in use.
+    pub fn move_to_this_runtime(&mut self) -> Result<(), Error> {
+        self.kernel = Kernel::open()?;
+        Ok(())
+    }
+
     /// The name of the bridge.
     pub fn bridge(&self) -> &BridgeName {
         &self.bridge
@@ -256,7 +266,8 @@ impl Fastpath {
         let ports: BTreeSet<UplinkPort> =
             entries.iter().filter_map(|change| change.entry().and_then(Entry::port)).collect();
         for port in ports {
-            attach::forwarding(&self.kernel, &self.bridge.uplink(port)).await;
+            // If the port cannot be read, writing its entries will tell why.
+            let _ = attach::forwarding(&self.kernel, &self.bridge.uplink(port)).await;
         }
         report.unmet.extend(self.write_entries(&entries).await.err());
         tracing::debug!(entries = entries.len(), "changed forwarding entries");
@@ -284,7 +295,10 @@ impl Fastpath {
         namespace: std::os::fd::BorrowedFd<'_>,
         netlink_inside: std::os::fd::OwnedFd,
     ) -> Result<Attached, Error> {
-        attach::attach(&self.kernel, &self.bridge, link, namespace, netlink_inside).await
+        let host = (&self.kernel, &self.batches);
+        let attached = attach::attach(host, &self.bridge, link, namespace, netlink_inside).await?;
+        self.survey.note(attached.namespace);
+        Ok(attached)
     }
 
     /// Removes a container link. It is no error if there is none, or if its name belongs to a foreign interface.

@@ -136,44 +136,6 @@ async fn request(kernel: &Kernel, change: &Change) -> Result<(), Error> {
     }
 }
 
-/// Carries out what a port of the bridge that was just made still lacks, in one request as far as possible. Fewer requests are
-/// faster, since each waits for a lock that all changes of interfaces share.
-pub(super) async fn at_once(kernel: &Kernel, link: &str, changes: &[Change]) -> Result<(), Error> {
-    let port = LinkMessageBuilder::<LinkBridgePort>::default().name(link).set_port_kind(InfoPortKind::Bridge);
-    let (mut port, mut rest) = (port, Vec::new());
-    for change in changes {
-        match change {
-            Change::Mark { mark, .. } => port = port.alias(mark.to_string()),
-            Change::SetMac { to, .. } => port = port.address(to.octets().to_vec()),
-            Change::SetMtu { to, .. } => port = port.mtu(*to),
-            Change::Set { flag: Flag::AddressGeneration, on, .. } => {
-                port = port.append_extra_attribute(address_generation(*on));
-            }
-            Change::Set { flag: Flag::Learning, on, .. } => port = port.learning(*on),
-            Change::Set { flag: Flag::Isolated, on, .. } => port = port.isolated(*on),
-            Change::Set { flag: Flag::Hairpin, on, .. } => port = port.hairpin(*on),
-            Change::Set { flag: Flag::Up, on: true, .. } => port = port.up(),
-            other @ (Change::CreateBridge { .. }
-            | Change::CreatePair { .. }
-            | Change::CreateVxlan { .. }
-            | Change::Retune { .. }
-            | Change::Delete { .. }
-            | Change::Join { .. }
-            | Change::Leave { .. }
-            | Change::Set { .. }
-            | Change::AddAddress { .. }
-            | Change::RemoveAddress { .. }
-            | Change::WriteEntry { .. }
-            | Change::RemoveEntry { .. }) => rest.push(other),
-        }
-    }
-    ask(link, "set up", kernel.handle.link().change(port.build()).execute()).await?;
-    for change in rest {
-        apply(kernel, change).await?;
-    }
-    Ok(())
-}
-
 /// The message that changes one property of an interface.
 fn property(change: &Change) -> LinkMessage {
     let name = change.link().unwrap_or_default();
@@ -269,31 +231,46 @@ pub(super) fn devconf(setting: u16, value: u32) -> LinkAttribute {
     LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![conf])])
 }
 
-/// Adds an address with our mark. An address that exists without the mark gets it.
-pub(super) async fn add_address(
-    kernel: &Kernel,
-    link: &str,
-    index: u32,
-    address: IpNet,
-) -> Result<(), Error> {
-    let mut request = kernel.handle.address().add(index, address.addr(), address.prefix_len()).replace();
-    let attributes = &mut request.message_mut().attributes;
-    attributes.push(AddressAttribute::Protocol(ADDRESS_MARK));
-    let local = matches!(address.addr(), IpAddr::V4(four) if four == PROBE_ADDRESS || four.is_link_local());
-    if local {
+/// The message that adds an address with our mark. It must replace: an address that exists without the mark then gets it.
+pub(super) fn marked_address(index: u32, address: IpNet) -> AddressMessage {
+    let mut message = plain_address(index, address);
+    message.attributes.push(AddressAttribute::Protocol(ADDRESS_MARK));
+    if matches!(address.addr(), IpAddr::V4(four) if four == PROBE_ADDRESS || four.is_link_local()) {
         // Every host has these. So the kernel must never choose one as the source address of a packet.
-        request.message_mut().header.scope = AddressScope::Link;
+        message.header.scope = AddressScope::Link;
     }
-    let attributes = &mut request.message_mut().attributes;
     if address.addr().is_ipv6() {
         // Our addresses are unique, so the kernel need not spend time on looking for duplicates.
-        attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+        message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
     }
-    let done = ask(&format!("address {address} on {link}"), "add", request.execute()).await;
-    done.map_err(|error| match error.is(&[libc::EACCES]) && address.addr().is_ipv6() {
-        true => error.because("IPv6 is switched off for this interface (disable_ipv6)"),
-        false => error,
-    })
+    message
+}
+
+/// The message about an address of an interface.
+pub(super) fn plain_address(index: u32, address: IpNet) -> AddressMessage {
+    match address.addr() {
+        IpAddr::V4(v4) => {
+            AddressMessageBuilder::<Ipv4Addr>::new().index(index).address(v4, address.prefix_len()).build()
+        }
+        IpAddr::V6(v6) => {
+            AddressMessageBuilder::<Ipv6Addr>::new().index(index).address(v6, address.prefix_len()).build()
+        }
+    }
+}
+
+/// Explains why the kernel has not permitted an IPv6 address.
+pub(super) fn explain_address(error: Error) -> Error {
+    if error.is(&[libc::EACCES]) {
+        error.because("IPv6 is switched off for this interface (disable_ipv6)")
+    } else {
+        error
+    }
+}
+
+async fn add_address(kernel: &Kernel, link: &str, index: u32, address: IpNet) -> Result<(), Error> {
+    let mut request = kernel.handle.address().add(index, address.addr(), address.prefix_len()).replace();
+    *request.message_mut() = marked_address(index, address);
+    ask(&format!("address {address} on {link}"), "add", request.execute()).await.map_err(explain_address)
 }
 
 /// Removes an address.
@@ -303,15 +280,7 @@ pub(super) async fn remove_address(
     index: u32,
     address: IpNet,
 ) -> Result<(), Error> {
-    let message: AddressMessage = match address.addr() {
-        IpAddr::V4(v4) => {
-            AddressMessageBuilder::<Ipv4Addr>::new().index(index).address(v4, address.prefix_len()).build()
-        }
-        IpAddr::V6(v6) => {
-            AddressMessageBuilder::<Ipv6Addr>::new().index(index).address(v6, address.prefix_len()).build()
-        }
-    };
-    let request = kernel.handle.address().del(message).execute();
+    let request = kernel.handle.address().del(plain_address(index, address)).execute();
     ask(&format!("address {address} on {link}"), "remove", request).await
 }
 

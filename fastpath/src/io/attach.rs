@@ -3,14 +3,13 @@
 //! ```text
 //! 1  check that both descriptors belong to one network namespace, and not to the host's
 //! 2  check that our bridge exists, and that the name of the host end is free or ours
-//! 3  make the pair in one request. One end is a port of the bridge from the start. The other is in the container, with its final
-//!    name, MAC and MTU
-//! 4  host end: set the alias, no IPv6 addresses, hairpin, up
-//! 5  container: add addresses, up, routes (see `inside`)
-//! 6  wait until the bridge forwards, then announce the container
+//! 3  one batch on the host: make the pair, and set its host end up. That is a port of the bridge from the start. The other end is in
+//!    the container, with its final name, MAC and MTU
+//! 4  one batch in the container: addresses, up, routes (see `inside`)
+//! 5  wait until the bridge forwards, then announce the container
 //! ```
 //!
-//! When a step from 4 to 6 fails, or the call is dropped, the pair from step 3 is removed with everything on it. A link that
+//! When a step from 3 to 5 fails, or the call is dropped, the new pair is removed with everything on it. A link that
 //! existed before is never removed because of a failure. What was changed on its host end is changed back.
 
 use std::io;
@@ -18,13 +17,16 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use std::time::Duration;
 
-use netlink_packet_route::link::LinkAttribute;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::RouteNetlinkMessage::NewLink;
+use netlink_packet_route::link::{InfoPortKind, LinkAttribute, LinkMessage};
 use nix::sys::stat::fstat;
-use rtnetlink::LinkUnspec;
+use rtnetlink::{LinkBridgePort, LinkMessageBuilder};
 
-use super::apply::{self, apply};
+use super::apply::{self, apply, named};
+use super::batch::{Batches, Step};
 use super::inside;
-use super::kernel::{Kernel, ask};
+use super::kernel::Kernel;
 use super::observe::{self, Observed};
 use super::sys;
 use crate::change::Change;
@@ -32,7 +34,7 @@ use crate::container::{Attached, ContainerLink};
 use crate::desired::ContainerPort;
 use crate::error::Error;
 use crate::link::{Kind, Link};
-use crate::names::BridgeName;
+use crate::names::{BridgeName, Mark, Role};
 use crate::plan;
 
 /// The longest pause while waiting for a port to forward. All pauses together are about a second.
@@ -44,7 +46,7 @@ const ONE_QUEUE: [LinkAttribute; 2] = [LinkAttribute::NumTxQueues(1), LinkAttrib
 
 /// Makes the link, or completes one that exists.
 pub(super) async fn attach(
-    kernel: &Kernel,
+    (kernel, batches): (&Kernel, &Batches),
     bridge: &BridgeName,
     link: &ContainerLink,
     namespace: BorrowedFd<'_>,
@@ -52,24 +54,50 @@ pub(super) async fn attach(
 ) -> Result<Attached, Error> {
     let port = link.port()?;
     verify(kernel, namespace, netlink.as_fd())?;
-    let inside = Kernel::through(netlink)?;
+    let copy = netlink.try_clone().map_err(|error| Error::kernel("container's netlink", "use", &error))?;
+    let inside = Kernel::through(copy)?;
 
     let host_end = bridge.host_end(&port);
     let wanted = ContainerPort { mtu: link.mtu, up: true, hairpin: link.hairpin }.link(bridge, &port);
     let wanted = Link { mac: link.host_mac(), ..wanted };
     let observed = observe::pair(kernel, bridge, &host_end).await?;
-    bridge_stands(&observed, bridge)?;
+    let bridge_index = bridge_index(&observed, bridge)?;
     plan::check(&host_end, &wanted, &observed.actual)?;
 
     let mut undo = Undo { kernel, done: Vec::new() };
-    let made = make(kernel, &inside, (bridge, &host_end), link, namespace, &observed, &mut undo).await;
-    let wired = match made {
-        Ok(created) => {
-            wire(kernel, &inside, bridge, link, namespace, (&host_end, &wanted), created, &mut undo).await
+    let wired = async {
+        let created = !leads_there(kernel, &inside, &host_end, link, &observed).await?;
+        if created {
+            let mark = Mark { bridge: bridge.clone(), role: Role::Container(port) };
+            make(
+                batches,
+                new_pair(&host_end, bridge_index, link, namespace),
+                &host_end,
+                &mark,
+                link,
+                &mut undo,
+            )
+            .await?;
+        } else {
+            for change in plan::refine(&host_end, &wanted, &observed.actual)? {
+                apply(kernel, &change).await?;
+                undo.done.push(change);
+            }
         }
-        Err(error) => Err(error),
+        let unmet = inside::configure((&inside, netlink), link, namespace, created).await?;
+        let gone = || Error::kernel(&host_end, "look up", &io::Error::from_raw_os_error(libc::ENODEV));
+        let seen = observe::seen(&forwarding(kernel, &host_end).await?.ok_or_else(gone)?);
+        inside::announce(&inside, link).await?;
+        tracing::debug!(host_end, ifindex = seen.index, created, "attached");
+        Ok(Attached {
+            host_end: host_end.clone(),
+            ifindex: seen.index,
+            namespace: seen.namespace,
+            created,
+            unmet,
+        })
     };
-    match wired {
+    match wired.await {
         Ok(attached) => {
             undo.keep();
             Ok(attached)
@@ -104,9 +132,11 @@ fn verify(kernel: &Kernel, namespace: BorrowedFd<'_>, netlink: BorrowedFd<'_>) -
     Ok(())
 }
 
-fn bridge_stands(observed: &Observed, bridge: &BridgeName) -> Result<(), Error> {
+fn bridge_index(observed: &Observed, bridge: &BridgeName) -> Result<u32, Error> {
     match observed.actual.links.get(bridge.as_str()) {
-        Some(link) if link.kind == Kind::Bridge && link.owner.is_of(bridge) => Ok(()),
+        Some(link) if link.kind == Kind::Bridge && link.owner.is_of(bridge) => {
+            Ok(observed.seen[bridge.as_str()].index)
+        }
         Some(link) => {
             Err(Error::Conflict { object: format!("interface {bridge}"), found: link.kind.to_string() })
         }
@@ -114,109 +144,87 @@ fn bridge_stands(observed: &Observed, bridge: &BridgeName) -> Result<(), Error> 
     }
 }
 
-/// Makes the pair unless it exists between this bridge and this container; returns whether it did. A pair that leads to
-/// another namespace belonged to an earlier container with the same id, and is removed.
-async fn make(
+/// Whether the pair exists between the host and this container. One that leads to another namespace belonged to an earlier
+/// container with the same id, and is removed.
+async fn leads_there(
     kernel: &Kernel,
     inside: &Kernel,
-    (bridge, host_end): (&BridgeName, &str),
+    host_end: &str,
     link: &ContainerLink,
-    namespace: BorrowedFd<'_>,
     observed: &Observed,
-    undo: &mut Undo<'_>,
 ) -> Result<bool, Error> {
-    if let Some(near) = observed.seen.get(host_end) {
-        let far = inside.link(&link.ifname).await?.filter(observe::is_veth).map(|far| observe::seen(&far));
-        let paired = |far: observe::Seen| {
-            near.namespace.is_some()
-                && far.namespace.is_some()
-                && near.below == Some(far.index)
-                && far.below == Some(near.index)
-        };
-        if far.is_some_and(paired) {
-            return Ok(false);
-        }
+    let Some(near) = observed.seen.get(host_end) else { return Ok(false) };
+    let far = inside.link(&link.ifname).await?.filter(observe::is_veth).map(|far| observe::seen(&far));
+    let is_paired = far.is_some_and(|far| {
+        near.namespace.is_some()
+            && far.namespace.is_some()
+            && near.below == Some(far.index)
+            && far.below == Some(near.index)
+    });
+    if !is_paired {
         apply(kernel, &Change::Delete { link: host_end.to_owned() }).await?;
     }
-    let mut far = LinkUnspec::new_with_name(&link.ifname)
-        .address(link.mac.octets().to_vec())
-        .mtu(link.mtu)
-        .setns_by_fd(namespace.as_raw_fd())
-        .build();
+    Ok(is_paired)
+}
+
+/// The message that makes the pair.
+fn new_pair(host_end: &str, bridge: u32, link: &ContainerLink, namespace: BorrowedFd<'_>) -> LinkMessage {
+    let far = named(&link.ifname).address(link.mac.octets().to_vec()).mtu(link.mtu);
+    let mut far = far.setns_by_fd(namespace.as_raw_fd()).build();
     far.attributes.extend(ONE_QUEUE);
     let mut near = apply::pair(host_end, far);
     near.attributes.extend(ONE_QUEUE);
-    near.attributes.push(LinkAttribute::Mtu(link.mtu));
     // If the router crashes now, the bridge tells whose link it is: the alias can only be written afterwards.
-    near.attributes
-        .extend(observed.seen.get(bridge.as_str()).map(|seen| LinkAttribute::Controller(seen.index)));
+    near.attributes.extend([LinkAttribute::Mtu(link.mtu), LinkAttribute::Controller(bridge)]);
     near.attributes.extend(link.host_mac().map(|mac| LinkAttribute::Address(mac.octets().to_vec())));
-    // Noted before the request, so that it is undone even if the call is dropped while the kernel works.
-    undo.done.push(Change::CreatePair { link: host_end.to_owned(), peer: link.ifname.clone() });
-    let object = format!("container link {} and {} inside", host_end, link.ifname);
-    match ask(&object, "create", kernel.handle.link().add(near).execute()).await {
-        Ok(()) => Ok(true),
-        Err(error @ Error::Timeout { .. }) => Err(error), // it may yet happen
-        Err(error) => {
-            undo.done.pop();
-            Err(taken(error, &link.ifname))
-        }
-    }
+    near
 }
 
-/// Explains "exists already": it must be the name in the container, because the one on the host was free.
-fn taken(error: Error, ifname: &str) -> Error {
-    if error.is(&[libc::EEXIST]) {
-        let cause = "the container has an interface of that name already; choose another name with --ifname";
-        return Error::refused(format!("interface `{ifname}`"), cause);
-    }
-    error
-}
-
-#[expect(clippy::too_many_arguments, reason = "one step of one function, cut out for its length")]
-async fn wire(
-    kernel: &Kernel,
-    inside: &Kernel,
-    bridge: &BridgeName,
+/// Makes the pair, and sets its host end up as [`ContainerPort::link`] wants it.
+async fn make(
+    batches: &Batches,
+    pair: LinkMessage,
+    host_end: &str,
+    mark: &Mark,
     link: &ContainerLink,
-    namespace: BorrowedFd<'_>,
-    (host_end, wanted): (&str, &Link),
-    created: bool,
     undo: &mut Undo<'_>,
-) -> Result<Attached, Error> {
-    let observed = observe::pair(kernel, bridge, host_end).await?;
-    let changes = plan::refine(host_end, wanted, &observed.actual)?;
-    if created {
-        // If something fails, the link is removed, so single changes need not be undone.
-        apply::at_once(kernel, host_end, &changes).await?;
-    } else {
-        for change in changes {
-            apply(kernel, &change).await?;
-            undo.done.push(change);
+) -> Result<(), Error> {
+    let no_addresses = named(host_end).append_extra_attribute(apply::address_generation(false)).build();
+    let port =
+        LinkMessageBuilder::<LinkBridgePort>::default().name(host_end).set_port_kind(InfoPortKind::Bridge);
+    let port = port.alias(mark.to_string()).hairpin(link.hairpin).up().build();
+    let both = format!("container link {host_end} and {} inside", link.ifname);
+    let steps = vec![
+        Step::new(both, "create", (NewLink(pair), NLM_F_CREATE | NLM_F_EXCL)),
+        Step::new(host_end, "set up", (NewLink(no_addresses), 0)).tolerating(libc::EAFNOSUPPORT),
+        Step::new(host_end, "set up", (NewLink(port), 0)),
+    ];
+    undo.done.push(Change::CreatePair { link: host_end.to_owned(), peer: link.ifname.clone() });
+    match batches.carry_out(steps).await {
+        // It must be the name in the container, because the one on the host was free.
+        Err(error) if error.is(&[libc::EEXIST]) => {
+            undo.done.pop();
+            let cause =
+                "the container has an interface of that name already; choose another name with --ifname";
+            Err(Error::refused(format!("interface `{}`", link.ifname), cause))
         }
+        made => made,
     }
-    let gone = || Error::kernel(host_end, "look up", &io::Error::from_raw_os_error(libc::ENODEV));
-    let ifindex = observed.seen.get(host_end).ok_or_else(gone)?.index;
-    let unmet = inside::configure(inside, link, namespace, created).await?;
-    forwarding(kernel, host_end).await;
-    inside::announce(inside, link).await?;
-    tracing::debug!(host_end, ifindex, created, "attached");
-    Ok(Attached { host_end: host_end.to_owned(), ifindex, created, unmet })
 }
 
-/// Waits until the bridge forwards what comes in by this port. It begins to do so when the kernel has noticed, mostly
-/// within a millisecond, that both ends are up. Frames that come earlier are lost, and with them an announcement.
-pub(super) async fn forwarding(kernel: &Kernel, port: &str) {
+/// Waits until the bridge forwards what comes in by this port, and returns the port if it exists. The bridge begins to do so when
+/// the kernel has noticed, mostly within a millisecond, that both ends are up. Frames that come earlier are lost, and with them an
+/// announcement.
+pub(super) async fn forwarding(kernel: &Kernel, port: &str) -> Result<Option<LinkMessage>, Error> {
     let mut pause = Duration::from_millis(1);
-    while pause < FORWARDING {
-        let link = kernel.link(port).await.ok().flatten();
-        if link.is_none_or(|link| observe::is_forwarding(&link)) {
-            return;
+    loop {
+        let link = kernel.link(port).await?;
+        if pause >= FORWARDING || link.as_ref().is_none_or(observe::is_forwarding) {
+            return Ok(link);
         }
         tokio::time::sleep(pause).await;
         pause *= 2;
     }
-    tracing::debug!(port, "the bridge does not forward from this port yet");
 }
 
 /// What has been done on the host so far, to be undone in reverse order.

@@ -5,6 +5,7 @@
 //! does all the work within the call, so there is nothing to wait for; between two calls other tasks can run.
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::{Mutex, PoisonError};
 
 use netlink_packet_core::{
@@ -14,6 +15,10 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
 
+use super::retrying::again;
+use super::sys;
+use crate::error::Error;
+
 /// How many requests travel together. As many refusals fit into the socket's receive buffer.
 const TOGETHER: usize = 100;
 /// The largest reply in bytes: it repeats the request.
@@ -21,6 +26,26 @@ const REPLY: usize = 4096;
 
 /// A request and its netlink flags, without those for requests and acknowledgements.
 pub(super) type Request = (RouteNetlinkMessage, u16);
+
+/// A request of a batch that fails as a whole, with the words for its refusal.
+pub(super) struct Step {
+    object: String,
+    operation: &'static str,
+    request: Request,
+    /// The error number that means that there was nothing to do.
+    harmless: Option<i32>,
+}
+
+impl Step {
+    pub(super) fn new(object: impl Into<String>, operation: &'static str, request: Request) -> Self {
+        Self { object: object.into(), operation, request, harmless: None }
+    }
+
+    /// The same, but a refusal with this error number is no failure.
+    pub(super) fn tolerating(self, number: i32) -> Self {
+        Self { harmless: Some(number), ..self }
+    }
+}
 
 /// A socket for batches, in the namespace in which it was opened, and the number of the last request.
 pub(super) struct Batches(Mutex<(Socket, u32)>);
@@ -31,6 +56,23 @@ impl Batches {
         // A refusal then repeats only the header of the request. Older kernels repeat all of it.
         let _ = socket.set_cap_ack(true);
         Ok(Self(Mutex::new((socket, 0))))
+    }
+
+    /// Uses a socket that somebody else has opened. He may take our answers away, so none is waited for.
+    pub(super) fn through(netlink: OwnedFd) -> io::Result<Self> {
+        let socket = sys::plain_netlink_socket(netlink);
+        socket.set_non_blocking(true)?;
+        Ok(Self(Mutex::new((socket, u32::MAX / 2)))) // Others on this socket count from 0.
+    }
+
+    /// Sends all steps in order, and returns the first failure. Those after it have been tried, too.
+    pub(super) async fn carry_out(&self, steps: Vec<Step>) -> Result<(), Error> {
+        let refused = self.send(steps.iter().map(|step| step.request.clone()).collect()).await;
+        let refused = refused.map_err(|error| Error::kernel("netlink socket", "use", &error))?;
+        match refused.iter().find(|(at, error)| error.raw_os_error() != steps[*at].harmless) {
+            Some((at, error)) => Err(Error::kernel(&steps[*at].object, steps[*at].operation, error)),
+            None => Ok(()),
+        }
     }
 
     /// Sends requests in order, all of them whatever happens to one. Returns the places of those that were refused, and
@@ -68,11 +110,11 @@ impl Batches {
             bytes.resize(start + message.buffer_len().next_multiple_of(4), 0);
             message.serialize(&mut bytes[start..]);
         }
-        socket.send(&bytes, 0)?;
+        again(|| socket.send(&bytes, 0))?;
         let mut refused = Vec::new();
         loop {
             let mut reply = Vec::with_capacity(REPLY);
-            socket.recv(&mut reply, 0)?;
+            again(|| socket.recv(&mut reply, 0))?;
             let (sequence, error) = read(&reply)?;
             // Others answer earlier requests, whose replies could not be read.
             let Ok(at) = usize::try_from(sequence.wrapping_sub(first)) else { continue };

@@ -13,23 +13,24 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::thread;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST};
 use netlink_packet_route::AddressFamily;
-use netlink_packet_route::link::{LinkFlags, LinkMessage};
+use netlink_packet_route::RouteNetlinkMessage::{DelAddress, NewAddress, NewLink, NewRoute};
 use netlink_packet_route::route::{RouteMessage, RouteScope};
 use nix::sched::{CloneFlags, setns};
 use rtnetlink::RouteMessageBuilder;
 use tokio::sync::oneshot;
 
 use super::apply::{self, ARP_NOTIFY, devconf, named};
+use super::batch::{Batches, Step};
 use super::kernel::{Kernel, ask};
-use super::observe::{mac_of, marked, mtu_of};
-use super::routes;
+use super::observe::{mac_of, marked};
+use super::{routes, sys};
 use crate::container::{ContainerLink, DefaultRoute};
 use crate::error::Error;
 
@@ -38,113 +39,88 @@ const REPEAT_AFTER: Duration = Duration::from_secs(1);
 /// The longest time that the thread in the namespace may take.
 const ENTER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Configures the far end. What is right already is not touched; a link that was just made (`new`) has nothing yet. Returns
-/// what was not possible but is not worth failing for.
+/// Configures the far end, with one batch of requests. A link that was just made (`new`) has no addresses yet. Returns what was
+/// not possible but is not worth failing for.
 pub(super) async fn configure(
-    inside: &Kernel,
+    (inside, netlink): (&Kernel, OwnedFd),
     link: &ContainerLink,
     namespace: BorrowedFd<'_>,
     new: bool,
 ) -> Result<Vec<Error>, Error> {
     let name = link.ifname.as_str();
-    let Some(far) = inside.link(name).await? else {
-        return Err(Error::kernel(inner(name), "look up", &io::Error::from_raw_os_error(libc::ENODEV)));
-    };
-    // Both must be done before it is up, in any order.
-    let (unmet, prepared) = tokio::join!(set_up_ipv6(link, namespace), prepare(inside, link, &far));
-    prepared?;
-    let unmet = unmet.err();
-    addresses(inside, link, far.header.index, new).await?;
-    if !far.header.flags.contains(LinkFlags::Up) {
-        change(inside, name, "set up", named(name).up().build()).await?;
-    }
-    change(inside, "lo", "set up", named("lo").up().build()).await?;
-    routes(inside, link, far.header.index).await?;
-    Ok(unmet.into_iter().collect())
-}
+    let failed = |error: io::Error| Error::kernel(inner(name), "look up", &error);
+    let index = sys::index(netlink.as_fd(), name).map_err(failed)?;
+    // IPv6 must be set up before the interface is up.
+    let (unmet, defaults) = tokio::join!(set_up_ipv6(link, namespace), default_routes(inside, link, index));
+    let found = if new { BTreeSet::new() } else { marked(inside, index).await? };
 
-/// Sets what must be right before the interface is up: MAC, MTU and `arp_notify`. IPv6 in the container is left alone; its
-/// link-local addresses work between containers as on any other Ethernet.
-async fn prepare(inside: &Kernel, link: &ContainerLink, far: &LinkMessage) -> Result<(), Error> {
-    let name = link.ifname.as_str();
-    if mac_of(far) != Some(link.mac) {
-        change(
-            inside,
-            name,
-            "set the MAC address of",
-            named(name).address(link.mac.octets().to_vec()).build(),
-        )
-        .await?;
-    }
-    if mtu_of(far) != Some(link.mtu) {
-        change(inside, name, "set the MTU of", named(name).mtu(link.mtu).build()).await?;
-    }
-    let notify = named(name).append_extra_attribute(devconf(ARP_NOTIFY, 1)).build();
-    change(inside, name, "set arp_notify of", notify).await
+    let settings = named(name).address(link.mac.octets().to_vec()).mtu(link.mtu);
+    let settings = settings.append_extra_attribute(devconf(ARP_NOTIFY, 1)).build();
+    let mut steps =
+        vec![Step::new(inner(name), "set the MAC address and the MTU of", (NewLink(settings), 0))];
+    steps.extend(addresses(link, index, &found));
+    steps.extend(
+        [name, "lo"].map(|name| Step::new(inner(name), "set up", (NewLink(named(name).up().build()), 0))),
+    );
+    steps.extend(other_routes(link, index));
+    steps.extend(defaults?);
+    Batches::through(netlink).map_err(failed)?.carry_out(steps).await.map_err(apply::explain_address)?;
+    Ok(unmet.err().into_iter().collect())
 }
 
 /// Adds the wanted addresses and removes those that an earlier attachment left. Addresses of others stay.
-async fn addresses(inside: &Kernel, link: &ContainerLink, index: u32, new: bool) -> Result<(), Error> {
-    let name = inner(&link.ifname);
-    let found = if new { BTreeSet::new() } else { marked(inside, index).await? };
+fn addresses(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> Vec<Step> {
+    let object = |address: &IpNet| format!("address {address} on {}", inner(&link.ifname));
+    let mut steps = Vec::new();
     for address in found.iter().filter(|address| !link.addresses.contains(address)) {
-        apply::remove_address(inside, &name, index, *address).await?;
+        steps.push(Step::new(
+            object(address),
+            "remove",
+            (DelAddress(apply::plain_address(index, *address)), 0),
+        ));
     }
     for address in link.addresses.iter().filter(|address| !found.contains(address)) {
-        apply::add_address(inside, &name, index, *address).await?;
+        let message = NewAddress(apply::marked_address(index, *address));
+        steps.push(Step::new(object(address), "add", (message, NLM_F_CREATE | NLM_F_REPLACE)));
     }
-    Ok(())
+    steps
 }
 
-async fn routes(inside: &Kernel, link: &ContainerLink, index: u32) -> Result<(), Error> {
+/// Adds all routes but the default ones.
+fn other_routes(link: &ContainerLink, index: u32) -> Vec<Step> {
+    let mut steps = Vec::new();
     if link.addresses.iter().any(|address| address.addr().is_ipv4()) {
         // Everybody on the Ethernet, and those who want to hear. Without a default route, nothing else leads to them.
         for (what, to, length) in [
             ("multicast route", Ipv4Addr::new(224, 0, 0, 0), 4),
             ("broadcast route", Ipv4Addr::BROADCAST, 32),
         ] {
-            let route = RouteMessageBuilder::<Ipv4Addr>::new()
-                .destination_prefix(to, length)
-                .output_interface(index)
-                .scope(RouteScope::Link)
-                .build();
-            match add_route(inside, what, route, false).await {
-                Err(error) if error.is(&[libc::EEXIST]) => {}
-                done => done?,
-            }
+            let route = named_route(index, IpNet::new_assert(to.into(), length), None);
+            steps.push(add_route(what, route, NLM_F_EXCL).tolerating(libc::EEXIST));
         }
     }
     for (net, by) in &link.routes {
-        add_route(inside, &format!("route to {net}"), named_route(index, *net, *by), true).await?;
+        steps.push(add_route(&format!("route to {net}"), named_route(index, *net, *by), NLM_F_REPLACE));
     }
-    match link.gateway {
-        DefaultRoute::None => {}
-        DefaultRoute::OnLink => add_default_route(inside, index, AddressFamily::Inet, None).await?,
-        DefaultRoute::Via(gateway) => {
-            add_default_route(inside, index, AddressFamily::Inet, Some(gateway.into())).await?;
-        }
-    }
-    match link.gateway6 {
-        Some(gateway) => add_default_route(inside, index, AddressFamily::Inet6, Some(gateway.into())).await,
-        None => Ok(()),
-    }
+    steps
 }
 
-/// Adds a default route, unless the container has one on another interface.
-async fn add_default_route(
-    inside: &Kernel,
-    index: u32,
-    family: AddressFamily,
-    gateway: Option<IpAddr>,
-) -> Result<(), Error> {
-    let found: Vec<RouteMessage> =
-        routes::dump(inside, family).await?.into_iter().filter(routes::is_default).collect();
-    let by_others = found.iter().any(|route| routes::interface(route) != Some(index));
-    let right = found.iter().any(|route| routes::gateway(route) == gateway);
-    if by_others || right {
-        return Ok(());
+/// Adds the default routes, unless the container has one of that family on another interface.
+async fn default_routes(inside: &Kernel, link: &ContainerLink, index: u32) -> Result<Vec<Step>, Error> {
+    let four = match link.gateway {
+        DefaultRoute::None => None,
+        DefaultRoute::OnLink => Some((AddressFamily::Inet, None)),
+        DefaultRoute::Via(gateway) => Some((AddressFamily::Inet, Some(gateway.into()))),
+    };
+    let six = link.gateway6.map(|gateway| (AddressFamily::Inet6, Some(gateway.into())));
+    let mut steps = Vec::new();
+    for (family, gateway) in four.into_iter().chain(six) {
+        let found = routes::dump(inside, family).await?;
+        if !found.iter().any(|route| routes::is_default(route) && routes::interface(route) != Some(index)) {
+            steps.push(add_route("default route", default_route(index, gateway), NLM_F_REPLACE));
+        }
     }
-    add_route(inside, "default route", default_route(index, gateway), true).await
+    Ok(steps)
 }
 
 fn default_route(index: u32, gateway: Option<IpAddr>) -> RouteMessage {
@@ -183,10 +159,8 @@ fn named_route(index: u32, net: IpNet, by: Option<IpAddr>) -> RouteMessage {
     }
 }
 
-async fn add_route(inside: &Kernel, what: &str, route: RouteMessage, replace: bool) -> Result<(), Error> {
-    let request = inside.handle.route().add(route);
-    let request = if replace { request.replace() } else { request };
-    ask(&format!("{what} in the container"), "add", request.execute()).await
+fn add_route(what: &str, route: RouteMessage, flags: u16) -> Step {
+    Step::new(inner(what), "add", (NewRoute(route), NLM_F_CREATE | flags))
 }
 
 /// Has the kernel send gratuitous ARP, now and once more after a second. The repetition runs in its own task, and does
@@ -210,7 +184,8 @@ pub(super) async fn announce(inside: &Kernel, link: &ContainerLink) -> Result<()
 /// Sets the MAC address that the interface already has.
 async fn announce_once(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
     let same = named(&link.ifname).address(link.mac.octets().to_vec()).build();
-    change(inside, &link.ifname, "announce", same).await
+    let request = inside.handle.link().add(same).set_flags(NLM_F_REQUEST | NLM_F_ACK);
+    ask(&inner(&link.ifname), "announce", request.execute()).await
 }
 
 /// Makes the container ignore router advertisements, because any other container could send one. Switches IPv6 on if it is to
@@ -246,16 +221,6 @@ fn clear_inside(namespace: &OwnedFd, files: &[String]) -> io::Result<()> {
     files.iter().try_for_each(|file| std::fs::write(file, "0"))
 }
 
-async fn change(
-    inside: &Kernel,
-    name: &str,
-    operation: &'static str,
-    message: LinkMessage,
-) -> Result<(), Error> {
-    let request = inside.handle.link().add(message).set_flags(NLM_F_REQUEST | NLM_F_ACK);
-    ask(&inner(name), operation, request.execute()).await
-}
-
-fn inner(ifname: &str) -> String {
-    format!("{ifname} in the container")
+fn inner(object: &str) -> String {
+    format!("{object} in the container")
 }

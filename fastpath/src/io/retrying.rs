@@ -41,6 +41,14 @@ fn until_done<T>(mut call: impl FnMut() -> Poll<io::Result<T>>) -> Poll<Option<i
     Poll::Ready(None)
 }
 
+/// The same for a call that does not wait; the last error is returned.
+pub(super) fn again<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    match until_done(|| Poll::Ready(call())) {
+        Poll::Ready(Some(done)) => done,
+        Poll::Ready(None) | Poll::Pending => call(),
+    }
+}
+
 impl AsyncSocket for Retrying {
     fn socket_ref(&self) -> &Socket {
         self.0.socket_ref()

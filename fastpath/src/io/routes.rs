@@ -180,15 +180,6 @@ pub(super) fn interface(route: &RouteMessage) -> Option<u32> {
     })
 }
 
-/// The gateway of a route.
-pub(super) fn gateway(route: &RouteMessage) -> Option<IpAddr> {
-    route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-        RouteAttribute::Gateway(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
-        _ => None,
-    })
-}
-
 /// The destination of an IP route; None for an address of the host itself.
 pub(super) fn destination(route: &RouteMessage) -> Option<IpNet> {
     let any = match route.header.address_family {

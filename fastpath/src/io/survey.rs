@@ -43,9 +43,8 @@ impl Survey {
     }
 
     /// Notes the namespace of a new link, before its container can remove the link.
-    pub async fn note(&mut self, ifindex: u32) {
-        let link = self.kernel.link_at(ifindex).await.ok().flatten();
-        self.namespaces.extend(link.and_then(|link| observe::seen(&link).namespace));
+    pub(super) fn note(&mut self, namespace: Option<i32>) {
+        self.namespaces.extend(namespace);
     }
 
     /// Returns the other interfaces. Without `inside`, it finds only [`OtherInterfaces::entrances`], which takes one request.

@@ -244,6 +244,12 @@ pub(super) fn watch(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(unsafe { AsyncFd::register(socket) }?)
 }
 
+/// Takes over a netlink socket for use without a runtime.
+pub(super) fn plain_netlink_socket(socket: OwnedFd) -> netlink_sys::Socket {
+    // SAFETY: we give up our ownership with `into_raw_fd`, so the new owner is the only one.
+    unsafe { netlink_sys::Socket::from_raw_fd(socket.into_raw_fd()) }
+}
+
 /// Registers a netlink socket with the runtime.
 pub(super) fn netlink_socket(socket: OwnedFd) -> io::Result<TokioSocket> {
     // The constructor of the library panics if one of these calls fails, so they are tried first.

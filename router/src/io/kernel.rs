@@ -132,6 +132,9 @@ struct Task {
 
 impl Task {
     async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Job>) {
+        if let Err(error) = self.fastpath.move_to_this_runtime() {
+            tracing::warn!(%error, "changes of the kernel will be slower");
+        }
         let mut changed = self.begin_comparison().await;
         let mut job = inbox.try_recv().ok();
         loop {
@@ -245,9 +248,7 @@ impl Task {
             self.outcome.problems.check(Part::HostPorts)?;
         }
         let made = self.fastpath.attach(link, descriptors.netns.as_fd(), descriptors.netlink).await;
-        let attached = made.map_err(|error| error.to_string())?;
-        self.fastpath.survey.note(attached.ifindex).await;
-        Ok(())
+        made.map(drop).map_err(|error| error.to_string())
     }
 
     /// Reports what the network policies have dropped since the last time.
