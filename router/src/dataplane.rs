@@ -3,24 +3,24 @@
 //! ```text
 //!  this host                                                 the other host
 //!  ─────────                                                 ──────────────
-//!  1 handle_captured    frame from the bridge                5 find_keys          whose keys?
-//!  2 Switch::captured   for which peer?                      6 Sealed::open       decrypt
-//!  3 Session::send      cut, pack                            7 handle_datagrams   seen before?
-//!  4 Batch::seal        encrypt                              8 Session::join      join what was cut
+//!  1 handle_captured    frame from the bridge                5 Opener::open       decrypt
+//!  2 Switch::peer_of    for which peer?                      6 handle_datagram    seen before?
+//!  3 Session::send      cut, pack                            7 Joiner::add        join what was cut
+//!  4 Batch::seal        encrypt                              8 deliver            frame for the bridge
 //!        │                                                         │
 //!        ╰─▶ network, perhaps relays ─▶                            ╰─▶ Output::Inject ─▶ bridge
 //! ```
 //!
 //! There is one [`Dataplane`] in each router. It knows nothing of the mesh: the control half sends it [`Command`]s and
-//! receives [`Event`]s. The caller hands in a batch of input and then drains [`Dataplane::poll_output`]. Datagrams are
-//! finished only then, so small frames of one batch share them.
+//! receives [`Event`]s.
 //!
-//! Several threads drive it in turn (`io/dataplane.rs`). What takes long is done outside: reading, encrypting and sending.
+//! Several threads drive it in turn (`io/dataplane.rs`). A thread hands in all that it has read, and then calls
+//! [`Dataplane::end_turn`]. Datagrams are finished only then, so small frames of one turn share them. What takes long is done
+//! outside the turn: reading, steps 4 and 5, and writing.
 
 pub mod command;
 pub mod counters;
 pub mod event;
-mod relay;
 mod sessions;
 #[cfg(test)]
 mod tests;
@@ -31,30 +31,23 @@ pub use event::Event;
 
 use crate::{
     sleeve::{
-        Arrival, Refusal,
-        crypt::{Batch, Datagrams, Opened, Sealed},
+        Refusal,
         handshake::FirstCheck,
-        join::{Incomplete, Joined},
+        join::Incomplete,
         keys::KeyLimits,
-        packet::{Destination, Kind, RelayHeader},
-        path::Path,
-        piece::{MAX_FRAME, Piece, Pieces},
+        open::{Data, Opened, Opener},
+        pack::Batch,
+        packet::Destination,
+        piece::{FrameHead, Part, Piece, Pieces},
         route::{Route, Source},
     },
     switch::{
-        Switch,
-        busiest::Busiest,
-        distance::prepare,
-        frame::Frame,
-        limit::CopyLimit,
-        offload::VnetHeader,
-        segment::rescue,
-        verdict::{DropReason, Verdict},
+        Switch, busiest::Busiest, distance::prepare, drop_reason::DropReason, frame::Frame, limit::CopyLimit,
+        offload::VnetHeader, segment::rescue,
     },
 };
-use relay::pass_on;
 use sessions::Sessions;
-use std::{collections::VecDeque, net::SocketAddr, time::Instant};
+use std::{collections::VecDeque, net::SocketAddr, sync::Arc, time::Instant};
 use weft_fastpath::MacAddr;
 use weft_gossip::PeerName;
 
@@ -82,9 +75,17 @@ pub enum Output {
     },
 }
 
+/// Who has read the input of a turn.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Reader {
+    /// The number of the thread, which is also that of its lane.
+    pub thread: u8,
+    /// Whether the queue that it has read is about to overflow.
+    pub is_crowded: bool,
+}
+
 /// The data half of one router.
 pub struct Dataplane {
-    me: PeerName,
     first_check: FirstCheck,
     switch: Switch,
     sessions: Sessions,
@@ -92,10 +93,9 @@ pub struct Dataplane {
     copies: CopyLimit,
     /// Who sends the most flooded frames.
     flooding: Busiest,
-    /// Whether this batch of input comes from a crowded queue, and who sends the most frames to such queues.
-    is_crowded: bool,
+    reader: Reader,
+    /// Who sends the most frames to crowded queues.
     crowding: Busiest,
-    inject: VecDeque<(Vec<u8>, Option<VnetHeader>)>,
     events: VecDeque<Event>,
     /// Where frames for other sites are made.
     scratch: Vec<u8>,
@@ -108,15 +108,13 @@ impl Dataplane {
     /// A data half that knows nobody.
     pub fn new(setup: &Setup, now: Instant) -> Self {
         Self {
-            me: setup.me,
             first_check: FirstCheck::new(&setup.noise_key),
             switch: Switch::default(),
             sessions: Sessions::new(setup.me, setup.limits, now),
             copies: CopyLimit::new(now),
             flooding: Busiest::new(now),
-            is_crowded: false,
+            reader: Reader::default(),
             crowding: Busiest::new(now),
-            inject: VecDeque::new(),
             events: VecDeque::new(),
             scratch: Vec::new(),
             counters: Counters::default(),
@@ -124,9 +122,16 @@ impl Dataplane {
         }
     }
 
-    /// Says whether the input that follows comes from a queue that is about to overflow.
-    pub fn set_crowded(&mut self, is_crowded: bool) {
-        self.is_crowded = is_crowded;
+    /// Gives each session this many lanes instead of one; at most [`crate::sleeve::packet::LANES`].
+    #[must_use]
+    pub fn with_lanes(mut self, lanes: u8) -> Self {
+        self.sessions.lanes = lanes;
+        self
+    }
+
+    /// Says who has read the input that follows.
+    pub fn set_reader(&mut self, reader: Reader) {
+        self.reader = reader;
     }
 
     /// The containers that send most to crowded queues.
@@ -134,10 +139,10 @@ impl Dataplane {
         self.crowding.senders()
     }
 
-    /// Reads the addresses of a frame, unless it has to be dropped to make room for others.
+    /// Reads the addresses of a frame, unless it is not carried, or has to be dropped to make room for others.
     fn admit(&mut self, frame: &[u8]) -> Result<Frame, DropReason> {
-        let addresses = Frame::parse(frame).ok_or(DropReason::Malformed)?;
-        if self.is_crowded && self.crowding.count(addresses.source, frame.len(), 1, self.now) {
+        let addresses = Frame::check(frame)?;
+        if self.reader.is_crowded && self.crowding.count(addresses.source, frame.len(), 1, self.now) {
             return Err(DropReason::BusiestSender);
         }
         Ok(addresses)
@@ -147,142 +152,73 @@ impl Dataplane {
     pub fn handle_captured(&mut self, frame: &[u8], vnet: Option<VnetHeader>, now: Instant) {
         self.now = now;
         self.counters.captured.add(frame.len());
-        let vnet = vnet.filter(|vnet| !vnet.is_plain());
-        if frame.len() > MAX_FRAME {
-            return self.counters.drop(DropReason::Oversized);
-        }
-        let addresses = match self.admit(frame) {
-            Ok(addresses) => addresses,
-            Err(reason) => return self.counters.drop(reason),
-        };
-        match self.switch.captured(&addresses) {
-            Verdict::Forward(peer) => match self.forward(peer, frame, vnet, now) {
-                Ok(()) => self.counters.forwarded.add(frame.len()),
-                Err(reason) => self.counters.drop(reason),
-            },
-            Verdict::Flood => self.flood(addresses.source, frame, vnet, now),
-            Verdict::Drop(reason) => self.counters.drop(reason),
+        if let Err(reason) = self.forward(frame, vnet.filter(|vnet| !vnet.is_plain())) {
+            self.counters.drop(reason);
         }
     }
 
-    /// Sends a frame to one peer. For other sites it is prepared first, because a long way loses more.
-    fn forward(
-        &mut self,
-        peer: PeerName,
-        frame: &[u8],
-        vnet: Option<VnetHeader>,
-        now: Instant,
-    ) -> Result<(), DropReason> {
-        let Some(distance) = self.sessions.distance(peer) else {
-            return self.sessions.send(peer, frame, vnet, now);
+    /// Sends a frame to the peer that it is for. For other sites it is prepared first, because a long way loses more.
+    fn forward(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> Result<(), DropReason> {
+        let addresses = self.admit(frame)?;
+        let Some(peer) = self.switch.peer_of(addresses.destination) else {
+            self.flood(addresses.source, frame, vnet);
+            return Ok(());
         };
-        let mut sent = Ok(());
-        prepare(frame, vnet, distance, &mut self.scratch, &mut |frame, vnet| {
-            sent = sent.and(self.sessions.send(peer, frame, vnet, now));
-        });
-        sent
+        let (session, out) = self.sessions.for_frames(peer)?;
+        match session.distance() {
+            None => session.send(frame, vnet, out)?,
+            Some(distance) => {
+                prepare(frame, vnet, distance, &mut self.scratch, &mut |frame, vnet| {
+                    session.send(frame, vnet, out)
+                })?;
+            }
+        }
+        self.counters.forwarded.add(frame.len());
+        Ok(())
     }
 
     /// Sends a copy to each peer of the flood set.
-    fn flood(&mut self, sender: MacAddr, frame: &[u8], vnet: Option<VnetHeader>, now: Instant) {
+    fn flood(&mut self, sender: MacAddr, frame: &[u8], vnet: Option<VnetHeader>) {
         self.counters.flooded.add(frame.len());
-        let by_busiest = self.flooding.count(sender, frame.len(), self.switch.flood().len(), now);
-        let limited = self.copies.is_reached(by_busiest, now);
+        let by_busiest = self.flooding.count(sender, frame.len(), self.switch.flood().len(), self.now);
+        let limited = self.copies.is_reached(by_busiest, self.now);
         for peer in self.switch.flood() {
-            let distant = self.sessions.leads_to_other_site(*peer);
-            if distant && limited {
-                self.counters.drop(DropReason::SiteLimit);
-                continue;
-            }
-            match self.sessions.send(*peer, frame, vnet, now) {
-                Ok(()) if distant => self.copies.count(now),
-                Ok(()) => {}
+            let sent = self.sessions.for_frames(*peer).and_then(|(session, out)| {
+                let distant = session.leads_to_other_site();
+                if distant && limited {
+                    return Err(DropReason::SiteLimit);
+                }
+                session.send(frame, vnet, out).map(|()| distant)
+            });
+            match sent {
+                Ok(true) => self.copies.count(self.now),
+                Ok(false) => {}
                 Err(reason) => self.counters.drop(reason),
             }
         }
     }
 
-    /// Looks up the keys for datagrams that arrived from one hop, each of `segment` bytes but the last, as the kernel joins them.
-    pub fn find_keys<'a>(&self, from: SocketAddr, segment: usize, bytes: &'a mut [u8]) -> Sealed<'a> {
-        Sealed::new(self.me, from, segment, bytes, |index| self.sessions.opener(index))
+    /// The keys for what has just arrived. They must not be kept, or they would outlive their time.
+    pub fn opener(&self) -> Arc<Opener> {
+        Arc::clone(&self.sessions.opener)
     }
 
-    /// Takes datagrams that arrived.
-    pub fn handle_datagrams(&mut self, arrived: &Opened<'_>, now: Instant) {
+    /// Takes what [`Opener::open`] has made of a datagram.
+    pub fn handle_datagram(&mut self, opened: &Result<Opened<'_>, Refusal>, now: Instant) {
         self.now = now;
-        let Opened { from, segment, bytes, .. } = *arrived;
-        let mut start = 0;
-        loop {
-            let rest = &bytes[start..];
-            let datagram = &rest[..segment.min(rest.len())];
-            let decrypted = arrived.result(start);
-            start += match Kind::of(rest) {
-                Ok(Kind::Relayed) => self.relayed(from, datagram, rest, decrypted, now),
-                _ => self.arrived(from, None, datagram, decrypted, now),
-            };
-            if start >= bytes.len() {
-                return;
-            }
-        }
-    }
-
-    /// Takes a datagram if it is for this router, or passes on as many as go the same way. Returns how many bytes that were.
-    fn relayed(
-        &mut self,
-        from: SocketAddr,
-        datagram: &[u8],
-        rest: &[u8],
-        decrypted: Result<(), Refusal>,
-        now: Instant,
-    ) -> usize {
-        let header = RelayHeader::parse(datagram).map_err(Refusal::from);
-        if let Some(header) = header.as_ref().ok().filter(|header| header.receiver == self.me) {
-            return self.arrived(from, Some(header), datagram, decrypted, now);
-        }
-        let length = datagram.len();
-        match header.and_then(|header| pass_on(&mut self.sessions, &header, from, length, rest, now)) {
-            Ok(Tally { frames, bytes }) => {
-                self.counters.datagrams += frames;
-                self.counters.relayed.frames += frames;
-                self.counters.relayed.bytes += bytes;
-                usize::try_from(bytes).unwrap_or(length)
-            }
-            Err(refusal) => {
-                self.counters.datagrams += 1;
-                self.counters.refuse(refusal);
-                length
-            }
-        }
-    }
-
-    /// Takes a datagram for this router, which may have come through relays. Returns its length.
-    fn arrived(
-        &mut self,
-        from: SocketAddr,
-        relayed: Option<&RelayHeader>,
-        datagram: &[u8],
-        decrypted: Result<(), Refusal>,
-        now: Instant,
-    ) -> usize {
         self.counters.datagrams += 1;
-        let back = relayed.map_or(Path::STRAIGHT, |header| header.path.reversed());
-        let relays = relayed.map_or(0, RelayHeader::length);
-        let taken = match Kind::of(&datagram[relays..]) {
-            Ok(Kind::Data) => {
-                decrypted.and_then(|()| self.accept(datagram, relays, &Arrival { from, back }, now))
-            }
-            Ok(Kind::Initiation | Kind::Response | Kind::Cookie) => {
-                let reply_to = relayed
-                    .map_or(Destination::Address(from), |header| Destination::Peer(header.sender, back));
-                self.handshake(reply_to, &datagram[relays..])
-            }
-            Ok(Kind::Relayed) => Err(Refusal::UnknownKind),
-            Err(error) => Err(error.into()),
+        let taken = match opened {
+            Ok(Opened::Data(data)) => self.unpack(data),
+            Ok(Opened::Handshake(reply_to, message)) => self.handshake(*reply_to, message),
+            Ok(Opened::ForOthers(from, header, datagram)) => self
+                .sessions
+                .pass_on(*from, header, datagram, now)
+                .map(|()| self.counters.relayed.add(datagram.len())),
+            Err(refusal) => Err(*refusal),
         };
         if let Err(refusal) = taken {
             self.counters.refuse(refusal);
         }
-        datagram.len()
     }
 
     /// Only a message that passes the cheap first check is worth the time of the control half.
@@ -295,27 +231,34 @@ impl Dataplane {
     }
 
     /// Takes what a decrypted datagram holds.
-    fn accept(
-        &mut self,
-        datagram: &[u8],
-        relays: usize,
-        arrival: &Arrival,
-        now: Instant,
-    ) -> Result<(), Refusal> {
-        let (peer, pieces) = self.sessions.accept(datagram, relays, arrival, now)?;
-        for piece in Pieces::new(&datagram[pieces]) {
-            let Some((session, out)) = self.sessions.touch(peer) else { break };
+    fn unpack(&mut self, data: &Data<'_>) -> Result<(), Refusal> {
+        let arrival = self.sessions.accept(data, self.now)?;
+        for piece in Pieces::new(data.pieces) {
             match piece.map_err(|_| Refusal::Malformed)? {
-                Piece::Control(control) => session.control(control, arrival, out, now),
-                Piece::Frame(head, bytes) => match session.join(head, bytes, out, now) {
-                    Joined::Waiting => {}
-                    Joined::Refused => self.counters.refuse(Refusal::PartRefused),
-                    Joined::Whole(frame, vnet) => {
-                        session.take_incomplete().iter().for_each(|incomplete| self.rescue(incomplete));
-                        self.deliver(frame, vnet);
-                    }
-                },
+                Piece::Frame(FrameHead { part: None, vnet }, bytes) => {
+                    let frame = self.sessions.outbox.for_frames.copy(bytes);
+                    self.deliver(frame, vnet);
+                }
+                Piece::Frame(FrameHead { part: Some(part), vnet }, bytes) => {
+                    self.join(data, (part, vnet, bytes))?
+                }
+                Piece::Control(control) => {
+                    let (session, out) = self.sessions.touch(data.peer).ok_or(Refusal::UnknownIndex)?;
+                    session.control(control, &arrival, out, self.now);
+                }
             }
+        }
+        Ok(())
+    }
+
+    /// Takes a part of a frame, and delivers the frame if that was its last.
+    fn join(&mut self, data: &Data<'_>, part: (Part, Option<VnetHeader>, &[u8])) -> Result<(), Refusal> {
+        let (session, out) = self.sessions.get(data.peer).ok_or(Refusal::UnknownIndex)?;
+        if let Some((frame, vnet)) =
+            session.joiner.add(data.header.lane(), part, &mut out.for_frames, self.now)?
+        {
+            session.joiner.take_incomplete().iter().for_each(|incomplete| self.rescue(incomplete));
+            self.deliver(frame, vnet);
         }
         Ok(())
     }
@@ -327,7 +270,7 @@ impl Dataplane {
         if let Some(vnet) = vnet {
             // A frame that contradicts its header is lost like one without.
             let _ = rescue(bytes, vnet, have, &mut scratch, &mut |segment| {
-                let segment = self.sessions.outbox.copy(segment);
+                let segment = self.sessions.outbox.for_frames.copy(segment);
                 self.deliver(segment, None);
             });
         }
@@ -336,35 +279,39 @@ impl Dataplane {
 
     /// Hands a frame to this host's bridge.
     fn deliver(&mut self, frame: Vec<u8>, vnet: Option<VnetHeader>) {
-        match self.admit(&frame).and_then(|addresses| self.switch.arrived(&addresses)) {
-            Ok(()) => {
-                self.counters.injected.add(frame.len());
-                self.inject.push_back((frame, vnet));
-            }
-            Err(reason) => {
-                self.counters.drop(reason);
-                self.sessions.outbox.recycle(frame);
-            }
+        if let Err(reason) = self.admit(&frame) {
+            self.sessions.outbox.for_frames.recycle(frame);
+            return self.counters.drop(reason);
         }
+        self.counters.injected.add(frame.len());
+        self.sessions.outbox.frames.push_back((frame, vnet));
     }
 
-    /// The next thing to do. Ends a batch of input: what is under construction is finished.
-    pub fn poll_output(&mut self) -> Option<Output> {
-        self.sessions.finish(&mut self.events, self.now);
-        if let Some(batch) = self.sessions.outbox.pop() {
-            let source = self.sessions.addresses.source(batch.to());
-            return Some(Output::Transmit(batch, source));
+    /// Ends a turn: finishes the datagrams, and adds all that has to be done to `outputs`.
+    pub fn end_turn(&mut self, outputs: &mut Vec<Output>) {
+        self.sessions.flush(self.reader.thread, self.now);
+        self.sessions.review(&mut self.events, self.now);
+        let Sessions { outbox, addresses, .. } = &mut self.sessions;
+        outputs.extend(outbox.frames.drain(..).map(|(frame, vnet)| Output::Inject { frame, vnet }));
+        for batch in outbox.batches.drain(..) {
+            let source = if batch.lane() == 0 {
+                addresses.source(batch.to())
+            } else {
+                Some(Source::Lane(batch.lane()))
+            };
+            outputs.push(Output::Transmit(batch, source));
         }
-        let (frame, vnet) = self.inject.pop_front()?;
-        Some(Output::Inject { frame, vnet })
     }
 
     /// Takes the memory of an output back.
-    pub fn recycle(&mut self, buffer: Vec<u8>) {
-        self.sessions.outbox.recycle(buffer);
+    pub fn recycle(&mut self, done: Output) {
+        match done {
+            Output::Transmit(batch, _) => self.sessions.outbox.for_batches.recycle(batch.into_buffer()),
+            Output::Inject { frame, .. } => self.sessions.outbox.for_frames.recycle(frame),
+        }
     }
 
-    /// The next report to the control half. There may be more after each batch of input.
+    /// The next report to the control half. There may be more after each turn.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
@@ -402,11 +349,10 @@ impl Dataplane {
             Destination::Address(to) => Some(Route { to, relays: Vec::new() }),
             Destination::Peer(peer, path) => self.sessions.addresses.route(path, peer),
         };
-        let Some(Route { to, relays }) = route else { return };
-        self.first_check.expect_answer(message);
-        let mut bytes = self.sessions.outbox.copy(&relays);
-        bytes.extend_from_slice(message);
-        self.sessions.outbox.push(Datagrams { to, segment: bytes.len(), bytes }.into());
+        if let Some(route) = route {
+            self.first_check.expect_answer(message);
+            self.sessions.outbox.send_datagram(route, message);
+        }
     }
 
     /// When the data half next wants [`Dataplane::handle_timeout`].

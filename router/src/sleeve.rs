@@ -3,31 +3,33 @@
 //! Two peers share one [`Session`], whichever path its datagrams take.
 //!
 //! ```text
-//!  Session::send    frame ─▶ cut it if the path takes less ─▶ fill datagrams ─▶ encrypt ─▶ to the first hop
-//!                            (this file, pmtu.rs)             (pack.rs, keys.rs) (crypt.rs, seal.rs)
+//!  Session::send    frame ─▶ cut it if the path takes less, fill datagrams, encrypt ─▶ to the first hop
+//!                            (pack.rs)
 //!
-//!  relay            reads the names in front, passes the datagram on as it is (packet.rs, `dataplane/relay.rs`)
+//!  relay            reads the names in front, passes the datagram on as it is (packet.rs)
 //!
-//!  Session::accept  datagram ─▶ decrypt ─────────▶ seen before? ─────────▶ pieces ─▶ join what was cut ─▶ frame
-//!                               (crypt.rs, seal.rs) (keys.rs, replay.rs)   (piece.rs) (join.rs)
+//!  Session::accept  datagram ─▶ decrypt ─▶ seen before? ─▶ pieces ──▶ join what was cut ─▶ frame
+//!                               (open.rs)  (keys.rs)       (piece.rs) (join.rs)
 //!
 //!  datagram:  [relay header] · kind, key index, counter · encrypted: piece, piece, … · tag
 //!  piece:     a frame, a part of one, a heartbeat, an MTU probe, or an answer to these
 //! ```
 //!
 //! The keys come from a handshake (`handshake.rs`), which the control half makes. Heartbeats (`liveness.rs`) and MTU
-//! probes (`pmtu.rs`) measure every path of a session separately (`paths.rs`).
+//! probes (`pmtu.rs`) measure every path of a session separately (`paths.rs`). On the straight path, each thread has a lane (`lanes.rs`).
 //!
 //! A container's MTU never depends on the path, because every frame can be cut to what the path takes.
 
 pub mod counters;
-pub mod crypt;
 pub mod echo;
 pub mod handshake;
 pub mod history;
 pub mod join;
 pub mod keys;
+pub mod lanes;
 pub mod liveness;
+pub mod open;
+pub mod outbox;
 pub mod pack;
 pub mod packet;
 pub mod path;
@@ -45,31 +47,28 @@ pub use refusal::Refusal;
 
 use crate::switch::{
     distance::Distance,
+    drop_reason::DropReason,
     offload::{VNET_HEADER, VnetHeader},
-    verdict::DropReason,
 };
 use echo::LastHeartbeat;
-use join::{Incomplete, Joined, Joiner};
-use keys::{KeyLimits, Keys, SessionKeys};
-use pack::{Outbox, Packer, send_alone};
-use packet::Header;
+use join::Joiner;
+use keys::{Accepted, KeyLimits, Keys, SessionKeys};
+use lanes::Lanes;
+use open::Data;
+use outbox::Outbox;
+use pack::Batch;
 use path::{Path, PathState};
 use paths::{MeasuredPath, MeasuredPaths};
-use piece::{Control, FrameHead, Part, Piece};
+use piece::{Control, Heartbeat};
 use route::{Addresses, Route, udp_overhead};
-use seal::Cipher;
 use std::{
     net::SocketAddr,
     time::{Duration, Instant},
 };
 use weft_gossip::PeerName;
 
-/// Fewer bytes of a frame than this are not worth a part of their own at the end of a datagram.
-const SMALLEST_PART: usize = 64;
 /// From this round trip on, a lost datagram between sites costs a stream more than it costs to send its segments alone.
 const LONG_WAY: Duration = Duration::from_millis(10);
-/// Room for any answer to a heartbeat or probe.
-const SMALL_PIECE: usize = 16;
 /// What stands at most before a frame that is not cut.
 const WHOLE_HEAD: usize = 3 + VNET_HEADER;
 /// Between two requests for new keys.
@@ -99,9 +98,12 @@ pub struct Session {
     other_site: bool,
     keys: Keys,
     paths: MeasuredPaths,
-    packer: Packer,
-    joiner: Joiner,
-    /// The number of the last frame that was cut.
+    lanes: Lanes,
+    /// The frames of this turn.
+    batch: Option<Batch>,
+    /// The frames of the peer that still lack parts.
+    pub(crate) joiner: Joiner,
+    /// The number of the last frame that was sent.
     frame_id: u32,
     last_heartbeat: Option<LastHeartbeat>,
     /// New keys are not asked for before.
@@ -114,14 +116,22 @@ pub struct Session {
 
 impl Session {
     /// A session without keys. `epoch` must be the same for all sessions of a router.
-    pub fn new(me: PeerName, peer: PeerName, limits: KeyLimits, epoch: Instant, now: Instant) -> Self {
+    pub fn new(
+        me: PeerName,
+        peer: PeerName,
+        limits: KeyLimits,
+        lanes: u8,
+        epoch: Instant,
+        now: Instant,
+    ) -> Self {
         Self {
             me,
             peer,
             other_site: false,
             keys: Keys::new(limits),
             paths: MeasuredPaths::new(peer, epoch),
-            packer: Packer::default(),
+            lanes: Lanes::new(lanes, now),
+            batch: None,
             joiner: Joiner::default(),
             frame_id: 0,
             last_heartbeat: None,
@@ -142,8 +152,7 @@ impl Session {
     }
 
     /// Frames take this path from now on; `None`: they are dropped.
-    pub fn use_path(&mut self, path: Option<Path>, addresses: &Addresses, out: &mut Outbox, now: Instant) {
-        self.finish(out, now);
+    pub fn use_path(&mut self, path: Option<Path>, addresses: &Addresses, now: Instant) {
         self.paths.use_path(path, addresses, now);
     }
 
@@ -167,10 +176,10 @@ impl Session {
 
     /// The way to another site. `None` within a site, and while it is unknown.
     pub fn distance(&mut self) -> Option<Distance> {
-        let path = self.paths.in_use().filter(|path| path.mtu.is_settled())?;
+        let path = self.paths.in_use().filter(|path| self.other_site && path.mtu.is_settled())?;
         let room = path.mtu.room(path.mtu.usable()).saturating_sub(WHOLE_HEAD);
         let is_long = path.live.rtt().is_some_and(|rtt| rtt >= LONG_WAY);
-        self.leads_to_other_site().then_some(Distance { room, is_long })
+        Some(Distance { room, is_long })
     }
 
     /// Some peer has another address. Returns whether that matters to this session.
@@ -178,35 +187,37 @@ impl Session {
         self.paths.readdress(addresses, now)
     }
 
-    /// Sends a frame on the path in use, in as many parts as the path asks for.
+    /// Packs a frame for the path in use. It leaves with [`Session::flush`].
     ///
     /// # Errors
-    /// Why it cannot be sent; nothing of it was.
+    /// Why it cannot be sent.
     pub fn send(
         &mut self,
         frame: &[u8],
         vnet: Option<VnetHeader>,
         out: &mut Outbox,
-        now: Instant,
     ) -> Result<(), DropReason> {
-        let path = self.paths.in_use().filter(|path| path.route.is_some()).ok_or(DropReason::NoPath)?;
-        if self.keys.suite().is_none() {
-            return Err(DropReason::NoKey);
-        }
-        path.live.frame_sent(now);
-        let limit = path.mtu.room(path.mtu.usable());
+        let path = self.paths.in_use().ok_or(DropReason::NoPath)?;
+        let route = path.route.as_ref().ok_or(DropReason::NoPath)?;
+        self.keys.suite().ok_or(DropReason::NoKey)?;
+        self.frame_id = self.frame_id.wrapping_add(1);
         self.counters.sent_frames += 1;
-        let head = FrameHead { part: None, vnet };
-        let whole = head.length() + frame.len();
-        if whole > limit {
-            self.cut(frame, vnet, limit, out, now);
-            return Ok(());
-        }
-        if whole > self.packer.room(limit) {
-            self.close(out, now);
-        }
-        self.push(&Piece::Frame(head, frame), out);
+        let batch = self.batch.get_or_insert_with(|| Batch::new(route.clone(), out.for_batches.take()));
+        batch.add_frame(frame, vnet, self.frame_id, path.mtu.room(path.mtu.usable()));
         Ok(())
+    }
+
+    /// Hands over the frames that a thread has packed in its turn. Returns whether that may have changed [`Session::deadline`].
+    pub fn flush(&mut self, thread: u8, out: &mut Outbox, now: Instant) -> bool {
+        let (Some(batch), Some(path)) = (self.batch.take(), self.paths.in_use()) else { return false };
+        let has_lanes = path.path.is_straight() && !self.other_site;
+        let lane = if has_lanes { self.lanes.choose(thread, now) } else { 0 };
+        let Some(batch) = batch.number(&mut self.keys, lane) else { return false };
+        self.counters.sent_datagrams += batch.lengths().len() as u64;
+        self.counters.sent_bytes += batch.lengths().iter().sum::<usize>() as u64;
+        let largest = batch.lengths().iter().max().unwrap_or(&0) + usize::from(udp_overhead(batch.to()));
+        out.batches.push_back(batch);
+        path.live.frame_sent(now) | path.mtu.sent(largest, now)
     }
 
     /// Datagrams of others are sent to this peer. If a NAT gives us a new address, a gateway of another site refuses them until
@@ -219,58 +230,8 @@ impl Session {
         }
     }
 
-    fn cut(&mut self, frame: &[u8], vnet: Option<VnetHeader>, limit: usize, out: &mut Outbox, now: Instant) {
-        self.frame_id = self.frame_id.wrapping_add(1);
-        let whole = Part { id: self.frame_id, total: number(frame.len()), offset: 0 };
-        let mut done = 0;
-        while done < frame.len() {
-            let part = Part { offset: number(done), ..whole };
-            let head = FrameHead { part: Some(part), vnet: vnet.filter(|_| done == 0) };
-            let room = self.packer.room(limit).saturating_sub(head.length());
-            if room < SMALLEST_PART.min(frame.len() - done) {
-                self.close(out, now);
-                continue;
-            }
-            let end = frame.len().min(done + room);
-            self.push(&Piece::Frame(head, &frame[done..end]), out);
-            done = end;
-        }
-    }
-
-    /// Appends a piece to the datagram under construction for the path in use.
-    fn push(&mut self, piece: &Piece<'_>, out: &mut Outbox) {
-        if let Some(route) = self.paths.in_use().and_then(|path| path.route.as_ref()) {
-            self.packer.push(piece, route, out);
-        }
-    }
-
-    /// Finishes the datagram under construction.
-    fn close(&mut self, out: &mut Outbox, now: Instant) {
-        let Some(path) = self.paths.in_use() else { return };
-        let Some(route) = &path.route else { return };
-        if let Some(length) = self.packer.close(&mut self.keys, route, out) {
-            self.counters.sent_datagrams += 1;
-            self.counters.sent_bytes += length as u64;
-            path.mtu.sent(length + usize::from(udp_overhead(route.to)), now);
-        }
-    }
-
-    /// Finishes what is under construction and hands everything over to be sent. To be called after every batch of
-    /// input, and before the path in use changes.
-    pub fn finish(&mut self, out: &mut Outbox, now: Instant) {
-        self.close(out, now);
-        match self.paths.in_use().and_then(|path| path.route.as_ref()) {
-            Some(route) => self.packer.flush(route, out),
-            None => self.packer = Packer::default(),
-        }
-        let reports =
-            self.paths.iter_mut().filter_map(|path| Some(Report::Path(path.path, path.report(now)?)));
-        self.reports.extend(reports);
-    }
-
     /// Takes the keys of a handshake. Its initiator uses them at once, so that the responder can do so, too.
-    pub fn install(&mut self, keys: &SessionKeys, out: &mut Outbox, now: Instant) {
-        self.finish(out, now);
+    pub fn install(&mut self, keys: &SessionKeys, now: Instant) {
         self.reports.extend(self.keys.install(keys, now).into_iter().map(Report::IndexFree));
         self.counters.handshakes += 1;
         self.ask_at = now + CONFIRM_TIMEOUT;
@@ -283,43 +244,29 @@ impl Session {
         }
     }
 
-    /// Takes a datagram of this length that the key of its header has decrypted. Returns whether it is the newest, so that its
-    /// sender can be found at the address it came from.
+    /// Takes a decrypted datagram.
     ///
     /// # Errors
     /// Why it is not taken.
     pub fn accept(
         &mut self,
-        header: Header,
-        length: usize,
+        data: &Data<'_>,
         arrival: &Arrival,
         out: &mut Outbox,
         now: Instant,
-    ) -> Result<bool, Refusal> {
-        let accepted = self.keys.accept(header, now)?;
+    ) -> Result<Accepted, Refusal> {
+        let accepted = self.keys.accept(data.header, now)?;
         self.counters.received_datagrams += 1;
-        self.counters.received_bytes += length as u64;
-        if accepted.confirms {
-            self.paths.ask(now);
+        self.counters.received_bytes += data.length as u64;
+        if let Some(heartbeat) = self.last_heartbeat.as_mut().and_then(|last| last.repeat(arrival, now)) {
+            self.answer(Control::Echo(heartbeat), arrival, out);
         }
-        let repeated = self.last_heartbeat.as_mut().and_then(|last| last.repeat(arrival, now));
-        if let Some(heartbeat) = repeated {
-            self.answer(Control::Echo(heartbeat), arrival, out, now);
-        }
-        Ok(accepted.newest)
+        Ok(accepted)
     }
 
-    /// Takes a frame of the peer, or joins a part of one with the others.
-    pub fn join(&mut self, head: FrameHead, bytes: &[u8], out: &mut Outbox, now: Instant) -> Joined {
-        match head.part {
-            None => Joined::Whole(out.copy(bytes), head.vnet),
-            Some(part) => self.joiner.add(part, head.vnet, bytes, out.buffers(), now),
-        }
-    }
-
-    /// The frames before the last whole one that lost a part.
-    pub fn take_incomplete(&mut self) -> Vec<Incomplete> {
-        self.joiner.take_incomplete()
+    /// The peer has begun to use new keys, so they can be sent with. All paths are tried at once.
+    pub fn keys_confirmed(&mut self, now: Instant) {
+        self.paths.ask(now);
     }
 
     /// Takes a heartbeat, a probe or an answer to one.
@@ -327,33 +274,43 @@ impl Session {
         match control {
             Control::Heartbeat(heartbeat) => {
                 self.last_heartbeat = Some(LastHeartbeat::new(heartbeat, *arrival, now));
-                self.answer(Control::Echo(heartbeat), arrival, out, now);
+                self.answer(Control::Echo(heartbeat), arrival, out);
             }
-            Control::Probe(probe) => self.answer(Control::ProbeEcho(probe), arrival, out, now),
-            Control::Echo(_) | Control::ProbeEcho(_) => {
+            Control::Probe(probe) => self.answer(Control::ProbeEcho(probe), arrival, out),
+            Control::LaneProbe(lane) => self.answer(Control::LaneEcho(lane), arrival, out),
+            Control::Echo(heartbeat) => {
                 let round_trip = self.paths.answered(control, now);
                 self.reports
                     .extend(round_trip.filter(|_| std::mem::take(&mut self.asked)).map(Report::Answered));
+                self.probe_lanes(heartbeat, out, now);
             }
+            Control::ProbeEcho(_) => drop(self.paths.answered(control, now)),
+            Control::LaneEcho(lane) => self.lanes.answered(lane),
+        }
+    }
+
+    /// Probes the lanes if it is the straight path that has answered this heartbeat.
+    fn probe_lanes(&mut self, answered: Heartbeat, out: &mut Outbox, now: Instant) {
+        let straight = self.paths.straight().filter(|path| path.number == answered.path && !self.other_site);
+        let Some(MeasuredPath { route: Some(route), live, mtu, .. }) = straight else { return };
+        let length = mtu.usable().saturating_sub(udp_overhead(route.to)).into();
+        for lane in self.lanes.probe(live.is_busy(now), now) {
+            out.send_control(&mut self.keys, route, lane, Control::LaneProbe(lane), length);
         }
     }
 
     /// Answers on the way the question came, and by the path in use if that is another one. One of them may be broken
     /// in this direction, which says nothing about the direction that was asked about. But a link between sites is judged by its
     /// answers, so they take no other way.
-    fn answer(&mut self, answer: Control, arrival: &Arrival, out: &mut Outbox, now: Instant) {
+    fn answer(&mut self, answer: Control, arrival: &Arrival, out: &mut Outbox) {
+        let back = Route::new(self.me, arrival.back, self.peer, arrival.from);
         let is_site_link = self.other_site && arrival.back.is_straight();
         let used = self.paths.in_use().filter(|path| path.route.is_some() && !is_site_link);
-        let used = used.map(|path| (path.path, path.mtu.room(path.mtu.usable())));
-        if used.is_none_or(|(path, _)| path != arrival.back) {
-            let route = Route::new(self.me, arrival.back, self.peer, arrival.from);
-            send_alone(&mut self.keys, &route, answer, 0, out);
+        if used.as_ref().is_none_or(|used| used.path != arrival.back) {
+            out.send_control(&mut self.keys, &back, 0, answer, 0);
         }
-        if let Some((_, limit)) = used {
-            if self.packer.room(limit) < SMALL_PIECE {
-                self.close(out, now);
-            }
-            self.push(&Piece::Control(answer), out);
+        if let Some(route) = used.and_then(|used| used.route.as_ref()) {
+            out.send_control(&mut self.keys, route, 0, answer, 0);
         }
     }
 
@@ -368,7 +325,7 @@ impl Session {
 
     /// Sends the heartbeats and probes that are due, and asks for keys when they are needed.
     pub fn timeout(&mut self, out: &mut Outbox, now: Instant) {
-        self.joiner.expire(out.buffers(), now);
+        self.joiner.expire(now);
         self.reports.extend(self.keys.expire(now).into_iter().map(Report::IndexFree));
         if now >= self.ask_at && self.needs_keys(now) {
             self.ask_at = now + ASK_INTERVAL;
@@ -385,18 +342,10 @@ impl Session {
     }
 
     /// What the owner has to know since the last call.
-    pub fn reports(&mut self) -> impl Iterator<Item = Report> {
+    pub fn reports(&mut self, now: Instant) -> impl Iterator<Item = Report> {
+        let paths = self.paths.iter_mut().filter_map(|path| Some(Report::Path(path.path, path.report(now)?)));
+        self.reports.extend(paths);
         self.reports.drain(..)
-    }
-
-    /// The key that decrypts datagrams with this index.
-    pub fn opener(&self, index: u32) -> Option<&Cipher> {
-        self.keys.opener(index)
-    }
-
-    /// The receive indices in use.
-    pub fn indices(&self) -> impl Iterator<Item = u32> {
-        self.keys.indices()
     }
 
     /// An IP packet of this size to this hop was refused as too large.
@@ -410,12 +359,9 @@ impl Session {
             suite: self.keys.suite(),
             used: self.paths.used(),
             paths: self.paths.iter().map(MeasuredPath::counters).collect(),
+            lanes: self.lanes.open(),
             frames_lost: self.joiner.lost(),
             ..self.counters.clone()
         }
     }
-}
-
-fn number(length: usize) -> u32 {
-    u32::try_from(length).unwrap_or(u32::MAX)
 }

@@ -367,8 +367,7 @@ impl World {
             self.packets += 1;
             self.router(host, move |host| {
                 host.data(|data, time| {
-                    let arrived = data.find_keys(from, bytes.len(), &mut bytes).open();
-                    data.handle_datagrams(&arrived, time);
+                    data.handle_datagram(&data.opener().open(from, &mut bytes), time);
                 });
             });
         }

@@ -2,7 +2,7 @@
 
 use crate::{
     sleeve::{Refusal, SessionCounters},
-    switch::verdict::DropReason,
+    switch::drop_reason::DropReason,
 };
 use std::collections::BTreeMap;
 use weft_gossip::PeerName;
@@ -82,27 +82,4 @@ pub struct ShellCounters {
     pub receive_failed: u64,
     /// Reports that were lost because the control half did not take them.
     pub events_lost: u64,
-}
-
-impl ShellCounters {
-    /// Adds what another thread counted.
-    pub fn add(&mut self, other: &Self) {
-        let Self {
-            capture: _,
-            capture_opened,
-            capture_dropped,
-            send_full,
-            send_too_large,
-            send_failed,
-            receive_failed,
-            events_lost,
-        } = other;
-        self.capture_opened += capture_opened;
-        self.capture_dropped += capture_dropped;
-        self.send_full += send_full;
-        self.send_too_large += send_too_large;
-        self.send_failed += send_failed;
-        self.receive_failed += receive_failed;
-        self.events_lost += events_lost;
-    }
 }

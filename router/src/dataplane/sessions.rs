@@ -1,4 +1,4 @@
-//! The sessions with all peers, and what they share: addresses, receive indices, timers and the outbox.
+//! The sessions with all peers, and what they share: addresses, keys for receiving, timers and the outbox.
 
 use super::Event;
 use crate::{
@@ -6,18 +6,19 @@ use crate::{
     sleeve::{
         Arrival, Refusal, Report, Session, SessionCounters,
         keys::{KeyLimits, SessionKeys},
-        pack::Outbox,
-        packet::{HEADER, Header},
+        open::{Data, Opener},
+        outbox::Outbox,
+        packet::RelayHeader,
         path::Path,
-        route::{Addresses, udp_overhead},
-        seal::{Cipher, TAG},
+        route::{Addresses, Route, udp_overhead},
+        seal::Cipher,
     },
-    switch::{distance::Distance, offload::VnetHeader, verdict::DropReason},
+    switch::drop_reason::DropReason,
 };
 use std::{
     collections::{BTreeMap, VecDeque},
     net::SocketAddr,
-    ops::Range,
+    sync::Arc,
     time::Instant,
 };
 use weft_gossip::PeerName;
@@ -27,13 +28,17 @@ pub(super) struct Sessions {
     limits: KeyLimits,
     /// When the data half began.
     epoch: Instant,
+    /// How many lanes this router has.
+    pub(super) lanes: u8,
     all: BTreeMap<PeerName, Session>,
-    /// Whose key has this receive index.
-    indices: BTreeMap<u32, PeerName>,
+    /// Threads keep a copy while they decrypt what they have just read.
+    pub(super) opener: Arc<Opener>,
     /// Where datagrams go.
     pub(super) addresses: Addresses,
     alarms: Alarms<PeerName>,
-    /// Who took part in this batch of input.
+    /// Whose frames were packed in this turn.
+    sending: Vec<PeerName>,
+    /// Whose paths or timers may have changed in this turn. Frames seldom do that.
     touched: Vec<PeerName>,
     /// What is ready to be sent.
     pub(super) outbox: Outbox,
@@ -46,80 +51,99 @@ impl Sessions {
             limits,
             epoch: now,
             all: BTreeMap::new(),
-            indices: BTreeMap::new(),
+            lanes: 1,
+            opener: Arc::new(Opener::new(me)),
             addresses: Addresses::new(me),
             alarms: Alarms::default(),
+            sending: Vec::new(),
             touched: Vec::new(),
             outbox: Outbox::default(),
         }
     }
 
-    /// The session with a peer, which takes part in this batch of input.
+    /// The session with a peer.
+    pub(super) fn get(&mut self, peer: PeerName) -> Option<(&mut Session, &mut Outbox)> {
+        Some((self.all.get_mut(&peer)?, &mut self.outbox))
+    }
+
+    /// The same, to change its paths or timers.
     pub(super) fn touch(&mut self, peer: PeerName) -> Option<(&mut Session, &mut Outbox)> {
-        let session = self.all.get_mut(&peer)?;
-        if self.touched.last() != Some(&peer) {
-            self.touched.push(peer);
-        }
-        Some((session, &mut self.outbox))
+        push_new(&mut self.touched, peer);
+        self.get(peer)
     }
 
-    /// Sends a frame to a peer.
-    ///
-    /// # Errors
-    /// Why it cannot be sent.
-    pub(super) fn send(
-        &mut self,
-        peer: PeerName,
-        frame: &[u8],
-        vnet: Option<VnetHeader>,
-        now: Instant,
-    ) -> Result<(), DropReason> {
-        let (session, out) = self.touch(peer).ok_or(DropReason::NoPath)?;
-        session.send(frame, vnet, out, now)
+    /// The same, to send frames.
+    pub(super) fn for_frames(&mut self, peer: PeerName) -> Result<(&mut Session, &mut Outbox), DropReason> {
+        push_new(&mut self.sending, peer);
+        self.get(peer).ok_or(DropReason::NoPath)
     }
 
-    /// The key that decrypts datagrams with this index.
-    pub(super) fn opener(&self, index: u32) -> Option<Cipher> {
-        self.all.get(self.indices.get(&index)?)?.opener(index).cloned()
-    }
-
-    /// Takes a decrypted datagram: whose it is, and where its pieces stand.
+    /// Takes a decrypted datagram. Returns where answers to it go.
     ///
     /// # Errors
     /// Why it is not taken.
-    pub(super) fn accept(
-        &mut self,
-        datagram: &[u8],
-        relays: usize,
-        arrival: &Arrival,
-        now: Instant,
-    ) -> Result<(PeerName, Range<usize>), Refusal> {
-        let header = Header::parse(&datagram[relays..])?;
-        let peer = *self.indices.get(&header.index).ok_or(Refusal::UnknownIndex)?;
-        let (session, out) = self.touch(peer).ok_or(Refusal::UnknownIndex)?;
-        let newest = session.accept(header, datagram.len(), arrival, out, now)?;
+    pub(super) fn accept(&mut self, data: &Data<'_>, now: Instant) -> Result<Arrival, Refusal> {
+        let (mut arrival, is_on_lane) = (data.arrival, data.header.lane() != 0);
+        if is_on_lane {
+            arrival.from = self.addresses.of(data.peer).unwrap_or(arrival.from); // Nobody listens at the port of a lane.
+        }
+        let (session, out) = self.get(data.peer).ok_or(Refusal::UnknownIndex)?;
+        let accepted = session.accept(data, &arrival, out, now)?;
+        if accepted.confirms {
+            session.keys_confirmed(now);
+            self.touched.push(data.peer);
+        }
         // Only the newest datagram moves the address: an older one may have been held back and sent from elsewhere.
-        if newest && arrival.back.is_straight() && self.addresses.follow(peer, arrival.from) {
+        if accepted.newest
+            && !is_on_lane
+            && arrival.back.is_straight()
+            && self.addresses.follow(data.peer, arrival.from)
+        {
             self.readdress(now);
         }
-        Ok((peer, relays + HEADER..datagram.len() - TAG))
+        Ok(arrival)
     }
 
-    /// Ends a batch of input: finishes what is under construction, and reports what changed.
-    pub(super) fn finish(&mut self, events: &mut VecDeque<Event>, now: Instant) {
+    /// Passes a datagram on to its next hop, exactly as it is.
+    ///
+    /// # Errors
+    /// Why it is not passed on.
+    pub(super) fn pass_on(
+        &mut self,
+        from: SocketAddr,
+        header: &RelayHeader,
+        datagram: &[u8],
+        now: Instant,
+    ) -> Result<(), Refusal> {
+        let (next, to) = self.addresses.next_hop(header, from)?;
+        if let Some((session, _)) = self.touch(next) {
+            session.passed_on(now);
+        }
+        self.outbox.send_datagram(Route { to, relays: Vec::new() }, datagram);
+        Ok(())
+    }
+
+    /// Ends the turn of a thread: the frames that it has packed become ready to be sent.
+    pub(super) fn flush(&mut self, thread: u8, now: Instant) {
+        for peer in self.sending.drain(..) {
+            if self.all.get_mut(&peer).is_some_and(|session| session.flush(thread, &mut self.outbox, now)) {
+                self.touched.push(peer);
+            }
+        }
+    }
+
+    /// Reports what has changed in this turn, and sets the timers anew.
+    pub(super) fn review(&mut self, events: &mut VecDeque<Event>, now: Instant) {
         self.touched.sort_unstable();
         self.touched.dedup();
         for peer in self.touched.drain(..) {
             let Some(session) = self.all.get_mut(&peer) else { continue };
-            session.finish(&mut self.outbox, now);
-            for report in session.reports() {
+            for report in session.reports(now) {
                 match report {
                     Report::Path(path, state) => events.push_back(Event::Path { peer, path, state }),
                     Report::Answered(round_trip) => events.push_back(Event::Answered { peer, round_trip }),
                     Report::KeysWanted => events.push_back(Event::KeysWanted { peer }),
-                    Report::IndexFree(index) => {
-                        self.indices.remove(&index);
-                    }
+                    Report::IndexFree(index) => drop(Arc::make_mut(&mut self.opener).keys.remove(&index)),
                 }
             }
             self.alarms.set(peer, session.deadline());
@@ -144,18 +168,17 @@ impl Sessions {
     /// Takes the keys of a handshake.
     pub(super) fn install(&mut self, peer: PeerName, keys: &SessionKeys, now: Instant) {
         self.begin(peer, now);
-        self.indices.insert(keys.receive_index, peer);
-        if let Some((session, out)) = self.touch(peer) {
-            session.install(keys, out, now);
+        if let Some((session, _)) = self.touch(peer) {
+            session.install(keys, now);
+            let cipher = Cipher::new(keys.suite, &keys.receive);
+            Arc::make_mut(&mut self.opener).keys.insert(keys.receive_index, (peer, cipher));
         }
     }
 
     /// Forgets a session.
     pub(super) fn end(&mut self, peer: PeerName) {
-        if let Some(session) = self.all.remove(&peer) {
-            for index in session.indices() {
-                self.indices.remove(&index);
-            }
+        if self.all.remove(&peer).is_some() {
+            Arc::make_mut(&mut self.opener).keys.retain(|_, (owner, _)| *owner != peer);
             self.alarms.set(peer, None);
         }
     }
@@ -182,7 +205,7 @@ impl Sessions {
             self.begin(peer, now);
         }
         if let Some(session) = self.all.get_mut(&peer) {
-            session.use_path(path, &self.addresses, &mut self.outbox, now);
+            session.use_path(path, &self.addresses, now);
         }
         self.touch(peer);
     }
@@ -203,16 +226,6 @@ impl Sessions {
         }
     }
 
-    /// Whether a peer is in another site.
-    pub(super) fn leads_to_other_site(&self, peer: PeerName) -> bool {
-        self.all.get(&peer).is_some_and(Session::leads_to_other_site)
-    }
-
-    /// The way to a peer, if it is in another site.
-    pub(super) fn distance(&mut self, peer: PeerName) -> Option<Distance> {
-        self.all.get_mut(&peer)?.distance()
-    }
-
     /// Whether frames for any peer take a path.
     pub(super) fn are_used(&self) -> bool {
         self.all.values().any(Session::is_used)
@@ -226,7 +239,7 @@ impl Sessions {
     fn begin(&mut self, peer: PeerName, now: Instant) {
         let (me, limits, epoch) = (self.addresses.me(), self.limits, self.epoch);
         if peer != me {
-            self.all.entry(peer).or_insert_with(|| Session::new(me, peer, limits, epoch, now));
+            self.all.entry(peer).or_insert_with(|| Session::new(me, peer, limits, self.lanes, epoch, now));
         }
     }
 
@@ -236,5 +249,12 @@ impl Sessions {
                 self.touched.push(*peer);
             }
         }
+    }
+}
+
+/// Adds a peer unless it is the last in the list already.
+fn push_new(peers: &mut Vec<PeerName>, peer: PeerName) {
+    if peers.last() != Some(&peer) {
+        peers.push(peer);
     }
 }

@@ -1,5 +1,6 @@
 //! Several data halves wired together in virtual time.
 
+mod lanes;
 mod net;
 mod property;
 mod relays;

@@ -24,9 +24,6 @@ const CARRIED: &str = "not (ether[0:4] = 0x0180c200 and ether[4:2] < 0x10) and e
 /// No frame is that short. (libpcap refuses a filter that plainly rejects everything.)
 const NOTHING: &str = "less 13";
 
-/// The most frames that are read at once.
-pub(super) const BATCH: usize = 64;
-
 /// Takes one captured frame.
 pub type Take<'a> = &'a mut dyn FnMut(&[u8], Option<VnetHeader>);
 
@@ -35,11 +32,14 @@ pub trait Capture: Send {
     /// Readable when frames wait.
     fn fd(&self) -> BorrowedFd<'_>;
 
-    /// Reads what waits, at most `BATCH` frames, and hands it over. Returns whether there may be more.
+    /// Reads some of the frames that wait; `only_one` says that no more are expected. Returns whether many may be left.
     ///
     /// # Errors
-    /// When the interface is gone; the capture is of no further use then. No frame causes an error, whatever is in it.
-    fn receive(&mut self, take: Take<'_>) -> io::Result<bool>;
+    /// `EINVAL` when the kernel has dropped one frame. Any other means that the interface is gone, and the capture of no further use.
+    fn read(&mut self, only_one: bool) -> io::Result<bool>;
+
+    /// Hands over the frames that were just read.
+    fn hand_over(&mut self, take: Take<'_>);
 
     /// Sends a frame out of the interface, into the bridge.
     ///
@@ -133,10 +133,10 @@ impl CaptureMode {
 
 impl CaptureKind {
     /// How many captures of one interface can share its frames.
-    pub fn most(self) -> usize {
+    pub fn most(self) -> u8 {
         match self {
             Self::Pcap => 1,
-            Self::Vnet => usize::MAX,
+            Self::Vnet => u8::MAX,
         }
     }
 

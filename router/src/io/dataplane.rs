@@ -1,22 +1,23 @@
 //! The threads that drive the data half: they wait, read, let it work, and write.
 //!
 //! ```text
-//!  bridge  ── spread by flow ──▶ thread ──╮                   ╭── encrypt, send ──▶ network
-//!                                thread ──┼──▶ data half ─────┤
-//!  network ── spread by peer ──▶ thread ──╯   (one at a time) ╰── inject ─────────▶ bridge
+//!  bridge  ── spread by flow ───────────▶ worker ──╮                   ╭── encrypt, send ──▶ network
+//!                                         worker ──┼──▶ data half ─────┤
+//!  network ── spread by peer and lane ──▶ worker ──╯   (one at a time) ╰── inject ─────────▶ bridge
 //! ```
 //!
-//! Each thread (`worker.rs`) has sockets and a capture of its own. The kernel always gives it the same flows and the same
-//! peers, and it does itself what follows from its input, so the frames of a flow keep their order. There is one data half,
-//! and the threads take turns with it. Reading, encrypting and writing take longer, and these they do side by side.
+//! Each worker (`worker.rs`) has sockets and a capture of its own. The kernel always gives it the same flows and the same lanes
+//! of a peer, and it does itself what follows from its input, so the frames of a flow keep their order. There is one data half,
+//! and the threads take turns with it (`turns.rs`). Reading, encrypting and writing take longer, and these they do side by side.
 //!
-//! The first thread (`first.rs`) also takes the commands of the control half, watches the
-//! clock, and reports. Reports go into a bounded channel; what does not fit waits here, in a bounded queue. Handshake
-//! messages get only half of the channel, so that a flood of them never delays a report.
+//! One more thread (`coordinator.rs`) takes the commands of the control half, watches the clock, and reports. Reports go into a
+//! bounded channel; what does not fit waits here, in a bounded queue. Handshake messages get only half of the channel, so that a
+//! flood of them never delays a report.
 //!
 //! The capture interface may vanish and come back. It is opened again, and the sessions live on meanwhile.
 
-mod first;
+mod coordinator;
+mod turns;
 mod worker;
 
 use super::{
@@ -27,7 +28,7 @@ use crate::{
     dataplane::{Command, Dataplane, Event, Setup, ShellCounters},
     sleeve::{keys::KeyLimits, seal::Suites},
 };
-use first::FirstThread;
+use coordinator::Coordinator;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::{
     io,
@@ -41,6 +42,7 @@ use std::{
     time::Instant,
 };
 use tokio::sync::mpsc;
+use turns::Turns;
 use weft_gossip::PeerName;
 use worker::Worker;
 
@@ -65,13 +67,12 @@ pub struct DataplaneConfig {
     pub mtu: u16,
     /// How to capture.
     pub capture: CaptureMode,
-    /// How many threads there are; pcap has one in any case.
+    /// How many threads carry frames; pcap has one in any case.
     pub threads: NonZero<u8>,
 }
 
 /// The running data half; it ends when this is dropped.
 pub struct DataplaneHandle {
-    commands: Sender<Command>,
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
     port: u16,
@@ -81,23 +82,41 @@ pub struct DataplaneHandle {
 /// What the threads share.
 struct Shared {
     machine: Mutex<Machine>,
-    /// How many commands wait.
+    sockets: Sockets,
+    /// To the coordinator.
+    messages: Sender<Message>,
+    /// How many commands wait there.
     waiting: AtomicUsize,
-    /// Wakes each of the threads.
+    /// Wakes each of the workers.
     wakes: Vec<EventFd>,
     stop: AtomicBool,
+}
+
+/// What the coordinator is told.
+enum Message {
+    Command(Command),
+    /// Something is due earlier than it has planned.
+    Wake,
+    /// A worker has lost its capture.
+    CaptureLost(io::Error),
 }
 
 /// What the threads take turns with.
 struct Machine {
     data: Dataplane,
     counters: ShellCounters,
-    /// When the first thread wakes up by itself. `None`: not before something happens. If something has to be done earlier, whoever
-    /// finds out wakes it.
-    wakes_at: Option<Instant>,
-    /// Why a thread has lost its capture. The kernel still gives that thread its share of the flows, so the first thread opens
-    /// all captures again.
-    capture_lost: Option<io::Error>,
+    /// When the coordinator wakes up by itself.
+    wakes_at: Instant,
+}
+
+impl Machine {
+    /// Returns whether the coordinator must be woken, because a report or a timer cannot wait until it wakes up by itself.
+    fn plan_wake(&mut self, now: Instant) -> bool {
+        let due = if self.data.has_events() { Some(now) } else { self.data.poll_timeout() };
+        let earlier = due.filter(|due| *due < self.wakes_at);
+        self.wakes_at = earlier.unwrap_or(self.wakes_at);
+        earlier.is_some()
+    }
 }
 
 impl Shared {
@@ -105,24 +124,23 @@ impl Shared {
         self.machine.lock().expect("the data half ends when one of its threads panics")
     }
 
-    /// Wakes the first thread.
-    fn wake(&self) {
-        self.wakes.first().into_iter().for_each(wake);
+    fn tell(&self, message: Message) {
+        // If the coordinator has ended, all threads do.
+        let _ = self.messages.send(message);
     }
 
-    fn wake_all(&self) {
-        self.wakes.iter().for_each(wake);
+    fn wake_workers(&self) {
+        for wake in &self.wakes {
+            // A full counter means that it is awake already.
+            let _ = wake.write(1);
+        }
     }
 
     fn end(&self) {
         self.stop.store(true, Ordering::Release);
-        self.wake_all();
+        self.tell(Message::Wake);
+        self.wake_workers();
     }
-}
-
-fn wake(thread: &EventFd) {
-    // A full counter means that it is awake already.
-    let _ = thread.write(1);
 }
 
 /// The command was not taken.
@@ -146,9 +164,7 @@ impl DataplaneHandle {
             return Err(SendError::Full);
         }
         self.shared.waiting.fetch_add(1, Ordering::Relaxed);
-        self.commands.send(command).map_err(|_| SendError::Ended)?;
-        self.shared.wake();
-        Ok(())
+        self.shared.messages.send(Message::Command(command)).map_err(|_| SendError::Ended)
     }
 
     /// The UDP port of the sleeve.
@@ -177,42 +193,41 @@ impl Drop for DataplaneHandle {
 /// When a socket cannot be bound or the capture cannot be opened. An interface that is not there yet is waited for.
 pub fn spawn(
     config: DataplaneConfig,
-    sockets: Sockets,
+    mut sockets: Sockets,
     events: mpsc::Sender<Event>,
 ) -> io::Result<DataplaneHandle> {
     let kind = config.capture.resolve();
-    let count = usize::from(config.threads.get()).min(kind.most());
-    let mut sockets = vec![sockets];
-    for _ in 1..count {
-        sockets.push(sockets[0].share()?);
-    }
-    let port = sockets[0].port()?;
+    let count = config.threads.get().min(kind.most());
+    let lanes = sockets.share(count)?;
+    let port = sockets.port()?;
     let setup = Setup { me: config.me, noise_key: config.noise_key, limits: KeyLimits::default() };
-    let (data, counters) = (Dataplane::new(&setup, now()), ShellCounters::default());
+    let data = Dataplane::new(&setup, now()).with_lanes(lanes);
     let eventfd = |_| EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC);
+    let (messages, inbox) = channel();
     let shared = Arc::new(Shared {
-        machine: Mutex::new(Machine { data, counters, wakes_at: None, capture_lost: None }),
+        machine: Mutex::new(Machine { data, counters: ShellCounters::default(), wakes_at: now() }),
+        sockets,
+        messages,
         waiting: AtomicUsize::new(0),
         wakes: (0..count).map(eventfd).collect::<nix::Result<_>>()?,
         stop: AtomicBool::new(false),
     });
-    let (commands, inbox) = channel();
-    let sockets = sockets.into_iter().enumerate();
-    let mut workers: Vec<Worker> =
-        sockets.map(|(number, sockets)| Worker::new(number, Arc::clone(&shared), sockets)).collect();
-    let worker = workers.remove(0);
-    let (captures, inboxes): (Vec<_>, Vec<_>) = workers.iter().map(|_| channel()).unzip();
-    let mut first = FirstThread::new(worker, captures, config, kind, inbox, events);
-    match first.open_captures() {
+    let mut handle =
+        DataplaneHandle { shared: Arc::clone(&shared), threads: Vec::new(), port, capture: kind };
+    let thread = |name: &str| std::thread::Builder::new().name(name.into()).stack_size(STACK);
+    let mut workers = Vec::new();
+    for number in 0..count {
+        let (sender, captures) = channel();
+        let worker = Worker::new(number, &shared, captures)?;
+        handle.threads.push(thread("weft-data").spawn(move || worker.run())?);
+        workers.push(sender);
+    }
+    let mut coordinator = Coordinator::new(Turns::new(shared), workers, config, kind, events);
+    match coordinator.open_captures() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         opened => opened?,
     }
-    let mut handle = DataplaneHandle { commands, shared, threads: Vec::new(), port, capture: kind };
-    let thread = || std::thread::Builder::new().name("weft-data".into()).stack_size(STACK);
-    handle.threads.push(thread().spawn(move || first.run())?);
-    for (worker, captures) in workers.into_iter().zip(inboxes) {
-        handle.threads.push(thread().spawn(move || worker.run(&captures))?);
-    }
+    handle.threads.push(thread("weft-timers").spawn(move || coordinator.run(&inbox))?);
     Ok(handle)
 }
 

@@ -5,7 +5,10 @@
 //! would hold 64). The ring counts as memory of this process. libpcap's inbound filter does not keep our own
 //! injections out; the socket option does.
 
-use super::capture::{BATCH, Capture, Take, filter, ignore_own};
+use super::{
+    capture::{Capture, Take, filter, ignore_own},
+    sys::Instruction,
+};
 use crate::switch::{offload::VnetHeader, segment};
 use pcap::{Active, BpfProgram, Direction, Linktype};
 use std::{
@@ -13,12 +16,11 @@ use std::{
     os::fd::{AsFd, BorrowedFd},
 };
 
+/// The most frames that are read at once.
+const BATCH: usize = 64;
 const RING: i32 = 4 << 20;
 /// Ethernet header, two VLAN tags, and some air.
 const AROUND: i32 = 32;
-
-/// One instruction of a filter: operation, jump if true, jump if false, operand.
-pub(super) type Instruction = (u16, u8, u8, u32);
 
 /// Compiles a filter expression for Ethernet frames.
 ///
@@ -49,11 +51,13 @@ pub(super) fn compile(expression: &str) -> io::Result<Vec<Instruction>> {
 pub struct PcapCapture {
     handle: pcap::Capture<Active>,
     scratch: Vec<u8>,
+    /// The frames that were just read, one behind the other, and their lengths.
+    frames: Vec<u8>,
+    lengths: Vec<usize>,
     /// About how many frames the ring holds, and how many were read from it.
     slots: u32,
     read: u32,
     reported: u32,
-    truncated: u64,
 }
 
 impl PcapCapture {
@@ -74,7 +78,15 @@ impl PcapCapture {
         ignore_own(handle.as_fd())?;
         filter(handle.as_fd(), false)?;
         let slots = (RING / (i32::from(mtu) + AROUND)).unsigned_abs();
-        Ok(Self { handle, scratch: Vec::new(), slots, read: 0, reported: 0, truncated: 0 })
+        Ok(Self {
+            handle,
+            scratch: Vec::new(),
+            frames: Vec::new(),
+            lengths: Vec::new(),
+            slots,
+            read: 0,
+            reported: 0,
+        })
     }
 }
 
@@ -83,18 +95,25 @@ impl Capture for PcapCapture {
         self.handle.as_fd()
     }
 
-    fn receive(&mut self, take: Take<'_>) -> io::Result<bool> {
-        let (read, truncated) = (&mut self.read, &mut self.truncated);
+    fn read(&mut self, _only_one: bool) -> io::Result<bool> {
+        self.frames.clear();
+        self.lengths.clear();
         let taken = self.handle.dispatch(Some(BATCH), |packet| {
-            *read = read.wrapping_add(1);
-            // Longer than the MTU: somebody switched the offloads of the port on again.
-            if packet.header.caplen < packet.header.len {
-                *truncated += 1;
-            } else {
-                take(packet.data, None);
-            }
+            self.read = self.read.wrapping_add(1);
+            // Longer than the MTU: somebody switched the offloads of the port on again. An empty frame is counted in its place.
+            let frame = if packet.header.caplen < packet.header.len { &[] } else { packet.data };
+            self.frames.extend_from_slice(frame);
+            self.lengths.push(frame.len());
         });
         taken.map(|taken| taken == BATCH).map_err(failed)
+    }
+
+    fn hand_over(&mut self, take: Take<'_>) {
+        let mut start = 0;
+        for length in &self.lengths {
+            take(&self.frames[start..start + length], None);
+            start += length;
+        }
     }
 
     fn inject(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> io::Result<()> {
@@ -117,8 +136,7 @@ impl Capture for PcapCapture {
 
     fn dropped(&mut self) -> u64 {
         let total = self.handle.stats().map_or(self.reported, |stats| stats.dropped);
-        let new = total.wrapping_sub(std::mem::replace(&mut self.reported, total));
-        u64::from(new) + std::mem::take(&mut self.truncated)
+        total.wrapping_sub(std::mem::replace(&mut self.reported, total)).into()
     }
 }
 

@@ -1,8 +1,10 @@
-//! What has no safe wrapper: packet sockets, and memory that is wiped. Everything `unsafe` of this crate is here.
+//! What has no safe wrapper: packet sockets, reading many messages at once, and memory that is wiped. Everything `unsafe` of this crate is here.
 
+use crate::{sleeve::piece::MAX_FRAME, switch::offload::VNET_HEADER};
 use std::{
     alloc::{GlobalAlloc, Layout, System},
     io,
+    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6},
     os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd},
 };
 
@@ -55,12 +57,28 @@ pub(super) fn enable(socket: impl AsFd, option: PacketOption) -> io::Result<()> 
 }
 
 fn set(socket: impl AsFd, option: PacketOption, value: u32) -> io::Result<()> {
+    set_at(socket, libc::SOL_PACKET, option as libc::c_int, value)
+}
+
+/// Lets a UDP socket send with "don't fragment", and refuse only what the interface cannot take, whatever ICMP says of a path.
+///
+/// # Errors
+/// What the kernel says.
+pub(super) fn never_fragment(socket: impl AsFd, ipv4: bool) -> io::Result<()> {
+    if ipv4 {
+        set_at(socket, libc::SOL_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE.cast_unsigned())
+    } else {
+        set_at(socket, libc::SOL_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE.cast_unsigned())
+    }
+}
+
+fn set_at(socket: impl AsFd, level: libc::c_int, option: libc::c_int, value: u32) -> io::Result<()> {
     // SAFETY: the pointer and length describe `value`, which outlives the call; the descriptor is borrowed.
     let result = unsafe {
         libc::setsockopt(
             socket.as_fd().as_raw_fd(),
-            libc::SOL_PACKET,
-            option as libc::c_int,
+            level,
+            option,
             (&raw const value).cast(),
             length_of::<u32>(),
         )
@@ -82,16 +100,37 @@ pub(super) fn share_frames(sockets: &[impl AsFd]) -> io::Result<()> {
     others.iter().try_for_each(|other| set(other, PacketOption::Group, BY_FLOW | group))
 }
 
+/// One instruction of classic BPF: operation, jump if true, jump if false, operand.
+pub(super) type Instruction = (u16, u8, u8, u32);
+
 /// Puts a filter before a packet socket, instead of the one it had.
 ///
 /// # Errors
 /// What the kernel says.
-pub(super) fn attach_filter(socket: impl AsFd, instructions: &[(u16, u8, u8, u32)]) -> io::Result<()> {
+pub(super) fn attach_filter(socket: impl AsFd, instructions: &[Instruction]) -> io::Result<()> {
     const RETURN: u16 = 6;
     // What a filter returns is how much of a frame is kept. libpcap says 65,535 bytes, but our frames may be longer.
-    let kept = |code, k| if code == RETURN && k != 0 { u32::MAX } else { k };
-    let copy = |&(code, jt, jf, k): &(u16, u8, u8, u32)| libc::sock_filter { code, jt, jf, k: kept(code, k) };
-    let mut filter: Vec<_> = instructions.iter().map(copy).collect();
+    let whole = |&(code, jt, jf, k): &Instruction| {
+        (code, jt, jf, if code == RETURN && k != 0 { u32::MAX } else { k })
+    };
+    attach(socket, libc::SO_ATTACH_FILTER, instructions.iter().map(whole))
+}
+
+/// Lets a program choose among the sockets that share the port of this one. It returns a place in the order in which they were bound.
+///
+/// # Errors
+/// What the kernel says.
+pub(super) fn attach_chooser(socket: impl AsFd, instructions: &[Instruction]) -> io::Result<()> {
+    attach(socket, libc::SO_ATTACH_REUSEPORT_CBPF, instructions.iter().copied())
+}
+
+fn attach(
+    socket: impl AsFd,
+    option: libc::c_int,
+    instructions: impl Iterator<Item = Instruction>,
+) -> io::Result<()> {
+    let mut filter: Vec<_> =
+        instructions.map(|(code, jt, jf, k)| libc::sock_filter { code, jt, jf, k }).collect();
     let len = u16::try_from(filter.len()).map_err(io::Error::other)?;
     let program = libc::sock_fprog { len, filter: filter.as_mut_ptr() };
     // SAFETY: the pointer and length describe `program`, which points to `filter` and names its length; the kernel
@@ -100,7 +139,7 @@ pub(super) fn attach_filter(socket: impl AsFd, instructions: &[(u16, u8, u8, u32
         libc::setsockopt(
             socket.as_fd().as_raw_fd(),
             libc::SOL_SOCKET,
-            libc::SO_ATTACH_FILTER,
+            option,
             (&raw const program).cast(),
             length_of::<libc::sock_fprog>(),
         )
@@ -139,55 +178,148 @@ pub(super) fn bind_to_interface(socket: impl AsFd, index: u32) -> io::Result<()>
     check(result.into()).map(drop)
 }
 
-/// A frame read from a packet socket.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Read {
-    /// How many bytes of the buffer hold the frame. One that is longer than the buffer is cut off and fills all of it.
-    pub(super) length: usize,
-    /// Protocol and control information of the VLAN tag that the kernel took out of it.
-    pub(super) vlan: Option<(u16, u16)>,
+/// How many messages one system call reads.
+const MESSAGES: usize = 16;
+/// The same after a message of more than [`LARGE`] bytes, so that all stay in the processor's cache until they are sent on.
+const LARGE_MESSAGES: usize = 4;
+const LARGE: usize = 16 << 10;
+/// Room for any frame, and for any run of datagrams. One byte more tells that a frame was too long.
+const LONGEST: usize = VNET_HEADER + MAX_FRAME + 1;
+
+/// Reads several messages of a socket with one system call, and keeps them.
+pub(super) struct Inbox {
+    bytes: Box<[u8]>,
+    envelopes: Box<[Envelope; MESSAGES]>,
+    /// The length of each message that was read, and what the kernel said about it.
+    messages: Vec<(usize, Notes)>,
 }
 
-/// Room for one control message that holds `tpacket_auxdata`, aligned as the kernel wants it.
+/// What the kernel says about a message.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Notes {
+    /// Of datagrams: who sent them.
+    pub(super) from: Option<SocketAddr>,
+    /// Of datagrams, if the socket asks for it: the address that they were sent to.
+    pub(super) to: Option<IpAddr>,
+    /// Of datagrams that the kernel has joined: the length of each but the last.
+    pub(super) segment: Option<usize>,
+    /// Of a frame: the VLAN tag that the kernel took out of it.
+    pub(super) vlan: Option<[u8; 4]>,
+}
+
+/// Where the kernel writes the sender and the control messages, aligned as it wants them.
 #[repr(C, align(8))]
-struct Control([u8; 64]);
-
-/// Reads one frame.
-///
-/// # Errors
-/// What the kernel says; `WouldBlock` when there is none.
-pub(super) fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Read> {
-    let mut control = Control([0; 64]);
-    let mut vector = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-    // SAFETY: an all-zero msghdr is a valid value of this plain C structure.
-    let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
-    message.msg_iov = &raw mut vector;
-    message.msg_iovlen = 1;
-    message.msg_control = control.0.as_mut_ptr().cast();
-    message.msg_controllen = control.0.len() as _;
-    // SAFETY: `message` points to `vector` and `control`, `vector` to `buffer`; all outlive the call and have the
-    // lengths they are given with.
-    let length = check(unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut message, 0) } as i64)?;
-    Ok(Read { length: usize::try_from(length).map_err(io::Error::other)?, vlan: vlan(&message) })
+struct Envelope {
+    control: [u8; 160],
+    sender: libc::sockaddr_in6,
+    vector: [usize; 2],
 }
 
-fn vlan(message: &libc::msghdr) -> Option<(u16, u16)> {
-    // SAFETY: the kernel filled the control buffer and set its length; CMSG_FIRSTHDR checks that a header fits.
-    let header = unsafe { libc::CMSG_FIRSTHDR(message).as_ref() }?;
-    let needed = size_of::<libc::cmsghdr>() + size_of::<libc::tpacket_auxdata>();
-    if header.cmsg_level != libc::SOL_PACKET
-        || header.cmsg_type != PacketOption::AuxiliaryData as libc::c_int
-        || (header.cmsg_len as usize) < needed
-    {
-        return None;
+impl Inbox {
+    pub(super) fn new() -> Self {
+        // SAFETY: all bytes zero are a valid value of these plain numbers.
+        let envelopes = Box::new(unsafe { std::mem::zeroed() });
+        Self { bytes: vec![0; MESSAGES * LONGEST].into(), envelopes, messages: Vec::new() }
     }
-    // SAFETY: level and type say that the data is a tpacket_auxdata, the length that all of it is there;
-    // read_unaligned asks nothing of its address.
-    let data = unsafe { libc::CMSG_DATA(header).cast::<libc::tpacket_auxdata>().read_unaligned() };
-    let valid = data.tp_status & libc::TP_STATUS_VLAN_VALID != 0;
+
+    /// Reads one or some of the messages that wait at a socket that does not block. Returns whether many may be left.
+    ///
+    /// # Errors
+    /// What the kernel says. That nothing waits is no error.
+    pub(super) fn read(&mut self, socket: impl AsFd, only_one: bool) -> io::Result<bool> {
+        let many =
+            if self.messages.iter().any(|(length, _)| *length > LARGE) { LARGE_MESSAGES } else { MESSAGES };
+        let most = if only_one { 1 } else { many };
+        let mut rooms = self.bytes.chunks_mut(LONGEST);
+        let mut headers =
+            self.envelopes.each_mut().map(|envelope| envelope.header(rooms.next().unwrap_or_default()));
+        let (fd, most) = (socket.as_fd().as_raw_fd(), u32::try_from(most).unwrap_or(1));
+        // SAFETY: there are at least `most` headers. They point into `self`, which is borrowed, with the right lengths.
+        let read =
+            check(unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), most, 0, std::ptr::null_mut()) }.into());
+        let count = read.as_ref().map_or(0, |count| usize::try_from(*count).unwrap_or(0));
+        self.messages.clear();
+        self.messages
+            .extend(headers[..count].iter().map(|header| (header.msg_len as usize, notes(&header.msg_hdr))));
+        match read {
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+            _ => Ok(count == many),
+        }
+    }
+
+    /// The messages that were just read.
+    pub(super) fn messages(&mut self) -> impl Iterator<Item = (&mut [u8], Notes)> {
+        self.messages
+            .iter()
+            .zip(self.bytes.chunks_mut(LONGEST))
+            .map(|((length, notes), room)| (&mut room[..*length], *notes))
+    }
+}
+
+impl Envelope {
+    /// The header that tells the kernel to write a message into this room, and the rest into the envelope.
+    fn header(&mut self, room: &mut [u8]) -> libc::mmsghdr {
+        // This is `struct iovec`. With a pointer in it, no other thread could be given the inbox.
+        self.vector = [room.as_mut_ptr().expose_provenance(), room.len()];
+        // SAFETY: all bytes zero are a valid value of this plain C structure.
+        let mut header: libc::mmsghdr = unsafe { std::mem::zeroed() };
+        header.msg_hdr.msg_name = (&raw mut self.sender).cast();
+        header.msg_hdr.msg_namelen = length_of::<libc::sockaddr_in6>();
+        header.msg_hdr.msg_iov = (&raw mut self.vector).cast();
+        header.msg_hdr.msg_iovlen = 1;
+        header.msg_hdr.msg_control = self.control.as_mut_ptr().cast();
+        header.msg_hdr.msg_controllen = self.control.len() as _;
+        header
+    }
+}
+
+/// Reads the sender and the control messages of a header that [`Envelope::header`] has made and the kernel has filled.
+fn notes(header: &libc::msghdr) -> Notes {
+    // SAFETY: the name is the envelope's. The kernel has set the length of the control messages, within which the macros stay.
+    // Level and type say what the data of each is; the envelope has room for all that our sockets ask for, so none is cut off.
+    unsafe {
+        let mut notes =
+            Notes { from: address(&header.msg_name.cast::<libc::sockaddr_in6>().read()), ..Notes::default() };
+        let mut next = libc::CMSG_FIRSTHDR(header);
+        while let Some(control) = next.as_ref() {
+            let data = libc::CMSG_DATA(next);
+            match (control.cmsg_level, control.cmsg_type) {
+                (libc::SOL_UDP, libc::UDP_GRO) => notes.segment = data.cast::<i32>().read().try_into().ok(),
+                (libc::SOL_PACKET, libc::PACKET_AUXDATA) => {
+                    notes.vlan = vlan(&data.cast::<libc::tpacket_auxdata>().read())
+                }
+                (libc::SOL_IP, libc::IP_PKTINFO) => {
+                    notes.to =
+                        Some(data.cast::<libc::in_pktinfo>().read().ipi_addr.s_addr.to_ne_bytes().into());
+                }
+                (libc::SOL_IPV6, libc::IPV6_PKTINFO) => {
+                    notes.to = Some(data.cast::<libc::in6_pktinfo>().read().ipi6_addr.s6_addr.into());
+                }
+                _ => {}
+            }
+            next = libc::CMSG_NXTHDR(header, next);
+        }
+        notes
+    }
+}
+
+/// Reads an address of either IP version. That of IPv4 stands where IPv6 has its flow label.
+fn address(name: &libc::sockaddr_in6) -> Option<SocketAddr> {
+    let port = u16::from_be(name.sin6_port);
+    match name.sin6_family.into() {
+        libc::AF_INET => Some((Ipv4Addr::from(name.sin6_flowinfo.to_ne_bytes()), port).into()),
+        libc::AF_INET6 => {
+            Some(SocketAddrV6::new(name.sin6_addr.s6_addr.into(), port, 0, name.sin6_scope_id).into())
+        }
+        _ => None,
+    }
+}
+
+fn vlan(data: &libc::tpacket_auxdata) -> Option<[u8; 4]> {
     let protocol =
         if data.tp_status & libc::TP_STATUS_VLAN_TPID_VALID != 0 { data.tp_vlan_tpid } else { 0x8100 };
-    valid.then_some((protocol, data.tp_vlan_tci))
+    let tag = u32::from(protocol) << 16 | u32::from(data.tp_vlan_tci);
+    (data.tp_status & libc::TP_STATUS_VLAN_VALID != 0).then_some(tag.to_be_bytes())
 }
 
 /// How many frames the kernel dropped on a packet socket since the last call.

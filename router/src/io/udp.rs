@@ -1,18 +1,24 @@
 //! The sleeve's UDP sockets: batches out by `UDP_SEGMENT`, batches in by `UDP_GRO`, never fragmented by the kernel.
 //!
-//! There are two sockets when every address is listened on (one for each family), else one. A datagram that cannot be
-//! sent is dropped and counted, whatever the reason: whoever needs it repeats it.
+//! There are two sockets when every address is listened on (one for each family), else one. Each thread has such sockets on the
+//! router's port. All threads but the first also send from a port of their own, where nothing is read (`sleeve/lanes.rs`).
 //!
 //! On a gateway, QUIC uses the same sockets. Its datagrams are sorted out here, when they are read.
 
 mod spare;
 
-use crate::{dataplane::ShellCounters, sleeve::route::Source};
-use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, setsockopt, sockopt};
-use quinn_udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
+use super::sys::{self, Inbox, Instruction};
+use crate::sleeve::{
+    packet::{Kind, LANES},
+    route::Source,
+};
+use nix::errno::Errno;
+use nix::sys::socket::{
+    self, AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, SockaddrStorage, setsockopt, sockopt,
+};
 use spare::SparePorts;
 use std::{
-    io::{self, IoSliceMut},
+    io::{self, IoSlice},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     os::fd::{AsFd, AsRawFd, BorrowedFd},
     sync::Arc,
@@ -21,41 +27,23 @@ use weft_gossip::io::{QuicInbox, Transport, is_quic};
 
 const RECEIVE_BUFFER: usize = 16 << 20;
 const SEND_BUFFER: usize = 4 << 20;
-/// Datagrams, or runs of datagrams joined by GRO, of one receive call.
-const RUNS: usize = 8;
-const RUN: usize = 65_536;
-
-/// Takes datagrams that came from one address: the bytes of each but the last, and all of them, one behind the other.
-pub type Take<'a> = &'a mut dyn FnMut(SocketAddr, usize, &mut [u8]);
-
-/// For each descriptor of [`Sockets::fds`], whether it has something to read.
-pub type Readable = [bool; 3];
 
 /// One socket of one address family.
-pub struct Socket {
+pub(super) struct Socket {
     socket: UdpSocket,
-    state: UdpSocketState,
     ipv4: bool,
+    /// On a gateway: where the datagrams of QUIC go.
+    quic: Option<QuicInbox>,
 }
 
 /// All sockets of the sleeve.
 pub struct Sockets {
-    sockets: Vec<Socket>,
-    buffers: Vec<Box<[u8]>>,
-    /// Only a gateway has these two.
-    quic: Option<QuicInbox>,
+    /// For each thread, those on the router's port.
+    listening: Vec<Vec<Socket>>,
+    /// Those of each lane, beginning with lane 1.
+    lanes: Vec<Vec<Socket>>,
+    /// Only a gateway has these.
     spare: Option<Arc<SparePorts>>,
-    /// Only one thread reads the spare ports, so that their datagrams keep their order.
-    reads_spare: bool,
-}
-
-/// What became of a send.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sent {
-    /// It left, or was dropped and counted.
-    Done,
-    /// The interface does not take datagrams of this size.
-    TooLarge,
 }
 
 impl Sockets {
@@ -76,22 +64,26 @@ impl Sockets {
         } else {
             sockets.push(Socket::bind(listen, false)?);
         }
-        Ok(Self::new(sockets))
+        Ok(Self { listening: vec![sockets], lanes: Vec::new(), spare: None })
     }
 
-    /// More sockets on the same port, for another thread. The kernel spreads what arrives over all of them; datagrams from one
-    /// address always come to the same socket.
+    /// Adds the sockets for this many threads. Returns how many lanes there are.
     ///
     /// # Errors
     /// What the kernel says.
-    pub fn share(&self) -> io::Result<Self> {
-        let beside = |socket: &Socket| {
-            // Only now, so that a port that another program uses is noticed.
-            setsockopt(&socket.socket, sockopt::ReusePort, &true)?;
-            Socket::bind(socket.socket.local_addr()?, true)
-        };
-        let sockets = self.sockets.iter().map(beside).collect::<io::Result<_>>()?;
-        Ok(Self { quic: self.quic.clone(), spare: self.spare.clone(), ..Self::new(sockets) })
+    pub(super) fn share(&mut self, threads: u8) -> io::Result<u8> {
+        for thread in 1..threads {
+            let listening = self.listening[0].iter().map(Socket::on_same_port).collect::<io::Result<_>>()?;
+            self.listening.push(listening);
+            if thread < LANES {
+                self.lanes
+                    .push(self.listening[0].iter().map(Socket::on_other_port).collect::<io::Result<_>>()?);
+            }
+        }
+        for socket in self.listening[0].iter().filter(|_| threads > 1) {
+            sys::attach_chooser(socket, &chooser(socket.ipv4, threads))?;
+        }
+        Ok(threads.min(LANES))
     }
 
     /// Lets the transport of the mesh speak QUIC on these sockets.
@@ -99,20 +91,15 @@ impl Sockets {
     /// # Errors
     /// When QUIC cannot be started.
     pub fn start_quic(&mut self, transport: &mut Transport) -> io::Result<()> {
-        let copies = self.sockets.iter().map(|socket| socket.socket.try_clone());
+        let copies = self.listening[0].iter().map(|socket| socket.socket.try_clone());
         let copies: Vec<UdpSocket> = copies.collect::<io::Result<_>>()?;
         let listen = copies.first().ok_or(io::ErrorKind::InvalidInput)?.local_addr()?;
         let spare = Arc::new(SparePorts::new(listen.ip())?);
         self.spare = Some(Arc::clone(&spare));
-        self.reads_spare = true;
         let open_port = Arc::new(move |remote, inbox| spare.open(remote, inbox));
-        self.quic = Some(transport.start_quic(copies, open_port)?);
+        let quic = transport.start_quic(copies, open_port)?;
+        self.listening[0].iter_mut().for_each(|socket| socket.quic = Some(quic.clone()));
         Ok(())
-    }
-
-    fn new(sockets: Vec<Socket>) -> Self {
-        let buffers = (0..RUNS).map(|_| vec![0; RUN].into()).collect();
-        Self { sockets, buffers, quic: None, spare: None, reads_spare: false }
     }
 
     /// The port that is listened on.
@@ -120,110 +107,89 @@ impl Sockets {
     /// # Errors
     /// What the kernel says.
     pub fn port(&self) -> io::Result<u16> {
-        self.sockets.first().map_or(Ok(0), |socket| socket.socket.local_addr().map(|address| address.port()))
+        Ok(self.listening[0][0].socket.local_addr()?.port())
     }
 
-    /// The descriptors to wait on: one for each socket, and then one for all spare ports.
-    pub fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        let spare = self.spare.as_deref().filter(|_| self.reads_spare).map(SparePorts::fd);
-        self.sockets.iter().map(|socket| socket.socket.as_fd()).chain(spare)
+    /// The sockets that a thread reads.
+    pub(super) fn of(&self, thread: u8) -> &[Socket] {
+        &self.listening[usize::from(thread)]
     }
 
-    /// Whether the datagrams that wait fill more than half of the room for them.
-    pub fn are_crowded(&self) -> bool {
-        let is_crowded = |socket: &Socket| super::sys::is_half_full(socket.socket.as_fd());
-        let mut spare = self.spare.iter().filter(|_| self.reads_spare).flat_map(|ports| ports.readable());
-        self.sockets.iter().any(is_crowded) || spare.any(|spare| is_crowded(&spare.socket))
+    /// A descriptor that is readable while a spare port is.
+    pub(super) fn spare_fd(&self) -> Option<BorrowedFd<'_>> {
+        self.spare.as_deref().map(SparePorts::fd)
     }
 
-    /// Reads once from every socket that is `ready`. Afterwards, only sockets that may have more are still marked as ready.
-    pub fn receive(&mut self, ready: &mut Readable, take: Take<'_>, counters: &mut ShellCounters) {
-        for (socket, ready) in self.sockets.iter().zip(&mut *ready).filter(|(_, ready)| **ready) {
-            *ready = has_more(socket.receive(&mut self.buffers, self.quic.as_ref(), take), counters);
-        }
-        let ready = &mut ready[self.sockets.len()];
-        if std::mem::take(ready) {
-            for spare in self.spare.iter().flat_map(|ports| ports.readable()) {
-                *ready |=
-                    has_more(spare.socket.receive(&mut self.buffers, Some(&spare.quic), take), counters);
-            }
-        }
+    /// Spare ports at which datagrams wait.
+    pub(super) fn readable_spares(&self) -> impl Iterator<Item = Arc<Socket>> {
+        self.spare.iter().flat_map(|ports| ports.readable())
     }
 
-    /// Sends datagrams of `segment` bytes each.
-    pub fn send(
+    /// Sends datagrams of `segment` bytes each; the last may be shorter.
+    ///
+    /// # Errors
+    /// What the kernel says; `EMSGSIZE` if the interface does not take datagrams of this size.
+    pub(super) fn send(
         &self,
         source: Option<Source>,
         to: SocketAddr,
         segment: usize,
-        bytes: &[u8],
-        counters: &mut ShellCounters,
-    ) -> Sent {
-        let (source, spare) = match source {
-            Some(Source::Address(address)) => (Some(address), None),
-            Some(Source::Port(port)) => (None, self.spare.as_ref().and_then(|ports| ports.get(port))),
-            None => (None, None),
+        run: &[u8],
+    ) -> io::Result<()> {
+        let (sockets, address) = match source {
+            None => (&self.listening[0], None),
+            Some(Source::Lane(lane)) => (&self.lanes[usize::from(lane) - 1], None),
+            Some(Source::Address(address)) => (&self.listening[0], Some(address)),
+            Some(Source::Port(port)) => return self.send_from_spare(port, to, segment, run),
         };
-        let mut sockets = spare.iter().map(|spare| &spare.socket).chain(&self.sockets);
-        // Port 0 would be answered by EINVAL, which quinn-udp takes for a lack of segmentation.
-        let family = |socket: &&Socket| socket.ipv4 == to.is_ipv4() && to.port() != 0;
-        let Some(socket) = sockets.find(family) else {
-            counters.send_failed += 1;
-            return Sent::Done;
-        };
-        let at_once = socket.state.max_gso_segments().max(1) * segment.max(1);
-        let mut sent = Sent::Done;
-        for run in bytes.chunks(at_once) {
-            match socket.send(source, to, segment, run) {
-                Ok(()) => {}
-                // The interface cannot segment after all: quinn-udp has noted it, so try one at a time.
-                Err(_) if run.len() > segment && socket.state.max_gso_segments() == 1 => {
-                    for datagram in run.chunks(segment) {
-                        sent = sent.max(settle(socket.send(source, to, segment, datagram), counters));
-                    }
-                }
-                failed @ Err(_) => sent = sent.max(settle(failed, counters)),
-            }
-        }
-        sent
+        let socket = sockets.iter().find(|socket| socket.ipv4 == to.is_ipv4());
+        socket.ok_or(io::ErrorKind::AddrNotAvailable)?.send(address, to, segment, run)
     }
-}
 
-impl Sent {
-    fn max(self, other: Self) -> Self {
-        if other == Self::TooLarge { other } else { self }
-    }
-}
-
-/// Whether a socket may have more to read after a call that has received this many runs.
-fn has_more(received: io::Result<usize>, counters: &mut ShellCounters) -> bool {
-    match received {
-        Ok(runs) => runs == RUNS,
-        Err(error) => {
-            counters.receive_failed += u64::from(error.kind() != io::ErrorKind::WouldBlock);
-            false
+    fn send_from_spare(&self, port: u16, to: SocketAddr, segment: usize, run: &[u8]) -> io::Result<()> {
+        match self.spare.as_ref().and_then(|ports| ports.get(port)) {
+            Some(spare) if spare.ipv4 == to.is_ipv4() => spare.send(None, to, segment, run),
+            _ => self.send(None, to, segment, run),
         }
     }
 }
 
-fn settle(result: io::Result<()>, counters: &mut ShellCounters) -> Sent {
-    let Err(error) = result else { return Sent::Done };
-    match error.raw_os_error() {
-        Some(libc::EMSGSIZE) => {
-            counters.send_too_large += 1;
-            return Sent::TooLarge;
-        }
-        Some(libc::ENOBUFS | libc::EAGAIN) => counters.send_full += 1,
-        _ => counters.send_failed += 1,
+/// The program by which the kernel chooses the thread for a datagram: a hash of the sender's address, plus the lane. So the lanes of
+/// a peer come to different threads, which a hash of their ports would leave to chance.
+fn chooser(ipv4: bool, threads: u8) -> [Instruction; 11] {
+    const IP_HEADER: u32 = libc::SKF_NET_OFF.cast_unsigned();
+    let end_of_sender = IP_HEADER + if ipv4 { 12 } else { 20 };
+    [
+        (0x30, 0, 0, 0),                        // A = the kind of the datagram
+        (0x15, 0, 3, Kind::Data.byte().into()), // anything but data counts as lane 0
+        (0x30, 0, 0, 5),                        // A = the first byte of the counter
+        (0x74, 0, 0, 4),                        // A >>= 4
+        (0x07, 0, 0, 0),                        // X = A, which is the lane
+        (0x20, 0, 0, end_of_sender),            // A = the last four bytes of the sender's address
+        (0x24, 0, 0, 0x9e37_79b1),              // A *= 2³² / the golden ratio (Knuth's multiplicative hash)
+        (0x74, 0, 0, 16),                       // A >>= 16
+        (0x0c, 0, 0, 0),                        // A += X
+        (0x94, 0, 0, threads.into()),           // A %= threads
+        (0x16, 0, 0, 0),                        // return A
+    ]
+}
+
+impl AsFd for Socket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
-    Sent::Done
 }
 
 impl Socket {
     /// Binds a socket, beside others on the same port if it is `shared`.
     fn bind(address: SocketAddr, shared: bool) -> io::Result<Self> {
         let family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
-        let fd = socket::socket(family, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
+        let fd = socket::socket(
+            family,
+            SockType::Datagram,
+            SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
+            None,
+        )?;
         if address.is_ipv6() {
             // Beside the IPv4 socket there is only room for one that leaves IPv4 alone.
             setsockopt(&fd, sockopt::Ipv6V6Only, &true)?;
@@ -239,107 +205,180 @@ impl Socket {
         if setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER).is_err() {
             setsockopt(&socket, sockopt::SndBuf, &SEND_BUFFER)?;
         }
-        let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
-        Ok(Self { socket, state, ipv4: address.is_ipv4() })
+        sys::never_fragment(&socket, address.is_ipv4())?;
+        // Without it, datagrams come one by one.
+        let _ = setsockopt(&socket, sockopt::UdpGroSegment, &true);
+        Ok(Self { socket, ipv4: address.is_ipv4(), quic: None })
     }
 
-    fn send(&self, source: Option<IpAddr>, to: SocketAddr, segment: usize, bytes: &[u8]) -> io::Result<()> {
-        let segment_size = (bytes.len() > segment).then_some(segment);
-        let transmit = Transmit { destination: to, ecn: None, contents: bytes, segment_size, src_ip: source };
-        self.state.try_send(UdpSockRef::from(&self.socket), &transmit)
-    }
-
-    fn receive(
-        &self,
-        buffers: &mut [Box<[u8]>],
-        quic: Option<&QuicInbox>,
-        take: Take<'_>,
-    ) -> io::Result<usize> {
-        let mut metas = [RecvMeta::default(); RUNS];
-        let mut rest = buffers.iter_mut();
-        let mut slices: [IoSliceMut<'_>; RUNS] =
-            std::array::from_fn(|_| IoSliceMut::new(rest.next().map_or(&mut [], |buffer| buffer)));
-        let runs = self.state.recv(UdpSockRef::from(&self.socket), &mut slices, &mut metas)?;
-        for (meta, buffer) in metas[..runs].iter().zip(buffers) {
-            // An empty datagram is one, too: whoever refuses it counts it.
-            let (segment, run) = (meta.stride.max(1), &mut buffer[..meta.len]);
-            let Some(quic) = quic.filter(|_| run.chunks(segment).any(is_quic)) else {
-                take(meta.addr, segment, run);
-                continue;
-            };
-            // The kernel joins the datagrams of one sender, whichever protocol they belong to.
-            for datagram in run.chunks_mut(segment) {
-                if is_quic(datagram) {
-                    quic.deliver(meta.addr, meta.dst_ip, datagram);
-                } else {
-                    take(meta.addr, segment, datagram);
-                }
-            }
+    fn on_same_port(&self) -> io::Result<Self> {
+        // Only now, so that a port that another program uses is noticed.
+        setsockopt(&self.socket, sockopt::ReusePort, &true)?;
+        let socket = Self::bind(self.socket.local_addr()?, true)?;
+        // QUIC must know to which address of this host a datagram was sent.
+        match &self.quic {
+            Some(_) if self.ipv4 => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?,
+            Some(_) => setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?,
+            None => {}
         }
-        Ok(runs)
+        Ok(Self { quic: self.quic.clone(), ..socket })
+    }
+
+    /// A socket that only sends.
+    fn on_other_port(&self) -> io::Result<Self> {
+        let mut address = self.socket.local_addr()?;
+        address.set_port(0);
+        let socket = Self::bind(address, false)?;
+        sys::attach_filter(&socket, &[(6, 0, 0, 0)])?; // return 0: drop whatever arrives
+        Ok(socket)
+    }
+
+    fn send(&self, source: Option<IpAddr>, to: SocketAddr, segment: usize, run: &[u8]) -> io::Result<()> {
+        if run.len() <= segment && source.is_none() {
+            return self.socket.send_to(run, to).map(drop);
+        }
+        let size = u16::try_from(segment).map_err(io::Error::other)?;
+        let segments = (run.len() > segment).then_some(ControlMessage::UdpGsoSegments(&size));
+        let sent = match source {
+            None => self.send_with(segments.as_slice(), to, run),
+            Some(source) => self.send_from(source, segments, to, run),
+        };
+        match sent {
+            // The interface cannot send a run, or not one of such datagrams.
+            Err(Errno::EIO | Errno::EINVAL) if run.len() > segment => {
+                run.chunks(segment).try_for_each(|datagram| self.send(source, to, segment, datagram))
+            }
+            sent => Ok(sent?),
+        }
+    }
+
+    fn send_from(
+        &self,
+        source: IpAddr,
+        other: Option<ControlMessage<'_>>,
+        to: SocketAddr,
+        run: &[u8],
+    ) -> nix::Result<()> {
+        let (four, six);
+        let source = match source {
+            IpAddr::V4(address) => {
+                let address = libc::in_addr { s_addr: address.to_bits().to_be() };
+                four = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: address, ipi_addr: address };
+                ControlMessage::Ipv4PacketInfo(&four)
+            }
+            IpAddr::V6(address) => {
+                six = libc::in6_pktinfo {
+                    ipi6_ifindex: 0,
+                    ipi6_addr: libc::in6_addr { s6_addr: address.octets() },
+                };
+                ControlMessage::Ipv6PacketInfo(&six)
+            }
+        };
+        self.send_with(&[&[source], other.as_slice()].concat(), to, run)
+    }
+
+    fn send_with(&self, control: &[ControlMessage<'_>], to: SocketAddr, run: &[u8]) -> nix::Result<()> {
+        let (fd, to) = (self.socket.as_raw_fd(), SockaddrStorage::from(to));
+        socket::sendmsg(fd, &[IoSlice::new(run)], control, MsgFlags::empty(), Some(&to)).map(drop)
+    }
+
+    /// The datagrams that were just read from this socket, each with its sender. Those of QUIC are handed to it instead.
+    pub(super) fn datagrams<'a>(
+        &'a self,
+        inbox: &'a mut Inbox,
+    ) -> impl Iterator<Item = (SocketAddr, &'a mut [u8])> {
+        let all = inbox.messages().flat_map(|(run, notes)| {
+            run.chunks_mut(notes.segment.unwrap_or(usize::MAX).max(1)).map(move |datagram| (datagram, notes))
+        });
+        all.filter_map(|(datagram, notes)| match &self.quic {
+            Some(quic) if is_quic(datagram) => {
+                quic.deliver(notes.from?, notes.to, datagram);
+                None
+            }
+            _ => Some((notes.from?, datagram)),
+        })
+    }
+
+    /// Whether the datagrams that wait fill more than half of the room for them.
+    pub(super) fn is_crowded(&self) -> bool {
+        sys::is_half_full(self)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeMap;
+    use crate::sleeve::packet::Header;
+    use std::collections::BTreeSet;
+
+    fn bind() -> (Sockets, SocketAddr) {
+        let sockets = Sockets::bind(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0)).unwrap();
+        let address = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), sockets.port().unwrap());
+        (sockets, address)
+    }
+
+    /// All that waits for a thread.
+    fn received(sockets: &Sockets, thread: u8) -> Vec<(SocketAddr, Vec<u8>)> {
+        let (socket, mut inbox, mut all) = (&sockets.of(thread)[0], Inbox::new(), Vec::new());
+        loop {
+            let may_have_more = inbox.read(socket, false).unwrap();
+            all.extend(socket.datagrams(&mut inbox).map(|(from, bytes)| (from, bytes.to_vec())));
+            if !may_have_more {
+                return all;
+            }
+        }
+    }
 
     #[test]
-    fn an_empty_datagram_is_taken_like_any_other() {
-        let mut sockets = Sockets::bind(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0)).unwrap();
-        let sender = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let to = (Ipv4Addr::LOCALHOST, sockets.port().unwrap());
+    fn an_empty_datagram_harms_no_other() {
+        let ((sockets, to), sender) = (bind(), UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
         for payload in [&b"first"[..], b"", b"last"] {
             sender.send_to(payload, to).unwrap();
         }
-        let (mut taken, mut counters) = (Vec::new(), ShellCounters::default());
-        let mut ready = [true, false, false];
-        while ready[0] {
-            sockets.receive(&mut ready, &mut |_, _, bytes| taken.push(bytes.to_vec()), &mut counters);
-        }
-        assert_eq!(taken, [&b"first"[..], b"", b"last"]);
-        assert_eq!(counters.receive_failed, 0);
+        let from = sender.local_addr().unwrap();
+        assert_eq!(received(&sockets, 0), [(from, b"first".to_vec()), (from, b"last".to_vec())]);
     }
 
     #[tokio::test(flavor = "current_thread")]
     async fn datagrams_of_quic_are_sorted_out_of_a_run() {
-        let listen = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0);
-        let (mut sockets, mut transport) =
-            (Sockets::bind(listen).unwrap(), Transport::bind(listen).await.unwrap());
+        let (mut sockets, to) = bind();
+        let mut transport = Transport::bind(SocketAddr::new(to.ip(), 0)).await.unwrap();
         sockets.start_quic(&mut transport).unwrap();
-        let (to, mut counters) = (transport.quic_addr().unwrap(), ShellCounters::default());
-        sockets.send(None, to, 2, &[0x24, 1, 0x41, 2, 0x25, 3, 0xc0], &mut counters);
-        let mut taken = Vec::new();
-        sockets.receive(
-            &mut [true, false, false],
-            &mut |_, _, bytes| taken.extend_from_slice(bytes),
-            &mut counters,
-        );
-        assert_eq!(taken, [0x24, 1, 0x25, 3]);
+        sockets.send(None, to, 2, &[0x24, 1, 0x41, 2, 0x25, 3, 0xc0]).unwrap();
+        assert_eq!(received(&sockets, 0), [(to, vec![0x24, 1]), (to, vec![0x25, 3])]);
     }
 
     #[test]
-    fn sockets_on_one_port_share_the_senders() {
-        let first = Sockets::bind(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0)).unwrap();
-        let mut all = [first.share().unwrap(), first.share().unwrap(), first];
-        let senders: Vec<_> = (0..40).map(|_| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()).collect();
-        for _ in 0..5 {
-            for sender in &senders {
-                sender.send_to(b"datagram", (Ipv4Addr::LOCALHOST, all[0].port().unwrap())).unwrap();
+    fn the_threads_share_the_senders() {
+        let (mut sockets, to) = bind();
+        sockets.share(4).unwrap();
+        for host in 0..40 {
+            let sender = UdpSocket::bind((Ipv4Addr::new(127, 0, host, 1), 0)).unwrap();
+            for _ in 0..5 {
+                sender.send_to(b"datagram", to).unwrap();
             }
         }
-        let mut total = 0;
-        for sockets in &mut all {
-            let (mut ready, mut from) = ([true, false, false], BTreeMap::<_, usize>::new());
-            while ready[0] {
-                let take: Take<'_> =
-                    &mut |address, _, bytes| *from.entry(address).or_default() += bytes.len() / 8;
-                sockets.receive(&mut ready, take, &mut ShellCounters::default());
-            }
-            assert!(from.len() < senders.len() && from.values().all(|datagrams| *datagrams == 5));
-            total += from.len();
+        for thread in 0..4 {
+            let all = received(&sockets, thread);
+            let senders: BTreeSet<_> = all.iter().map(|(from, _)| from).collect();
+            assert!(senders.len() >= 5 && all.len() == senders.len() * 5, "{senders:?}");
         }
-        assert_eq!(total, senders.len());
+    }
+
+    #[test]
+    fn each_lane_leaves_from_a_port_of_its_own_and_comes_to_another_thread() {
+        let ((mut near, _), (mut far, to)) = (bind(), bind());
+        assert_eq!((near.share(4).unwrap(), far.share(4).unwrap()), (4, 4));
+        for lane in 0..4 {
+            let header = Header { index: 1, counter: Header::first_counter(lane) }.bytes();
+            near.send((lane > 0).then_some(Source::Lane(lane)), to, header.len(), &header.repeat(3)).unwrap();
+        }
+        let mut ports = BTreeSet::new();
+        for thread in 0..4 {
+            let all = received(&far, thread);
+            assert!(all.len() == 3 && all[0] == all[2], "{all:?}");
+            ports.insert(all[0].0.port());
+        }
+        assert_eq!(ports.len(), 4);
     }
 }

@@ -5,35 +5,26 @@
 //! read without the header, and none of our own injections.
 
 use super::{
-    capture::{BATCH, Capture, Take, filter, ignore_own},
-    sys::{self, PacketOption},
+    capture::{Capture, Take, filter, ignore_own},
+    sys::{self, Inbox, PacketOption},
 };
-use crate::{
-    sleeve::piece::MAX_FRAME,
-    switch::offload::{NEEDS_CHECKSUM, VNET_HEADER, VnetHeader},
-};
+use crate::switch::offload::{NEEDS_CHECKSUM, VNET_HEADER, VnetHeader};
 use nix::sys::{
     socket::{setsockopt, sockopt},
     uio::writev,
 };
 use std::{
     io::{self, IoSlice},
-    ops::Range,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
 };
 
 const RECEIVE_BUFFER: usize = 16 << 20;
 const VLAN_AT: usize = 12;
-const VLAN_TAG: usize = 4;
-/// Room for any frame. One byte more tells that it was too long.
-const LONGEST: usize = VNET_HEADER + MAX_FRAME + 1 + VLAN_TAG;
 
 /// A packet socket on one interface.
 pub struct VnetCapture {
     socket: OwnedFd,
-    buffer: Box<[u8]>,
-    /// Where the frames stand in the buffer, and their headers.
-    frames: Vec<(Range<usize>, VnetHeader)>,
+    inbox: Inbox,
 }
 
 impl VnetCapture {
@@ -53,55 +44,20 @@ impl VnetCapture {
         }
         filter(socket.as_fd(), false)?;
         sys::bind_to_interface(&socket, index)?;
-        Ok(Self { socket, buffer: vec![0; 4 * LONGEST].into(), frames: Vec::new() })
-    }
-
-    /// Fills the buffer with what waits. Returns whether there may be more.
-    fn read(&mut self) -> io::Result<bool> {
-        self.frames.clear();
-        let mut start = 0;
-        while self.frames.len() < BATCH {
-            let Some(room) = self.buffer.get_mut(start..start + LONGEST) else { break };
-            match read_frame(&self.socket, room) {
-                Ok((length, vnet)) => {
-                    self.frames.push((start + VNET_HEADER..start + length, vnet));
-                    start += length;
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // The header cannot describe this frame, and the kernel has dropped it. An empty frame takes its place, so
-                // that it is counted as malformed.
-                Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-                    self.frames.push((start..start, VnetHeader::default()));
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(true)
+        Ok(Self { socket, inbox: Inbox::new() })
     }
 }
 
-/// Reads one frame. Returns its length with its header, and the header.
-fn read_frame(socket: &OwnedFd, room: &mut [u8]) -> io::Result<(usize, VnetHeader)> {
-    let read = sys::receive(socket, &mut room[..LONGEST - VLAN_TAG])?;
-    let Some(header) = room[..read.length].first_chunk() else {
-        return Err(io::Error::from_raw_os_error(libc::EINVAL));
-    };
-    let (mut vnet, mut end) = (VnetHeader::from_kernel(*header), read.length);
-    if let Some((protocol, tag)) = read.vlan.filter(|_| end >= VNET_HEADER + VLAN_AT) {
-        let at = VNET_HEADER + VLAN_AT;
-        room.copy_within(at..end, at + VLAN_TAG);
-        room[at..at + 2].copy_from_slice(&protocol.to_be_bytes());
-        room[at + 2..at + 4].copy_from_slice(&tag.to_be_bytes());
-        end += VLAN_TAG;
-        if vnet.flags & NEEDS_CHECKSUM != 0 {
-            vnet.checksum_start = vnet.checksum_start.saturating_add(4);
-        }
-        if vnet.segmentation != 0 {
-            vnet.header_length = vnet.header_length.saturating_add(4);
-        }
+/// Returns a frame with the VLAN tag that the kernel took out of it, and corrects its header.
+fn with_tag(frame: &[u8], tag: [u8; 4], vnet: &mut VnetHeader) -> Vec<u8> {
+    if vnet.flags & NEEDS_CHECKSUM != 0 {
+        vnet.checksum_start = vnet.checksum_start.saturating_add(4);
     }
-    Ok((end, vnet))
+    if vnet.segmentation != 0 {
+        vnet.header_length = vnet.header_length.saturating_add(4);
+    }
+    let (addresses, rest) = frame.split_at(VLAN_AT.min(frame.len()));
+    [addresses, &tag, rest].concat()
 }
 
 fn socket() -> io::Result<OwnedFd> {
@@ -117,12 +73,19 @@ impl Capture for VnetCapture {
         self.socket.as_fd()
     }
 
-    fn receive(&mut self, take: Take<'_>) -> io::Result<bool> {
-        let more = self.read();
-        for (place, vnet) in &self.frames {
-            take(&self.buffer[place.clone()], Some(*vnet));
+    fn read(&mut self, only_one: bool) -> io::Result<bool> {
+        self.inbox.read(&self.socket, only_one)
+    }
+
+    fn hand_over(&mut self, take: Take<'_>) {
+        for (bytes, notes) in self.inbox.messages() {
+            let Some((header, frame)) = bytes.split_first_chunk::<VNET_HEADER>() else { continue };
+            let mut vnet = VnetHeader::from_kernel(*header);
+            match notes.vlan {
+                None => take(frame, Some(vnet)),
+                Some(tag) => take(&with_tag(frame, tag, &mut vnet), Some(vnet)),
+            }
         }
-        more
     }
 
     fn inject(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> io::Result<()> {

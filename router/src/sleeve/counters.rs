@@ -15,6 +15,8 @@ pub struct SessionCounters {
     pub used: Option<Path>,
     /// All measured paths.
     pub paths: Vec<PathCounters>,
+    /// How many lanes to the peer are open.
+    pub lanes: usize,
     /// How many handshakes were made.
     pub handshakes: u64,
     /// Datagrams that carried frames.

@@ -1,11 +1,11 @@
 //! Joins the parts of frames that were cut to fit the path.
 //!
 //! There is one joiner for each peer, so that one peer cannot use up another's room. Parts may come in any order; parts
-//! that overlap are refused. Frames are sent one after the other, so when one is complete, what is still missing of
+//! that overlap are refused. The frames of a lane are sent one after the other, so when one is complete, what is still missing of
 //! those that began [`OVERTAKING`] before was lost: they are [`Incomplete`], and some of what they hold can still be used. A
 //! frame that nothing follows is given up after [`TIMEOUT`].
 
-use super::piece::Part;
+use super::{Refusal, outbox::Buffers, piece::Part};
 use crate::switch::offload::VnetHeader;
 use std::time::{Duration, Instant};
 
@@ -18,16 +18,8 @@ pub const FRAMES: usize = 64;
 /// How many separate stretches of one frame are remembered.
 const STRETCHES: usize = 32;
 
-/// What became of a part.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Joined {
-    /// Other parts are missing.
-    Waiting,
-    /// The frame is complete.
-    Whole(Vec<u8>, Option<VnetHeader>),
-    /// It contradicts the parts that came before.
-    Refused,
-}
+/// A frame with all its parts, and what its kernel left undone.
+pub type Whole = (Vec<u8>, Option<VnetHeader>);
 
 /// A frame that lost a part on its way.
 #[derive(Debug, PartialEq, Eq)]
@@ -45,18 +37,17 @@ pub struct Incomplete {
 pub struct Joiner {
     frames: Vec<Frame>,
     incomplete: Vec<Incomplete>,
-    /// Memory for the stretches of new frames.
-    spare: Vec<Vec<(u32, u32)>>,
     lost: u64,
 }
 
 struct Frame {
+    lane: u8,
     id: u32,
     total: u32,
     began: Instant,
     vnet: Option<VnetHeader>,
     bytes: Vec<u8>,
-    /// The stretches that have arrived, in order, neither touching nor overlapping.
+    /// The stretches that have arrived, in order, neither touching nor overlapping. The first begins at 0 and may be empty.
     have: Vec<(u32, u32)>,
 }
 
@@ -71,35 +62,41 @@ impl Joiner {
         self.frames.is_empty()
     }
 
-    /// Adds a part; `buffers` holds memory for new frames and takes back that of lost ones.
+    /// Adds a part that came on this lane. Returns the frame if that was its last.
+    ///
+    /// # Errors
+    /// When it contradicts the parts that came before.
     pub fn add(
         &mut self,
-        part: Part,
-        vnet: Option<VnetHeader>,
-        bytes: &[u8],
-        buffers: &mut Vec<Vec<u8>>,
+        lane: u8,
+        (part, vnet, bytes): (Part, Option<VnetHeader>, &[u8]),
+        buffers: &mut Buffers,
         now: Instant,
-    ) -> Joined {
+    ) -> Result<Option<Whole>, Refusal> {
         let found = self.frames.iter().rposition(|frame| frame.id == part.id);
-        let at = found.unwrap_or_else(|| self.begin(part, buffers, now));
+        let at = found.unwrap_or_else(|| self.begin(lane, part, buffers.take(), now));
         let frame = &mut self.frames[at];
-        if frame.total != part.total || !frame.note(part.offset, part.offset + length(bytes)) {
-            return Joined::Refused;
+        if frame.total != part.total || !frame.add(part.offset, bytes) {
+            return Err(Refusal::PartRefused);
         }
         frame.vnet = frame.vnet.or(vnet);
-        frame.write(part.offset as usize, bytes);
         if frame.have != [(0, frame.total)] {
-            return Joined::Waiting;
+            return Ok(None);
         }
         let frame = self.frames.remove(at);
-        self.spare.push(frame.have);
-        let given_up = self.frames[..at].iter().take_while(|older| now >= older.began + OVERTAKING).count();
-        self.lost += given_up as u64;
-        self.incomplete.extend(self.frames.drain(..given_up).map(|mut older| {
-            older.bytes.resize(older.total as usize, 0);
-            Incomplete { bytes: older.bytes, vnet: older.vnet, have: older.have }
-        }));
-        Joined::Whole(frame.bytes, frame.vnet)
+        self.give_up_before(at, lane, now);
+        Ok(Some((frame.bytes, frame.vnet)))
+    }
+
+    /// Gives up the frames of a lane that stand before this place and have had time to arrive.
+    fn give_up_before(&mut self, place: usize, lane: u8, now: Instant) {
+        for mut lost in
+            self.frames.extract_if(..place, |older| older.lane == lane && now >= older.began + OVERTAKING)
+        {
+            lost.bytes.resize(lost.total as usize, 0);
+            self.incomplete.push(Incomplete { bytes: lost.bytes, vnet: lost.vnet, have: lost.have });
+            self.lost += 1;
+        }
     }
 
     /// The frames before the last whole one that lost a part.
@@ -108,34 +105,46 @@ impl Joiner {
     }
 
     /// Gives up frames that have waited too long.
-    pub fn expire(&mut self, buffers: &mut Vec<Vec<u8>>, now: Instant) {
+    pub fn expire(&mut self, now: Instant) {
         let stale = self.frames.iter().take_while(|frame| now >= frame.began + TIMEOUT).count();
-        (0..stale).for_each(|_| self.lose(buffers));
+        self.lose(stale);
     }
 
-    /// Gives up the oldest.
-    fn lose(&mut self, buffers: &mut Vec<Vec<u8>>) {
-        let frame = self.frames.remove(0);
-        self.lost += 1;
-        self.spare.push(frame.have);
-        buffers.push(frame.bytes);
+    /// Gives up the oldest frames.
+    fn lose(&mut self, count: usize) {
+        self.frames.drain(..count);
+        self.lost += count as u64;
     }
 
-    fn begin(&mut self, part: Part, buffers: &mut Vec<Vec<u8>>, now: Instant) -> usize {
-        if self.frames.len() >= FRAMES {
-            self.lose(buffers);
-        }
-        let mut bytes = buffers.pop().unwrap_or_default();
-        bytes.clear();
-        let mut have = self.spare.pop().unwrap_or_default();
-        have.clear();
-        let Part { id, total, .. } = part;
-        self.frames.push(Frame { id, total, began: now, vnet: None, bytes, have });
+    /// Begins a frame in an empty buffer, and returns its place.
+    fn begin(&mut self, lane: u8, Part { id, total, .. }: Part, bytes: Vec<u8>, now: Instant) -> usize {
+        self.lose(usize::from(self.frames.len() >= FRAMES));
+        self.frames.push(Frame { lane, id, total, began: now, vnet: None, bytes, have: vec![(0, 0)] });
         self.frames.len() - 1
     }
 }
 
 impl Frame {
+    /// Adds bytes; false when they overlap others. Parts mostly come in order.
+    fn add(&mut self, start: u32, bytes: &[u8]) -> bool {
+        let Some((_, end)) = self.have.last_mut().filter(|(_, end)| *end == start) else {
+            return self.add_out_of_order(start, bytes);
+        };
+        *end += length(bytes);
+        self.bytes.extend_from_slice(bytes);
+        true
+    }
+
+    fn add_out_of_order(&mut self, start: u32, bytes: &[u8]) -> bool {
+        if !self.note(start, start + length(bytes)) {
+            return false;
+        }
+        let place = start as usize..start as usize + bytes.len();
+        self.bytes.resize(self.bytes.len().max(place.end), 0);
+        self.bytes[place].copy_from_slice(bytes);
+        true
+    }
+
     /// Notes the stretch; false when it overlaps another or there are too many.
     fn note(&mut self, start: u32, end: u32) -> bool {
         let at = self.have.partition_point(|(_, there)| *there <= start);
@@ -158,19 +167,6 @@ impl Frame {
             _ => self.have.insert(at, (start, end)),
         }
         true
-    }
-
-    /// Parts mostly come in order, so this mostly appends.
-    fn write(&mut self, start: usize, bytes: &[u8]) {
-        if start == self.bytes.len() {
-            self.bytes.extend_from_slice(bytes);
-            return;
-        }
-        let end = start + bytes.len();
-        if self.bytes.len() < end {
-            self.bytes.resize(end, 0);
-        }
-        self.bytes[start..end].copy_from_slice(bytes);
     }
 }
 
@@ -202,62 +198,70 @@ mod tests {
             cuts in proptest::collection::vec(any::<usize>(), 0..20),
             order in any::<u64>(),
         ) {
-            let (mut joiner, mut buffers, now) = (Joiner::default(), Vec::new(), Instant::now());
+            let (mut joiner, mut buffers, now) = (Joiner::default(), Buffers::default(), Instant::now());
             let total = u32::try_from(frame.len()).unwrap();
             let mut parts = parts(&frame, &cuts);
             parts.sort_by_key(|(offset, _)| (u64::from(*offset) + 1).wrapping_mul(order | 1));
             let last = parts.pop().unwrap();
             for (offset, bytes) in &parts {
                 let part = Part { id: 1, total, offset: *offset };
-                prop_assert_eq!(joiner.add(part, None, bytes, &mut buffers, now), Joined::Waiting);
-                prop_assert_eq!(joiner.add(part, None, bytes, &mut buffers, now), Joined::Refused);
+                prop_assert_eq!(joiner.add(0, (part, None, bytes), &mut buffers, now), Ok(None));
+                prop_assert_eq!(joiner.add(0, (part, None, bytes), &mut buffers, now), Err(Refusal::PartRefused));
             }
             let part = Part { id: 1, total, offset: last.0 };
-            let whole = joiner.add(part, None, &last.1, &mut buffers, now);
-            prop_assert_eq!(whole, Joined::Whole(frame, None));
+            let whole = joiner.add(0, (part, None, &last.1), &mut buffers, now);
+            prop_assert_eq!(whole, Ok(Some((frame, None))));
             prop_assert!(joiner.is_empty());
         }
     }
 
     #[test]
     fn incomplete_frames_are_bounded_in_number_and_in_time() {
-        let (mut joiner, mut buffers, now) = (Joiner::default(), Vec::new(), Instant::now());
+        let (mut joiner, mut buffers, now) = (Joiner::default(), Buffers::default(), Instant::now());
         for id in 0..1000 {
             let part = Part { id, total: 60_000, offset: 1000 };
-            assert_eq!(joiner.add(part, None, &[1; 100], &mut buffers, now), Joined::Waiting);
+            assert_eq!(joiner.add(0, (part, None, &[1; 100]), &mut buffers, now), Ok(None));
         }
         assert_eq!((joiner.frames.len(), joiner.lost()), (FRAMES, 1000 - FRAMES as u64));
-        joiner.expire(&mut buffers, now + TIMEOUT);
+        joiner.expire(now + TIMEOUT);
         assert_eq!((joiner.frames.len(), joiner.lost()), (0, 1000));
     }
 
     #[test]
     fn a_frame_that_lost_a_part_is_given_out_as_it_is_when_a_newer_one_is_complete() {
-        let (mut joiner, mut buffers, now) = (Joiner::default(), Vec::new(), Instant::now());
+        let (mut joiner, mut buffers, now) = (Joiner::default(), Buffers::default(), Instant::now());
         let later = now + OVERTAKING;
         let mut add = |id, offset, bytes: &[u8], at| {
-            joiner.add(Part { id, total: 6, offset }, None, bytes, &mut buffers, at)
+            joiner.add(0, (Part { id, total: 6, offset }, None, bytes), &mut buffers, at)
         };
-        assert_eq!(add(1, 0, b"ab", now), Joined::Waiting);
-        assert_eq!(add(1, 4, b"ef", now), Joined::Waiting);
-        assert_eq!(add(2, 0, b"123", now), Joined::Waiting);
-        assert_eq!(add(3, 0, b"abcdef", now), Joined::Whole(b"abcdef".to_vec(), None));
-        assert_eq!(
-            add(2, 3, b"456", later),
-            Joined::Whole(b"123456".to_vec(), None),
-            "it was only overtaken"
-        );
+        assert_eq!(add(1, 0, b"ab", now), Ok(None));
+        assert_eq!(add(1, 4, b"ef", now), Ok(None));
+        assert_eq!(add(2, 0, b"123", now), Ok(None));
+        assert_eq!(add(3, 0, b"abcdef", now), Ok(Some((b"abcdef".to_vec(), None))));
+        assert_eq!(add(2, 3, b"456", later), Ok(Some((b"123456".to_vec(), None))), "it was only overtaken");
         let expected = Incomplete { bytes: b"ab\0\0ef".to_vec(), vnet: None, have: vec![(0, 2), (4, 6)] };
         assert_eq!(joiner.take_incomplete(), [expected]);
         assert!(joiner.take_incomplete().is_empty() && joiner.is_empty() && joiner.lost() == 1);
     }
 
     #[test]
+    fn a_frame_waits_for_its_lane_however_many_others_have_passed() {
+        let (mut joiner, mut buffers, now) = (Joiner::default(), Buffers::default(), Instant::now());
+        let mut add = |lane, id, offset, at| {
+            joiner.add(lane, (Part { id, total: 2, offset }, None, b"a"), &mut buffers, at)
+        };
+        assert_eq!((add(1, 1, 0, now), add(2, 2, 0, now)), (Ok(None), Ok(None)));
+        for lane in [2, 1] {
+            assert_eq!(add(lane, lane.into(), 1, now + OVERTAKING * 9), Ok(Some((b"aa".to_vec(), None))));
+        }
+    }
+
+    #[test]
     fn a_frame_in_too_many_pieces_is_refused() {
-        let (mut joiner, mut buffers, now) = (Joiner::default(), Vec::new(), Instant::now());
+        let (mut joiner, mut buffers, now) = (Joiner::default(), Buffers::default(), Instant::now());
         let refused = (0..100).filter(|at| {
             let part = Part { id: 1, total: 1000, offset: at * 4 };
-            joiner.add(part, None, &[0], &mut buffers, now) == Joined::Refused
+            joiner.add(0, (part, None, &[0]), &mut buffers, now) == Err(Refusal::PartRefused)
         });
         assert_eq!(refused.count(), 100 - STRETCHES);
     }

@@ -19,7 +19,7 @@
 
 use super::{
     Refusal,
-    packet::Header,
+    packet::{Header, LANES},
     replay::ReplayWindow,
     seal::{Cipher, Key, Suite},
 };
@@ -87,16 +87,19 @@ impl KeyLimits {
     }
 }
 
-/// The two keys of one handshake.
+/// The two keys of one handshake. The one that decrypts is kept by [`super::open::Opener`].
 struct KeyPair {
     receive_index: u32,
     send_index: u32,
     suite: Suite,
     sealer: Cipher,
-    opener: Cipher,
-    /// The counter of the next datagram that is sent.
-    counter: u64,
-    replay: ReplayWindow,
+    /// For each lane, how many datagrams were sent on it.
+    sent: [u64; LANES as usize],
+    /// For each lane that the peer has used, which counters have come.
+    replay: [Option<ReplayWindow>; LANES as usize],
+    /// How many datagrams were sent on all lanes, and how many were taken.
+    total_sent: u64,
+    total_taken: u64,
     initiator: bool,
     /// The peer is known to have this pair too.
     confirmed: bool,
@@ -107,7 +110,7 @@ struct KeyPair {
 /// A datagram that was taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Accepted {
-    /// Nothing newer has come from this peer yet.
+    /// Nothing newer has come on its lane yet.
     pub newest: bool,
     /// It is the first under this pair, which is sent with from now on.
     pub confirms: bool,
@@ -128,7 +131,6 @@ impl Keys {
     /// Takes the result of a handshake. Returns the receive indices of pairs that had to make room.
     pub fn install(&mut self, keys: &SessionKeys, now: Instant) -> Vec<u32> {
         let SessionKeys { receive_index, send_index, suite, initiator, .. } = *keys;
-        let (sealer, opener) = (Cipher::new(suite, &keys.send), Cipher::new(suite, &keys.receive));
         let mut dropped = Vec::new();
         while self.pairs.len() >= PAIRS {
             let at = usize::from(self.sending() == Some(0));
@@ -138,10 +140,11 @@ impl Keys {
             receive_index,
             send_index,
             suite,
-            sealer,
-            opener,
-            counter: 0,
-            replay: ReplayWindow::default(),
+            sealer: Cipher::new(suite, &keys.send),
+            sent: Default::default(),
+            replay: Default::default(),
+            total_sent: 0,
+            total_taken: 0,
             initiator,
             // The response proves that the responder has the keys; an initiation may be a recorded one.
             confirmed: initiator,
@@ -161,34 +164,22 @@ impl Keys {
         self.sending().map(|at| self.pairs[at].installed)
     }
 
-    /// The receive indices of all pairs.
-    pub fn indices(&self) -> impl Iterator<Item = u32> {
-        self.pairs.iter().map(|pair| pair.receive_index)
-    }
-
     /// Whether the pair that is sent with has served long enough.
     pub fn are_worn(&self, now: Instant) -> bool {
         let Some(pair) = self.sending().map(|at| &self.pairs[at]) else { return false };
         let age = self.limits.age + if pair.initiator { Duration::ZERO } else { RESPONDER_WAITS };
-        now >= pair.installed + age || pair.counter.max(pair.replay.next()) >= self.limits.datagrams
+        now >= pair.installed + age || pair.total_sent.max(pair.total_taken) >= self.limits.datagrams
     }
 
-    /// The header of the next datagram, and the key to encrypt it with. `None` when there is no key or it is used up; nothing may
-    /// be sent then.
-    pub fn next_header(&mut self) -> Option<(Header, &Cipher)> {
-        let at = self.sending()?;
-        let pair = &mut self.pairs[at];
-        if pair.counter >= self.limits.datagrams.saturating_mul(8) {
-            return None;
-        }
-        let header = Header { index: pair.send_index, counter: pair.counter };
-        pair.counter += 1;
-        Some((header, &pair.sealer))
-    }
-
-    /// The key that decrypts datagrams with this index.
-    pub fn opener(&self, index: u32) -> Option<&Cipher> {
-        self.pairs.iter().find(|pair| pair.receive_index == index).map(|pair| &pair.opener)
+    /// Takes counters of a lane for this many datagrams. Returns the header of the first, and the key to encrypt them with. `None`
+    /// when there is no key or it is used up; nothing may be sent then.
+    pub fn reserve(&mut self, lane: u8, count: u64) -> Option<(Header, Cipher)> {
+        let pair = self.pairs.iter_mut().rfind(|pair| pair.confirmed)?;
+        let sent = &mut pair.sent[usize::from(lane)];
+        let header = Header { index: pair.send_index, counter: Header::first_counter(lane) + *sent };
+        *sent += count;
+        pair.total_sent += count;
+        (pair.total_sent <= self.limits.datagrams.saturating_mul(8)).then(|| (header, pair.sealer.clone()))
     }
 
     /// Takes a datagram that the key of its index has decrypted.
@@ -200,10 +191,12 @@ impl Keys {
         let at = found.ok_or(Refusal::UnknownIndex)?;
         let newest = self.sending().is_none_or(|sending| at >= sending);
         let pair = &mut self.pairs[at];
-        let newest = newest && header.counter >= pair.replay.next();
-        if !pair.replay.accept(header.counter) {
+        let window = pair.replay[usize::from(header.lane())].get_or_insert_default();
+        let newest = newest && header.counter >= window.next();
+        if !window.accept(header.counter) {
             return Err(Refusal::Replayed);
         }
+        pair.total_taken += 1;
         pair.received = now;
         Ok(Accepted { newest, confirms: !std::mem::replace(&mut pair.confirmed, true) })
     }
@@ -233,11 +226,7 @@ impl Keys {
 #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
 mod tests {
     use super::*;
-    use crate::sleeve::{
-        crypt::{open_datagram, seal_datagram},
-        packet::HEADER,
-        seal::TAG,
-    };
+    use crate::sleeve::{packet::HEADER, seal::TAG};
 
     const LIMITS: KeyLimits = KeyLimits { age: Duration::from_secs(120), datagrams: 100 };
 
@@ -260,17 +249,19 @@ mod tests {
     }
 
     fn seal(keys: &mut Keys, body: &[u8]) -> Option<Vec<u8>> {
-        let (header, cipher) = keys.next_header()?;
-        let mut datagram = [&header.bytes()[..], body, &[0; TAG]].concat();
-        seal_datagram(cipher, &mut datagram, 0);
-        Some(datagram)
+        let (header, cipher) = keys.reserve(0, 1)?;
+        let mut sealed = [body, &[0; TAG]].concat();
+        cipher.seal(header.counter, &header.bytes(), &mut sealed);
+        Some([&header.bytes()[..], &sealed].concat())
     }
 
+    /// In [`handshake`], each byte of the key for an index is the index of the other end.
     fn open(keys: &mut Keys, datagram: &[u8], now: Instant) -> Result<Vec<u8>, Refusal> {
-        let (header, mut copy) = (Header::parse(datagram)?, datagram.to_vec());
-        open_datagram(keys.opener(header.index).ok_or(Refusal::UnknownIndex)?, &mut copy, 0)?;
+        let (header, mut sealed) = (Header::parse(datagram)?, datagram[HEADER..].to_vec());
+        let key = [u8::try_from((header.index + 100) % 200).unwrap(); 32];
+        let body = Cipher::new(Suite::Aes, &key).open(header.counter, &datagram[..HEADER], &mut sealed)?;
         keys.accept(header, now)?;
-        Ok(copy[HEADER..copy.len() - TAG].to_vec())
+        Ok(body.to_vec())
     }
 
     fn pair(now: Instant) -> (Keys, Keys) {
@@ -291,6 +282,18 @@ mod tests {
         assert_eq!(open(&mut two, &datagram, now).unwrap(), b"frame");
         assert_eq!(open(&mut two, &datagram, now), Err(Refusal::Replayed));
         assert_eq!(open(&mut one, &datagram, now), Err(Refusal::UnknownIndex), "it cannot be sent back");
+    }
+
+    #[test]
+    fn a_lane_that_is_held_up_does_not_fall_out_of_the_replay_window() {
+        let now = Instant::now();
+        let (mut one, mut two) = pair(now);
+        let (late, _) = one.reserve(3, 1).unwrap();
+        for lane in [0, 5] {
+            two.accept(Header { counter: Header::first_counter(lane) + 1_000_000, ..late }, now).unwrap();
+        }
+        assert!(two.accept(late, now).is_ok());
+        assert_eq!(two.accept(late, now), Err(Refusal::Replayed));
     }
 
     #[test]
@@ -320,7 +323,7 @@ mod tests {
         open(&mut two, &late, then).unwrap();
         assert!(two.expire(now + GRACE).is_empty());
         assert_eq!(two.expire(then + GRACE), [101]);
-        assert_eq!(two.indices().collect::<Vec<_>>(), [102]);
+        assert_eq!(two.pairs.len(), 1);
     }
 
     #[test]

@@ -156,12 +156,12 @@ impl Liveness {
         self.next = now;
     }
 
-    /// A frame is being sent on this path.
-    pub fn frame_sent(&mut self, now: Instant) {
-        if !self.is_busy(now) {
-            self.next = self.next.min(now);
-        }
+    /// A frame is being sent on this path. Returns whether it is the first after a pause, which makes a heartbeat due.
+    pub fn frame_sent(&mut self, now: Instant) -> bool {
+        let is_first = !self.is_busy(now);
+        self.next = if is_first { self.next.min(now) } else { self.next };
         self.last_frame = Some(now);
+        is_first
     }
 
     /// The echo of a heartbeat arrived. Returns its round trip, unless the echo comes again.
@@ -236,7 +236,8 @@ impl Liveness {
         }
     }
 
-    fn is_busy(&self, now: Instant) -> bool {
+    /// Whether frames were sent on this path lately.
+    pub fn is_busy(&self, now: Instant) -> bool {
         self.last_frame.is_some_and(|sent| now < sent + BUSY_FOR)
     }
 

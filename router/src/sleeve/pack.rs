@@ -1,158 +1,173 @@
-//! Packs pieces for one peer into datagrams, and datagrams into one send.
+//! Packs the frames for one peer into datagrams, and encrypts them.
 //!
-//! Within one batch of input, small frames share a datagram, and parts of large ones fill it up. A stream of
-//! 1,464-byte frames over a path that takes 1,443 bytes then costs hardly more datagrams than frames. Finished
-//! datagrams of one size line up in one buffer, which leaves in one `UDP_SEGMENT` call (only the last may be shorter).
+//! Within one turn of the data half, small frames share a datagram, and parts of large ones fill it up. A stream of 1,464-byte
+//! frames over a path that takes 1,443 bytes then costs hardly more datagrams than frames.
+//!
+//! ```text
+//!  during the turn                  at its end                      after it, while other threads have their turns
+//!  Batch::add_frame, add_control ─▶ Batch::number takes counters ─▶ Batch::seal encrypts, Batch::runs are sent
+//! ```
 
 use super::{
-    crypt::{Batch, Datagrams},
     keys::Keys,
-    packet::HEADER,
-    piece::{Control, Piece},
+    packet::{HEADER, Header},
+    piece::{Control, FrameHead, Part},
     route::Route,
     seal::{Cipher, TAG},
 };
-use std::collections::VecDeque;
+use crate::switch::offload::VnetHeader;
+use std::net::SocketAddr;
 
-/// Bytes of one send; the kernel's limit is 65,507.
-const BATCH_BYTES: usize = 64_000;
-/// Datagrams of one send; the kernel's limit is 64.
-const BATCH_DATAGRAMS: usize = 60;
-/// Spare buffers that are kept.
-const SPARE: usize = 128;
+/// Fewer bytes of a frame than this are not worth a part of their own at the end of a datagram.
+const SMALLEST_PART: usize = 64;
+/// Bytes of one run; the kernel's limit is 65,507.
+const RUN_BYTES: usize = 65_000;
+/// Datagrams of one run, which is the kernel's limit.
+const RUN_DATAGRAMS: usize = 64;
 
-/// What is ready to be sent, and the buffers everything is made in.
-#[derive(Default)]
-pub struct Outbox {
-    ready: VecDeque<Batch>,
-    buffers: Vec<Vec<u8>>,
-}
-
-impl Outbox {
-    /// Adds a send.
-    pub fn push(&mut self, batch: Batch) {
-        self.ready.push_back(batch);
-    }
-
-    /// The next send.
-    pub fn pop(&mut self) -> Option<Batch> {
-        self.ready.pop_front()
-    }
-
-    /// An empty buffer.
-    pub fn buffer(&mut self) -> Vec<u8> {
-        let mut buffer = self.buffers.pop().unwrap_or_default();
-        buffer.clear();
-        buffer
-    }
-
-    /// A buffer that holds these bytes.
-    pub fn copy(&mut self, bytes: &[u8]) -> Vec<u8> {
-        let mut buffer = self.buffer();
-        buffer.extend_from_slice(bytes);
-        buffer
-    }
-
-    /// Takes a buffer back.
-    pub fn recycle(&mut self, buffer: Vec<u8>) {
-        if self.buffers.len() < SPARE && buffer.capacity() > 0 {
-            self.buffers.push(buffer);
-        }
-    }
-
-    /// The spare buffers, for whoever needs several.
-    pub fn buffers(&mut self) -> &mut Vec<Vec<u8>> {
-        &mut self.buffers
-    }
-}
-
-/// The datagrams under construction for one peer.
-#[derive(Default)]
-pub struct Packer {
+/// Datagrams for one hop, one behind the other.
+pub struct Batch {
+    route: Route,
     bytes: Vec<u8>,
-    segment: usize,
-    datagrams: usize,
-    /// What the finished datagrams are to be encrypted with, and the index of this key.
-    key: Option<(u32, Cipher)>,
-    /// Where the datagram begins that still takes pieces, and where its pieces begin.
-    open: Option<(usize, usize)>,
+    /// The lengths of the finished datagrams.
+    lengths: Vec<usize>,
+    /// Where the datagram begins that still takes pieces. If there is none, that is the end of `bytes`.
+    open: usize,
+    /// The header of the first datagram, and the key for all. `None`: they are sent as they are.
+    key: Option<(Header, Cipher)>,
 }
 
-impl Packer {
-    /// Bytes that still fit into the open datagram, if `limit` bytes of pieces fit into one.
-    pub fn room(&self, limit: usize) -> usize {
-        self.open.map_or(limit, |(_, pieces)| limit.saturating_sub(self.bytes.len() - pieces))
+impl Batch {
+    /// No datagrams yet. They will be made in this empty buffer.
+    pub fn new(route: Route, buffer: Vec<u8>) -> Self {
+        Self { route, bytes: buffer, lengths: Vec::new(), open: 0, key: None }
     }
 
-    /// Whether a datagram is open that holds something.
-    pub fn is_open(&self) -> bool {
-        self.open.is_some()
+    /// Adds a frame to datagrams that hold `limit` bytes of pieces. If it is too large for one, it is cut into parts with this id.
+    pub fn add_frame(&mut self, frame: &[u8], vnet: Option<VnetHeader>, id: u32, limit: usize) {
+        let whole = FrameHead { part: None, vnet };
+        if whole.length() + frame.len() <= limit {
+            self.make_room(whole.length() + frame.len(), limit);
+            return whole.write(frame, &mut self.bytes);
+        }
+        let mut done = 0;
+        while done < frame.len() {
+            let part = Part { id, total: number(frame.len()), offset: number(done) };
+            let head = FrameHead { part: Some(part), vnet: vnet.filter(|_| done == 0) };
+            let room = self.make_room(head.length() + SMALLEST_PART.min(frame.len() - done), limit);
+            let end = frame.len().min(done + room - head.length());
+            head.write(&frame[done..end], &mut self.bytes);
+            done = end;
+        }
     }
 
-    /// Appends a piece to the open datagram.
-    pub fn push(&mut self, piece: &Piece<'_>, route: &Route, out: &mut Outbox) {
-        if self.open.is_none() {
-            if self.bytes.capacity() == 0 {
-                self.bytes = out.buffer();
-            }
-            let start = self.bytes.len();
-            self.bytes.extend_from_slice(&route.relays);
-            self.bytes.extend_from_slice(&[0; HEADER]);
-            self.open = Some((start, self.bytes.len()));
-        }
-        piece.write(&mut self.bytes);
+    /// Adds a question or an answer in a datagram of its own, padded to `length` bytes.
+    pub fn add_control(&mut self, control: Control, length: usize) {
+        self.begin();
+        control.write(&mut self.bytes);
+        self.bytes.resize(self.bytes.len().max(self.open + length.saturating_sub(TAG)), 0);
+        self.close();
     }
 
-    /// Finishes the open datagram. Returns its length, or `None` when there is no key and it was dropped.
-    pub fn close(&mut self, keys: &mut Keys, route: &Route, out: &mut Outbox) -> Option<usize> {
-        let (start, pieces) = self.open.take()?;
-        let Some((header, cipher)) = keys.next_header() else {
-            self.bytes.truncate(start);
-            return None;
-        };
-        self.bytes[pieces - HEADER..pieces].copy_from_slice(&header.bytes());
-        self.bytes.extend_from_slice(&[0; TAG]);
-        let length = self.bytes.len() - start;
-        let other_key = self.key.as_ref().is_some_and(|(index, _)| *index != header.index);
-        if self.datagrams > 0 && (length > self.segment || other_key) {
-            let next = out.copy(&self.bytes[start..]);
-            self.bytes.truncate(start);
-            self.flush(route, out);
-            self.bytes = next;
-        }
-        self.key.get_or_insert_with(|| (header.index, cipher.clone()));
-        self.segment = self.segment.max(length);
-        self.datagrams += 1;
-        let full = self.datagrams >= BATCH_DATAGRAMS || self.bytes.len() + self.segment > BATCH_BYTES;
-        if length < self.segment || full {
-            self.flush(route, out);
-        }
-        Some(length)
+    /// Adds a datagram that is sent as it is: a handshake message, or one that this router passes on for others.
+    pub fn add_datagram(&mut self, datagram: &[u8]) {
+        self.bytes.extend_from_slice(&self.route.relays);
+        self.bytes.extend_from_slice(datagram);
+        self.lengths.push(self.bytes.len() - self.open);
+        self.open = self.bytes.len();
     }
 
-    /// Hands over everything that is finished.
-    pub fn flush(&mut self, route: &Route, out: &mut Outbox) {
-        let bytes = std::mem::take(&mut self.bytes);
-        match self.key.take() {
-            Some((_, cipher)) => {
-                let datagrams = Datagrams { to: route.to, segment: self.segment, bytes };
-                out.push(Batch::new(datagrams, cipher, route.relays.len()));
-            }
-            None => out.recycle(bytes),
+    /// Begins a datagram unless the open one has room for `needed` bytes. Returns the room that there is.
+    fn make_room(&mut self, needed: usize, limit: usize) -> usize {
+        let full = self.open + self.route.relays.len() + HEADER + limit;
+        if self.bytes.len() > self.open && self.bytes.len() + needed <= full {
+            return full - self.bytes.len();
         }
-        (self.segment, self.datagrams) = (0, 0);
+        self.begin();
+        limit
+    }
+
+    fn begin(&mut self) {
+        self.close();
+        self.bytes.extend_from_slice(&self.route.relays);
+        self.bytes.extend_from_slice(&[0; HEADER]);
+    }
+
+    fn close(&mut self) {
+        if self.bytes.len() > self.open {
+            self.bytes.extend_from_slice(&[0; TAG]);
+            self.lengths.push(self.bytes.len() - self.open);
+            self.open = self.bytes.len();
+        }
+    }
+
+    /// Takes a counter of this lane for each datagram. `None`: there is no key, and nothing may be sent.
+    pub fn number(mut self, keys: &mut Keys, lane: u8) -> Option<Self> {
+        self.close();
+        self.key = Some(keys.reserve(lane, self.lengths.len() as u64)?);
+        Some(self)
+    }
+
+    /// Writes the headers, and encrypts the datagrams.
+    pub fn seal(&mut self) {
+        let Some((mut header, cipher)) = self.key.take() else { return };
+        let (mut start, relays) = (0, self.route.relays.len());
+        for length in &self.lengths {
+            let (front, body) = self.bytes[start..start + length].split_at_mut(relays + HEADER);
+            front[relays..].copy_from_slice(&header.bytes());
+            cipher.seal(header.counter, front, body);
+            header.counter += 1;
+            start += length;
+        }
+    }
+
+    /// Divides the datagrams into runs that one system call can send (`UDP_SEGMENT`): all of a run have the same length, but the
+    /// last may be shorter. Returns that length and the bytes of each run.
+    pub fn runs(&self) -> impl Iterator<Item = (usize, &[u8])> {
+        let (mut lengths, mut bytes) = (&self.lengths[..], &self.bytes[..]);
+        std::iter::from_fn(move || {
+            let segment = *lengths.first()?;
+            let most = lengths.len().min(RUN_DATAGRAMS).min(RUN_BYTES / segment).max(1);
+            let equal = lengths[..most].iter().take_while(|length| **length == segment).count();
+            let count = if equal < most && lengths[equal] < segment { equal + 1 } else { equal };
+            let run = bytes.split_off(..lengths.split_off(..count)?.iter().sum())?;
+            Some((segment, run))
+        })
+    }
+
+    /// Each datagram by itself.
+    pub fn datagrams(&self) -> impl Iterator<Item = &[u8]> {
+        self.runs().flat_map(|(segment, run)| run.chunks(segment))
+    }
+
+    /// The lengths of the datagrams, in bytes.
+    pub fn lengths(&self) -> &[usize] {
+        &self.lengths
+    }
+
+    /// Where the datagrams go.
+    pub fn to(&self) -> SocketAddr {
+        self.route.to
+    }
+
+    /// The lane of the datagrams, until they are sealed.
+    pub fn lane(&self) -> u8 {
+        self.key.as_ref().map_or(0, |(header, _)| header.lane())
+    }
+
+    /// Whether more datagrams of others for this hop may be added.
+    pub fn passes_on_to(&self, to: SocketAddr) -> bool {
+        self.key.is_none() && self.route.to == to && self.route.relays.is_empty()
+    }
+
+    /// Gives the memory back.
+    pub fn into_buffer(self) -> Vec<u8> {
+        self.bytes
     }
 }
 
-/// Sends a question or an answer in a datagram of its own, padded to `length` bytes.
-pub fn send_alone(keys: &mut Keys, route: &Route, control: Control, length: usize, out: &mut Outbox) {
-    let Some((header, cipher)) = keys.next_header() else { return };
-    let mut bytes = out.copy(&route.relays);
-    bytes.extend_from_slice(&header.bytes());
-    Piece::Control(control).write(&mut bytes);
-    bytes.resize((bytes.len() + TAG).max(length), 0);
-    let datagrams = Datagrams { to: route.to, segment: bytes.len(), bytes };
-    out.push(Batch::new(datagrams, cipher.clone(), route.relays.len()));
+fn number(length: usize) -> u32 {
+    u32::try_from(length).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -161,8 +176,6 @@ mod tests {
     use super::*;
     use crate::sleeve::{
         keys::{KeyLimits, SessionKeys},
-        packet::Header,
-        piece::FrameHead,
         seal::Suite,
     };
     use proptest::prelude::*;
@@ -177,34 +190,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn batches_hold_the_datagrams_in_order_and_only_the_last_is_shorter(
-            sizes in proptest::collection::vec(prop_oneof![1_usize..1400, Just(1400), Just(9000)], 1..300),
+        fn runs_hold_the_datagrams_in_order_and_only_the_last_is_shorter(
+            sizes in proptest::collection::vec(prop_oneof![1_usize..1400, Just(1400), Just(60_000)], 1..40),
             relays in prop_oneof![Just(0_usize), Just(26)],
+            limit in prop_oneof![Just(200_usize), Just(1443), Just(8943)],
         ) {
             let route = Route { to: "10.0.0.1:1".parse().unwrap(), relays: vec![7; relays] };
-            let (mut keys, mut packer, mut out) = (keys(), Packer::default(), Outbox::default());
-            let mut expected = Vec::new();
-            for (number, size) in sizes.iter().enumerate() {
-                let frame = vec![u8::try_from(number % 251).unwrap(); *size];
-                packer.push(&Piece::Frame(FrameHead::default(), &frame), &route, &mut out);
-                expected.push(packer.close(&mut keys, &route, &mut out).unwrap());
+            let mut batch = Batch::new(route.clone(), Vec::new());
+            sizes.iter().for_each(|size| batch.add_frame(&vec![9; *size], None, 1, limit));
+            let mut batch = batch.number(&mut keys(), 0).unwrap();
+            batch.seal();
+            prop_assert!(batch.runs().all(|(segment, run)| run.len() <= 65_507 && run.len() <= 64 * segment));
+            prop_assert_eq!(batch.datagrams().map(<[u8]>::len).collect::<Vec<_>>(), batch.lengths());
+            for (counter, datagram) in (0..).zip(batch.datagrams()) {
+                prop_assert!(datagram.len() <= relays + HEADER + limit + TAG);
+                prop_assert_eq!(&datagram[..relays], &route.relays);
+                prop_assert_eq!(Header::parse(&datagram[relays..]), Ok(Header { index: 2, counter }));
             }
-            packer.flush(&route, &mut out);
-            let mut lengths = Vec::new();
-            let mut counter = 0;
-            while let Some(batch) = out.pop().map(Batch::seal) {
-                prop_assert!(batch.bytes.len() <= 65_507);
-                let datagrams: Vec<_> = batch.bytes.chunks(batch.segment).collect();
-                prop_assert!(datagrams.len() <= 64);
-                for datagram in datagrams {
-                    prop_assert_eq!(&datagram[..relays], &route.relays);
-                    prop_assert_eq!(Header::parse(&datagram[relays..]), Ok(Header { index: 2, counter }));
-                    counter += 1;
-                    lengths.push(datagram.len());
-                }
-                out.recycle(batch.bytes);
-            }
-            prop_assert_eq!(lengths, expected);
         }
     }
 }

@@ -18,6 +18,8 @@
 //! WireGuard: initiation, response, cookie (`handshake/message.rs`) and data. The bit 0x40 must never be set: it marks the
 //! datagrams of QUIC, which arrive at the same port.
 //!
+//! The highest four bits of the counter are the lane (`lanes.rs`); each lane counts for itself.
+//!
 //! Everything in front of the encrypted pieces is authenticated, the names of the relays included. A relay changes
 //! nothing, not even a hop count: it finds its own name, and the names beside it are the hops before and after it.
 
@@ -27,6 +29,10 @@ use weft_gossip::PeerName;
 
 /// Bytes of the header of a data datagram.
 pub const HEADER: usize = 13;
+/// How many lanes a session can have.
+pub const LANES: u8 = 16;
+/// The bits of a counter below those of its lane.
+const COUNT_BITS: u32 = 60;
 const VERSION: u8 = 2;
 const NAME: usize = 8;
 
@@ -110,6 +116,16 @@ impl Header {
         let header: &[u8; HEADER] = datagram.first_chunk().ok_or(HeaderError::Truncated)?;
         let [_, a, b, c, d, counter @ ..] = *header;
         Ok(Self { index: u32::from_be_bytes([a, b, c, d]), counter: u64::from_be_bytes(counter) })
+    }
+
+    /// The counter of the first datagram on a lane.
+    pub fn first_counter(lane: u8) -> u64 {
+        u64::from(lane) << COUNT_BITS
+    }
+
+    /// The lane of the datagram.
+    pub fn lane(&self) -> u8 {
+        (self.counter >> COUNT_BITS) as u8
     }
 
     /// The header as it travels.

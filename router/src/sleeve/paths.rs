@@ -7,7 +7,7 @@ pub use measured::MeasuredPath;
 use super::{
     keys::Keys,
     liveness::Stage,
-    pack::Outbox,
+    outbox::Outbox,
     path::Path,
     piece::{Control, Heartbeat, Probe},
     route::{Addresses, Route},
@@ -127,7 +127,7 @@ impl MeasuredPaths {
                 self.numbered(path)?.mtu.answered(round, size, now);
                 None
             }
-            Control::Heartbeat(_) | Control::Probe(_) => None,
+            Control::Heartbeat(_) | Control::Probe(_) | Control::LaneProbe(_) | Control::LaneEcho(_) => None,
         }
     }
 

@@ -11,6 +11,7 @@
 //!
 //!  heartbeat 1, its echo 2:     kind 1 · path 1 · sequence 4
 //!  MTU probe 3, its echo 4:     kind 1 · path 1 · round 4 · size 2
+//!  lane probe 6, its echo 7:    kind 1 · lane 1
 //!  padding 0:                   to the end of the datagram
 //! ```
 //!
@@ -45,6 +46,10 @@ pub enum Control {
     Probe(Probe),
     /// The answer to a probe.
     ProbeEcho(Probe),
+    /// Does the lane with this number work?
+    LaneProbe(u8),
+    /// The answer to that.
+    LaneEcho(u8),
 }
 
 /// What identifies a heartbeat.
@@ -99,14 +104,15 @@ impl FrameHead {
         3 + part + vnet
     }
 
-    fn write(&self, bytes: &[u8], out: &mut Vec<u8>) {
+    /// Appends a frame, or a part of one, to a datagram under construction.
+    pub fn write(&self, bytes: &[u8], out: &mut Vec<u8>) {
         let flags = if self.part.is_some() { PART } else { 0 } | if self.vnet.is_some() { VNET } else { 0 };
         out.push(5 << 4 | flags);
         out.extend(u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_be_bytes());
         if let Some(part) = self.part {
             out.extend(part.id.to_be_bytes());
-            out.extend(&part.total.to_be_bytes()[1..]);
-            out.extend(&part.offset.to_be_bytes()[1..]);
+            out.extend_from_slice(&part.total.to_be_bytes()[1..]);
+            out.extend_from_slice(&part.offset.to_be_bytes()[1..]);
         }
         if let Some(vnet) = self.vnet {
             out.extend(vnet.to_wire());
@@ -120,10 +126,21 @@ impl Piece<'_> {
     pub fn write(&self, out: &mut Vec<u8>) {
         match *self {
             Self::Frame(head, bytes) => head.write(bytes, out),
-            Self::Control(Control::Heartbeat(heartbeat)) => heartbeat.write(1, out),
-            Self::Control(Control::Echo(heartbeat)) => heartbeat.write(2, out),
-            Self::Control(Control::Probe(probe)) => probe.write(3, out),
-            Self::Control(Control::ProbeEcho(probe)) => probe.write(4, out),
+            Self::Control(control) => control.write(out),
+        }
+    }
+}
+
+impl Control {
+    /// Appends it to a datagram under construction.
+    pub fn write(self, out: &mut Vec<u8>) {
+        match self {
+            Self::Heartbeat(heartbeat) => heartbeat.write(1, out),
+            Self::Echo(heartbeat) => heartbeat.write(2, out),
+            Self::Probe(probe) => probe.write(3, out),
+            Self::ProbeEcho(probe) => probe.write(4, out),
+            Self::LaneProbe(lane) => out.extend([6 << 4, lane]),
+            Self::LaneEcho(lane) => out.extend([7 << 4, lane]),
         }
     }
 }
@@ -171,20 +188,16 @@ impl<'a> Pieces<'a> {
         Ok(u16::from_be_bytes(self.take()?))
     }
 
-    fn piece(&mut self) -> Result<Option<Piece<'a>>, Malformed> {
-        let [first] = self.take()?;
-        Ok(Some(match first >> 4 {
-            0 => {
-                self.0 = &[];
-                return Ok(None);
-            }
-            1 => Piece::Control(Control::Heartbeat(self.heartbeat()?)),
-            2 => Piece::Control(Control::Echo(self.heartbeat()?)),
-            3 => Piece::Control(Control::Probe(self.probe()?)),
-            4 => Piece::Control(Control::ProbeEcho(self.probe()?)),
-            5 => self.frame(first & 0x0f)?,
+    fn control(&mut self, kind: u8) -> Result<Control, Malformed> {
+        Ok(match kind {
+            1 => Control::Heartbeat(self.heartbeat()?),
+            2 => Control::Echo(self.heartbeat()?),
+            3 => Control::Probe(self.probe()?),
+            4 => Control::ProbeEcho(self.probe()?),
+            6 => Control::LaneProbe(u8::from_be_bytes(self.take()?)),
+            7 => Control::LaneEcho(u8::from_be_bytes(self.take()?)),
             _ => return Err(Malformed),
-        }))
+        })
     }
 
     fn heartbeat(&mut self) -> Result<Heartbeat, Malformed> {
@@ -220,14 +233,16 @@ impl<'a> Iterator for Pieces<'a> {
     type Item = Result<Piece<'a>, Malformed>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.0.is_empty() {
-            return None;
-        }
-        let piece = self.piece();
+        let [first] = self.take().ok()?;
+        let piece = match first >> 4 {
+            0 => return None,
+            5 => self.frame(first & 0x0f),
+            kind => self.control(kind).map(Piece::Control),
+        };
         if piece.is_err() {
             self.0 = &[];
         }
-        piece.transpose()
+        Some(piece)
     }
 }
 
@@ -251,6 +266,8 @@ mod tests {
                 Piece::Control(Control::Echo(beat)),
                 Piece::Control(Control::Probe(probe)),
                 Piece::Control(Control::ProbeEcho(probe)),
+                Piece::Control(Control::LaneProbe(path)),
+                Piece::Control(Control::LaneEcho(path)),
                 Piece::Frame(head, &bytes),
             ];
             let mut wire = Vec::new();

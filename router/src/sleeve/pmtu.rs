@@ -121,11 +121,12 @@ impl PathMtu {
         self.search(FLOOR, u16::MAX, now);
     }
 
-    /// An IP packet of this size was sent. Large ones are worth a check from time to time.
-    pub fn sent(&mut self, size: usize, now: Instant) {
-        if self.phase == Phase::Settled && self.next.is_none() && size > START.min(self.usable / 2).into() {
-            self.next = Some(now + BUSY_CHECK);
-        }
+    /// An IP packet of this size was sent. Large ones are worth a check from time to time; returns whether this has planned one.
+    pub fn sent(&mut self, size: usize, now: Instant) -> bool {
+        let plans =
+            self.phase == Phase::Settled && self.next.is_none() && size > START.min(self.usable / 2).into();
+        self.next = if plans { Some(now + BUSY_CHECK) } else { self.next };
+        plans
     }
 
     /// Time passed: what to send.

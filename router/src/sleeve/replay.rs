@@ -1,7 +1,7 @@
 //! The replay window: every counter of a key is accepted once, in any order, unless it is too old.
 //!
-//! The window is a ring of bits that slides with the highest counter seen (RFC 6479). It holds more than the
-//! 8,192 packets the design asks for, because parallel paths and workers reorder by thousands.
+//! The window is a ring of bits that slides with the highest counter seen (RFC 6479). It holds 16,320 counters, because
+//! threads that share a lane reorder by thousands.
 
 const WORDS: usize = 256;
 const BITS: u64 = 64;
@@ -28,46 +28,25 @@ impl ReplayWindow {
         self.next
     }
 
-    /// Whether the counter could be accepted: neither seen nor too old. Changes nothing, so it can be asked before
-    /// the packet is opened.
-    pub fn is_fresh(&self, counter: u64) -> bool {
-        if counter == u64::MAX {
-            return false;
-        }
-        if counter >= self.next {
-            return true;
-        }
-        self.next - 1 - counter < WINDOW && self.seen[word(counter)] & bit(counter) == 0
-    }
-
-    /// Marks the counter of an authentic packet as seen; false if it was not fresh.
+    /// Marks the counter of an authentic packet as seen; false if it was seen before, or is too old to tell.
     pub fn accept(&mut self, counter: u64) -> bool {
-        if !self.is_fresh(counter) {
+        let highest = self.next.saturating_sub(1);
+        if counter == u64::MAX || highest.saturating_sub(counter) >= WINDOW {
             return false;
         }
-        if counter >= self.next {
-            self.slide(counter);
+        for passed in (highest / BITS + 1..=counter / BITS).take(WORDS) {
+            self.seen[word(passed * BITS)] = 0;
         }
-        self.seen[word(counter)] |= bit(counter);
-        true
-    }
-
-    fn slide(&mut self, counter: u64) {
-        let (new, old) = (counter / BITS, self.next.saturating_sub(1) / BITS);
-        let steps = (new - old).min(WORDS as u64);
-        for step in 0..steps {
-            self.seen[word((new - step) * BITS)] = 0;
-        }
-        self.next = counter + 1;
+        self.next = self.next.max(counter + 1);
+        let (seen, bit) = (&mut self.seen[word(counter)], 1 << (counter % BITS));
+        let is_new = *seen & bit == 0;
+        *seen |= bit;
+        is_new
     }
 }
 
 fn word(counter: u64) -> usize {
     usize::try_from((counter / BITS) % WORDS as u64).expect("below WORDS")
-}
-
-fn bit(counter: u64) -> u64 {
-    1 << (counter % BITS)
 }
 
 #[cfg(test)]
@@ -102,7 +81,6 @@ mod tests {
             let mut at = start;
             for step in steps {
                 at = at.saturating_add_signed(step);
-                prop_assert_eq!(window.is_fresh(at), { let mut seen = Model { seen: model.seen.clone() }; seen.accept(at) });
                 prop_assert_eq!(window.accept(at), model.accept(at));
                 prop_assert!(!window.accept(at));
             }

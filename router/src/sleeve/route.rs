@@ -21,13 +21,15 @@ pub struct Route {
     pub relays: Vec<u8>,
 }
 
-/// Where datagrams for a gateway of another site must leave. Only that way is known to the NATs and firewalls in between.
+/// Where datagrams must leave. For a gateway of another site, only one way is known to the NATs and firewalls in between.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     /// From the address of this host that the other gateway has dialled.
     Address(IpAddr),
     /// From the port from which this gateway has dialled.
     Port(u16),
+    /// From the port of this lane, which is not lane 0.
+    Lane(u8),
 }
 
 /// The addresses of all peers, and the name of this one.
@@ -93,6 +95,11 @@ impl Addresses {
     /// The newest authentic datagram of a peer came from this address. Returns whether that changes anything.
     pub fn follow(&mut self, peer: PeerName, from: SocketAddr) -> bool {
         self.current.get(&peer) != Some(&from) && self.current.insert(peer, from) != Some(from)
+    }
+
+    /// Where the peer is now.
+    pub fn of(&self, peer: PeerName) -> Option<SocketAddr> {
+        self.current.get(&peer).copied()
     }
 
     /// Datagrams for this peer must leave from there; `None` lets the kernel choose.

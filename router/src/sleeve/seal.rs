@@ -6,6 +6,7 @@
 //! The nonce is the datagram's counter, big-endian, behind four zero bytes. A key is used in one direction by one
 //! sender, so a counter that never repeats is a nonce that never repeats (`keys.rs`).
 
+use super::Refusal;
 use ring::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use std::sync::Arc;
 
@@ -15,10 +16,6 @@ pub const TAG: usize = 16;
 /// The key of one direction: 256 bits for every suite. It has a place of its own in memory, so that moving what contains it
 /// leaves no copy behind; what is released is wiped (`io::WipedMemory`).
 pub type Key = Box<[u8; 32]>;
-
-/// The datagram was not encrypted with this key, or was changed on its way.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Forged;
 
 /// How datagrams are encrypted; the numbers travel in the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
@@ -91,19 +88,20 @@ impl Cipher {
         Self(Arc::new(LessSafeKey::new(key)))
     }
 
-    /// Encrypts `body` and returns the tag over it and `header`; `None` when the body is too long.
-    pub fn seal(&self, counter: u64, header: &[u8], body: &mut [u8]) -> Option<[u8; TAG]> {
-        let tag = self.0.seal_in_place_separate_tag(nonce(counter), Aad::from(header), body).ok()?;
-        tag.as_ref().try_into().ok()
+    /// Encrypts `body`, whose last [`TAG`] bytes get the tag over the others and `header`.
+    pub fn seal(&self, counter: u64, header: &[u8], body: &mut [u8]) {
+        let (plain, room) = body.split_at_mut(body.len() - TAG);
+        let tag = self.0.seal_in_place_separate_tag(nonce(counter), Aad::from(header), plain);
+        room.copy_from_slice(tag.expect("a datagram is far below the limit of either cipher").as_ref());
     }
 
-    /// Checks and decrypts `body`, whose last bytes are the tag.
+    /// Checks and decrypts `body`, whose last bytes are the tag. Returns the others.
     ///
     /// # Errors
-    /// [`Forged`]; what `body` holds then means nothing.
-    pub fn open(&self, counter: u64, header: &[u8], body: &mut [u8]) -> Result<(), Forged> {
-        self.0.open_in_place(nonce(counter), Aad::from(header), body).map_err(|_| Forged)?;
-        Ok(())
+    /// When it is too short or not authentic; what `body` holds then means nothing.
+    pub fn open<'a>(&self, counter: u64, header: &[u8], body: &'a mut [u8]) -> Result<&'a [u8], Refusal> {
+        let refusal = if body.len() < TAG { Refusal::Truncated } else { Refusal::Forged };
+        Ok(self.0.open_in_place(nonce(counter), Aad::from(header), body).map_err(|_| refusal)?)
     }
 }
 
@@ -125,16 +123,14 @@ mod tests {
         fn chacha_is_what_another_implementation_makes_of_it(
             key: [u8; 32], counter: u64, header: [u8; 13], body in proptest::collection::vec(any::<u8>(), 0..2000),
         ) {
-            let (ours, mut one, mut two) = (Cipher::new(Suite::ChaCha, &key), body.clone(), body.clone());
-            let tag = ours.seal(counter, &header, &mut one).unwrap();
+            let (ours, mut one, mut two) = (Cipher::new(Suite::ChaCha, &key), [&body[..], &[0; TAG]].concat(), body.clone());
+            ours.seal(counter, &header, &mut one);
             let mut nonce = [0; 12];
             nonce[4..].copy_from_slice(&counter.to_be_bytes());
             let theirs = ChaCha20Poly1305::new(&key.into());
             let other = theirs.encrypt_inout_detached(&nonce.into(), &header, (&mut two[..]).into()).unwrap();
-            prop_assert_eq!((&one, &tag[..]), (&two, &other[..]));
-            one.extend(tag);
-            prop_assert_eq!(ours.open(counter, &header, &mut one), Ok(()));
-            prop_assert_eq!(&one[..body.len()], &body[..]);
+            prop_assert_eq!(&one, &[&two[..], &other[..]].concat());
+            prop_assert_eq!(ours.open(counter, &header, &mut one), Ok(&body[..]));
         }
 
         #[test]
@@ -143,14 +139,13 @@ mod tests {
             at: prop::sample::Index, bit in 0_u8..8, aes: bool,
         ) {
             let cipher = Cipher::new(if aes { Suite::Aes } else { Suite::ChaCha }, &key);
-            let mut packet = [vec![7; 13], body].concat();
+            let mut packet = [vec![7; 13], body, vec![0; TAG]].concat();
             let (header, sealed) = packet.split_at_mut(13);
-            let tag = cipher.seal(counter, header, sealed).unwrap();
-            packet.extend(tag);
+            cipher.seal(counter, header, sealed);
             let at = at.index(packet.len());
             packet[at] ^= 1 << bit;
             let (header, sealed) = packet.split_at_mut(13);
-            prop_assert_eq!(cipher.open(counter, header, sealed), Err(Forged));
+            prop_assert_eq!(cipher.open(counter, header, sealed), Err(Refusal::Forged));
         }
     }
 

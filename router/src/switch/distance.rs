@@ -6,6 +6,7 @@
 //! told when it begins how large a segment may be.
 
 use super::{
+    drop_reason::DropReason,
     offload::{NEEDS_CHECKSUM, VnetHeader},
     segment::{Unfinishable, finish, fold, get, network_offset, put},
 };
@@ -26,22 +27,29 @@ const TCP_HEADER: usize = 20;
 const NO_OPERATION: u8 = 1;
 const SEGMENT_SIZE: u8 = 2;
 
-/// Hands a frame to `take` as the frames that it is sent as. `scratch` is where frames are made.
+/// Takes a frame that is to be sent.
+pub type Send<'a> = &'a mut dyn FnMut(&[u8], Option<VnetHeader>) -> Result<(), DropReason>;
+
+/// Hands a frame to `send` as the frames that it is sent as. `scratch` is where frames are made.
+///
+/// # Errors
+/// The first of `send`.
 pub fn prepare(
     frame: &[u8],
     vnet: Option<VnetHeader>,
     distance: Distance,
     scratch: &mut Vec<u8>,
-    take: &mut dyn FnMut(&[u8], Option<VnetHeader>),
-) {
+    send: Send<'_>,
+) -> Result<(), DropReason> {
+    let mut sent = Ok(());
     if let Some(vnet) = vnet.filter(|vnet| vnet.segmentation != 0 && distance.is_long)
-        && finish(frame, &vnet, scratch, &mut |segment| take(segment, None)).is_ok()
+        && finish(frame, &vnet, scratch, &mut |segment| sent = sent.and(send(segment, None))).is_ok()
     {
-        return;
+        return sent;
     }
     match limit_segments(frame, vnet, distance.room, scratch) {
-        Ok(true) => take(scratch, vnet),
-        Ok(false) | Err(Unfinishable) => take(frame, vnet),
+        Ok(true) => send(scratch, vnet),
+        Ok(false) | Err(Unfinishable) => send(frame, vnet),
     }
 }
 
@@ -118,7 +126,11 @@ mod tests {
         vnet: Option<VnetHeader>,
     ) -> Vec<(Vec<u8>, Option<VnetHeader>)> {
         let mut all = Vec::new();
-        prepare(frame, vnet, distance, &mut Vec::new(), &mut |frame, vnet| all.push((frame.to_vec(), vnet)));
+        let mut send = |frame: &[u8], vnet| {
+            all.push((frame.to_vec(), vnet));
+            Ok(())
+        };
+        prepare(frame, vnet, distance, &mut Vec::new(), &mut send).unwrap();
         all
     }
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use weft_fastpath::MacAddr;
 use weft_gossip::{Entropy, Identity, Incarnation, PeerName, Psk};
 use weft_router::dataplane::{Command, Dataplane, Output, Setup};
-use weft_router::sleeve::crypt::seal_datagram;
 use weft_router::sleeve::handshake::{HandshakeConfig, Handshakes};
 use weft_router::sleeve::join::Joiner;
 use weft_router::sleeve::keys::{KeyLimits, Keys, SessionKeys};
+use weft_router::sleeve::outbox::Buffers;
 use weft_router::sleeve::packet::{Destination, Header};
 use weft_router::sleeve::path::Path;
 use weft_router::sleeve::piece::{Control, FrameHead, Heartbeat, Part, Piece, Pieces, Probe};
@@ -26,7 +26,7 @@ pub(super) fn sleeve(bytes: &[u8]) {
     if let Ok(header) = Header::parse(bytes) {
         assert!(bytes[1..].starts_with(&header.bytes()[1..]), "a header reads otherwise");
     }
-    let (mut joiner, mut buffers) = (Joiner::default(), Vec::new());
+    let (mut joiner, mut buffers) = (Joiner::default(), Buffers::default());
     let mut now = super::start();
     for datagram in parts(bytes) {
         for piece in Pieces::new(datagram).map_while(Result::ok) {
@@ -36,11 +36,11 @@ pub(super) fn sleeve(bytes: &[u8]) {
             if let Piece::Frame(head, bytes) = piece
                 && let Some(part) = head.part
             {
-                let _ = joiner.add(part, head.vnet, bytes, &mut buffers, now);
+                let _ = joiner.add(0, (part, head.vnet, bytes), &mut buffers, now);
             }
         }
         now += Duration::from_millis(100);
-        joiner.expire(&mut buffers, now);
+        joiner.expire(now);
     }
 }
 
@@ -74,7 +74,7 @@ impl Half {
         let now = super::start();
         let mut peer = Keys::new(KeyLimits::default());
         peer.install(&session(false), now);
-        let mut half = Self { data: Dataplane::new(&setup, now), peer };
+        let mut half = Self { data: Dataplane::new(&setup, now).with_lanes(3), peer };
         let through = Path::through(&[PEER]).expect("one relay");
         for command in [
             Command::Address { peer: PEER, address: Some(address(2)) },
@@ -93,29 +93,35 @@ impl Half {
     }
 
     fn drain(&mut self) {
-        let mut count = 0;
-        while let Some(output) = self.data.poll_output() {
-            if let Output::Transmit(batch, _) = output {
-                batch.seal();
-            }
-            count += 1;
-            assert!(count < 10_000, "it never ends");
-        }
+        assert!(sent(&mut self.data).len() < 10_000, "it never ends");
         while self.data.poll_event().is_some() {}
     }
 
     fn datagram(&mut self, from: SocketAddr, mut bytes: Vec<u8>, now: Instant) {
-        let arrived = self.data.find_keys(from, bytes.len(), &mut bytes).open();
-        self.data.handle_datagrams(&arrived, now);
+        self.data.handle_datagram(&self.data.opener().open(from, &mut bytes), now);
     }
 
     /// What the peer makes of these pieces.
     fn sealed(&mut self, pieces: &[u8]) -> Vec<u8> {
-        let (header, cipher) = self.peer.next_header().expect("the peer has a key");
-        let mut datagram = [&header.bytes()[..], pieces, &[0; TAG]].concat();
-        seal_datagram(cipher, &mut datagram, 0);
-        datagram
+        let lane = u8::from(pieces.len().is_multiple_of(3));
+        let (header, cipher) = self.peer.reserve(lane, 1).expect("the peer has a key");
+        let mut body = [pieces, &[0; TAG]].concat();
+        cipher.seal(header.counter, &header.bytes(), &mut body);
+        [&header.bytes()[..], &body].concat()
     }
+}
+
+/// Ends a turn, and returns the datagrams that are sent.
+fn sent(data: &mut Dataplane) -> Vec<Vec<u8>> {
+    let (mut outputs, mut sent) = (Vec::new(), Vec::new());
+    data.end_turn(&mut outputs);
+    for output in outputs {
+        if let Output::Transmit(mut batch, _) = output {
+            batch.seal();
+            sent.extend(batch.datagrams().map(<[u8]>::to_vec));
+        }
+    }
+    sent
 }
 
 /// Captured frames, datagrams of the peer and of strangers, and time, as the first byte of each part says.
@@ -251,11 +257,5 @@ fn relayed() -> Vec<Vec<u8>> {
         far.handle_command(command, now);
     }
     far.handle_timeout(now);
-    let mut sent = Vec::new();
-    while let Some(output) = far.poll_output() {
-        if let Output::Transmit(batch, _) = output {
-            sent.push(batch.seal().bytes);
-        }
-    }
-    sent
+    sent(&mut far)
 }

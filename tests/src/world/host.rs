@@ -13,7 +13,6 @@ use weft_gossip::{Identity, PeerName};
 use weft_router::carrier::Size;
 use weft_router::dataplane::{self, Dataplane};
 use weft_router::node::{CallId, Node, Output, State};
-use weft_router::sleeve::crypt::Datagrams;
 
 use super::disk::Disk;
 use super::frame::Arp;
@@ -276,12 +275,14 @@ impl Host {
 
     fn drain_data(&mut self) {
         let Some(router) = &mut self.router else { return };
-        let mut injected = Vec::new();
-        while let Some(output) = router.data.poll_output() {
+        let (mut outputs, mut injected) = (Vec::new(), Vec::new());
+        router.data.end_turn(&mut outputs);
+        for output in outputs {
             match output {
-                dataplane::Output::Transmit(batch, _) => {
-                    let Datagrams { to, segment, bytes } = batch.seal();
-                    self.effects.extend(bytes.chunks(segment).map(|one| Effect::Datagram(to, one.to_vec())));
+                dataplane::Output::Transmit(mut batch, _) => {
+                    batch.seal();
+                    self.effects
+                        .extend(batch.datagrams().map(|one| Effect::Datagram(batch.to(), one.to_vec())));
                 }
                 dataplane::Output::Inject { frame, .. } => injected.push(frame),
             }

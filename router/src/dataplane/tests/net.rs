@@ -7,11 +7,11 @@ use crate::{
     dataplane::{Command, Dataplane, Event, Output, Setup},
     sleeve::{
         SessionCounters,
-        crypt::Datagrams,
         handshake::{HandshakeConfig, HandshakeError, Handshakes, PROLOGUE},
         keys::{KeyLimits, SessionKeys},
         packet::{HEADER, Header, Kind, RelayHeader},
         path::{Path, PathState},
+        route::Source,
         seal::{Cipher, Suites},
     },
     switch::offload::VnetHeader,
@@ -134,6 +134,16 @@ impl Net {
         net
     }
 
+    /// Two connected nodes, of which the first has this many lanes.
+    pub(super) fn with_lanes(lanes: u8, wire: Wire) -> Self {
+        let mut net = Self { wire, ..Self::new(vec![Psk::derive("secret"); 2], KeyLimits::default()) };
+        let first = net.node(0);
+        net.nodes[0] = Node { data: first.data.with_lanes(lanes), ..first };
+        net.connect_all();
+        net.run(SECOND);
+        net
+    }
+
     fn node(&mut self, node: usize) -> Node {
         self.lives += 1;
         let (identity, psk) = (identity(node), self.psks[node].clone());
@@ -204,19 +214,22 @@ impl Net {
 
     pub(super) fn datagram(&mut self, node: usize, from: SocketAddr, bytes: &[u8]) {
         let (data, mut bytes) = (&mut self.nodes[node].data, bytes.to_vec());
-        let arrived = data.find_keys(from, bytes.len(), &mut bytes).open();
-        data.handle_datagrams(&arrived, self.now);
+        data.handle_datagram(&data.opener().open(from, &mut bytes), self.now);
         self.drain(node);
     }
 
     pub(super) fn drain(&mut self, node: usize) {
         let mut sent = Vec::new();
         loop {
-            while let Some(output) = self.nodes[node].data.poll_output() {
+            let mut outputs = Vec::new();
+            self.nodes[node].data.end_turn(&mut outputs);
+            for output in outputs {
                 match output {
-                    Output::Transmit(batch, _) => {
-                        let Datagrams { to, segment, bytes } = batch.seal();
-                        sent.extend(bytes.chunks(segment).map(|datagram| (to, datagram.to_vec())));
+                    Output::Transmit(mut batch, source) => {
+                        batch.seal();
+                        sent.extend(
+                            batch.datagrams().map(|datagram| (source, batch.to(), datagram.to_vec())),
+                        );
                     }
                     Output::Inject { frame, vnet } => self.nodes[node].injected.push((frame, vnet)),
                 }
@@ -230,7 +243,7 @@ impl Net {
             }
             self.nodes[node].data.handle_command(command, self.now);
         }
-        sent.into_iter().for_each(|(to, datagram)| self.transmit(node, to, datagram));
+        sent.into_iter().for_each(|(source, to, datagram)| self.transmit(node, source, to, datagram));
     }
 
     /// The control half of a node.
@@ -256,9 +269,12 @@ impl Net {
         }
     }
 
-    fn transmit(&mut self, node: usize, to: SocketAddr, bytes: Vec<u8>) {
+    fn transmit(&mut self, node: usize, source: Option<Source>, to: SocketAddr, bytes: Vec<u8>) {
         self.check_nonce(node, &bytes);
-        let from = self.addresses[node];
+        let mut from = self.addresses[node];
+        if let Some(Source::Lane(lane)) = source {
+            from.set_port(40_000 + u16::from(lane));
+        }
         let Some(target) = self.addresses.iter().position(|address| *address == to) else { return };
         self.seen.push((node, target, bytes.clone()));
         match (self.wire)(node, target, &bytes) {

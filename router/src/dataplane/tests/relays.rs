@@ -5,7 +5,6 @@ use crate::{
     dataplane::{Command, Dataplane, Output},
     sleeve::{
         Refusal,
-        crypt::Datagrams,
         keys::KeyLimits,
         packet::{Kind, RelayHeader},
         path::{Path, PathState},
@@ -84,31 +83,38 @@ fn what_the_narrowest_hop_takes_is_found_through_the_relay() {
     assert!((1020..=1028).contains(&mtu), "{mtu}");
 }
 
-/// What a data half sends now.
-fn all_sent(data: &mut Dataplane) -> Vec<Datagrams> {
-    let batch = |output| if let Output::Transmit(batch, _) = output { Some(batch.seal()) } else { None };
-    std::iter::from_fn(|| data.poll_output()).filter_map(batch).collect()
+/// What a data half sends now: for each system call the hop, the length of a datagram, and the bytes of all.
+fn all_sent(data: &mut Dataplane) -> Vec<(SocketAddr, usize, Vec<u8>)> {
+    let (mut outputs, mut runs) = (Vec::new(), Vec::new());
+    data.end_turn(&mut outputs);
+    for output in outputs {
+        if let Output::Transmit(mut batch, _) = output {
+            batch.seal();
+            runs.extend(batch.runs().map(|(segment, run)| (batch.to(), segment, run.to_vec())));
+        }
+    }
+    runs
 }
 
 #[test]
-fn a_relay_passes_on_a_whole_batch_as_it_is() {
+fn a_relay_passes_on_a_whole_run_as_it_is() {
     let mut net = chain(3);
     let address = net.addresses[0];
     net.nodes[0].data.handle_captured(&frame(mac(0), mac(2), 60_000, 1), None, net.now);
-    let Datagrams { segment, bytes: sent, .. } = all_sent(&mut net.nodes[0].data).remove(0);
+    let (_, segment, sent) = all_sent(&mut net.nodes[0].data).remove(0);
     assert!(sent.len() / segment >= 6);
     let to = net.addresses[2];
     let mut pass_on = |mut bytes: Vec<u8>| {
         let data = &mut net.nodes[1].data;
-        let arrived = data.find_keys(address, segment, &mut bytes).open();
-        data.handle_datagrams(&arrived, net.now);
+        for datagram in bytes.chunks_mut(segment) {
+            data.handle_datagram(&data.opener().open(address, datagram), net.now);
+        }
         all_sent(data)
     };
-    assert_eq!(pass_on(sent.clone()), [Datagrams { to, segment, bytes: sent.clone() }]);
+    assert_eq!(pass_on(sent.clone()), [(to, segment, sent.clone())]);
     // Joined by the kernel with datagrams that go elsewhere, each finds its own way.
     let (one, two) = (&sent[..segment], &sent[segment..2 * segment]);
-    let expected = [one, two].map(|bytes| Datagrams { to, segment, bytes: bytes.to_vec() });
-    assert_eq!(pass_on([one, &vec![0x24; segment], two].concat()), expected);
+    assert_eq!(pass_on([one, &vec![0x24; segment], two].concat()), [(to, segment, [one, two].concat())]);
     assert_eq!(refused(&net, 1, Refusal::UnknownIndex), 1);
 }
 

@@ -9,7 +9,7 @@ use crate::{
         pmtu,
         seal::Suite,
     },
-    switch::{offload::VnetHeader, verdict::DropReason},
+    switch::{drop_reason::DropReason, offload::VnetHeader},
 };
 use std::{cell::Cell, collections::BTreeSet, rc::Rc, time::Duration};
 use weft_fastpath::MacAddr;

@@ -15,7 +15,7 @@ use crate::{
         packet::{Kind, RelayHeader},
         path::{Path, PathState},
     },
-    switch::verdict::DropReason,
+    switch::drop_reason::DropReason,
 };
 use std::{collections::BTreeSet, time::Duration};
 use weft_fastpath::MacAddr;

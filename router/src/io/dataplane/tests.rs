@@ -10,14 +10,14 @@ use super::*;
 use crate::{
     dataplane::Counters,
     io::{
-        capture::{Capture, filter},
+        capture::{Capture, Take, filter},
         vnet::VnetCapture,
     },
     sleeve::{
         handshake::{HandshakeConfig, Handshakes},
         path::{Path, PathState},
     },
-    switch::{offload::VnetHeader, verdict::DropReason},
+    switch::{drop_reason::DropReason, offload::VnetHeader},
 };
 use nix::poll::poll;
 use std::{collections::BTreeMap, net::SocketAddr, process::Command as Process, time::Duration};
@@ -187,11 +187,22 @@ fn frame(from: MacAddr, to: MacAddr, length: usize, mark: u8) -> Vec<u8> {
     frame
 }
 
+/// Reads all frames that wait.
+fn receive(capture: &mut dyn Capture, take: Take<'_>) -> io::Result<()> {
+    loop {
+        let may_have_more = capture.read(false)?;
+        capture.hand_over(take);
+        if !may_have_more {
+            return Ok(());
+        }
+    }
+}
+
 /// Reads test frames from a probe until there are as many as expected.
 fn read(probe: &mut VnetCapture, count: usize, wanted: fn(&[u8]) -> bool) -> Vec<Vec<u8>> {
     let mut frames = Vec::new();
     until(|| {
-        probe.receive(&mut |frame, _| frames.extend(wanted(frame).then(|| frame.to_vec()))).unwrap();
+        receive(probe, &mut |frame, _| frames.extend(wanted(frame).then(|| frame.to_vec()))).unwrap();
         (frames.len() >= count).then_some(())
     });
     frames
@@ -311,7 +322,7 @@ fn an_interface_that_is_deleted_and_made_again_is_captured_again() {
             until(|| {
                 bridge_a.inject(&sent, None).unwrap();
                 let mut arrived = false;
-                bridge_b.receive(&mut |frame, _| arrived |= frame == sent).unwrap();
+                receive(&mut bridge_b, &mut |frame, _| arrived |= frame == sent).unwrap();
                 arrived.then_some(())
             });
             assert!(one.counters(&mut two).shell.capture_opened >= 2);
@@ -327,23 +338,18 @@ fn an_interface_that_is_deleted_and_made_again_is_captured_again() {
 #[test]
 fn when_any_thread_loses_its_capture_all_get_new_ones() {
     in_namespace(|| {
-        ["a", "b", "c"].into_iter().for_each(port);
+        ["a", "b"].into_iter().for_each(port);
         let mut one = Host::with_threads(1, "sa", CaptureMode::Vnet, 3);
         let mut two = Host::start(2, "sb", CaptureMode::Vnet);
         connect(&mut one, &mut two);
-        // The test plays the second thread, with a capture that fails while those of the others work.
-        let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let mut worker = Worker::new(1, Arc::clone(&one.handle.shared), sockets);
-        worker.capture = Some(Box::new(probe("sc")));
-        ip("link del sc");
-        worker.traffic(worker.wait(TIMEOUT).unwrap());
+        one.handle.shared.tell(Message::CaptureLost(io::Error::from_raw_os_error(libc::ENETDOWN)));
         until(|| (one.counters(&mut two).shell.capture_opened == 2).then_some(()));
 
         let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
         (0..64).for_each(|flow| bridge_a.inject(&packet(flow, 1), None).unwrap());
         let mut flows = BTreeMap::new();
         until(|| {
-            bridge_b.receive(&mut |frame, _| flows.extend(marks(frame))).unwrap();
+            receive(&mut bridge_b, &mut |frame, _| flows.extend(marks(frame))).unwrap();
             (flows.len() == 64).then_some(())
         });
     });
@@ -423,6 +429,7 @@ fn the_packets_of_each_flow_keep_their_order_whichever_thread_carries_them() {
         let mut one = Host::with_threads(1, "sa", CaptureMode::Vnet, 4);
         let mut two = Host::with_threads(2, "sb", CaptureMode::Vnet, 3);
         connect(&mut one, &mut two);
+        until(|| one.counters(&mut two).sessions.values().all(|session| session.lanes == 4).then_some(()));
         let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
         let mut next = [0; FLOWS as usize];
         for number in 0..PACKETS {
@@ -436,7 +443,7 @@ fn the_packets_of_each_flow_keep_their_order_whichever_thread_carries_them() {
                 assert_eq!(number, next[usize::from(flow)], "flow {flow}");
                 next[usize::from(flow)] += 1;
             };
-            bridge_b.receive(&mut |frame, _| take(frame)).unwrap();
+            receive(&mut bridge_b, &mut |frame, _| take(frame)).unwrap();
             (next == [PACKETS; FLOWS as usize]).then_some(())
         });
         assert_eq!(one.counters(&mut two).captured.frames, u64::from(FLOWS) * u64::from(PACKETS));
@@ -455,7 +462,7 @@ fn captures_share_the_frames_of_an_interface_by_flow() {
         for capture in &mut captures {
             let mut flows = BTreeMap::<u8, usize>::new();
             let mut take = |frame: &[u8]| *flows.entry(marks(frame).unwrap().0).or_default() += 1;
-            while capture.receive(&mut |frame, _| take(frame)).unwrap() {}
+            receive(capture.as_mut(), &mut |frame, _| take(frame)).unwrap();
             assert!(flows.values().all(|packets| *packets == 10), "each flow comes to one capture");
             assert!(flows.len() < 64, "they share the work");
             total += flows.len();

@@ -14,17 +14,11 @@ use super::Socket;
 /// How many ports are read in one round.
 const AT_ONCE: usize = 8;
 
-/// One spare port.
-pub(super) struct Spare {
-    pub(super) socket: Socket,
-    pub(super) quic: QuicInbox,
-}
-
 /// All spare ports, by their numbers. The thread of QUIC opens them, and the threads of the data half use them.
 pub(super) struct SparePorts {
     /// The address that the router listens on.
     listen: IpAddr,
-    ports: Mutex<BTreeMap<u16, Arc<Spare>>>,
+    ports: Mutex<BTreeMap<u16, Arc<Socket>>>,
     /// One descriptor for all ports, so that a thread that waits for it need not be told about new ones.
     epoll: Epoll,
 }
@@ -41,20 +35,20 @@ impl SparePorts {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let socket = Socket::bind(SocketAddr::new(address, 0), false)?;
+        let socket = Socket { quic: Some(quic), ..Socket::bind(SocketAddr::new(address, 0), false)? };
         let copy = socket.socket.try_clone()?;
         let number = copy.local_addr()?.port();
         let mut ports = self.ports();
-        ports.retain(|_, spare| !spare.quic.is_closed());
+        ports.retain(|_, spare| spare.quic.as_ref().is_some_and(|quic| !quic.is_closed()));
         if ports.contains_key(&number) {
             return Err(io::ErrorKind::AddrInUse.into()); // A socket of the other address family has this number.
         }
         self.epoll.add(&socket.socket, EpollEvent::new(EpollFlags::EPOLLIN, number.into()))?;
-        ports.insert(number, Arc::new(Spare { socket, quic }));
+        ports.insert(number, Arc::new(socket));
         Ok(copy)
     }
 
-    pub(super) fn get(&self, number: u16) -> Option<Arc<Spare>> {
+    pub(super) fn get(&self, number: u16) -> Option<Arc<Socket>> {
         self.ports().get(&number).cloned()
     }
 
@@ -64,13 +58,13 @@ impl SparePorts {
     }
 
     /// Returns ports at which datagrams wait.
-    pub(super) fn readable(&self) -> impl Iterator<Item = Arc<Spare>> {
+    pub(super) fn readable(&self) -> impl Iterator<Item = Arc<Socket>> {
         let mut events = [EpollEvent::empty(); AT_ONCE];
         let count = self.epoll.wait(&mut events, EpollTimeout::ZERO).unwrap_or(0);
         events.into_iter().take(count).filter_map(|event| self.get(u16::try_from(event.data()).ok()?))
     }
 
-    fn ports(&self) -> MutexGuard<'_, BTreeMap<u16, Arc<Spare>>> {
+    fn ports(&self) -> MutexGuard<'_, BTreeMap<u16, Arc<Socket>>> {
         self.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

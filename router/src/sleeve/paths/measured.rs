@@ -4,7 +4,7 @@ use crate::sleeve::{
     counters::PathCounters,
     keys::Keys,
     liveness::{Liveness, Stage},
-    pack::{Outbox, send_alone},
+    outbox::Outbox,
     path::{Path, PathState},
     piece::{Control, Heartbeat, Probe},
     pmtu::PathMtu,
@@ -57,11 +57,11 @@ impl MeasuredPath {
             for size in probes.sizes {
                 let length = usize::from(size.saturating_sub(udp_overhead(route.to)));
                 let probe = Control::Probe(Probe { path, round: probes.round, size });
-                send_alone(keys, route, probe, length, out);
+                out.send_control(keys, route, 0, probe, length);
             }
         }
         if let Some(sequence) = heartbeat {
-            send_alone(keys, route, Control::Heartbeat(Heartbeat { path, sequence }), 0, out);
+            out.send_control(keys, route, 0, Control::Heartbeat(Heartbeat { path, sequence }), 0);
         }
     }
 

@@ -1,17 +1,4 @@
-//! What may become of a frame: one value, and one counter for each reason to drop it.
-
-use weft_gossip::PeerName;
-
-/// What the switch decided about a captured frame.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// It is for a container behind this peer.
-    Forward(PeerName),
-    /// Every peer of the flood set gets a copy.
-    Flood,
-    /// It goes nowhere.
-    Drop(DropReason),
-}
+//! Why a frame is dropped: one value, and one counter for each.
 
 /// Why a frame went nowhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
