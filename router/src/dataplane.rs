@@ -232,7 +232,7 @@ impl Dataplane {
 
     /// Takes what a decrypted datagram holds.
     fn unpack(&mut self, data: &Data<'_>) -> Result<(), Refusal> {
-        let arrival = self.sessions.accept(data, self.now)?;
+        self.sessions.accept(data, self.now)?;
         for piece in Pieces::new(data.pieces) {
             match piece.map_err(|_| Refusal::Malformed)? {
                 Piece::Frame(FrameHead { part: None, vnet }, bytes) => {
@@ -244,7 +244,7 @@ impl Dataplane {
                 }
                 Piece::Control(control) => {
                     let (session, out) = self.sessions.touch(data.peer).ok_or(Refusal::UnknownIndex)?;
-                    session.control(control, &arrival, out, self.now);
+                    session.control(control, &data.arrival, out, self.now);
                 }
             }
         }

@@ -248,25 +248,17 @@ impl Session {
     ///
     /// # Errors
     /// Why it is not taken.
-    pub fn accept(
-        &mut self,
-        data: &Data<'_>,
-        arrival: &Arrival,
-        out: &mut Outbox,
-        now: Instant,
-    ) -> Result<Accepted, Refusal> {
+    pub fn accept(&mut self, data: &Data<'_>, out: &mut Outbox, now: Instant) -> Result<Accepted, Refusal> {
         let accepted = self.keys.accept(data.header, now)?;
         self.counters.received_datagrams += 1;
         self.counters.received_bytes += data.length as u64;
-        if let Some(heartbeat) = self.last_heartbeat.as_mut().and_then(|last| last.repeat(arrival, now)) {
-            self.answer(Control::Echo(heartbeat), arrival, out);
+        if accepted.confirms {
+            self.paths.ask(now);
+        }
+        if let Some(again) = self.last_heartbeat.as_mut().and_then(|last| last.repeat(&data.arrival, now)) {
+            self.answer(Control::Echo(again), &data.arrival, out);
         }
         Ok(accepted)
-    }
-
-    /// The peer has begun to use new keys, so they can be sent with. All paths are tried at once.
-    pub fn keys_confirmed(&mut self, now: Instant) {
-        self.paths.ask(now);
     }
 
     /// Takes a heartbeat, a probe or an answer to one.
@@ -277,7 +269,12 @@ impl Session {
                 self.answer(Control::Echo(heartbeat), arrival, out);
             }
             Control::Probe(probe) => self.answer(Control::ProbeEcho(probe), arrival, out),
-            Control::LaneProbe(lane) => self.answer(Control::LaneEcho(lane), arrival, out),
+            Control::LaneProbe(lane) => {
+                // Nobody listens at the port of a lane. Its probe follows a heartbeat, and the answer goes where that came from.
+                if let Some(heartbeat) = self.last_heartbeat.as_ref().map(LastHeartbeat::arrival) {
+                    self.answer(Control::LaneEcho(lane), &heartbeat, out);
+                }
+            }
             Control::Echo(heartbeat) => {
                 let round_trip = self.paths.answered(control, now);
                 self.reports

@@ -20,6 +20,7 @@ mod threads;
 mod traffic;
 
 use std::io::Write as _;
+use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use weft_tests::scenario;
@@ -72,7 +73,17 @@ impl Settings {
     }
 }
 
-fn main() -> Result<()> {
+fn main() -> ExitCode {
+    match run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            let _ = writeln!(std::io::stderr(), "bench: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run() -> Result<()> {
     scenario::clean_up_when_interrupted(|| {
         system::remove_sockets();
         threads::remove_groups();

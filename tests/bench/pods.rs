@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde_json::json;
-use weft_tests::cni::{Attachment, Conflist, network, runtime};
+use weft_tests::cni::{Attachment, Conflist, Verb, network, runtime};
 use weft_tests::host::mesh;
 
 use crate::clock::{heading, row};
@@ -25,17 +25,24 @@ pub(crate) fn compare(count: usize) -> Result<()> {
     for (list, container) in lists.iter().zip(&stage.containers) {
         runtime.add(list, &Attachment::new(container.name(), container.netns()))?;
     }
-    let mut pairs = Pairs::default();
+    let (mut pairs, mut starts) = (Pairs::default(), Pairs::default());
     for number in 0..count {
         let container = fabric.container(&format!("p{number}"))?;
         let pod = Attachment::new(container.name(), container.netns());
-        pairs.take(|side| {
+        let add = |side: usize| {
             let took = runtime.add(&lists[side], &pod)?.took;
             runtime.del(&lists[side], &pod)?;
             Ok(took.as_secs_f64() * 1e3)
-        })?;
+        };
+        pairs.take(add)?;
+        // No plugin can be faster than one that only tells its version.
+        let version = runtime.prepare(Verb::Version, &lists[1], 0, None)?;
+        starts.take(
+            |side| if side == 0 { add(0) } else { Ok(runtime.run(&version)?.took.as_secs_f64() * 1e3) },
+        )?;
     }
     heading("CNI ADD, ms");
     row("bridge + host-local", "weft-net", &pairs);
+    row("bridge + host-local", "only VERSION", &starts);
     Ok(())
 }

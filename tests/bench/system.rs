@@ -83,6 +83,11 @@ impl System {
         }
     }
 
+    /// Whether it is Weft, but its routers touch no packet.
+    pub(crate) fn is_carried_by_kernel(self) -> bool {
+        matches!(self, Self::Fastpath | Self::Tracked | Self::Policies | Self::Direct)
+    }
+
     /// Fails if Weft has changed its carrier while it was measured.
     pub(crate) fn verify(self, stage: &Stage) -> Result<()> {
         match self {

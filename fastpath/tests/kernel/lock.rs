@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weft_fastpath::{HostRules, Lock, MacAddr};
+use weft_fastpath::{HostRules, LocalPorts, Lock, MacAddr};
 
 use crate::filter::{ip, run};
 use crate::firewall::dropped_at_ports;
@@ -274,6 +274,28 @@ fn a_port_more_is_elements_only_and_ports_without_a_lock_are_free() {
     assert_eq!(converge(&world.host, &policy()), Vec::<String>::new());
     assert_eq!(converge(&world.host, &one).len(), 4);
     assert!(world.passes(&forged, SOON));
+}
+
+#[test]
+fn the_shortcut_lets_nothing_through_that_the_other_rules_drop() {
+    const DEVICE: [u8; 6] = [0x06, 0x77, 1, 2, 3, 4];
+    let world = World::new();
+    let mut rules = HostRules { local_ports: Some(LocalPorts::default()), ..policy() };
+    converge(&world.host, &rules);
+    let frame =
+        |to: [u8; 6], from, address, ports| [&to[..], &udp4(from, address, YOU, ports, 0)[6..]].concat();
+    assert!(world.passes(&frame(VICTIM, OWN, ME, (5000, 5000)), SOON));
+    let is_dropped = |frame: Vec<u8>, why: &str| {
+        let before = world.dropped().get(why).copied().unwrap_or_default();
+        assert!(!world.passes(&frame, NEVER) && world.dropped()[why] > before, "{why}");
+    };
+    is_dropped(frame(VICTIM, OWN, [10, 32, 0, 9], (5000, 5000)), "another's IPv4 address");
+    is_dropped(frame(VICTIM, [0x0a, 0x58, 10, 32, 0, 9], ME, (5000, 5000)), "another's MAC address");
+    is_dropped(frame(VICTIM, OWN, ME, (67, 5000)), "a DHCP server");
+    is_dropped(frame(DEVICE, OWN, ME, (5000, 5000)), "to the address of a VXLAN device");
+    rules.locks.insert(host_end("c1"), Lock { mac: MacAddr::new(DEVICE), ..lock(1, &[]) });
+    converge(&world.host, &rules);
+    is_dropped(frame(VICTIM, DEVICE, ME, (5000, 5000)), "from the address of a VXLAN device");
 }
 
 #[test]

@@ -4,8 +4,8 @@ use super::Event;
 use crate::{
     alarms::Alarms,
     sleeve::{
-        Arrival, Refusal, Report, Session, SessionCounters,
-        keys::{KeyLimits, SessionKeys},
+        Refusal, Report, Session, SessionCounters,
+        keys::{Accepted, KeyLimits, SessionKeys},
         open::{Data, Opener},
         outbox::Outbox,
         packet::RelayHeader,
@@ -78,30 +78,19 @@ impl Sessions {
         self.get(peer).ok_or(DropReason::NoPath)
     }
 
-    /// Takes a decrypted datagram. Returns where answers to it go.
+    /// Takes a decrypted datagram.
     ///
     /// # Errors
     /// Why it is not taken.
-    pub(super) fn accept(&mut self, data: &Data<'_>, now: Instant) -> Result<Arrival, Refusal> {
-        let (mut arrival, is_on_lane) = (data.arrival, data.header.lane() != 0);
-        if is_on_lane {
-            arrival.from = self.addresses.of(data.peer).unwrap_or(arrival.from); // Nobody listens at the port of a lane.
-        }
+    pub(super) fn accept(&mut self, data: &Data<'_>, now: Instant) -> Result<(), Refusal> {
         let (session, out) = self.get(data.peer).ok_or(Refusal::UnknownIndex)?;
-        let accepted = session.accept(data, &arrival, out, now)?;
-        if accepted.confirms {
-            session.keys_confirmed(now);
-            self.touched.push(data.peer);
-        }
+        let Accepted { newest, confirms } = session.accept(data, out, now)?;
+        self.touched.extend(confirms.then_some(data.peer));
         // Only the newest datagram moves the address: an older one may have been held back and sent from elsewhere.
-        if accepted.newest
-            && !is_on_lane
-            && arrival.back.is_straight()
-            && self.addresses.follow(data.peer, arrival.from)
-        {
+        if newest && data.arrival.back.is_straight() && self.addresses.follow(data.peer, data.arrival.from) {
             self.readdress(now);
         }
-        Ok(arrival)
+        Ok(())
     }
 
     /// Passes a datagram on to its next hop, exactly as it is.

@@ -35,7 +35,7 @@ pub trait Capture: Send {
     /// Reads some of the frames that wait; `only_one` says that no more are expected. Returns whether many may be left.
     ///
     /// # Errors
-    /// `EINVAL` when the kernel has dropped one frame. Any other means that the interface is gone, and the capture of no further use.
+    /// `WouldBlock` when no frame waits, and `EINVAL` when the kernel has dropped one. Any other means that the interface is gone, and the capture of no further use.
     fn read(&mut self, only_one: bool) -> io::Result<bool>;
 
     /// Hands over the frames that were just read.

@@ -6,6 +6,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6},
     os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd},
+    ptr,
 };
 
 /// The memory of a program that forgets: what is released is overwritten first. So whoever takes a host does not find the keys
@@ -178,18 +179,17 @@ pub(super) fn bind_to_interface(socket: impl AsFd, index: u32) -> io::Result<()>
     check(result.into()).map(drop)
 }
 
-/// How many messages one system call reads.
-const MESSAGES: usize = 16;
-/// The same after a message of more than [`LARGE`] bytes, so that all stay in the processor's cache until they are sent on.
-const LARGE_MESSAGES: usize = 4;
-const LARGE: usize = 16 << 10;
+/// How many messages one system call reads. Even if they are large, they stay in the processor's cache until they are sent on.
+const MESSAGES: u8 = 8;
 /// Room for any frame, and for any run of datagrams. One byte more tells that a frame was too long.
 const LONGEST: usize = VNET_HEADER + MAX_FRAME + 1;
+/// Bytes of `sockaddr_in6`, and room for control messages.
+const SENDER: libc::socklen_t = 28;
+const CONTROL: usize = 160;
 
 /// Reads several messages of a socket with one system call, and keeps them.
 pub(super) struct Inbox {
-    bytes: Box<[u8]>,
-    envelopes: Box<[Envelope; MESSAGES]>,
+    slots: Box<[Slot]>,
     /// The length of each message that was read, and what the kernel said about it.
     messages: Vec<(usize, Notes)>,
 }
@@ -207,99 +207,100 @@ pub(super) struct Notes {
     pub(super) vlan: Option<[u8; 4]>,
 }
 
-/// Where the kernel writes the sender and the control messages, aligned as it wants them.
+/// Where the kernel writes one message, its sender and its control messages, aligned as it wants them.
 #[repr(C, align(8))]
-struct Envelope {
-    control: [u8; 160],
+struct Slot {
+    control: [u8; CONTROL],
     sender: libc::sockaddr_in6,
+    /// This is `struct iovec`. With a pointer in it, no other thread could be given the inbox.
     vector: [usize; 2],
+    bytes: [u8; LONGEST],
 }
 
 impl Inbox {
     pub(super) fn new() -> Self {
-        // SAFETY: all bytes zero are a valid value of these plain numbers.
-        let envelopes = Box::new(unsafe { std::mem::zeroed() });
-        Self { bytes: vec![0; MESSAGES * LONGEST].into(), envelopes, messages: Vec::new() }
+        // SAFETY: all bytes zero are a valid value of these plain numbers. The memory is not touched before it is used.
+        let slots = unsafe { Box::new_zeroed_slice(MESSAGES.into()).assume_init() };
+        Self { slots, messages: Vec::new() }
     }
 
     /// Reads one or some of the messages that wait at a socket that does not block. Returns whether many may be left.
     ///
     /// # Errors
-    /// What the kernel says. That nothing waits is no error.
+    /// What the kernel says; `WouldBlock` when nothing waits.
     pub(super) fn read(&mut self, socket: impl AsFd, only_one: bool) -> io::Result<bool> {
-        let many =
-            if self.messages.iter().any(|(length, _)| *length > LARGE) { LARGE_MESSAGES } else { MESSAGES };
-        let most = if only_one { 1 } else { many };
-        let mut rooms = self.bytes.chunks_mut(LONGEST);
-        let mut headers =
-            self.envelopes.each_mut().map(|envelope| envelope.header(rooms.next().unwrap_or_default()));
-        let (fd, most) = (socket.as_fd().as_raw_fd(), u32::try_from(most).unwrap_or(1));
-        // SAFETY: there are at least `most` headers. They point into `self`, which is borrowed, with the right lengths.
-        let read =
-            check(unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), most, 0, std::ptr::null_mut()) }.into());
-        let count = read.as_ref().map_or(0, |count| usize::try_from(*count).unwrap_or(0));
         self.messages.clear();
-        self.messages
-            .extend(headers[..count].iter().map(|header| (header.msg_len as usize, notes(&header.msg_hdr))));
-        match read {
-            Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
-            _ => Ok(count == many),
+        let (fd, most) = (socket.as_fd().as_raw_fd(), if only_one { 1 } else { MESSAGES });
+        let mut headers = self.headers(most.into());
+        // SAFETY: the first `most` headers point into `self`, which is borrowed, with the right lengths.
+        let count = unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), most.into(), 0, ptr::null_mut()) };
+        let read = &headers[..usize::try_from(count).map_err(|_| io::Error::last_os_error())?];
+        self.messages.extend(read.iter().map(|one| (one.msg_len as usize, Notes::of(&one.msg_hdr))));
+        Ok(read.len() == usize::from(MESSAGES))
+    }
+
+    /// Headers that tell the kernel where to write this many messages.
+    fn headers(&mut self, count: usize) -> [libc::mmsghdr; MESSAGES as usize] {
+        // SAFETY: all bytes zero are a valid value of these plain C structures.
+        let mut headers: [libc::mmsghdr; MESSAGES as usize] = unsafe { std::mem::zeroed() };
+        for (header, slot) in headers.iter_mut().zip(&mut self.slots[..count]) {
+            slot.vector = [slot.bytes.as_mut_ptr().expose_provenance(), slot.bytes.len()];
+            let header = &mut header.msg_hdr;
+            (header.msg_iov, header.msg_iovlen) = ((&raw mut slot.vector).cast(), 1);
+            (header.msg_name, header.msg_namelen) = ((&raw mut slot.sender).cast(), SENDER);
+            (header.msg_control, header.msg_controllen) = ((&raw mut slot.control).cast(), CONTROL as _);
         }
+        headers
     }
 
     /// The messages that were just read.
     pub(super) fn messages(&mut self) -> impl Iterator<Item = (&mut [u8], Notes)> {
-        self.messages
-            .iter()
-            .zip(self.bytes.chunks_mut(LONGEST))
-            .map(|((length, notes), room)| (&mut room[..*length], *notes))
+        let read = self.slots.iter_mut().zip(&self.messages);
+        read.map(|(slot, (length, notes))| (&mut slot.bytes[..*length], *notes))
     }
 }
 
-impl Envelope {
-    /// The header that tells the kernel to write a message into this room, and the rest into the envelope.
-    fn header(&mut self, room: &mut [u8]) -> libc::mmsghdr {
-        // This is `struct iovec`. With a pointer in it, no other thread could be given the inbox.
-        self.vector = [room.as_mut_ptr().expose_provenance(), room.len()];
-        // SAFETY: all bytes zero are a valid value of this plain C structure.
-        let mut header: libc::mmsghdr = unsafe { std::mem::zeroed() };
-        header.msg_hdr.msg_name = (&raw mut self.sender).cast();
-        header.msg_hdr.msg_namelen = length_of::<libc::sockaddr_in6>();
-        header.msg_hdr.msg_iov = (&raw mut self.vector).cast();
-        header.msg_hdr.msg_iovlen = 1;
-        header.msg_hdr.msg_control = self.control.as_mut_ptr().cast();
-        header.msg_hdr.msg_controllen = self.control.len() as _;
-        header
-    }
-}
-
-/// Reads the sender and the control messages of a header that [`Envelope::header`] has made and the kernel has filled.
-fn notes(header: &libc::msghdr) -> Notes {
-    // SAFETY: the name is the envelope's. The kernel has set the length of the control messages, within which the macros stay.
-    // Level and type say what the data of each is; the envelope has room for all that our sockets ask for, so none is cut off.
-    unsafe {
-        let mut notes =
-            Notes { from: address(&header.msg_name.cast::<libc::sockaddr_in6>().read()), ..Notes::default() };
-        let mut next = libc::CMSG_FIRSTHDR(header);
-        while let Some(control) = next.as_ref() {
-            let data = libc::CMSG_DATA(next);
-            match (control.cmsg_level, control.cmsg_type) {
-                (libc::SOL_UDP, libc::UDP_GRO) => notes.segment = data.cast::<i32>().read().try_into().ok(),
-                (libc::SOL_PACKET, libc::PACKET_AUXDATA) => {
-                    notes.vlan = vlan(&data.cast::<libc::tpacket_auxdata>().read())
-                }
-                (libc::SOL_IP, libc::IP_PKTINFO) => {
-                    notes.to =
-                        Some(data.cast::<libc::in_pktinfo>().read().ipi_addr.s_addr.to_ne_bytes().into());
-                }
-                (libc::SOL_IPV6, libc::IPV6_PKTINFO) => {
-                    notes.to = Some(data.cast::<libc::in6_pktinfo>().read().ipi6_addr.s6_addr.into());
-                }
-                _ => {}
+impl Notes {
+    /// Reads a header that [`Inbox::headers`] and then the kernel have filled in.
+    fn of(header: &libc::msghdr) -> Self {
+        // SAFETY: each level and type is asked for with the structure that the kernel documents for it; the name is a slot's.
+        unsafe {
+            Self {
+                from: address(&header.msg_name.cast::<libc::sockaddr_in6>().read()),
+                to: destination(header),
+                segment: control::<u32>(header, libc::SOL_UDP, libc::UDP_GRO).map(|size| size as usize),
+                vlan: control(header, libc::SOL_PACKET, libc::PACKET_AUXDATA).and_then(vlan),
             }
+        }
+    }
+}
+
+/// Finds a control message.
+///
+/// # Safety
+/// The kernel must have filled in the header, and `T` must be what it writes for this level and type.
+unsafe fn control<T>(header: &libc::msghdr, level: libc::c_int, kind: libc::c_int) -> Option<T> {
+    // SAFETY: the macros stay within the length that the kernel has set, and a slot has room for all that our sockets ask for.
+    unsafe {
+        let mut next = libc::CMSG_FIRSTHDR(header);
+        while next.as_ref().map(|found| (found.cmsg_level, found.cmsg_type))? != (level, kind) {
             next = libc::CMSG_NXTHDR(header, next);
         }
-        notes
+        Some(libc::CMSG_DATA(next).cast::<T>().read_unaligned())
+    }
+}
+
+/// The address that a datagram was sent to.
+///
+/// # Safety
+/// The kernel must have filled in the header.
+unsafe fn destination(header: &libc::msghdr) -> Option<IpAddr> {
+    // SAFETY: these are the structures that the kernel documents.
+    unsafe {
+        let four = control::<libc::in_pktinfo>(header, libc::SOL_IP, libc::IP_PKTINFO);
+        let six = control::<libc::in6_pktinfo>(header, libc::SOL_IPV6, libc::IPV6_PKTINFO);
+        let four = four.map(|info| info.ipi_addr.s_addr.to_ne_bytes().into());
+        four.or(six.map(|info| info.ipi6_addr.s6_addr.into()))
     }
 }
 
@@ -315,7 +316,7 @@ fn address(name: &libc::sockaddr_in6) -> Option<SocketAddr> {
     }
 }
 
-fn vlan(data: &libc::tpacket_auxdata) -> Option<[u8; 4]> {
+fn vlan(data: libc::tpacket_auxdata) -> Option<[u8; 4]> {
     let protocol =
         if data.tp_status & libc::TP_STATUS_VLAN_TPID_VALID != 0 { data.tp_vlan_tpid } else { 0x8100 };
     let tag = u32::from(protocol) << 16 | u32::from(data.tp_vlan_tci);

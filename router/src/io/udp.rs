@@ -288,7 +288,10 @@ impl Socket {
         inbox: &'a mut Inbox,
     ) -> impl Iterator<Item = (SocketAddr, &'a mut [u8])> {
         let all = inbox.messages().flat_map(|(run, notes)| {
-            run.chunks_mut(notes.segment.unwrap_or(usize::MAX).max(1)).map(move |datagram| (datagram, notes))
+            let segment = notes.segment.unwrap_or(usize::MAX).max(1);
+            // An empty datagram is one, too: whoever refuses it counts it.
+            let (first, others) = run.split_at_mut(segment.min(run.len()));
+            std::iter::once(first).chain(others.chunks_mut(segment)).map(move |datagram| (datagram, notes))
         });
         all.filter_map(|(datagram, notes)| match &self.quic {
             Some(quic) if is_quic(datagram) => {
@@ -321,7 +324,7 @@ mod tests {
     fn received(sockets: &Sockets, thread: u8) -> Vec<(SocketAddr, Vec<u8>)> {
         let (socket, mut inbox, mut all) = (&sockets.of(thread)[0], Inbox::new(), Vec::new());
         loop {
-            let may_have_more = inbox.read(socket, false).unwrap();
+            let may_have_more = inbox.read(socket, false).unwrap_or(false);
             all.extend(socket.datagrams(&mut inbox).map(|(from, bytes)| (from, bytes.to_vec())));
             if !may_have_more {
                 return all;
@@ -330,13 +333,16 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_datagram_harms_no_other() {
+    fn an_empty_datagram_is_taken_like_any_other() {
         let ((sockets, to), sender) = (bind(), UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
         for payload in [&b"first"[..], b"", b"last"] {
             sender.send_to(payload, to).unwrap();
         }
         let from = sender.local_addr().unwrap();
-        assert_eq!(received(&sockets, 0), [(from, b"first".to_vec()), (from, b"last".to_vec())]);
+        assert_eq!(
+            received(&sockets, 0),
+            [(from, b"first".to_vec()), (from, Vec::new()), (from, b"last".to_vec())]
+        );
     }
 
     #[tokio::test(flavor = "current_thread")]
@@ -367,7 +373,13 @@ mod tests {
 
     #[test]
     fn each_lane_leaves_from_a_port_of_its_own_and_comes_to_another_thread() {
-        let ((mut near, _), (mut far, to)) = (bind(), bind());
+        lanes_spread(Ipv4Addr::LOCALHOST.into());
+        lanes_spread(Ipv6Addr::LOCALHOST.into());
+    }
+
+    fn lanes_spread(address: IpAddr) {
+        let [mut near, mut far] = [(); 2].map(|()| Sockets::bind(SocketAddr::new(address, 0)).unwrap());
+        let to = SocketAddr::new(address, far.port().unwrap());
         assert_eq!((near.share(4).unwrap(), far.share(4).unwrap()), (4, 4));
         for lane in 0..4 {
             let header = Header { index: 1, counter: Header::first_counter(lane) }.bytes();

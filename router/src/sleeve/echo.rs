@@ -38,6 +38,11 @@ impl LastHeartbeat {
         Self { heartbeat, arrival, datagrams: 0, echoed: now }
     }
 
+    /// How it came.
+    pub fn arrival(&self) -> Arrival {
+        self.arrival
+    }
+
     /// Another datagram arrived. Returns the heartbeat if it is to be answered again.
     pub fn repeat(&mut self, arrival: &Arrival, now: Instant) -> Option<Heartbeat> {
         self.datagrams += u32::from(self.arrival == *arrival);

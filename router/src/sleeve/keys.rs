@@ -110,7 +110,7 @@ struct KeyPair {
 /// A datagram that was taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Accepted {
-    /// Nothing newer has come on its lane yet.
+    /// It came from the peer's own port, which is lane 0, and nothing newer has come from there yet.
     pub newest: bool,
     /// It is the first under this pair, which is sent with from now on.
     pub confirms: bool,
@@ -192,7 +192,7 @@ impl Keys {
         let newest = self.sending().is_none_or(|sending| at >= sending);
         let pair = &mut self.pairs[at];
         let window = pair.replay[usize::from(header.lane())].get_or_insert_default();
-        let newest = newest && header.counter >= window.next();
+        let newest = newest && header.lane() == 0 && header.counter >= window.next();
         if !window.accept(header.counter) {
             return Err(Refusal::Replayed);
         }

@@ -97,11 +97,6 @@ impl Addresses {
         self.current.get(&peer) != Some(&from) && self.current.insert(peer, from) != Some(from)
     }
 
-    /// Where the peer is now.
-    pub fn of(&self, peer: PeerName) -> Option<SocketAddr> {
-        self.current.get(&peer).copied()
-    }
-
     /// Datagrams for this peer must leave from there; `None` lets the kernel choose.
     pub fn set_source(&mut self, peer: PeerName, source: Option<Source>) {
         self.sources.remove(&peer);

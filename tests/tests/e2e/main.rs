@@ -24,6 +24,7 @@ mod intruder;
 mod ipam;
 mod ipv6;
 mod join;
+mod lanes;
 mod leave;
 mod liveness;
 mod local_user;

@@ -190,7 +190,10 @@ fn frame(from: MacAddr, to: MacAddr, length: usize, mark: u8) -> Vec<u8> {
 /// Reads all frames that wait.
 fn receive(capture: &mut dyn Capture, take: Take<'_>) -> io::Result<()> {
     loop {
-        let may_have_more = capture.read(false)?;
+        let may_have_more = match capture.read(false) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
+            read => read?,
+        };
         capture.hand_over(take);
         if !may_have_more {
             return Ok(());

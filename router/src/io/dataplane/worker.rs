@@ -114,8 +114,9 @@ impl Worker {
 
     /// Takes datagrams from the network to the bridge.
     fn read_socket(&mut self, socket: &Socket, only_one: bool) {
-        let Ok(may_have_more) = self.inbox.read(socket, only_one) else {
-            return self.turns.shared.machine().counters.receive_failed += 1;
+        let may_have_more = match self.inbox.read(socket, only_one) {
+            Ok(may_have_more) => may_have_more,
+            Err(error) => return self.socket_failed(&error),
         };
         let reader = Reader { thread: self.number, is_crowded: may_have_more && socket.is_crowded() };
         let opener = self.turns.shared.machine().data.opener();
@@ -169,7 +170,16 @@ impl Worker {
         }
     }
 
+    /// A datagram with a wrong checksum wakes the thread, and is then not there.
+    fn socket_failed(&self, error: &io::Error) {
+        self.turns.shared.machine().counters.receive_failed +=
+            u64::from(error.kind() != io::ErrorKind::WouldBlock);
+    }
+
     fn capture_failed(&mut self, error: io::Error) {
+        if error.kind() == io::ErrorKind::WouldBlock {
+            return;
+        }
         if error.raw_os_error() == Some(libc::EINVAL) {
             // The virtio header cannot describe a frame, and the kernel has dropped it. An empty one is counted in its place.
             return self.turns.take(|data, now| data.handle_captured(&[], None, now));
