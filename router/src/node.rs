@@ -169,6 +169,11 @@ impl Node {
         self.network.find_own_addresses(towards, now);
     }
 
+    /// From now on, a pod of Kubernetes is attached only when `weft-kube` has told its policies.
+    pub fn wait_for_policies(&mut self) {
+        self.policies.wait_for_confirmation();
+    }
+
     /// Takes the first turn. Returns what the kernel must have at the start, for this host and for every peer.
     pub fn start(&mut self, now: Instant) -> (DesiredHost, BTreeMap<PeerName, Remote>) {
         self.end_turn(now);

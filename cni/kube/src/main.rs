@@ -6,6 +6,8 @@
 //!        the router's status ──┘
 //!
 //!  NetworkPolicy, Pod, Namespace objects ──watch──► the router's socket: who may talk to whom
+//!
+//!  services, kube-proxy, routes ──► the range of a new cluster; later: the router's socket, if they collide with it
 //! ```
 //!
 //! `weft-kube run` saves the settings of the router that depend on the node, and stays beside it. `weft-kube launch` becomes the
@@ -30,12 +32,18 @@ use weft_kube::companion::{Action, Companion};
 use weft_kube::node::{Nodes, Settings};
 
 use io::api_server::{self, ApiServer};
+use io::complaint::Complaint;
 use io::files::{self, Files};
+use io::range::RangeKeeper;
 use io::router::Router;
 use io::watched::Watched;
 
 /// The time between two questions to an API server that does not answer.
 const RETRY: Duration = Duration::from_secs(1);
+/// How long a connection to the API server may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// On a new node, connections are lost until kube-proxy has its rules. So this many attempts are given up after [`RETRY`].
+const QUICK_ATTEMPTS: u32 = 5;
 /// Changes that come together are looked at together.
 const GATHERING: Duration = Duration::from_millis(200);
 
@@ -61,6 +69,12 @@ struct Args {
     /// Peers outside this cluster that the router dials as well
     #[arg(long, env = "WEFT_PEERS", value_delimiter = ',')]
     peers: Vec<String>,
+    /// The addresses of pods [default: chosen for a new cluster so that they collide with nothing]
+    #[arg(long, env = "WEFT_RANGE")]
+    range: Option<String>,
+    /// The bridge of the router
+    #[arg(long, env = "WEFT_BRIDGE", default_value = "weft")]
+    bridge: String,
     /// What to log: error, warn, info, debug or trace
     #[arg(long, env = "WEFT_LOG", default_value = "info")]
     log: String,
@@ -86,8 +100,8 @@ enum Command {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    // The client logs every attempt to connect, also while the API server is away for an hour.
-    let filter = |level: &str| format!("{level},kube_client=off").parse::<Targets>();
+    // The client logs every failed attempt, also while the API server is away for an hour.
+    let filter = |level: &str| format!("{level},kube_client=off,kube_runtime=off").parse::<Targets>();
     let filter = filter(&args.log).or_else(|_| filter("info")).unwrap_or_default();
     let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
     tracing_subscriber::registry().with(filter).with(lines).init();
@@ -109,7 +123,7 @@ async fn run(args: Args) -> Result<()> {
     }
     let files = Files::new(args.folder);
     if matches!(args.command, Command::Launch) {
-        return launch(&files).await;
+        return launch(&files, args.range).await;
     }
     let node = args.node.context("give the name of this node: --node or NODE_NAME")?;
     let settings = Settings {
@@ -117,19 +131,27 @@ async fn run(args: Args) -> Result<()> {
         site: args.site,
         others: args.peers.into_iter().filter(|peer| !peer.is_empty()).collect(),
     };
-    let api = ApiServer::new().await?;
+    let api = ApiServer::new(CONNECT_TIMEOUT).await?;
     match args.command {
         Command::Run => {
+            let range = RangeKeeper {
+                client: api.client(),
+                files: files.clone(),
+                configured: args.range,
+                bridge: args.bridge,
+            };
             if files.settings()?.is_empty() {
-                prepare(&node, &settings, &api, &files).await?;
+                prepare(&node, &settings, &range, &files).await?;
             }
             let companion = Companion::new(node.clone(), settings, files.settings()?, files.members()?);
             let router = Router::new(args.socket);
-            let policies = io::policies::serve(api.client(), router.clone());
-            let shell = Shell { node, api, router, files, companion, complaint: String::new() };
+            let policies = io::policies::serve(api.client(), node.clone(), router.clone());
+            let range = range.serve(router.clone());
+            let shell = Shell { node, api, router, files, companion, complaint: Complaint::default() };
             tokio::select! {
                 done = shell.serve() => done,
                 never = policies => match never {},
+                never = range => match never {},
             }
         }
         Command::Leave { remove } => {
@@ -141,34 +163,39 @@ async fn run(args: Args) -> Result<()> {
 }
 
 /// Becomes the router, in the same process.
-async fn launch(files: &Files) -> Result<()> {
+async fn launch(files: &Files, range: Option<String>) -> Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
     tokio::select! {
         saved = files.saved() => saved?,
         _ = terminated.recv() => return Ok(()),
     }
     let weft = std::env::current_exe()?.with_file_name("weft");
-    let error =
-        std::process::Command::new(&weft).arg("launch").arg("--config").arg(files.settings_path()).exec();
-    Err(error).with_context(|| format!("cannot start {}", weft.display()))
+    let mut command = std::process::Command::new(&weft);
+    command.args(["launch", "--await-policies", "--config"]).arg(files.settings_path());
+    let range = range.map_or_else(|| files.range(), Ok)?;
+    if !range.is_empty() {
+        command.env("WEFT_RANGE", range);
+    }
+    Err(command.exec()).with_context(|| format!("cannot start {}", weft.display()))
 }
 
 /// Saves the settings for the first start of the router. Without the other nodes, it would give out addresses alone.
-async fn prepare(name: &str, settings: &Settings, api: &ApiServer, files: &Files) -> Result<()> {
-    let mut complaint = String::new();
-    let nodes = loop {
-        match api.list().await.map_err(|error| format!("{error:#}")) {
-            Ok(nodes) => break nodes,
-            Err(error) if error == complaint => {}
-            Err(error) => {
-                tracing::warn!("the first start needs the API server: {error}");
-                complaint = error;
-            }
-        }
-        sleep(RETRY).await;
+async fn prepare(name: &str, settings: &Settings, range: &RangeKeeper, files: &Files) -> Result<()> {
+    let attempt = async |connect_timeout| -> Result<String> {
+        let nodes = ApiServer::new(connect_timeout).await?.list().await?;
+        let here = nodes.get(name).with_context(|| format!("the cluster has no node {name}"))?;
+        range.prepare(name, &nodes).await?;
+        Ok(settings.file(name, here, &nodes))
     };
-    let here = nodes.get(name).with_context(|| format!("the cluster has no node {name}"))?;
-    files.save_settings(&settings.file(name, here, &nodes))
+    let (mut complaint, mut failures) = (Complaint::default(), 0);
+    loop {
+        match attempt(if failures < QUICK_ATTEMPTS { RETRY } else { CONNECT_TIMEOUT }).await {
+            Ok(file) => return files.save_settings(&file),
+            Err(error) => complaint.log(format!("the router cannot start yet: {error:#}")),
+        }
+        failures += 1;
+        sleep(RETRY).await;
+    }
 }
 
 /// Carries out what the companion decides.
@@ -178,8 +205,7 @@ struct Shell {
     router: Router,
     files: Files,
     companion: Companion,
-    /// The last error. It is logged once, although everything is tried again and again.
-    complaint: String,
+    complaint: Complaint,
 }
 
 impl Shell {
@@ -197,7 +223,7 @@ impl Shell {
                             next = next.min(Instant::now() + GATHERING);
                         }
                     }
-                    Err(error) => self.complain(&anyhow::Error::from(error).context("the API server")),
+                    Err(error) => self.complaint.log(format!("the API server: {error}")),
                 },
                 () = sleep_until(next) => {
                     let looked = match &watched.all {
@@ -206,7 +232,7 @@ impl Shell {
                     };
                     next = Instant::now() + if looked.is_ok() { self.companion.interval() } else { RETRY };
                     if let Err(error) = looked {
-                        self.complain(&error);
+                        self.complaint.log(format!("{error:#}"));
                     }
                 }
             }
@@ -245,13 +271,5 @@ impl Shell {
             }
         }
         Ok(())
-    }
-
-    fn complain(&mut self, error: &anyhow::Error) {
-        let complaint = format!("{error:#}");
-        if complaint != self.complaint {
-            tracing::warn!("{complaint}");
-            self.complaint = complaint;
-        }
     }
 }

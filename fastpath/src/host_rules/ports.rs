@@ -9,7 +9,9 @@
 //!
 //!   chain prerouting {
 //!     type filter hook prerouting priority -300; policy accept;
-//!     iifname "weft-*" accept                                             uplinks
+//!     iifname != "wv*" accept                                             no port of a container
+//!     (the shortcut for IPv4 from locked ports, see `lock`)
+//!     iifname "weft-*" accept                                             uplinks, if the bridge's name begins with wv
 //!     iifgroup != <ours> accept                                           interfaces of others
 //!     ether saddr & ff:ff:00:00:00:00 == 06:77:00:00:00:00 counter drop
 //!     ether daddr & ff:ff:00:00:00:00 == 06:77:00:00:00:00 counter drop
@@ -42,7 +44,7 @@ use weft_nftables::{Expression, Header, Key, Limit, Meta, Rule, Set, Table};
 use super::{HostRules, LocalPorts};
 use super::{arp, delivery, lock, questions};
 use crate::mac::MacAddr;
-use crate::names::{BridgeName, GROUP};
+use crate::names::{BridgeName, GROUP, HOST_END_PREFIX};
 
 /// `NF_BR_PRI_NAT_DST_BRIDGED`, which comes before all other priorities.
 const PRIORITY: i32 = -300;
@@ -58,9 +60,6 @@ const FLOODING_TIMEOUT: u64 = 60;
 /// How long the bridge remembers an address, in seconds and minutes.
 const AGEING: u64 = 300;
 const AGEING_MINUTES: u32 = 5;
-/// More ports than a bridge can have, and as many addresses as ours may learn.
-const PORTS_LIMIT: u32 = 4096;
-const SENDERS_LIMIT: u32 = 65_535;
 
 /// The rules as a table.
 pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
@@ -73,10 +72,10 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     sets.extend(delivery::sets(&wanted.unlocked));
     if let Some(limits) = limits {
         rules.extend(senders(limits));
-        let ports = |timeout| Set::dynamic(Key::Interface, timeout, PORTS_LIMIT);
+        let ports = |timeout| Set::dynamic(Key::Interface, timeout, Set::GROWING);
         sets.insert(FLOODING.to_owned(), ports(FLOODING_TIMEOUT));
         sets.insert(NEWCOMERS.to_owned(), ports(2 * AGEING));
-        sets.insert(SENDERS.to_owned(), Set::dynamic(Key::InterfaceMac, AGEING, SENDERS_LIMIT));
+        sets.insert(SENDERS.to_owned(), Set::dynamic(Key::InterfaceMac, AGEING, Set::GROWING));
         if let Some(name_server) = limits.name_server {
             input.extend(questions::rules(bridge, name_server));
             sets.insert(questions::ASKING.to_owned(), ports(FLOODING_TIMEOUT));
@@ -86,7 +85,7 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     rules.push(delivery::remember_sender());
     let mut chains = lock::chains();
     chains.extend([delivery::chain()]);
-    let leaving = [vec![delivery::entrance(bridge)], arp::rules(bridge)].concat();
+    let leaving = [vec![delivery::entrance()], arp::rules(bridge)].concat();
     chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, rules));
     chains.insert("input".to_owned(), Hook::Input.filter(PRIORITY, input));
     chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, leaving));
@@ -102,7 +101,10 @@ fn every_port(bridge: &BridgeName, limits: &LocalPorts) -> Vec<Rule> {
     let burst = limits.broadcasts.saturating_mul(BURST);
     let limit = Limit { packets: limits.broadcasts.into(), seconds: 1, burst };
     let above = vec![Expression::Meta(Meta::InterfaceIn), Expression::Above(FLOODING.to_owned(), limit)];
+    let other_port = vec![Expression::Meta(Meta::InterfaceIn), Expression::IsNot(HOST_END_PREFIX.into())];
     vec![
+        accept("no port of a container", other_port),
+        lock::shortcut(),
         accept("an uplink", uplink),
         accept("not an interface of ours", group),
         drop("from the address of a VXLAN device", device(6)),

@@ -51,5 +51,8 @@ pub(super) async fn restore(
     attempt.succeeded()?;
 
     node.handle_other_interfaces(&resources.fastpath.survey.look(true).await?);
+    if config.await_policies {
+        node.wait_for_policies();
+    }
     Ok((node, identity, policies))
 }

@@ -1,9 +1,12 @@
-//! What has no safe wrapper: packet sockets, and memory that is wiped. Everything `unsafe` of this crate is here.
+//! What has no safe wrapper: packet sockets, reading many messages at once, and memory that is wiped. Everything `unsafe` of this crate is here.
 
+use crate::{sleeve::piece::MAX_FRAME, switch::offload::VNET_HEADER};
 use std::{
     alloc::{GlobalAlloc, Layout, System},
     io,
+    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6},
     os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd},
+    ptr,
 };
 
 /// The memory of a program that forgets: what is released is overwritten first. So whoever takes a host does not find the keys
@@ -55,12 +58,28 @@ pub(super) fn enable(socket: impl AsFd, option: PacketOption) -> io::Result<()> 
 }
 
 fn set(socket: impl AsFd, option: PacketOption, value: u32) -> io::Result<()> {
+    set_at(socket, libc::SOL_PACKET, option as libc::c_int, value)
+}
+
+/// Lets a UDP socket send with "don't fragment", and refuse only what the interface cannot take, whatever ICMP says of a path.
+///
+/// # Errors
+/// What the kernel says.
+pub(super) fn never_fragment(socket: impl AsFd, ipv4: bool) -> io::Result<()> {
+    if ipv4 {
+        set_at(socket, libc::SOL_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE.cast_unsigned())
+    } else {
+        set_at(socket, libc::SOL_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE.cast_unsigned())
+    }
+}
+
+fn set_at(socket: impl AsFd, level: libc::c_int, option: libc::c_int, value: u32) -> io::Result<()> {
     // SAFETY: the pointer and length describe `value`, which outlives the call; the descriptor is borrowed.
     let result = unsafe {
         libc::setsockopt(
             socket.as_fd().as_raw_fd(),
-            libc::SOL_PACKET,
-            option as libc::c_int,
+            level,
+            option,
             (&raw const value).cast(),
             length_of::<u32>(),
         )
@@ -82,16 +101,37 @@ pub(super) fn share_frames(sockets: &[impl AsFd]) -> io::Result<()> {
     others.iter().try_for_each(|other| set(other, PacketOption::Group, BY_FLOW | group))
 }
 
+/// One instruction of classic BPF: operation, jump if true, jump if false, operand.
+pub(super) type Instruction = (u16, u8, u8, u32);
+
 /// Puts a filter before a packet socket, instead of the one it had.
 ///
 /// # Errors
 /// What the kernel says.
-pub(super) fn attach_filter(socket: impl AsFd, instructions: &[(u16, u8, u8, u32)]) -> io::Result<()> {
+pub(super) fn attach_filter(socket: impl AsFd, instructions: &[Instruction]) -> io::Result<()> {
     const RETURN: u16 = 6;
     // What a filter returns is how much of a frame is kept. libpcap says 65,535 bytes, but our frames may be longer.
-    let kept = |code, k| if code == RETURN && k != 0 { u32::MAX } else { k };
-    let copy = |&(code, jt, jf, k): &(u16, u8, u8, u32)| libc::sock_filter { code, jt, jf, k: kept(code, k) };
-    let mut filter: Vec<_> = instructions.iter().map(copy).collect();
+    let whole = |&(code, jt, jf, k): &Instruction| {
+        (code, jt, jf, if code == RETURN && k != 0 { u32::MAX } else { k })
+    };
+    attach(socket, libc::SO_ATTACH_FILTER, instructions.iter().map(whole))
+}
+
+/// Lets a program choose among the sockets that share the port of this one. It returns a place in the order in which they were bound.
+///
+/// # Errors
+/// What the kernel says.
+pub(super) fn attach_chooser(socket: impl AsFd, instructions: &[Instruction]) -> io::Result<()> {
+    attach(socket, libc::SO_ATTACH_REUSEPORT_CBPF, instructions.iter().copied())
+}
+
+fn attach(
+    socket: impl AsFd,
+    option: libc::c_int,
+    instructions: impl Iterator<Item = Instruction>,
+) -> io::Result<()> {
+    let mut filter: Vec<_> =
+        instructions.map(|(code, jt, jf, k)| libc::sock_filter { code, jt, jf, k }).collect();
     let len = u16::try_from(filter.len()).map_err(io::Error::other)?;
     let program = libc::sock_fprog { len, filter: filter.as_mut_ptr() };
     // SAFETY: the pointer and length describe `program`, which points to `filter` and names its length; the kernel
@@ -100,7 +140,7 @@ pub(super) fn attach_filter(socket: impl AsFd, instructions: &[(u16, u8, u8, u32
         libc::setsockopt(
             socket.as_fd().as_raw_fd(),
             libc::SOL_SOCKET,
-            libc::SO_ATTACH_FILTER,
+            option,
             (&raw const program).cast(),
             length_of::<libc::sock_fprog>(),
         )
@@ -139,55 +179,148 @@ pub(super) fn bind_to_interface(socket: impl AsFd, index: u32) -> io::Result<()>
     check(result.into()).map(drop)
 }
 
-/// A frame read from a packet socket.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Read {
-    /// How many bytes of the buffer hold the frame. One that is longer than the buffer is cut off and fills all of it.
-    pub(super) length: usize,
-    /// Protocol and control information of the VLAN tag that the kernel took out of it.
-    pub(super) vlan: Option<(u16, u16)>,
+/// How many messages one system call reads. Even if they are large, they stay in the processor's cache until they are sent on.
+const MESSAGES: u8 = 8;
+/// Room for any frame, and for any run of datagrams. One byte more tells that a frame was too long.
+const LONGEST: usize = VNET_HEADER + MAX_FRAME + 1;
+/// Bytes of `sockaddr_in6`, and room for control messages.
+const SENDER: libc::socklen_t = 28;
+const CONTROL: usize = 160;
+
+/// Reads several messages of a socket with one system call, and keeps them.
+pub(super) struct Inbox {
+    slots: Box<[Slot]>,
+    /// The length of each message that was read, and what the kernel said about it.
+    messages: Vec<(usize, Notes)>,
 }
 
-/// Room for one control message that holds `tpacket_auxdata`, aligned as the kernel wants it.
+/// What the kernel says about a message.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Notes {
+    /// Of datagrams: who sent them.
+    pub(super) from: Option<SocketAddr>,
+    /// Of datagrams, if the socket asks for it: the address that they were sent to.
+    pub(super) to: Option<IpAddr>,
+    /// Of datagrams that the kernel has joined: the length of each but the last.
+    pub(super) segment: Option<usize>,
+    /// Of a frame: the VLAN tag that the kernel took out of it.
+    pub(super) vlan: Option<[u8; 4]>,
+}
+
+/// Where the kernel writes one message, its sender and its control messages, aligned as it wants them.
 #[repr(C, align(8))]
-struct Control([u8; 64]);
-
-/// Reads one frame.
-///
-/// # Errors
-/// What the kernel says; `WouldBlock` when there is none.
-pub(super) fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Read> {
-    let mut control = Control([0; 64]);
-    let mut vector = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-    // SAFETY: an all-zero msghdr is a valid value of this plain C structure.
-    let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
-    message.msg_iov = &raw mut vector;
-    message.msg_iovlen = 1;
-    message.msg_control = control.0.as_mut_ptr().cast();
-    message.msg_controllen = control.0.len() as _;
-    // SAFETY: `message` points to `vector` and `control`, `vector` to `buffer`; all outlive the call and have the
-    // lengths they are given with.
-    let length = check(unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut message, 0) } as i64)?;
-    Ok(Read { length: usize::try_from(length).map_err(io::Error::other)?, vlan: vlan(&message) })
+struct Slot {
+    control: [u8; CONTROL],
+    sender: libc::sockaddr_in6,
+    /// This is `struct iovec`. With a pointer in it, no other thread could be given the inbox.
+    vector: [usize; 2],
+    bytes: [u8; LONGEST],
 }
 
-fn vlan(message: &libc::msghdr) -> Option<(u16, u16)> {
-    // SAFETY: the kernel filled the control buffer and set its length; CMSG_FIRSTHDR checks that a header fits.
-    let header = unsafe { libc::CMSG_FIRSTHDR(message).as_ref() }?;
-    let needed = size_of::<libc::cmsghdr>() + size_of::<libc::tpacket_auxdata>();
-    if header.cmsg_level != libc::SOL_PACKET
-        || header.cmsg_type != PacketOption::AuxiliaryData as libc::c_int
-        || (header.cmsg_len as usize) < needed
-    {
-        return None;
+impl Inbox {
+    pub(super) fn new() -> Self {
+        // SAFETY: all bytes zero are a valid value of these plain numbers. The memory is not touched before it is used.
+        let slots = unsafe { Box::new_zeroed_slice(MESSAGES.into()).assume_init() };
+        Self { slots, messages: Vec::new() }
     }
-    // SAFETY: level and type say that the data is a tpacket_auxdata, the length that all of it is there;
-    // read_unaligned asks nothing of its address.
-    let data = unsafe { libc::CMSG_DATA(header).cast::<libc::tpacket_auxdata>().read_unaligned() };
-    let valid = data.tp_status & libc::TP_STATUS_VLAN_VALID != 0;
+
+    /// Reads one or some of the messages that wait at a socket that does not block. Returns whether many may be left.
+    ///
+    /// # Errors
+    /// What the kernel says; `WouldBlock` when nothing waits.
+    pub(super) fn read(&mut self, socket: impl AsFd, only_one: bool) -> io::Result<bool> {
+        self.messages.clear();
+        let (fd, most) = (socket.as_fd().as_raw_fd(), if only_one { 1 } else { MESSAGES });
+        let mut headers = self.headers(most.into());
+        // SAFETY: the first `most` headers point into `self`, which is borrowed, with the right lengths.
+        let count = unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), most.into(), 0, ptr::null_mut()) };
+        let read = &headers[..usize::try_from(count).map_err(|_| io::Error::last_os_error())?];
+        self.messages.extend(read.iter().map(|one| (one.msg_len as usize, Notes::of(&one.msg_hdr))));
+        Ok(read.len() == usize::from(MESSAGES))
+    }
+
+    /// Headers that tell the kernel where to write this many messages.
+    fn headers(&mut self, count: usize) -> [libc::mmsghdr; MESSAGES as usize] {
+        // SAFETY: all bytes zero are a valid value of these plain C structures.
+        let mut headers: [libc::mmsghdr; MESSAGES as usize] = unsafe { std::mem::zeroed() };
+        for (header, slot) in headers.iter_mut().zip(&mut self.slots[..count]) {
+            slot.vector = [slot.bytes.as_mut_ptr().expose_provenance(), slot.bytes.len()];
+            let header = &mut header.msg_hdr;
+            (header.msg_iov, header.msg_iovlen) = ((&raw mut slot.vector).cast(), 1);
+            (header.msg_name, header.msg_namelen) = ((&raw mut slot.sender).cast(), SENDER);
+            (header.msg_control, header.msg_controllen) = ((&raw mut slot.control).cast(), CONTROL as _);
+        }
+        headers
+    }
+
+    /// The messages that were just read.
+    pub(super) fn messages(&mut self) -> impl Iterator<Item = (&mut [u8], Notes)> {
+        let read = self.slots.iter_mut().zip(&self.messages);
+        read.map(|(slot, (length, notes))| (&mut slot.bytes[..*length], *notes))
+    }
+}
+
+impl Notes {
+    /// Reads a header that [`Inbox::headers`] and then the kernel have filled in.
+    fn of(header: &libc::msghdr) -> Self {
+        // SAFETY: each level and type is asked for with the structure that the kernel documents for it; the name is a slot's.
+        unsafe {
+            Self {
+                from: address(&header.msg_name.cast::<libc::sockaddr_in6>().read()),
+                to: destination(header),
+                segment: control::<u32>(header, libc::SOL_UDP, libc::UDP_GRO).map(|size| size as usize),
+                vlan: control(header, libc::SOL_PACKET, libc::PACKET_AUXDATA).and_then(vlan),
+            }
+        }
+    }
+}
+
+/// Finds a control message.
+///
+/// # Safety
+/// The kernel must have filled in the header, and `T` must be what it writes for this level and type.
+unsafe fn control<T>(header: &libc::msghdr, level: libc::c_int, kind: libc::c_int) -> Option<T> {
+    // SAFETY: the macros stay within the length that the kernel has set, and a slot has room for all that our sockets ask for.
+    unsafe {
+        let mut next = libc::CMSG_FIRSTHDR(header);
+        while next.as_ref().map(|found| (found.cmsg_level, found.cmsg_type))? != (level, kind) {
+            next = libc::CMSG_NXTHDR(header, next);
+        }
+        Some(libc::CMSG_DATA(next).cast::<T>().read_unaligned())
+    }
+}
+
+/// The address that a datagram was sent to.
+///
+/// # Safety
+/// The kernel must have filled in the header.
+unsafe fn destination(header: &libc::msghdr) -> Option<IpAddr> {
+    // SAFETY: these are the structures that the kernel documents.
+    unsafe {
+        let four = control::<libc::in_pktinfo>(header, libc::SOL_IP, libc::IP_PKTINFO);
+        let six = control::<libc::in6_pktinfo>(header, libc::SOL_IPV6, libc::IPV6_PKTINFO);
+        let four = four.map(|info| info.ipi_addr.s_addr.to_ne_bytes().into());
+        four.or(six.map(|info| info.ipi6_addr.s6_addr.into()))
+    }
+}
+
+/// Reads an address of either IP version. That of IPv4 stands where IPv6 has its flow label.
+fn address(name: &libc::sockaddr_in6) -> Option<SocketAddr> {
+    let port = u16::from_be(name.sin6_port);
+    match name.sin6_family.into() {
+        libc::AF_INET => Some((Ipv4Addr::from(name.sin6_flowinfo.to_ne_bytes()), port).into()),
+        libc::AF_INET6 => {
+            Some(SocketAddrV6::new(name.sin6_addr.s6_addr.into(), port, 0, name.sin6_scope_id).into())
+        }
+        _ => None,
+    }
+}
+
+fn vlan(data: libc::tpacket_auxdata) -> Option<[u8; 4]> {
     let protocol =
         if data.tp_status & libc::TP_STATUS_VLAN_TPID_VALID != 0 { data.tp_vlan_tpid } else { 0x8100 };
-    valid.then_some((protocol, data.tp_vlan_tci))
+    let tag = u32::from(protocol) << 16 | u32::from(data.tp_vlan_tci);
+    (data.tp_status & libc::TP_STATUS_VLAN_VALID != 0).then_some(tag.to_be_bytes())
 }
 
 /// How many frames the kernel dropped on a packet socket since the last call.

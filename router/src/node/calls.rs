@@ -177,7 +177,13 @@ impl Node {
                 Answer::Saved(done())
             }
 
-            Request::SetPolicies { policies } => self.set_policies(Policies::clone(policies))?,
+            Request::SetPolicies { policies, confirmed } => {
+                self.set_policies(Policies::clone(policies), confirmed.clone())?
+            }
+            Request::SetProblems { problems } => {
+                self.observed.told_problems.clone_from(problems);
+                Answer::Now(done())
+            }
             Request::PolicyApply { policies } => self.apply_policies(policies.clone())?,
             Request::PolicyShow => Answer::Now(Response::Policies(self.policies.views(&self.everybody()))),
             Request::PolicyTest { from, to, port } => {
@@ -203,19 +209,19 @@ impl Node {
         self.pass_on(Output::Data(Command::Counters))
     }
 
-    /// Has the kernel task connect a container. A pod whose policies are not known waits for them, and is then isolated until they are.
+    /// Has the kernel task connect a container. A pod waits for its policies, and is refused if they do not come.
     fn attach(&mut self, call: &Call, wanted: &Wanted, now: Instant) -> Result<Answer, Failure> {
-        let lacks_policies = wanted.attachment.pod_name().is_some_and(|pod| !self.policies.knows(pod));
-        if lacks_policies && now < call.since + POLICIES_TIMEOUT.min(call.request.timeout() / 2) {
-            return Err(Failure::NotYet("the policies of this pod are not known yet".to_owned()));
+        if let Some(pod) = wanted.attachment.pod_name()
+            && !self.policies.lets_start(pod, wanted.pod_uid.as_deref())
+        {
+            let text = format!(
+                "the network policies of pod {}/{} are not known yet; if this lasts, read the log of weft-kube on this node",
+                pod.namespace, pod.name
+            );
+            let waits = now < call.since + POLICIES_TIMEOUT;
+            return Err(if waits { Failure::NotYet(text) } else { ApiError::not_now(text).into() });
         }
         let link = self.containers.attach(call.id, wanted, &mut self.addresses, now)?;
-        if lacks_policies {
-            tracing::warn!(
-                id = link.id,
-                "the policies of this pod are not known yet: it gets no connections until then"
-            );
-        }
         // The kernel locks and isolates a container before it is connected.
         self.follow_changes(now);
         self.wish();
@@ -271,7 +277,7 @@ impl Node {
         let is_alone = self.network.reachable().next().is_none();
         self.containers.change_host(|host| {
             host.outward = true;
-            if is_alone && host.gateway().is_none() && self.settings.range.is_some() {
+            if is_alone && host.lacks_gateway(&self.settings) {
                 return Err(Failure::NotYet("the host has no address on the bridge yet".to_owned()));
             }
             host.find_gateway(&mut self.addresses, &self.settings, now)
@@ -294,8 +300,8 @@ impl Node {
     }
 
     /// Takes the policies of Kubernetes.
-    fn set_policies(&mut self, policies: Policies) -> Result<Answer, ApiError> {
-        if self.policies.set_cluster(policies)? {
+    fn set_policies(&mut self, policies: Policies, confirmed: BTreeSet<String>) -> Result<Answer, ApiError> {
+        if self.policies.set_cluster(policies, confirmed)? {
             self.durability.change();
         }
         Ok(Answer::Applied(Pending::Policies(Vec::new())))

@@ -157,7 +157,8 @@ impl Containers {
                 attachment.names = wanted.default_names.clone();
             }
         }
-        let link = wanted.link(&attachment, self.host.gateway(), &settings);
+        let on_link = attachment.addresses.first().and_then(|net| self.host.address_in(*net));
+        let link = wanted.link(&attachment, on_link.or(self.host.gateway()), &settings);
         self.connecting.insert(call, (key.clone(), wanted.answer(&attachment, &link, &settings)));
         self.host.outward |= wanted.outward;
         self.attachments.insert(key, attachment);

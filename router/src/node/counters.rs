@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use serde_json::Value;
-use weft_api::Counter;
+use weft_api::{Counter, DoctorLine};
 
 use super::CallId;
 use crate::dataplane;
@@ -36,6 +36,9 @@ pub(super) struct Observed {
     /// The saved files that this run does not use, because two starts failed with them.
     #[serde(skip)]
     pub(super) left_out: Vec<PathBuf>,
+    /// The problems that `weft-kube` has found.
+    #[serde(skip)]
+    pub(super) told_problems: Vec<DoctorLine>,
     /// Whether the log already says "ready". It says so only once.
     #[serde(skip)]
     pub(super) logged_ready: bool,

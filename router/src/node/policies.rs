@@ -7,15 +7,15 @@
 //! ```
 //!
 //! weft-kube knows the labels of a pod before the kubelet asks for its network, but not its address. The router knows that first,
-//! because it gives it out. So the policies name pods, and the router adds the addresses of its own. A pod that they do not name
-//! yet waits for a moment (`containers.rs`), and after that it is attached without any connection.
+//! because it gives it out. So the policies name pods, and the router adds the addresses of its own. A new pod waits until its
+//! policies are known (`calls.rs`), and is refused after a moment. The kubelet then tries again.
 
 mod members;
 mod others;
 mod question;
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -36,6 +36,9 @@ pub(super) struct PolicyKeeper {
     given: Given,
     /// The same for the disk, once it has been encoded.
     saved: OnceCell<SavedPolicies>,
+    /// The UIDs of the pods that weft-kube lets start; `None` if none is waited for. They are not saved, because policies may
+    /// change while the host is off.
+    confirmed: Option<BTreeSet<String>>,
     /// All policies with the addresses of all containers, and what the kernel must enforce of them.
     policies: Arc<Policies>,
     isolation: Arc<Isolation>,
@@ -104,6 +107,21 @@ impl PolicyKeeper {
         self.given.knows(pod)
     }
 
+    /// From now on, pods wait for weft-kube.
+    pub(super) fn wait_for_confirmation(&mut self) {
+        self.confirmed = Some(BTreeSet::new());
+    }
+
+    /// Whether the policies of a new pod are known, so that it may be attached.
+    pub(super) fn lets_start(&self, pod: &PodName, uid: Option<&str>) -> bool {
+        match (&self.confirmed, uid) {
+            (Some(confirmed), Some(uid)) => confirmed.contains(uid),
+            // A static pod must start without the API server, so the policies that were told last have to do.
+            (Some(_), None) => self.given.cluster.is_some() && self.knows(pod),
+            (None, _) => self.knows(pod),
+        }
+    }
+
     /// Returns all policies, with the addresses of all containers.
     pub(super) fn policies(&self) -> &Arc<Policies> {
         &self.policies
@@ -135,13 +153,20 @@ impl PolicyKeeper {
         !self.given.host.is_empty()
     }
 
-    /// Takes the policies of Kubernetes; returns whether they are others.
-    pub(super) fn set_cluster(&mut self, policies: Policies) -> Result<bool, ApiError> {
+    /// Takes the policies of Kubernetes, and the pods that may start. Returns whether the policies are others.
+    pub(super) fn set_cluster(
+        &mut self,
+        policies: Policies,
+        confirmed: BTreeSet<String>,
+    ) -> Result<bool, ApiError> {
         if !policies.is_sound() {
             return Err(ApiError::usage("the policies refer to groups that they do not have"));
         }
         let differs = self.given.cluster.as_ref() != Some(&policies);
         self.given.cluster = Some(policies);
+        if let Some(before) = &mut self.confirmed {
+            *before = confirmed;
+        }
         Ok(self.note_given(differs))
     }
 

@@ -21,13 +21,15 @@ pub struct Route {
     pub relays: Vec<u8>,
 }
 
-/// Where datagrams for a gateway of another site must leave. Only that way is known to the NATs and firewalls in between.
+/// Where datagrams must leave. For a gateway of another site, only one way is known to the NATs and firewalls in between.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     /// From the address of this host that the other gateway has dialled.
     Address(IpAddr),
     /// From the port from which this gateway has dialled.
     Port(u16),
+    /// From the port of this lane, which is not lane 0.
+    Lane(u8),
 }
 
 /// The addresses of all peers, and the name of this one.

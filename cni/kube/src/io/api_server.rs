@@ -19,11 +19,7 @@ use super::watched::watch;
 /// The condition that network plugins clear. Some clouds set it on new nodes, and nothing is scheduled there meanwhile.
 const CONDITION: &str = "NetworkUnavailable";
 /// How long a list or a patch may take.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a connection may take. On a new node, the first one is lost when kube-proxy has no rules yet.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time between a failed watch and the next.
-const RETRY: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What is read of a Node object. The rest, such as its list of images, is skipped.
 pub(crate) type NodeObject = Object<IgnoredAny, NodeStatus>;
@@ -77,10 +73,12 @@ pub(crate) fn node(object: &NodeObject) -> Node {
 pub(crate) struct ApiServer(Api<NodeObject>);
 
 impl ApiServer {
-    /// Connects with the first call.
-    pub(crate) async fn new() -> Result<Self> {
+    /// Connects with the first call. A connection may take this long, with its handshake.
+    pub(crate) async fn new(connect_timeout: Duration) -> Result<Self> {
         let mut config = Config::infer().await.context("this is no pod with a service account")?;
-        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        config.connect_timeout = Some(connect_timeout);
+        // Every call is repeated by its caller. The client's own pauses would grow to minutes.
+        config.default_retry = false;
         let client = Client::try_from(config).context("the way to the API server")?;
         let resource = ApiResource::erase::<k8s_openapi::api::core::v1::Node>(&());
         Ok(Self(Api::all_with(client, &resource)))
@@ -88,7 +86,7 @@ impl ApiServer {
 
     /// Reports every change of the nodes.
     pub(crate) fn watch(&self) -> impl Stream<Item = Result<Event<NodeObject>, watcher::Error>> + use<> {
-        watch(self.0.clone(), RETRY)
+        watch(self.0.clone())
     }
 
     /// The connection, for other kinds of objects.
@@ -137,7 +135,8 @@ impl ApiServer {
     }
 }
 
-async fn within<T>(call: impl Future<Output = kube::Result<T>>) -> Result<T> {
+/// Gives a call to the API server a deadline.
+pub(crate) async fn within<T>(call: impl Future<Output = kube::Result<T>>) -> Result<T> {
     let answer = tokio::time::timeout(CALL_TIMEOUT, call).await;
     answer.context("the API server does not answer")?.context("the API server")
 }

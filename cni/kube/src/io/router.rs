@@ -1,9 +1,10 @@
 //! Calls to the router of this host.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
-use weft_api::{ApiError, Client, ErrorCode, Request, Response, Status};
+use weft_api::{ApiError, Client, DoctorLine, ErrorCode, Request, Response, Status};
 use weft_policy::Policies;
 
 /// The router behind a socket.
@@ -40,9 +41,15 @@ impl Router {
         }
     }
 
-    /// Returns when the policies are in force.
-    pub(crate) async fn set_policies(&self, policies: Policies) -> Result<()> {
-        self.call(Request::SetPolicies { policies: Box::new(policies) }).await?;
+    /// Returns when the policies are in force. `confirmed` are the UIDs of the pods that may start.
+    pub(crate) async fn set_policies(&self, policies: Policies, confirmed: BTreeSet<String>) -> Result<()> {
+        self.call(Request::SetPolicies { policies: Box::new(policies), confirmed }).await?;
+        Ok(())
+    }
+
+    /// Has `weft status` and `weft doctor` show these problems.
+    pub(crate) async fn set_problems(&self, problems: Vec<DoctorLine>) -> Result<()> {
+        self.call(Request::SetProblems { problems }).await?;
         Ok(())
     }
 

@@ -78,8 +78,15 @@ impl Containers {
         }
         let masquerade = |range: IpNet| {
             let here = self.connected().flat_map(|attachment| self.all_addresses(attachment));
+            let pods = self.connected().filter(|attachment| attachment.pod.is_some());
+            let networks =
+                pods.flat_map(|pod| &pod.addresses).filter(|net| self.host.address_in(**net).is_some());
+            let networks = networks.flat_map(|net| self.settings.with_ipv6(&[*net]));
+            let is_earlier =
+                |net: &IpNet| net.addr().is_ipv4() == range.addr().is_ipv4() && !range.contains(&net.addr());
             Masquerade {
                 range,
+                earlier: networks.filter(is_earlier).map(|net| net.trunc()).collect(),
                 outward: self.host.outward,
                 here: here.filter(|address| range.contains(address)).collect(),
             }

@@ -36,6 +36,16 @@ impl Host {
         self.exposed.first().map(Ipv4Net::addr)
     }
 
+    /// Returns the host's address in a network. After a change of the range, it has one in the old and one in the new.
+    pub(super) fn address_in(&self, network: Ipv4Net) -> Option<Ipv4Addr> {
+        self.exposed.iter().map(Ipv4Net::addr).find(|address| network.contains(address))
+    }
+
+    /// Whether the host has no address in the range, so that a new container would have no gateway.
+    pub(in crate::node) fn lacks_gateway(&self, settings: &Settings) -> bool {
+        settings.range.is_some_and(|range| self.address_in(range).is_none())
+    }
+
     pub(super) fn uses(&self, id: &str) -> bool {
         id == EXPOSE_ID && !self.exposed.is_empty()
     }
@@ -47,8 +57,8 @@ impl Host {
         settings: &Settings,
         now: Instant,
     ) -> Result<(), Failure> {
-        if self.exposed.is_empty() && settings.range.is_some() {
-            self.exposed = addresses.assign(EXPOSE_ID, &[], None, settings, now)?;
+        if self.lacks_gateway(settings) {
+            self.exposed.extend(addresses.assign(EXPOSE_ID, &[], None, settings, now)?);
         }
         Ok(())
     }

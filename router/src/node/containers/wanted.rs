@@ -27,6 +27,8 @@ type Route = (Ipv4Net, Option<Ipv4Addr>);
 pub(in crate::node) struct Wanted {
     /// Without addresses it gets a free one, and without names it keeps those that it has.
     pub(in crate::node) attachment: Attachment,
+    /// See [`CniAdd::pod_uid`].
+    pub(in crate::node) pod_uid: Option<String>,
     /// Its names if it is new and was given none.
     pub(super) default_names: Names,
     /// The subnet that its address is allocated from.
@@ -92,6 +94,7 @@ impl Wanted {
         let routes = add.routes.as_ref().map(|routes| routes.iter().map(route).collect()).transpose()?;
         Ok(Self {
             attachment,
+            pod_uid: add.pod_uid.clone(),
             default_names: Names::new(),
             within: optional(add.subnet.as_deref())?.map(|net| net.trunc()),
             mac: add.mac.as_deref().map(unicast_mac).transpose()?,
