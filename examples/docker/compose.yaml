@@ -20,3 +20,4 @@ networks:
     driver: weft
     ipam:
       driver: weft
+      config: [{subnet: 10.32.0.0/12}] # the --range of the routers

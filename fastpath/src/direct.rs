@@ -168,7 +168,7 @@ impl Direct {
     fn leave(&self, Ways { card: (card, own), .. }: Ways) -> Rule {
         let next = vec![
             take(Header::Network, DESTINATION, 4),
-            Expression::BesideAddress { header: Header::Link, offset: TO, length: 6 },
+            Expression::Beside { at: 4, header: Header::Link, offset: TO, length: 6 },
             Expression::ValueOf(NEXT.to_owned()),
             write(Header::Link, TO, 6),
         ];

@@ -17,6 +17,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use weft_nftables::{Family, ForeignChain, Place, Table, TableChange};
 
 use crate::filter::table_name;
+use crate::lan::Lan;
 use crate::mac::MacAddr;
 use crate::names::BridgeName;
 use crate::nat::Nat;
@@ -48,6 +49,8 @@ pub struct HostRules {
     pub masquerade6: Option<Masquerade>,
     /// Where connections to the ports of this host lead.
     pub nat: Nat,
+    /// What joins containers with the LAN.
+    pub lan: Lan,
     /// Limits for every local port, and protection of the VXLAN devices; None: neither. This needs the kernel module
     /// `nft_limit`; where it is missing, the locks are refused with it, and can be had with None.
     pub local_ports: Option<LocalPorts>,

@@ -28,6 +28,7 @@ mod firewall;
 mod forwarding;
 mod inside;
 mod kernel;
+mod lan;
 mod legacy;
 #[expect(
     clippy::wildcard_enum_match_arm,
@@ -68,6 +69,7 @@ use crate::container::{Attached, ContainerLink, StandingLink};
 use crate::desired::Desired;
 use crate::error::Error;
 use crate::forwarding::{Entry, UplinkPort};
+use crate::lan::Lan;
 use crate::link::{Flag, Owner};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, PortId, Role};
@@ -80,6 +82,7 @@ pub use addresses::{AddressChange, AddressMonitor};
 pub use blocking::OtherFirewalls;
 pub use direct::DirectPath;
 pub use firewall::{DropCounts, Firewall, Flows, ForwardChains, ForwardReport, check_bridge_netfilter};
+pub use lan::{LanKeeper, LanSockets, Listener};
 pub use monitor::{Monitor, News};
 pub use probe::{ProbeEvent, ProbeSocket};
 pub use surroundings::Surroundings;
@@ -99,6 +102,8 @@ pub struct Fastpath {
     pub firewall: Firewall,
     /// The rules for packets without a tunnel.
     pub direct: DirectPath,
+    /// Floating addresses, the routes to their holders, and the cards on the bridge.
+    pub lan: LanKeeper,
     /// Finds the other interfaces of containers.
     pub survey: Survey,
     /// What the bridge relies on although we did not make it.
@@ -140,6 +145,7 @@ impl Fastpath {
             batches: Batches::open().map_err(|error| Error::kernel("netlink socket", "open", &error))?,
             firewall: Firewall::open(bridge.clone()),
             direct: DirectPath::open(bridge.clone(), kernel.clone()),
+            lan: LanKeeper::new(bridge.clone(), kernel.clone()),
             surroundings: Surroundings::new(bridge.clone(), kernel.clone()),
             kernel,
             bridge,
@@ -153,6 +159,7 @@ impl Fastpath {
     /// When the kernel gives no netlink socket. The old one then stays in use.
     pub fn move_to_this_runtime(&mut self) -> Result<(), Error> {
         self.kernel = Kernel::open()?;
+        self.lan.kernel = self.kernel.clone();
         Ok(())
     }
 
@@ -396,6 +403,7 @@ impl Fastpath {
     /// Removes every interface of ours, and then what we have in the host's firewall. An error does not stop it.
     pub async fn teardown(&mut self) -> Teardown {
         let mut done = Teardown::default();
+        done.errors.extend(self.lan.converge(&Lan::default()).await.err());
         match self.direct.remove() {
             Ok(true) => done.removed.push(self.direct.place().to_string()),
             Ok(false) => {}

@@ -25,6 +25,7 @@ mod chains;
 mod conditions;
 mod frames;
 mod packets;
+pub(crate) mod refused;
 mod version;
 
 const PACKETS: &str = "network policies";
@@ -58,8 +59,8 @@ pub struct Isolation {
 
 /// A container of this host, and what judges its connections.
 struct Isolated<'a> {
-    /// Its host end.
-    port: &'a str,
+    /// Its host end; `None` for a container of another host.
+    port: Option<&'a str>,
     member: &'a Member,
     /// The chains that judge connections to it and from it; `None`: all are allowed.
     ingress: Option<String>,
@@ -69,33 +70,40 @@ struct Isolated<'a> {
 impl Isolated<'_> {
     /// Its host ends on all bridges.
     fn ports(&self) -> impl Iterator<Item = String> {
-        self.member.other_ports.iter().map(|port| port.host_end.clone()).chain([self.port.to_owned()])
+        self.member.other_ports.iter().map(|port| port.host_end.clone()).chain(self.port.map(str::to_owned))
     }
 }
 
 impl Isolation {
     /// Makes the tables for the containers of this host, which are given by their host ends. The kernel remembers with which version it
     /// has allowed a connection, and judges it again when the version is another one. So each change needs its own.
+    ///
+    /// `backends` are containers of other hosts to which this one leads the clients of a published address. Their own hosts cannot tell
+    /// these clients apart, so they are judged here.
     pub fn new(
         bridge: &BridgeName,
         policies: &Policies,
         members: &BTreeMap<String, Member>,
+        backends: &[Member],
         version: u64,
     ) -> Self {
         let mut chains = chains::Chains::new(policies);
         let all: Vec<&Member> = members.values().collect();
         let [ingress, egress] = Direction::ALL.map(|direction| chains.of(&all, direction));
-        let isolated: Vec<Isolated<'_>> = members
-            .iter()
-            .zip(ingress.into_iter().zip(egress))
-            .map(|((port, member), (ingress, egress))| Isolated { port, member, ingress, egress })
-            .filter(|one| one.ingress.is_some() || one.egress.is_some())
-            .collect();
+        let mut isolated = Vec::new();
+        for ((port, member), (ingress, egress)) in members.iter().zip(ingress.into_iter().zip(egress)) {
+            isolated.push(Isolated { port: Some(port), member, ingress, egress });
+        }
+        let ingress = chains.of(&backends.iter().collect::<Vec<_>>(), Direction::Ingress);
+        for (member, ingress) in backends.iter().zip(ingress) {
+            isolated.push(Isolated { port: None, member, ingress, egress: None });
+        }
+        isolated.retain(|one| one.ingress.is_some() || one.egress.is_some());
         if isolated.is_empty() {
             return Self::default();
         }
         Self {
-            isolated: isolated.iter().map(|one| one.port.to_owned()).collect(),
+            isolated: isolated.iter().filter_map(|one| one.port).map(str::to_owned).collect(),
             policies: policies.policies.len(),
             bridge: bridge.clone(),
             version: version::Version::new(version),

@@ -35,6 +35,7 @@ pub mod forwarding;
 pub mod host_rules;
 mod io;
 pub mod isolation;
+pub mod lan;
 pub mod link;
 pub mod mac;
 pub mod names;
@@ -61,8 +62,8 @@ pub use forwarding::{Entry, Forwarding, UplinkPort};
 pub use host_rules::{HostRules, LocalPorts, Lock, Masquerade};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
-    ForwardReport, Monitor, News, OtherFirewalls, ProbeEvent, ProbeSocket, Report, Surroundings, Survey,
-    Teardown, check_bridge_netfilter,
+    ForwardReport, LanKeeper, LanSockets, Listener, Monitor, News, OtherFirewalls, ProbeEvent, ProbeSocket,
+    Report, Surroundings, Survey, Teardown, check_bridge_netfilter,
 };
 pub use isolation::{Isolation, Member};
 pub use mac::MacAddr;

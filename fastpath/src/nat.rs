@@ -11,7 +11,7 @@ use crate::filter::table_name;
 use crate::names::BridgeName;
 
 mod port;
-mod rules;
+pub(crate) mod rules;
 mod stale;
 
 pub use port::{HostPort, Protocol, PublishedPort};

@@ -27,6 +27,10 @@ pub enum Part {
     Shares,
     /// Published ports, and the protection of the router's own. No container that publishes a port is connected without them.
     HostPorts,
+    /// The rules for floating addresses. This host takes none without them.
+    Floating,
+    /// Floating addresses on the cards, the routes to their holders, and the cards on the bridge.
+    Lan,
     /// Our rules in the FORWARD chains of iptables.
     OtherFirewalls,
     /// The chains of other programs that our packets must pass.
@@ -49,6 +53,7 @@ impl Part {
             Self::Removal => "detach",
             Self::Fastpath => "fastpath",
             Self::HostPorts => "ports",
+            Self::Floating | Self::Lan => "lan",
             Self::Direct => "direct",
             Self::Policies => "policies",
             Self::SourceFilter

@@ -9,6 +9,7 @@ use weft_nftables::{Family, Place, Table, TableChange};
 use crate::filter::{self, Filter};
 use crate::host_rules::{self, HostRules};
 use crate::isolation::{Isolation, Which};
+use crate::lan::{entrances, exits};
 use crate::names::BridgeName;
 use crate::nat;
 use crate::other_interfaces;
@@ -39,6 +40,7 @@ pub fn tables<'a>(
     shares: Option<Shares>,
 ) -> Vec<OwnTable<'a>> {
     let others = move |found: Option<&Table>| other_interfaces::plan(filter, &rules.other_entrances, found);
+    let (lasting, with_router) = (entrances::Which::Lasting, entrances::Which::WithRouter);
     vec![
         table(Part::SourceFilter, filter::place(bridge), move |found| filter::plan_table(filter, found)),
         table(Part::Policies, Which::Packets.place(bridge), |found| isolation.plan(Which::Packets, found)),
@@ -53,6 +55,9 @@ pub fn tables<'a>(
             only_beside_nat: rules.masquerade.is_none() && !rules.nat.publishes(),
             ..table(Part::HostPorts, nat::place(bridge), |found| rules.nat.plan(found))
         },
+        table(Part::Floating, lasting.place(bridge), move |found| lasting.plan(&rules.lan, found)),
+        table(Part::Floating, with_router.place(bridge), move |found| with_router.plan(&rules.lan, found)),
+        table(Part::Floating, exits::place(bridge), |found| exits::plan(&rules.lan, bridge, found)),
         table(Part::PortRules, host_rules::ports_place(bridge), |found| rules.plan_ports(bridge, found)),
         table(Part::PortRules, other_interfaces::place(Family::Bridge, bridge), others),
         table(Part::PortRules, other_interfaces::place(Family::Inet, bridge), others),

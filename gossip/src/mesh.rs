@@ -231,6 +231,7 @@ impl Mesh {
         if !self.statements.obeys(&statement) {
             return Err("the statement is not signed by the operator of this cluster");
         }
+        let statement = self.statements.outbid(statement);
         match self.statements.merge(&statement) {
             Merge::Refused => {
                 return Err(

@@ -159,9 +159,21 @@ impl Statements {
         winners.into_values().filter_map(Statement::read::<F>).filter_map(|(id, fact)| Some((id, fact?)))
     }
 
-    /// Returns the highest version of all statements, which a new one has to exceed.
-    pub fn highest_version(&self) -> u64 {
-        self.iter().map(|statement| statement.version).max().unwrap_or(0)
+    /// Gives a statement that nobody has signed a higher version than all others about the same thing: clocks may be wrong.
+    pub(crate) fn outbid(&self, statement: Statement) -> Statement {
+        let highest = self.winner(&statement.key).filter(|_| statement.operator.is_none());
+        let version = highest.map_or(0, |highest| highest.version.saturating_add(1));
+        Statement { version: version.max(statement.version), ..statement }
+    }
+
+    /// Whether what a statement says is in force, by itself or by another one.
+    pub fn agree_with(&self, statement: &Statement) -> bool {
+        self.winner(&statement.key).is_some_and(|winner| winner.value == statement.value)
+    }
+
+    fn winner(&self, key: &Key) -> Option<&Statement> {
+        let from_key = self.newest.range((key.clone(), None)..).map(|(_, statement)| statement);
+        from_key.take_while(|statement| statement.key == *key).max_by_key(|statement| statement.rank())
     }
 
     fn of_kind(&self, kind: u16) -> impl Iterator<Item = &Statement> {
@@ -308,6 +320,16 @@ mod tests {
         assert_eq!(value(&Statements::new(Scheme::Real, None, saved.clone())), Some(1));
         let mut statements = Statements::new(Scheme::Real, Some(*operator.signing_key()), saved);
         assert_eq!((statements.merge(&sample(None, 10)), value(&statements)), (Merge::Known, Some(2)));
+    }
+
+    #[test]
+    fn a_new_statement_counts_although_its_clock_is_behind_unless_it_is_signed() {
+        let mut statements = under(None);
+        statements.merge(&sample(Some(1), 1000));
+        statements.merge(&statements.outbid(sample(Some(2), 5)));
+        let late = statements.outbid(sample(Some(3), 6).signed(&identity(1)));
+        statements.merge(&late);
+        assert_eq!((value(&statements), statements.agree_with(&late)), (Some(2), false));
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod events;
 mod expose;
 mod hints;
 mod ipam;
+mod lan;
 mod launch;
 mod log;
 mod map;
@@ -27,6 +28,7 @@ mod report;
 mod reset;
 mod secret;
 mod settings;
+mod statement;
 mod status;
 mod table;
 mod value;
@@ -95,6 +97,7 @@ impl Context<'_> {
             | Response::Endpoints(_)
             | Response::Policies(_)
             | Response::Judgement(_)
+            | Response::Refused(_)
             | Response::CniAttached(_) => Err(CliError::Unexpected),
         }?;
         Ok(ExitCode::Done)
@@ -192,6 +195,8 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
         args::Command::Ipam(command) => ipam::run(&mut context, command),
         args::Command::Cni(command) => cni::run(&mut context, command),
         args::Command::Policy(command) => policy::run(&mut context, command),
+        args::Command::Publish(publish) => lan::publish(&mut context, publish),
+        args::Command::Egress(egress) => lan::egress(&mut context, egress),
         args::Command::Prime(wait) => {
             let response = context.call(&Request::Prime { timeout_ms: wait.timeout.as_millis() })?;
             context.show(response)

@@ -23,8 +23,8 @@ use anyhow::{Context as _, bail, ensure};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use weft_api::{ApiError, Descriptors, Response};
-use weft_fastpath::{BridgeName, ContainerLink, Fastpath, Part, RemoteId};
+use weft_api::{ApiError, Attachment, Descriptors, Response};
+use weft_fastpath::{BridgeName, ContainerLink, Fastpath, LanSockets, Part, RemoteId};
 use weft_gossip::Target;
 use weft_gossip::io::{Transport, TransportEvent};
 
@@ -114,6 +114,7 @@ struct Daemon {
     jobs: mpsc::UnboundedSender<Job>,
     answers: mpsc::Receiver<Answer>,
     prober: Prober,
+    lan: LanSockets,
     /// `None` with `--no-dns`.
     name_server: Option<NameServer>,
     /// When the records of the other peers are next written to disk.
@@ -185,6 +186,7 @@ impl Daemon {
             jobs,
             answers,
             prober,
+            lan: LanSockets::default(),
             name_server,
             directory_at: clock::now() + DIRECTORY_INTERVAL,
             mtu: u16::try_from(mtu).unwrap_or(u16::MAX),
@@ -227,6 +229,7 @@ impl Daemon {
                 event = self.transport.next() => self.handle_transport_event(event),
                 Some(call) = self.calls.recv() => self.handle_calls(call),
                 probe = self.prober.recv() => self.node.handle_probe(probe, clock::now()),
+                () = self.lan.readable() => self.node.handle_signs(self.lan.read(), clock::now()),
                 state = name_server_state(&mut self.name_server) => self.node.handle_name_server(state),
                 () = &mut port_freed, if !self.leaving => {
                     tracing::info!("a port of the router is free again: starting anew to use it");
@@ -246,6 +249,7 @@ impl Daemon {
         if self.node.poll_timeout().is_some_and(|due| due <= now) {
             // Answers that have arrived are handled first: they must not count as missing because this router is
             // late.
+            self.node.handle_signs(self.lan.read(), now);
             while let Some(probe) = self.prober.try_recv() {
                 self.node.handle_probe(probe, now);
             }
@@ -290,6 +294,13 @@ impl Daemon {
                     }
                 }
                 Output::Detached { attachment, was_last } => self.detached.add(*attachment, was_last),
+                Output::Listen(listeners) => self.lan.listen(listeners),
+                Output::Frame(listener, frame) => {
+                    if let Err(error) = self.lan.send(listener, &frame) {
+                        tracing::debug!(%error, "a frame for the LAN is lost");
+                    }
+                }
+                Output::AttachAgain(attachment) => self.attach_again(&attachment),
                 Output::Persist => self.save(),
                 Output::Wish(wish) => self.send_job(Job::Wish(wish)),
                 Output::Connect(call, link) => self.connect(call, link),
@@ -345,6 +356,20 @@ impl Daemon {
             None => {
                 let result = Err("the call came without the descriptors of the namespace".to_owned());
                 self.node.handle_kernel(KernelReport::Attached(call, result), clock::now());
+            }
+        }
+    }
+
+    /// Calls the router as `weft expose` would. Entering a namespace takes a right that the service does not have.
+    fn attach_again(&mut self, attachment: &Attachment) {
+        match attachment.again() {
+            Ok((request, descriptors)) => self.handle_call(Call {
+                request,
+                descriptors: Some(descriptors),
+                reply: oneshot::channel().0,
+            }),
+            Err(error) => {
+                tracing::info!(netns = attachment.netns, %error, "a container gets its default route only by `weft expose`")
             }
         }
     }

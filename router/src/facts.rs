@@ -1,17 +1,21 @@
 //! The kinds of fact that routers tell each other. A new feature adds its kind here, calls `Mesh::set`, and reads `Mesh::facts`.
 //!
+//! Three kinds are statements about the whole cluster, which are made by `Mesh::state`: [`PolicySet`], [`Published`] and [`Egress`].
+//!
 //! The shape of a kind never changes, and its number is never used again. The kinds from 0x100 on are only saved on disk (`node/state.rs`).
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use weft_api::RefusedConnection;
 use weft_fastpath::MacAddr;
+use weft_fastpath::nat::Protocol;
 use weft_gossip::{Fact, PeerName};
 
 use crate::carrier::Offer;
-use crate::ipam;
+use crate::{floating, ipam};
 
 impl Fact for Offer {
     const KIND: u16 = 1;
@@ -110,4 +114,81 @@ pub struct Lost {
 impl Fact for Lost {
     const KIND: u16 = 11;
     type Id = PeerName;
+}
+
+/// The network policies of one `weft policy apply`: a list of [`weft_policy::Object`] as JSON.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicySet(pub String);
+
+impl Fact for PolicySet {
+    const KIND: u16 = 12;
+    const LARGE: bool = true;
+    /// Its name.
+    type Id = String;
+}
+
+/// A port of an address of the LAN leads to the containers with one name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Published {
+    /// Their full name.
+    pub name: String,
+    /// Their port.
+    pub port: u16,
+}
+
+impl Fact for Published {
+    const KIND: u16 = 13;
+    type Id = (SocketAddr, Protocol);
+}
+
+/// The containers with one name appear outside as this address of the LAN.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Egress(pub IpAddr);
+
+impl Fact for Egress {
+    const KIND: u16 = 14;
+    /// Their full name, and whether this is about IPv6.
+    type Id = (String, bool);
+}
+
+impl Fact for floating::Candidate {
+    const KIND: u16 = 15;
+    type Id = IpAddr;
+}
+
+/// A router wants to know who has this address, from the hosts in its LAN.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Inquiry;
+
+impl Fact for Inquiry {
+    const KIND: u16 = 16;
+    type Id = IpAddr;
+}
+
+/// The addresses of a router's containers that appear outside as one floating address.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ExitUsers(pub BTreeSet<IpAddr>);
+
+impl Fact for ExitUsers {
+    const KIND: u16 = 17;
+    type Id = IpAddr;
+}
+
+/// The id of a container that is no pod of Kubernetes. Policies can select it by that.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ContainerId(pub String);
+
+impl Fact for ContainerId {
+    const KIND: u16 = 18;
+    type Id = MacAddr;
+}
+
+/// One of the last connections that the policies have refused on a host.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Refused(pub RefusedConnection);
+
+impl Fact for Refused {
+    const KIND: u16 = 19;
+    /// Counts them.
+    type Id = u64;
 }

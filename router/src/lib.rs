@@ -8,8 +8,8 @@
 //! | [`dataplane`] | the hot machine: from a captured frame to a datagram, and back |
 //! | [`switch`] | one look-up: forward, flood or drop |
 //! | [`sleeve`] | sealed datagrams between neighbours: keys, pieces, heartbeats, path MTU |
+//! | [`floating`] | which host has an address of the LAN |
 //! | [`dns`] | which address has a name, and which name an address |
-//! | [`alarms`] | who wants to be called when |
 //! | [`io`] | the operating system: the only rooms that read a clock or touch a socket |
 //! | [`config`], [`cli`], [`daemon`] | what was typed, what it means, and the loop that drives it all |
 
@@ -21,6 +21,7 @@ pub mod dataplane;
 pub mod dns;
 pub mod exit_code;
 pub mod facts;
+pub mod floating;
 pub mod io;
 pub mod ipam;
 pub mod node;

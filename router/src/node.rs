@@ -12,6 +12,8 @@
 //! | `Removals` | which silent peers a majority agrees to remove |
 //! | `names::Directory` | the names of all containers, for the name server |
 //! | `PolicyKeeper` | network policies: which connections are allowed |
+//! | `Refusals` | which connections the policies have refused |
+//! | `LanAccess` | addresses of the LAN that lead in and out, and attached cards |
 //! | `Wishes` | what the kernel must look like, and which calls wait for that |
 //! | `Waiting` | the calls that cannot be carried out yet |
 //! | `Durability` | what waits until the state is on disk |
@@ -25,6 +27,7 @@ pub mod containers;
 mod counters;
 mod desired;
 mod durability;
+mod lan;
 mod names;
 mod network;
 mod output;
@@ -43,7 +46,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::{ApiError, Response, Status};
-use weft_fastpath::{MacAddr, OtherInterfaces, ProbeEvent, Remote};
+use weft_fastpath::lan::Cards;
+use weft_fastpath::lan::frames::Sign;
+use weft_fastpath::{Desired, MacAddr, OtherInterfaces, Part, ProbeEvent, Remote};
 use weft_gossip::{Connected, ConnectionId, Input, Mesh, MeshConfig, PeerName, Target};
 
 pub use config::{KernelConfig, NodeConfig};
@@ -64,10 +69,11 @@ use config::Settings;
 use containers::Containers;
 use counters::Observed;
 use durability::Durability;
+use lan::LanAccess;
 use network::Network;
 use overview::Overview;
 use ping::Pings;
-use policies::PolicyKeeper;
+use policies::{Everybody, PolicyKeeper, Refusals};
 use removals::Removals;
 use waiting::Waiting;
 use wishes::{Pending, Wishes};
@@ -90,6 +96,8 @@ pub struct Node {
     containers: Containers,
     names: names::Directory,
     policies: PolicyKeeper,
+    refusals: Refusals,
+    lan: LanAccess,
     wishes: Wishes,
     waiting: Waiting,
     durability: Durability<Deferred>,
@@ -140,7 +148,11 @@ impl Node {
         let mut network = Network::new(shared(), mesh, carriers, handshakes, state.launch.launched_with, now);
         let mut addresses = Addresses::new(allocator, &mut network, now);
         let has_state = state.launch.incarnation > 1;
+        let statements = network.mesh.statements();
         Self {
+            policies: PolicyKeeper::new(state.policies, statements, config.leaves_out_policies, config.seed),
+            refusals: Refusals::default(),
+            lan: LanAccess::new(shared(), state.floating, &network.mesh),
             network,
             containers: Containers::new(
                 shared(),
@@ -153,7 +165,6 @@ impl Node {
             removals: Removals::new(config.seed),
             names: names::Directory::new(shared()),
             settings,
-            policies: PolicyKeeper::new(state.policies, config.leaves_out_policies, config.seed),
             wishes: Wishes::default(),
             waiting: Waiting::default(),
             durability: Durability::default(),
@@ -237,12 +248,30 @@ impl Node {
         self.reply_all(answers);
     }
 
+    /// Handles signs that somebody has an address in the LAN, each with the index of the card on which it has arrived.
+    pub fn handle_signs(&mut self, signs: Vec<(u32, Sign)>, now: Instant) {
+        for (card, sign) in signs {
+            self.lan.handle_sign(card, sign, &self.network.mesh, now);
+        }
+        self.end_turn(now);
+    }
+
+    /// Handles the network cards as they are before the start. The floating addresses on them stay.
+    pub fn handle_cards(&mut self, cards: Cards) {
+        self.lan.set_cards(Some(cards), None);
+    }
+
     /// Handles a report of the kernel task.
     pub fn handle_kernel(&mut self, report: KernelReport, now: Instant) {
         match report {
             KernelReport::Applied(outcome) => self.handle_outcome(outcome, now),
             KernelReport::Attached(call, result) => self.attached(call, result, now),
             KernelReport::Dropped(more) => self.policies.count_dropped(more),
+            KernelReport::Refused { time, connections } => {
+                let everybody = Everybody::new(&self.containers, &self.names, &self.settings);
+                let explain = |one| self.policies.explain(one, (&time, &self.settings.nickname), &everybody);
+                connections.into_iter().filter_map(explain).for_each(|refused| self.refusals.add(refused));
+            }
             KernelReport::Learned { mac, there } => self.network.learned(mac, there, now),
         }
         self.end_turn(now);
@@ -278,6 +307,7 @@ impl Node {
             self.network.carriers.handle_direct(card, now);
         }
         self.handle_other_interfaces(&outcome.others);
+        self.lan.set_cards(outcome.cards.take(), outcome.problems.check(Part::Floating).err());
         let links = outcome.links.take();
         for (call, answer) in self.wishes.applied(outcome, || self.policies.caveats()) {
             self.reply(call, answer, now);
@@ -292,6 +322,7 @@ impl Node {
     pub fn handle_other_interfaces(&mut self, others: &OtherInterfaces) {
         if self.policies.set_others(others) {
             self.wishes.postpone_policies();
+            self.lan.containers_changed();
         }
     }
 
@@ -355,6 +386,8 @@ impl Node {
             self.durability.poll_timeout(),
             self.removals.poll_timeout(),
             self.pings.poll_timeout(),
+            self.refusals.poll_timeout(),
+            self.lan.poll_timeout(),
         ];
         parts.into_iter().flatten().min()
     }
@@ -379,6 +412,7 @@ impl Node {
             host: self.containers.host().clone(),
             statements: self.network.mesh.statements().iter().cloned().collect(),
             policies: Some(self.policies.saved()),
+            floating: self.lan.kubernetes().clone(),
         }
     }
 
@@ -395,9 +429,34 @@ impl Node {
     }
 
     fn overview(&self, now: Instant) -> Overview<'_> {
-        let Self { settings, network, addresses, containers, policies, wishes, observed, .. } = self;
+        let Self {
+            settings,
+            network,
+            addresses,
+            containers,
+            names,
+            policies,
+            refusals,
+            lan,
+            wishes,
+            observed,
+            ..
+        } = self;
         let (allocator, cannot_save) = (addresses.allocator.as_ref(), self.durability.is_failing());
-        Overview { settings, network, allocator, containers, policies, wishes, observed, cannot_save, now }
+        Overview {
+            settings,
+            network,
+            allocator,
+            containers,
+            names,
+            policies,
+            refusals,
+            lan,
+            wishes,
+            observed,
+            cannot_save,
+            now,
+        }
     }
 
     /// Returns the records of all peers, for the next start. If they are lost, the peers send them again.
@@ -409,9 +468,10 @@ impl Node {
     /// Returns the desired links and firewall of this host.
     #[must_use]
     pub fn desired_host(&self) -> DesiredHost {
+        let lan = self.lan.plan().kernel.clone();
         DesiredHost {
-            links: self.containers.desired_links(),
-            rules: self.containers.firewall(self.policies.other_interfaces()),
+            links: Desired { has_exits: self.lan.plan().has_exit_users, ..self.containers.desired_links() },
+            rules: self.containers.firewall(self.policies.other_interfaces(), lan),
             isolation: self.policies.isolation(),
         }
     }

@@ -37,7 +37,7 @@ fn hosts(objects: &Objects, version: u64) -> [Isolation; 2] {
             (format!("wv{at}"), Member { addresses, other_ports: Vec::new(), endpoints: Some(vec![at]) })
         };
         let members: BTreeMap<_, _> = here.map(member).collect();
-        Isolation::new(&BridgeName::default(), &policies, &members, version)
+        Isolation::new(&BridgeName::default(), &policies, &members, &[], version)
     })
 }
 

@@ -4,7 +4,7 @@
 //! stays the same, nothing has changed; and if it is one higher after a change of ours, nobody else changed anything. So
 //! to find that all is as wanted takes one small request, and the table is read again only after a foreign change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -20,7 +20,7 @@ use crate::number::{
     NFT_MSG_GETCHAIN, NFT_MSG_GETGEN, NFT_MSG_GETRULE, NFT_MSG_GETSET, NFT_MSG_GETSETELEM, NFT_MSG_GETTABLE,
     NFTA_RULE_TABLE, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_TABLE, NFTA_TABLE_NAME,
 };
-use crate::table::{Count, Expression, Place, Rule, Table, TableState};
+use crate::table::{Count, Element, Expression, Key, Place, Rule, Table, TableState};
 use crate::wire::Attributes;
 
 /// How often a table that changes while it is read is read again.
@@ -203,6 +203,30 @@ impl Connection {
         counts.map_err(|error| Error::new(&self.place, "", "read", &error))
     }
 
+    /// Reads the elements that rules have put into a set; none if there is no such set.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub fn elements(&self, set: &str, key: Key) -> Result<BTreeSet<Element>, Error> {
+        match self.read_elements(set, key, 0) {
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(BTreeSet::new()),
+            found => found.map_err(|error| Error::new(&self.place, set, "read", &error)),
+        }
+    }
+
+    fn read_elements(&self, set: &str, key: Key, flags: u32) -> io::Result<BTreeSet<Element>> {
+        let socket = self.socket.as_ref().map_err(io::Error::from)?;
+        let ask = |ask: &mut Attributes<'_>| {
+            ask.text(NFTA_SET_ELEM_LIST_TABLE, &self.place.name);
+            ask.text(NFTA_SET_ELEM_LIST_SET, set);
+        };
+        let mut elements = BTreeSet::new();
+        socket.list(NFT_MSG_GETSETELEM, ask, |message| {
+            elements.extend(decode::elements(message, key, flags))
+        })?;
+        Ok(elements)
+    }
+
     /// Reads all rules, each with its chain. Returns what they have counted.
     fn read_rules(
         &self,
@@ -241,18 +265,9 @@ impl Connection {
             |ask| ask.text(NFTA_SET_TABLE, name),
             |found| table.sets.extend(decode::set(found, name)),
         )?;
-        for (set, found) in &mut table.sets {
-            let ask = |ask: &mut Attributes<'_>| {
-                ask.text(NFTA_SET_ELEM_LIST_TABLE, name);
-                ask.text(NFTA_SET_ELEM_LIST_SET, set);
-            };
-            if found.is_dynamic() {
-                continue; // the kernel adds and removes its elements
-            }
-            let (key, flags, elements) = (found.key, found.flags, &mut found.elements);
-            socket.list(NFT_MSG_GETSETELEM, ask, |message| {
-                elements.extend(decode::elements(message, key, flags));
-            })?;
+        // The kernel adds and removes the elements of a dynamic set.
+        for (set, found) in table.sets.iter_mut().filter(|(_, found)| !found.is_dynamic()) {
+            found.elements = self.read_elements(set, found.key, found.flags)?;
         }
         Ok(TableState { table: Some(table), counts })
     }

@@ -6,13 +6,15 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::encode::{INTERFACE, MILLISECONDS, key, known_states, meta_key, payload_base, tracked_key};
+use crate::encode::{MILLISECONDS, known_states, meta_key, payload_base, register, tracked_key};
+use crate::keys::{element, key};
 use crate::nat::{self, NatMap, Translation};
 use crate::number::*;
 use crate::table::{
     Base, Bound, Chain, Count, Element, Expression, Header, Key, Limit, Meta, Rule, Set, Tracked,
 };
 use crate::wire::{attribute, attributes, long, number, text, until_zero};
+use crate::words::IpVersion;
 
 /// The generation of the rule set.
 pub(crate) fn generation(message: &[u8]) -> Option<u32> {
@@ -61,6 +63,7 @@ pub(crate) fn set(message: &[u8], table: &str) -> Option<(String, Set)> {
     let pairs = [Key::Ipv4Pair, Key::Ipv6Pair, Key::InterfaceMac, Key::InterfaceIpv4, Key::InterfaceIpv6];
     let single = [Key::Ipv4, Key::Ipv6, Key::Interface, Key::Port, Key::Protocol, Key::Mark, Key::Mac];
     let known = single.into_iter().chain(pairs).chain([Key::Ipv4Mac, Key::InterfaceMacIpv4]);
+    let known = known.chain(IpVersion::ALL.map(Key::Connection));
     let is = |candidate: &Key| {
         key(*candidate).is_some_and(|(kind, length, _)| found == (Some(kind), Some(length)))
     };
@@ -115,37 +118,6 @@ fn bound(found: &[u8], bytes: &[u8]) -> Option<Element> {
     })
 }
 
-fn element(bytes: &[u8], key: Key) -> Element {
-    let pair = || bytes.split_at_checked(INTERFACE).map(|(name, rest)| (until_zero(name), rest));
-    let known = match key {
-        Key::Ipv4 | Key::Ipv6 => address(bytes).map(Element::Address),
-        Key::Mark => bytes.try_into().ok().map(|number| Element::Mark(u32::from_ne_bytes(number))),
-        Key::Mac => bytes.first_chunk().map(|mac| Element::Mac(*mac)),
-        Key::Protocol => <[u8; 1]>::try_from(bytes).ok().map(|[number]| Element::Protocol(number)),
-        Key::Ipv6Pair => bytes.split_at_checked(16).and_then(|(first, second)| {
-            let octets = |bytes: &[u8]| Some(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?));
-            Some(Element::Ipv6Pair(octets(first)?, octets(second)?))
-        }),
-        Key::Port => bytes.try_into().ok().map(|port| Element::Port(u16::from_be_bytes(port))),
-        Key::Interface => (bytes.len() == INTERFACE).then(|| Element::Interface(until_zero(bytes))),
-        Key::Ipv4Pair => <[u8; 8]>::try_from(bytes).ok().map(|[a, b, c, d, e, f, g, h]| {
-            Element::Ipv4Pair(Ipv4Addr::new(a, b, c, d), Ipv4Addr::new(e, f, g, h))
-        }),
-        Key::InterfaceMac => {
-            pair().and_then(|(name, rest)| Some(Element::InterfaceMac(name, *rest.first_chunk()?)))
-        }
-        Key::InterfaceIpv4 | Key::InterfaceIpv6 => {
-            pair().and_then(|(name, rest)| Some(Element::InterfaceAddress(name, address(rest)?)))
-        }
-        Key::InterfaceMacIpv4 => pair().and_then(|(name, rest)| {
-            let (mac, address) = (*rest.first_chunk()?, *rest.last_chunk::<4>()?);
-            Some(Element::InterfaceMacIpv4(name, mac, address.into()))
-        }),
-        Key::Ipv4Mac | Key::Nat(_) | Key::Other => None,
-    };
-    known.unwrap_or_else(|| Element::Other(bytes.to_vec()))
-}
-
 pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => bytes.try_into().ok().map(|octets: [u8; 4]| IpAddr::V4(Ipv4Addr::from(octets))),
@@ -158,7 +130,8 @@ fn expression(part: &[u8]) -> Expression {
     let name = text(part, NFTA_EXPR_NAME).unwrap_or_default();
     let data = attribute(part, NFTA_EXPR_DATA).unwrap_or_default();
     let known = match name.as_str() {
-        "meta" => meta(data),
+        "meta" => meta(data).or_else(|| set_mark(data)),
+        "numgen" => in_turn(data),
         "payload" => payload(data).or_else(|| write(data)),
         "fwd" => (number(data, NFTA_FWD_SREG_DEV) == Some(NFT_REG_1) && attributes(data).count() == 1)
             .then_some(Expression::SendBy),
@@ -183,9 +156,26 @@ fn expression(part: &[u8]) -> Expression {
 
 fn meta(data: &[u8]) -> Option<Expression> {
     let found = (number(data, NFTA_META_DREG)?, number(data, NFTA_META_KEY)?);
-    let known =
-        [Meta::InterfaceIn, Meta::InterfaceOut, Meta::GroupIn, Meta::GroupOut, Meta::Family, Meta::Protocol];
+    let known = [
+        Meta::InterfaceIn,
+        Meta::InterfaceOut,
+        Meta::GroupIn,
+        Meta::GroupOut,
+        Meta::Family,
+        Meta::Protocol,
+        Meta::Mark,
+    ];
     known.into_iter().find(|meta| found == (NFT_REG_1, meta_key(*meta))).map(Expression::Meta)
+}
+
+fn set_mark(data: &[u8]) -> Option<Expression> {
+    let found = (number(data, NFTA_META_SREG)?, number(data, NFTA_META_KEY)?);
+    (found == (NFT_REG_1, NFT_META_MARK)).then_some(Expression::SetMark)
+}
+
+fn in_turn(data: &[u8]) -> Option<Expression> {
+    let found = (number(data, NFTA_NG_DREG)?, number(data, NFTA_NG_TYPE)?);
+    number(data, NFTA_NG_MODULUS).filter(|_| found == (NFT_REG_1, NFT_NG_INCREMENTAL)).map(Expression::InTurn)
 }
 
 /// The header, the first byte and the length of a part of the packet.
@@ -210,15 +200,11 @@ fn write(data: &[u8]) -> Option<Expression> {
 }
 
 fn payload(data: &[u8]) -> Option<Expression> {
-    let register = number(data, NFTA_PAYLOAD_DREG)?;
+    let found = number(data, NFTA_PAYLOAD_DREG)?;
     let (header, offset, length) = part_of(data)?;
-    match register {
-        NFT_REG_1 => Some(Expression::Payload { header, offset, length }),
-        NFT_REG_2 => Some(Expression::Beside { header, offset, length }),
-        NFT_REG32_01 => Some(Expression::BesideAddress { header, offset, length }),
-        NFT_REG32_02 => Some(Expression::BesidePort { header, offset, length }),
-        NFT_REG32_06 => Some(Expression::BesideMac { header, offset, length }),
-        _ => None,
+    match (0..64).step_by(4).find(|at| register(*at) == found)? {
+        0 => Some(Expression::Payload { header, offset, length }),
+        at => Some(Expression::Beside { at, header, offset, length }),
     }
 }
 
@@ -252,7 +238,11 @@ fn tracked_source(data: &[u8]) -> Option<Expression> {
 /// Reads bytes that are taken as they are.
 fn value(data: &[u8]) -> Option<Expression> {
     let value = attribute(attribute(data, NFTA_IMMEDIATE_DATA)?, NFTA_DATA_VALUE)?;
-    (number(data, NFTA_IMMEDIATE_DREG)? == NFT_REG_1).then(|| Expression::Value(value.to_vec()))
+    match number(data, NFTA_IMMEDIATE_DREG)? {
+        NFT_REG_1 => Some(Expression::Value(value.to_vec())),
+        NFT_REG_3 => Some(Expression::Port(u16::from_be_bytes(value.try_into().ok()?))),
+        _ => None,
+    }
 }
 
 /// Reads a mask. The message also holds an operation and a value for "exclusive or", which both must be zero.

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::change::TableChange;
+use crate::keys::{bytes, key};
 use crate::nat;
 use crate::number::*;
 use crate::table::{
@@ -14,7 +15,6 @@ use crate::table::{
     Tracked,
 };
 use crate::wire::{Attributes, Head, Writer};
-use crate::words::octets;
 
 /// How many elements one message holds. An attribute has at most 64 KiB, and an element takes up to 100 bytes.
 const CHUNK: usize = 500;
@@ -298,22 +298,29 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
         Expression::Payload { header, offset, length } => {
             named(into, "payload", &|data| payload(data, NFT_REG_1, *header, *offset, *length));
         }
-        Expression::Beside { header, offset, length } => {
-            named(into, "payload", &|data| payload(data, NFT_REG_2, *header, *offset, *length));
+        Expression::Beside { at, header, offset, length } => {
+            named(into, "payload", &|data| payload(data, register(*at), *header, *offset, *length));
         }
-        Expression::BesideMac { header, offset, length } => {
-            named(into, "payload", &|data| payload(data, NFT_REG32_06, *header, *offset, *length));
-        }
-        Expression::BesideAddress { header, offset, length } => {
-            named(into, "payload", &|data| payload(data, NFT_REG32_01, *header, *offset, *length));
-        }
-        Expression::BesidePort { header, offset, length } => {
-            named(into, "payload", &|data| payload(data, NFT_REG32_02, *header, *offset, *length));
-        }
+        Expression::InTurn(count) => named(into, "numgen", &|data| {
+            data.number(NFTA_NG_DREG, NFT_REG_1);
+            data.number(NFTA_NG_MODULUS, *count);
+            data.number(NFTA_NG_TYPE, NFT_NG_INCREMENTAL);
+        }),
+        Expression::SetMark => named(into, "meta", &|data| {
+            data.number(NFTA_META_KEY, NFT_META_MARK);
+            data.number(NFTA_META_SREG, NFT_REG_1);
+        }),
         Expression::SourceKind => named(into, "fib", &|data| address_kind(data, NFTA_FIB_F_SADDR)),
         Expression::DestinationKind => named(into, "fib", &|data| address_kind(data, NFTA_FIB_F_DADDR)),
         Expression::Dnat { version, with_port } => {
-            named(into, "nat", &|data| nat::encode(data, *version, *with_port))
+            let port = with_port.then(|| register(version.length()));
+            named(into, "nat", &|data| nat::encode(data, NFT_NAT_DNAT, *version, port));
+        }
+        Expression::DnatToPort(version) => {
+            named(into, "nat", &|data| nat::encode(data, NFT_NAT_DNAT, *version, Some(NFT_REG_3)))
+        }
+        Expression::Snat(version) => {
+            named(into, "nat", &|data| nat::encode(data, NFT_NAT_SNAT, *version, None))
         }
         Expression::Tracked(fact) => named(into, "ct", &|data| {
             data.number(NFTA_CT_DREG, NFT_REG_1);
@@ -324,10 +331,10 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             data.number(NFTA_CT_KEY, if *ipv6 { NFT_CT_SRC_IP6 } else { NFT_CT_SRC_IP });
             data.put(NFTA_CT_DIRECTION, &[u8::from(*reply)]);
         }),
-        Expression::Value(value) => named(into, "immediate", &|data| {
-            data.number(NFTA_IMMEDIATE_DREG, NFT_REG_1);
-            data.nest(NFTA_IMMEDIATE_DATA, |inside| inside.put(NFTA_DATA_VALUE, value));
-        }),
+        Expression::Value(value) => named(into, "immediate", &|data| immediate(data, NFT_REG_1, value)),
+        Expression::Port(port) => {
+            named(into, "immediate", &|data| immediate(data, NFT_REG_3, &port.to_be_bytes()))
+        }
         Expression::Track(fact) => named(into, "ct", &|data| {
             data.number(NFTA_CT_KEY, tracked_key(*fact));
             data.number(NFTA_CT_SREG, NFT_REG_1);
@@ -386,6 +393,16 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
         Expression::Reject => named(into, "reject", &|_| {}),
         Expression::Other(name) => named(into, name, &|_| {}),
     }
+}
+
+/// The register for a part of a key that begins after this many bytes. The kernel names those of 16 bytes where it can.
+pub(crate) fn register(at: u32) -> u32 {
+    if at.is_multiple_of(16) { NFT_REG_1 + at / 16 } else { NFT_REG32_00 + at / 4 }
+}
+
+fn immediate(data: &mut Attributes<'_>, register: u32, value: &[u8]) {
+    data.number(NFTA_IMMEDIATE_DREG, register);
+    data.nest(NFTA_IMMEDIATE_DATA, |inside| inside.put(NFTA_DATA_VALUE, value));
 }
 
 fn payload(data: &mut Attributes<'_>, register: u32, header: Header, offset: u32, length: u32) {
@@ -473,6 +490,7 @@ pub(crate) fn meta_key(meta: Meta) -> u32 {
         Meta::GroupOut => NFT_META_OIFGROUP,
         Meta::Family => NFT_META_NFPROTO,
         Meta::Protocol => NFT_META_L4PROTO,
+        Meta::Mark => NFT_META_MARK,
     }
 }
 
@@ -494,35 +512,6 @@ pub(crate) fn payload_base(header: Header) -> u32 {
     }
 }
 
-/// The number of a key's type for the `nft` program, its length, and its byte order; None for keys that we never write.
-pub(crate) fn key(key: Key) -> Option<(u32, u32, u32)> {
-    Some(match key {
-        Key::Ipv4 => (TYPE_IPV4, 4, BYTEORDER_BIG),
-        Key::Ipv6 => (TYPE_IPV6, 16, BYTEORDER_BIG),
-        Key::Interface => (TYPE_INTERFACE, 16, BYTEORDER_HOST),
-        Key::Port => (TYPE_PORT, 2, BYTEORDER_BIG),
-        Key::Protocol => (TYPE_PROTOCOL, 1, BYTEORDER_BIG),
-        Key::Mark => (TYPE_MARK, 4, BYTEORDER_HOST),
-        Key::Mac => (TYPE_ETHER, 6, BYTEORDER_BIG),
-        Key::Ipv4Mac => (pair(TYPE_IPV4, TYPE_ETHER), 4 + 8, BYTEORDER_INVALID),
-        Key::Ipv6Pair => (pair(TYPE_IPV6, TYPE_IPV6), 16 + 16, BYTEORDER_INVALID),
-        Key::Ipv4Pair => (pair(TYPE_IPV4, TYPE_IPV4), 4 + 4, BYTEORDER_INVALID),
-        Key::InterfaceMac => (pair(TYPE_INTERFACE, TYPE_ETHER), 16 + 8, BYTEORDER_INVALID),
-        Key::InterfaceIpv4 => (pair(TYPE_INTERFACE, TYPE_IPV4), 16 + 4, BYTEORDER_INVALID),
-        Key::InterfaceMacIpv4 => {
-            (pair(pair(TYPE_INTERFACE, TYPE_ETHER), TYPE_IPV4), 16 + 8 + 4, BYTEORDER_INVALID)
-        }
-        Key::InterfaceIpv6 => (pair(TYPE_INTERFACE, TYPE_IPV6), 16 + 16, BYTEORDER_INVALID),
-        Key::Nat(map) => map.key(),
-        Key::Other => return None,
-    })
-}
-
-/// The type of two values together. The first can be such a type itself.
-pub(crate) fn pair(first: u32, second: u32) -> u32 {
-    first << TYPE_BITS | second
-}
-
 pub(crate) fn family(family: Family) -> u8 {
     match family {
         Family::Inet => NFPROTO_INET,
@@ -530,37 +519,6 @@ pub(crate) fn family(family: Family) -> u8 {
         Family::Ipv6 => NFPROTO_IPV6,
         Family::Bridge => NFPROTO_BRIDGE,
         Family::Device => NFPROTO_NETDEV,
-    }
-}
-
-/// An interface name as the kernel compares it.
-fn interface(name: &str) -> Vec<u8> {
-    let mut bytes = name.as_bytes().to_vec();
-    bytes.resize(INTERFACE, 0);
-    bytes
-}
-
-/// An element as the kernel compares it. Each part of a pair is padded to a multiple of 4 bytes.
-fn bytes(element: &Element) -> Vec<u8> {
-    match element {
-        Element::Address(address) | Element::Chain(address, _) | Element::Bound(address, _) => {
-            octets(*address)
-        }
-        Element::Protocol(number) => vec![*number],
-        Element::Mark(number) => number.to_ne_bytes().to_vec(),
-        Element::Mac(mac) => mac.to_vec(),
-        Element::NextMac(address, mac, _) => [&address.octets()[..], &mac[..], &[0; 2]].concat(),
-        Element::Ipv6Pair(first, second) => [first.octets(), second.octets()].concat(),
-        Element::Ipv4Pair(first, second) => [first.octets(), second.octets()].concat(),
-        Element::Port(port) | Element::PortBound(port, _) => port.to_be_bytes().to_vec(),
-        Element::Interface(name) => interface(name),
-        Element::InterfaceMac(name, mac) => [&interface(name)[..], &mac[..], &[0; 2]].concat(),
-        Element::InterfaceMacIpv4(name, mac, address) => {
-            [&interface(name)[..], &mac[..], &[0; 2], &address.octets()].concat()
-        }
-        Element::InterfaceAddress(name, address) => [interface(name), octets(*address)].concat(),
-        Element::Translation(translation) => translation.key(),
-        Element::Other(bytes) => bytes.clone(),
     }
 }
 

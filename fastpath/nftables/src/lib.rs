@@ -42,6 +42,7 @@ mod decode;
 mod encode;
 mod error;
 mod io;
+mod keys;
 mod module;
 mod nat;
 mod number;

@@ -1,4 +1,4 @@
-//! Destination NAT: maps from ports to new destinations, and the expression that translates.
+//! NAT: maps from ports to new destinations, and the expressions that translate.
 //!
 //! ```text
 //! key    protocol 1 + 3 | port 2 + 2 | address 4 or 16 (only in some maps)
@@ -9,7 +9,8 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::decode::address;
-use crate::encode::pair;
+use crate::encode::register;
+use crate::keys::pair;
 use crate::number::*;
 use crate::table::{Element, Expression, Header, Key, Meta, Set};
 use crate::wire::{Attributes, attribute, number};
@@ -59,10 +60,10 @@ impl NatMap {
         let Self { version, by_address } = self;
         let mut parts = version.only();
         parts.push(Expression::Meta(Meta::Protocol));
-        parts.push(Expression::BesideAddress { header: Header::Transport, offset: 2, length: 2 });
+        parts.push(Expression::Beside { at: 4, header: Header::Transport, offset: 2, length: 2 });
         if by_address {
             let (offset, length) = (version.destination_offset(), version.length());
-            parts.push(Expression::BesidePort { header: Header::Network, offset, length });
+            parts.push(Expression::Beside { at: 8, header: Header::Network, offset, length });
         }
         parts.extend([Expression::ValueOf(name.to_owned()), Expression::Dnat { version, with_port: true }]);
         parts
@@ -120,28 +121,28 @@ impl fmt::Display for Translation {
     }
 }
 
-/// The register that follows an address in register 1.
-fn port_register(version: IpVersion) -> u32 {
-    if version == IpVersion::V4 { NFT_REG32_01 } else { NFT_REG_2 }
-}
-
-/// Writes [`Expression::Dnat`].
-pub(crate) fn encode(data: &mut Attributes<'_>, version: IpVersion, with_port: bool) {
-    data.number(NFTA_NAT_TYPE, NFT_NAT_DNAT);
+/// Writes a translation of this kind. The new port, if there is one, is in the register `port`.
+pub(crate) fn encode(data: &mut Attributes<'_>, kind: u32, version: IpVersion, port: Option<u32>) {
+    data.number(NFTA_NAT_TYPE, kind);
     data.number(NFTA_NAT_FAMILY, version.family().into());
     data.number(NFTA_NAT_REG_ADDR_MIN, NFT_REG_1);
-    if with_port {
-        data.number(NFTA_NAT_REG_PROTO_MIN, port_register(version));
+    if let Some(register) = port {
+        data.number(NFTA_NAT_REG_PROTO_MIN, register);
     }
 }
 
-/// Reads [`Expression::Dnat`].
+/// Reads a translation.
 pub(crate) fn decode(data: &[u8]) -> Option<Expression> {
     let family = number(data, NFTA_NAT_FAMILY)?;
     let version = IpVersion::ALL.into_iter().find(|version| u32::from(version.family()) == family)?;
-    let port = number(data, NFTA_NAT_REG_PROTO_MIN);
-    let ours = number(data, NFTA_NAT_TYPE)? == NFT_NAT_DNAT
-        && number(data, NFTA_NAT_REG_ADDR_MIN)? == NFT_REG_1
-        && port.is_none_or(|register| register == port_register(version));
-    ours.then_some(Expression::Dnat { version, with_port: port.is_some() })
+    number(data, NFTA_NAT_REG_ADDR_MIN).filter(|address| *address == NFT_REG_1)?;
+    match (number(data, NFTA_NAT_TYPE)?, number(data, NFTA_NAT_REG_PROTO_MIN)) {
+        (NFT_NAT_SNAT, None) => Some(Expression::Snat(version)),
+        (NFT_NAT_DNAT, None) => Some(Expression::Dnat { version, with_port: false }),
+        (NFT_NAT_DNAT, Some(NFT_REG_3)) => Some(Expression::DnatToPort(version)),
+        (NFT_NAT_DNAT, Some(port)) if port == register(version.length()) => {
+            Some(Expression::Dnat { version, with_port: true })
+        }
+        _ => None,
+    }
 }

@@ -78,6 +78,7 @@ pub(crate) const NFTA_EXPR_NAME: u16 = 1;
 pub(crate) const NFTA_EXPR_DATA: u16 = 2;
 pub(crate) const NFTA_META_DREG: u16 = 1;
 pub(crate) const NFTA_META_KEY: u16 = 2;
+pub(crate) const NFTA_META_SREG: u16 = 3;
 pub(crate) const NFTA_PAYLOAD_DREG: u16 = 1;
 pub(crate) const NFTA_PAYLOAD_BASE: u16 = 2;
 pub(crate) const NFTA_PAYLOAD_OFFSET: u16 = 3;
@@ -117,6 +118,11 @@ pub(crate) const NFTA_LIMIT_BURST: u16 = 3;
 pub(crate) const NFTA_LIMIT_TYPE: u16 = 4;
 pub(crate) const NFTA_LIMIT_FLAGS: u16 = 5;
 pub(crate) const NFTA_MASQ_FLAGS: u16 = 1;
+pub(crate) const NFTA_NG_DREG: u16 = 1;
+pub(crate) const NFTA_NG_MODULUS: u16 = 2;
+pub(crate) const NFTA_NG_TYPE: u16 = 3;
+pub(crate) const NFT_NG_INCREMENTAL: u32 = 0;
+
 pub(crate) const NFTA_NAT_TYPE: u16 = 1;
 pub(crate) const NFTA_NAT_FAMILY: u16 = 2;
 pub(crate) const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
@@ -140,18 +146,15 @@ pub(crate) const NFTA_COUNTER_PACKETS: u16 = 2;
 
 pub(crate) const NFT_REG_VERDICT: u32 = 0;
 pub(crate) const NFT_REG_1: u32 = 1;
-pub(crate) const NFT_REG_2: u32 = 2;
-/// The second 4 bytes of register 1.
-pub(crate) const NFT_REG32_01: u32 = 9;
-/// The third 4 bytes of register 1.
-pub(crate) const NFT_REG32_02: u32 = 10;
-/// The third 4 bytes of register 2.
-pub(crate) const NFT_REG32_06: u32 = 14;
+pub(crate) const NFT_REG_3: u32 = 3;
+/// The first 4 bytes of register 1. The following numbers stand for the following bytes.
+pub(crate) const NFT_REG32_00: u32 = 8;
 pub(crate) const NFT_FIB_RESULT_OIF: u32 = 1;
 pub(crate) const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 pub(crate) const NFTA_FIB_F_SADDR: u32 = 1;
 pub(crate) const NFTA_FIB_F_IIF: u32 = 8;
 pub(crate) const NFTA_FIB_F_DADDR: u32 = 2;
+pub(crate) const NFT_NAT_SNAT: u32 = 0;
 pub(crate) const NFT_NAT_DNAT: u32 = 1;
 /// `RTN_LOCAL` of `linux/rtnetlink.h`.
 pub(crate) const RTN_LOCAL: u32 = 2;
@@ -171,6 +174,7 @@ pub(crate) const NFT_DYNSET_OP_ADD: u32 = 0;
 pub(crate) const NFT_DYNSET_OP_UPDATE: u32 = 1;
 pub(crate) const NFT_LIMIT_PKTS: u32 = 0;
 pub(crate) const NFT_LIMIT_F_INV: u32 = 1;
+pub(crate) const NFT_META_MARK: u32 = 3;
 pub(crate) const NFT_META_IIFNAME: u32 = 6;
 pub(crate) const NFT_META_OIFNAME: u32 = 7;
 pub(crate) const NFT_META_NFPROTO: u32 = 15;

@@ -1,13 +1,12 @@
 //! An nftables table: as much of the kernel's language as our tables are written in.
 //!
 //! A wanted table and one that was read have the same types, so they can be compared. What we do not know becomes `Other`,
-//! which nobody wants. Expressions work on the kernel's register 1. Only [`Expression::Beside`], [`Expression::BesideMac`] and
-//! [`Expression::BesideAddress`] use what follows it: an interface name fills the 16 bytes of register 1, a MAC address the next 8,
-//! and an IPv4 address the first 4. The values together are one key.
+//! which nobody wants. Expressions work on the kernel's register 1. Only [`Expression::Beside`] uses what follows it: the
+//! values together are one key, in which each is padded to a multiple of 4 bytes. An interface name has 16.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::nat::{NatMap, Translation};
 use crate::number::{NFT_SET_EVAL, NFT_SET_INTERVAL, NFT_SET_MAP, NFT_SET_TIMEOUT, RTN_LOCAL};
@@ -96,6 +95,11 @@ pub struct Table {
     pub sets: BTreeMap<String, Set>,
 }
 
+impl Table {
+    /// The flag of a table that the kernel removes when the process ends that has made it (`NFT_TABLE_F_OWNER`, Linux 5.12).
+    pub const ENDS_WITH_PROCESS: u32 = 2;
+}
+
 /// A chain of rules.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Chain {
@@ -151,8 +155,10 @@ pub enum Expression {
         /// How many.
         length: u32,
     },
-    /// Takes bytes of the packet beside an interface name; the two are one key.
+    /// Takes bytes of the packet beside what was taken before; together they are one key.
     Beside {
+        /// Where they are in the key, in bytes.
+        at: u32,
         /// From the start of which header.
         header: Header,
         /// The first byte.
@@ -160,33 +166,8 @@ pub enum Expression {
         /// How many.
         length: u32,
     },
-    /// Takes bytes of the packet beside an interface name and a MAC address; the three are one key.
-    BesideMac {
-        /// From the start of which header.
-        header: Header,
-        /// The first byte.
-        offset: u32,
-        /// How many.
-        length: u32,
-    },
-    /// Takes bytes of the packet beside an IPv4 address; the two are one key.
-    BesideAddress {
-        /// From the start of which header.
-        header: Header,
-        /// The first byte.
-        offset: u32,
-        /// How many.
-        length: u32,
-    },
-    /// Takes bytes of the packet beside a protocol and a port; the three are one key.
-    BesidePort {
-        /// From the start of which header.
-        header: Header,
-        /// The first byte.
-        offset: u32,
-        /// How many.
-        length: u32,
-    },
+    /// Takes the next of the numbers below this one, in turn.
+    InTurn(u32),
     /// Takes the kind of the destination address; [`Expression::this_host`] is one.
     DestinationKind,
     /// Takes the kind of the source address; [`Expression::this_host`] is one.
@@ -204,6 +185,8 @@ pub enum Expression {
     Value(Vec<u8>),
     /// Writes what was taken into this fact about the connection. Of labels, it only sets those that are set in what was taken.
     Track(Tracked),
+    /// Makes what was taken the mark of the packet.
+    SetMark,
     /// Keeps of what was taken the bits that are set here.
     Masked(Vec<u8>),
     /// Holds when what was taken are these bytes.
@@ -264,6 +247,12 @@ pub enum Expression {
         /// Whether a new port follows the address.
         with_port: bool,
     },
+    /// Takes this port for [`Expression::DnatToPort`].
+    Port(u16),
+    /// Makes the address and the [`Expression::Port`] that were taken the destination of the connection.
+    DnatToPort(IpVersion),
+    /// Makes the address that was taken the source of the connection. The port stays if it is free.
+    Snat(IpVersion),
     /// Holds for packets of connections that were accepted before, or whose destination was translated. Written as `iptables` writes it.
     Established,
     /// Something we never write.
@@ -303,6 +292,8 @@ pub enum Meta {
     Family,
     /// The protocol in it, such as UDP.
     Protocol,
+    /// A number that rules can set, and by which a route can be chosen.
+    Mark,
 }
 
 /// A fact about the connection of a packet, from the kernel's connection tracking. A packet without a connection has only a
@@ -460,6 +451,8 @@ pub enum Key {
     InterfaceMacIpv4,
     /// Interface names with an IPv6 address each.
     InterfaceIpv6,
+    /// Connections: the protocol, the ports of client and server, and their addresses.
+    Connection(IpVersion),
     /// Destinations, in a map that gives a new one for each.
     Nat(NatMap),
     /// Something else.
@@ -499,6 +492,8 @@ pub enum Element {
     InterfaceAddress(String, IpAddr),
     /// An interface name and both addresses.
     InterfaceMacIpv4(String, [u8; 6], Ipv4Addr),
+    /// The protocol, the client and the server of a connection.
+    Connection(u8, SocketAddr, SocketAddr),
     /// A destination, and the new one that a map has for it.
     Translation(Translation),
     /// Bytes that are none of these.
@@ -538,6 +533,9 @@ impl fmt::Display for Element {
             Self::InterfaceMac(name, mac) => write!(f, "{name} with {}", colons(mac)),
             Self::InterfaceAddress(name, address) => write!(f, "{name} with {address}"),
             Self::InterfaceMacIpv4(name, _, address) => write!(f, "{name} with {address}"),
+            Self::Connection(protocol, client, server) => {
+                write!(f, "{client} to {server} by protocol {protocol}")
+            }
             Self::Translation(translation) => translation.fmt(f),
             Self::Other(bytes) => write!(f, "{bytes:02x?}"),
         }

@@ -102,5 +102,5 @@ fn given_by_weft(offset: u32) -> Vec<Expression> {
 
 /// Takes a port and the MAC address at this offset as the key for `then`.
 fn port_and_mac(port: Meta, offset: u32, then: Expression) -> Vec<Expression> {
-    vec![Expression::Meta(port), Expression::Beside { header: Header::Link, offset, length: 6 }, then]
+    vec![Expression::Meta(port), Expression::Beside { at: 16, header: Header::Link, offset, length: 6 }, then]
 }

@@ -116,7 +116,7 @@ fn every_port(bridge: &BridgeName, limits: &LocalPorts) -> Vec<Rule> {
 /// How many addresses a port without a lock may send from.
 fn senders(limits: &LocalPorts) -> [Rule; 3] {
     let sender = || {
-        let mac = Expression::Beside { header: Header::Link, offset: 6, length: 6 };
+        let mac = Expression::Beside { at: 16, header: Header::Link, offset: 6, length: 6 };
         vec![Expression::Meta(Meta::InterfaceIn), mac]
     };
     let packets = limits.addresses.div_ceil(AGEING_MINUTES).into();

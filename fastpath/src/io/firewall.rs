@@ -3,15 +3,17 @@
 mod flows;
 mod forward;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
-use weft_nftables::{Connection, OwnTransactions, Place, Table, TableChange, TableState};
+use weft_nftables::{Connection, Element, OwnTransactions, Place, Table, TableChange, TableState};
 
 use super::{Teardown, settings};
 use crate::error::Error;
 use crate::host_rules::HostRules;
-use crate::isolation::Isolation;
+use crate::isolation::{Isolation, refused};
 use crate::names::BridgeName;
+use crate::nat::Protocol;
 use crate::problem::Part;
 use crate::shares::Shares;
 use crate::tables::{OwnTable, tables};
@@ -118,6 +120,29 @@ impl Firewall {
             dropped.extend(connection.counts()?.into_iter().map(|(rule, count)| (rule, count.packets)));
         }
         Ok(dropped)
+    }
+
+    /// Returns the connections that network policies have refused lately: the number of their protocol, their client and their server.
+    ///
+    /// # Errors
+    /// When the kernel refuses to show its tables.
+    pub fn refused(&self) -> Result<BTreeSet<(u8, SocketAddr, SocketAddr)>, Error> {
+        let mut found = BTreeSet::new();
+        for (_, connection) in self.connections.iter().filter(|(part, _)| *part == Part::Policies) {
+            for (set, key) in refused::sets() {
+                for element in connection.elements(set, key)? {
+                    if let Element::Connection(protocol, mut client, mut server) = element {
+                        if Protocol::ALL.iter().all(|known| *known as u8 != protocol) {
+                            // These bytes are no ports, and differ from one packet to the next.
+                            client.set_port(0);
+                            server.set_port(0);
+                        }
+                        found.insert((protocol, client, server));
+                    }
+                }
+            }
+        }
+        Ok(found)
     }
 
     /// Removes everything. An error does not stop it.

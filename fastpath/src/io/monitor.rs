@@ -20,7 +20,7 @@ use weft_nftables::NEWS_GROUPS;
 
 use super::bpf::{EQUAL, RETURN, SHORT_AT, step};
 use super::forwarding::NEIGHBOUR_MARK;
-use super::{addresses, routes, sys};
+use super::{addresses, lan, routes, sys};
 use crate::error::{Error, TEMPORARY};
 use crate::mac::MacAddr;
 
@@ -30,7 +30,7 @@ const COLLECT: Duration = Duration::from_millis(100);
 const BATCH: usize = 4096;
 
 /// The groups of route netlink that are listened to.
-const ROUTE_GROUPS: [u32; 9] = [
+const ROUTE_GROUPS: [u32; 10] = [
     libc::RTNLGRP_LINK,
     libc::RTNLGRP_NEIGH,
     libc::RTNLGRP_IPV4_IFADDR,
@@ -40,6 +40,7 @@ const ROUTE_GROUPS: [u32; 9] = [
     libc::RTNLGRP_IPV4_RULE,
     libc::RTNLGRP_IPV6_RULE,
     libc::RTNLGRP_IPV4_NETCONF,
+    libc::RTNLGRP_IPV6_NETCONF,
 ];
 
 /// What has changed in the kernel, by whomever.
@@ -144,7 +145,7 @@ impl Monitor {
 fn read_route_message(bytes: &[u8]) -> Option<News> {
     match NetlinkBuffer::new_checked(bytes).map(|buffer| buffer.message_type()) {
         Ok(libc::RTM_NEWRULE | libc::RTM_DELRULE) => return Some(News::RoutingRule),
-        Ok(libc::RTM_NEWROUTE | libc::RTM_DELROUTE | libc::RTM_DELNEIGH) => {}
+        Ok(libc::RTM_NEWROUTE | libc::RTM_DELROUTE | libc::RTM_DELNEIGH | libc::RTM_NEWADDR) => {}
         Ok(_) | Err(_) => return Some(News::Links),
     }
     let NetlinkPayload::InnerMessage(message) = NetlinkMessage::deserialize(bytes).ok()?.payload else {
@@ -153,6 +154,10 @@ fn read_route_message(bytes: &[u8]) -> Option<News> {
     match message {
         RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route) => {
             routes::destination(&route).map(News::Route)
+        }
+        // Floating addresses are renewed all the time.
+        RouteNetlinkMessage::NewAddress(address) => {
+            lan::floating_mark(&address).is_none().then_some(News::Links)
         }
         RouteNetlinkMessage::DelNeighbour(entry) => removed(&entry),
         _ => None,

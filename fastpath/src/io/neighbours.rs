@@ -11,8 +11,9 @@ use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::sys::socket::{self, MsgFlags, SockFlag, SockType};
 
-use super::{probe, sys};
+use super::sys;
 use crate::desired::Desired;
+use crate::lan::frames::Message;
 use crate::surroundings::room::Reading;
 
 /// Reads the limit of a neighbour table, and how many entries it has refused. After these figures the kernel would list the
@@ -63,7 +64,7 @@ pub(super) fn announce_bridge(desired: &Desired) {
 
 fn announce(desired: &Desired, address: Ipv4Addr, interfaces: &[String]) -> io::Result<()> {
     let socket = socket::socket(socket::AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
-    let frame = probe::announcement(desired.mac, address);
+    let frame = Message::Announcement.frame(address.into(), desired.mac, None);
     for index in interfaces.iter().filter_map(|name| sys::index(socket.as_fd(), name).ok()) {
         sys::bind_packet(socket.as_fd(), index, 0)?;
         // A container whose link is down needs no announcement.

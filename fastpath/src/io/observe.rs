@@ -114,7 +114,7 @@ fn read(messages: &[LinkMessage]) -> Observed {
 }
 
 /// The index of the bridge that an interface is a port of.
-fn controller_of(message: &LinkMessage) -> Option<u32> {
+pub(super) fn controller_of(message: &LinkMessage) -> Option<u32> {
     message.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::Controller(index) => Some(*index),
         _ => None,

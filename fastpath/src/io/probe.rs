@@ -39,6 +39,7 @@ use crate::desired::PROBE_ADDRESS;
 #[cfg(doc)]
 use crate::direct::Direct;
 use crate::error::Error;
+use crate::lan::frames::checksum;
 use crate::mac::MacAddr;
 use crate::names::BridgeName;
 use crate::vxlan::Underlay;
@@ -189,13 +190,6 @@ impl ProbeSocket {
     }
 }
 
-/// An ARP request with which the owner of an address tells everybody its MAC address (RFC 5227, section 2.3).
-pub(super) fn announcement(own: MacAddr, address: Ipv4Addr) -> Vec<u8> {
-    let (own, address) = (own.octets(), address.octets());
-    let ethernet = [&[0xff; 6][..], &own, &ETHERTYPE.to_be_bytes()].concat();
-    [&ethernet[..], &FORM, &REQUEST, &own, &address, &[0; 6], &address].concat()
-}
-
 /// An ARP request for [`PROBE_ADDRESS`].
 fn request(own: MacAddr, to: MacAddr, size: u16) -> Vec<u8> {
     let (own, nobody) = (own.octets(), [0; 4]);
@@ -214,11 +208,8 @@ fn packet(own: MacAddr, to: MacAddr, size: u16, [from, target]: [Ipv4Addr; 2], p
     let ethernet = [&to.octets()[..], &own.octets(), &IPV4.to_be_bytes()].concat();
     let mut ip = [&[VERSION, 0][..], &size.to_be_bytes(), &[0, 0, 0x40, 0, 64, UDP, 0, 0]].concat();
     ip.extend([from.octets(), target.octets()].concat());
-    let sum = ip.chunks_exact(2).fold(0_u16, |sum, pair| {
-        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes([pair[0], pair[1]]));
-        sum + u16::from(carry)
-    });
-    ip[10..12].copy_from_slice(&(!sum).to_be_bytes());
+    let sum = checksum(&ip);
+    ip[10..12].copy_from_slice(&sum);
     // UDP without a checksum.
     let udp = [port, port, size - IP_HEADER, 0].map(u16::to_be_bytes).concat();
     let mut frame = [ethernet, ip, udp, to.octets().to_vec()].concat();

@@ -9,7 +9,7 @@
 //!   ip saddr . ip daddr @itself-4 return                      a container always reaches itself
 //!   ip saddr @group-<hash>-4 tcp dport 80 return              a rule that accepts
 //!   ip saddr @blocks-<hash>-4 return                          the same for address blocks
-//!   counter drop                                              isolated by …
+//!   counter goto refuse-4-to                                  isolated by …
 //! }
 //! ```
 //!
@@ -29,6 +29,7 @@ use weft_policy::{Action, Direction, Policies, Policy, Tier};
 use super::Member;
 use super::conditions::Conditions;
 use super::packets::is_family;
+use super::refused;
 
 /// A container with more rules than this in the kernel shares a chain with the others of its namespace.
 const COPIED_RULES: usize = 8;
@@ -96,8 +97,8 @@ impl Ip {
     pub(super) fn with_destination(self) -> Expression {
         let header = Header::Network;
         match self {
-            Self::V4 => Expression::BesideAddress { header, offset: 16, length: 4 },
-            Self::V6 => Expression::Beside { header, offset: 24, length: 16 },
+            Self::V4 => Expression::Beside { at: 4, header, offset: 16, length: 4 },
+            Self::V6 => Expression::Beside { at: 16, header, offset: 24, length: 16 },
         }
     }
 
@@ -175,9 +176,9 @@ impl<'a> Chains<'a> {
         }
         let first = |tiers: Option<[Selection; 3]>| {
             let Some([admin, network, baseline]) = tiers else {
-                return Some(
-                    self.chain("unknown", |_, _, _| vec![drop("its policies are not known yet".to_owned())]),
-                );
+                return Some(self.chain("unknown", |_, ip, way| {
+                    vec![refuse("its policies are not known yet".to_owned(), ip, way)]
+                }));
             };
             let last = self.tier(direction, if network.is_empty() { baseline } else { network }, None);
             self.tier(direction, admin, last)
@@ -213,7 +214,7 @@ impl<'a> Chains<'a> {
                 rules.extend(this.rules(policy, direction, (ip, way), &pass));
             }
             if first.tier == Tier::Network {
-                rules.push(this.isolated_by(selection));
+                rules.push(this.isolated_by(selection, ip, way));
             } else if next.is_some() {
                 rules.push(Rule { expressions: vec![pass], comment: "the next tier".to_owned() });
             }
@@ -256,7 +257,7 @@ impl<'a> Chains<'a> {
                 }
             }
             for (selection, addresses) in sharing {
-                let dropped = vec![this.isolated_by(selection)];
+                let dropped = vec![this.isolated_by(selection, ip, way)];
                 rules.extend(only_for(this, addresses.iter().collect(), dropped));
             }
             rules
@@ -275,9 +276,10 @@ impl<'a> Chains<'a> {
         for rule in policy.rules(direction).unwrap_or_default() {
             let (comment, end) = match rule.action {
                 Action::Accept => (policy.name.clone(), vec![Expression::Return]),
-                Action::Deny => {
-                    (format!("denied by {}", policy.name), vec![Expression::Counter, Expression::Drop])
-                }
+                Action::Deny => (
+                    format!("denied by {}", policy.name),
+                    vec![Expression::Counter, Expression::Goto(refused::chain_name(ip, way))],
+                ),
                 Action::Pass => (policy.name.clone(), vec![pass.clone()]),
             };
             let comment = shortened(comment);
@@ -290,10 +292,10 @@ impl<'a> Chains<'a> {
     }
 
     /// The rule that drops what none of these policies has accepted.
-    fn isolated_by(&self, selection: &[usize]) -> Rule {
+    fn isolated_by(&self, selection: &[usize], ip: Ip, way: PacketDirection) -> Rule {
         let names: Vec<&str> =
             self.each(selection).take(COMMENT_LIMIT).map(|policy| policy.name.as_str()).collect();
-        drop(shortened(format!("isolated by {}", names.join(", "))))
+        refuse(shortened(format!("isolated by {}", names.join(", "))), ip, way)
     }
 
     /// Adds a chain for each family and way, and returns the name that they have in common.
@@ -341,8 +343,11 @@ pub(super) fn hash(value: &impl Hash) -> String {
 }
 
 /// A rule that counts and drops packets.
-pub(super) fn drop(why: String) -> Rule {
-    Rule { expressions: vec![Expression::Counter, Expression::Drop], comment: why }
+fn refuse(why: String, ip: Ip, way: PacketDirection) -> Rule {
+    Rule {
+        expressions: vec![Expression::Counter, Expression::Goto(refused::chain_name(ip, way))],
+        comment: why,
+    }
 }
 
 fn shortened(mut comment: String) -> String {

@@ -68,7 +68,10 @@ pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
     for ip in Ip::ALL {
         let own = receivers().flat_map(|one| one.ports().map(|port| (port, &one.member.addresses)));
         table.sets.insert(format!("own-{}", ip.number()), with_addresses(ip, own));
-        let sources = others().map(|port| (port.host_end.clone(), &port.addresses));
+        // A container answers the clients of a published address by its default route, but from its address in our network.
+        let sources = isolated.iter().flat_map(|one| {
+            one.member.other_ports.iter().map(|port| (port.host_end.clone(), &one.member.addresses))
+        });
         table.sets.insert(format!("sources-{}", ip.number()), with_addresses(ip, sources));
     }
     table.chains.insert("forward".to_owned(), Hook::Forward.filter(0, forward(bridge)));
@@ -140,5 +143,5 @@ fn of_type(kind: u16) -> Vec<Expression> {
 
 /// Takes an address from the IP header, beside the name of a port.
 fn beside(offset: u32, length: u32) -> Expression {
-    Expression::Beside { header: Header::Network, offset, length }
+    Expression::Beside { at: 16, header: Header::Network, offset, length }
 }

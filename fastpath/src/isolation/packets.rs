@@ -69,9 +69,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_nftables::words::Hook;
 use weft_nftables::{Base, Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table, Tracked, state};
 
-use super::Isolated;
 use super::chains::{Chains, End, Ip, PacketDirection, full_name};
 use super::conditions::port;
+use super::{Isolated, refused};
 use crate::names::BridgeName;
 
 /// `NF_INET_FORWARD` and `NF_IP_PRI_FILTER`.
@@ -147,7 +147,9 @@ pub(super) fn table(
     let young =
         Set { elements: BTreeSet::from([Element::Protocol(UDP)]), ..Set::dynamic(Key::Protocol, YOUNG, 1) };
     sets.insert("young".to_owned(), young);
-    with_version(Table { flags: 0, chains, sets }, bridge, version)
+    let mut table = Table { flags: 0, chains, sets };
+    refused::add_to(&mut table);
+    with_version(table, bridge, version)
 }
 
 /// Adds or replaces the parts of the table that depend on the version.

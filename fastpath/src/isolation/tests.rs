@@ -37,7 +37,13 @@ fn isolation(objects: &Objects, here: &[u8]) -> Isolation {
         )
     };
     let version = (10 * objects.policies.len() + objects.pods.len() + 100 * here.len()) as u64;
-    Isolation::new(&BridgeName::default(), &objects.resolve(), &here.iter().map(member).collect(), version)
+    Isolation::new(
+        &BridgeName::default(),
+        &objects.resolve(),
+        &here.iter().map(member).collect(),
+        &[],
+        version,
+    )
 }
 
 /// Carries out the plan on a picture of the kernel, and returns it as text, without the new version that each change has.
@@ -107,7 +113,8 @@ fn a_container_whose_policies_are_not_known_yet_is_cut_off() {
             Member { other_ports: Vec::new(), addresses: addresses.clone(), endpoints },
         )])
     };
-    let new = |endpoints| Isolation::new(&BridgeName::default(), &Policies::default(), &member(endpoints), 1);
+    let new =
+        |endpoints| Isolation::new(&BridgeName::default(), &Policies::default(), &member(endpoints), &[], 1);
     assert!(new(Some(Vec::new())).is_empty() && new(None).isolates("wv9"));
 }
 

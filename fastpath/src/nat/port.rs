@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 /// A protocol that has ports, with its number in the IP header.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Protocol {
     /// TCP.
     Tcp = 6,
@@ -18,7 +18,11 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    fn name(self) -> &'static str {
+    /// All of them.
+    pub const ALL: [Self; 3] = [Self::Tcp, Self::Udp, Self::Sctp];
+
+    /// Its name, in capitals.
+    pub fn name(self) -> &'static str {
         match self {
             Self::Tcp => "TCP",
             Self::Udp => "UDP",
@@ -84,7 +88,7 @@ impl FromStr for PublishedPort {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (ports, name) = text.rsplit_once('/').ok_or("the protocol is missing")?;
-        let mut known = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter();
+        let mut known = Protocol::ALL.into_iter();
         let protocol = known.find(|protocol| protocol.name().eq_ignore_ascii_case(name));
         let protocol = protocol.ok_or("the protocol must be tcp, udp or sctp")?;
         let mut parts = ports.rsplitn(3, ':');

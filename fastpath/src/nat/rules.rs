@@ -124,7 +124,8 @@ fn published() -> Chain {
     Chain { base: None, rules }
 }
 
-fn postrouting() -> Chain {
+/// Gives the connections with the label the address of the host.
+pub(crate) fn postrouting() -> Chain {
     let has_label = vec![
         Expression::Tracked(Tracked::Labels),
         Expression::Masked(HAIRPIN.into()),
@@ -143,10 +144,10 @@ fn to_this_host() -> Vec<Expression> {
     vec![Expression::DestinationKind, Expression::this_host()]
 }
 
-fn is_ours(group: Meta) -> Vec<Expression> {
+pub(crate) fn is_ours(group: Meta) -> Vec<Expression> {
     vec![Expression::Meta(group), is(&GROUP.to_ne_bytes())]
 }
 
-fn set_label() -> Vec<Expression> {
+pub(crate) fn set_label() -> Vec<Expression> {
     vec![Expression::Value(HAIRPIN.into()), Expression::Track(Tracked::Labels)]
 }

@@ -67,6 +67,11 @@ pub(crate) fn needed(needs: &Needs, cards: &Cards) -> Vec<Setting> {
                     in their network";
         settings.push(Setting::reported(ipv4("all", "rp_filter"), &[2, 0], harm));
     }
+    if needs.has_exits {
+        let harm =
+            "Docker's containers get no answers while another host has the address of their `weft egress`";
+        settings.push(Setting::reported(ipv4("all", "rp_filter"), &[2, 0], harm));
+    }
     if needs.addresses.iter().any(|address| address.addr().is_ipv6()) {
         let harm = "this host and its containers do not reach each other by IPv6";
         settings.push(Setting::repaired(format!("net/ipv6/conf/{bridge}/disable_ipv6"), &[0], harm));

@@ -62,8 +62,7 @@ fn lost(reports: &[(NodeId, Output)]) -> Vec<NodeId> {
 }
 
 fn state(sim: &mut Sim, at: NodeId, value: Option<u64>) {
-    let version = sim.mesh(at).statements().highest_version() + 1;
-    let statement = Statement::new(&0, value.map(SampleFact).as_ref(), version);
+    let statement = Statement::new(&0, value.map(SampleFact).as_ref(), 0);
     sim.act(at, |mesh, now| mesh.state(statement, now)).unwrap();
 }
 

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ApiError, CniAttached, DoctorLine, Endpoint, Judgement, Metrics, PolicyView, Pong, Report, Status,
+    ApiError, CniAttached, DoctorLine, Endpoint, Judgement, Metrics, PolicyView, Pong, RefusedConnection,
+    Report, Status,
 };
 
 /// The result of a successful request. [`crate::Request`] says which variant answers which request.
@@ -32,6 +33,8 @@ pub enum Response {
     Policies(Vec<PolicyView>),
     /// Whether a connection is allowed.
     Judgement(Judgement),
+    /// The last connections that policies have refused, oldest first.
+    Refused(Vec<RefusedConnection>),
     /// A pod was connected.
     CniAttached(Box<CniAttached>),
 }

@@ -69,6 +69,13 @@ pub struct PodName {
     pub name: String,
 }
 
+impl std::fmt::Display for PodName {
+    /// Writes `NAMESPACE/NAME`.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
 /// A route inside a pod.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CniRoute {

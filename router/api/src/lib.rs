@@ -15,6 +15,7 @@ mod cni;
 mod deadline;
 mod error;
 mod http;
+mod lan;
 mod names;
 pub mod netns;
 mod policy;
@@ -28,11 +29,12 @@ pub use answer::{Answer, Response};
 pub use client::{CALL_PATH, Client, LARGEST_PACKET, attach_socket};
 pub use cni::{CniAdd, CniAttached, CniLease, CniName, CniNote, CniRoute, PodName, notes_directory};
 pub use error::{ApiError, ErrorCode};
+pub use lan::{AttachedCard, CardState, Egress, FloatingAddresses, PodExit, Published, ServiceAddress};
 pub use names::{
     DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, container_name, full_name, parse_full_name, split_name,
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
-pub use policy::{Judgement, PolicyView};
+pub use policy::{DEFAULT_POLICY_SET, Judgement, PolicyView, RefusedConnection};
 pub use reach::{Endpoint, Pong};
 pub use report::{CallTimes, Counter, DoctorLine, Metrics, Report, Severity};
 pub use request::{Attach, Request, attachment_id};

@@ -7,9 +7,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use weft_policy::{Object, Policies};
+use weft_policy::Policies;
 
-use crate::{CniAdd, CniLease, CniName, DoctorLine};
+use crate::{
+    ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DoctorLine, FloatingAddresses, Namespace,
+};
 
 /// Longest timeout of any request, in milliseconds: one hour.
 const TIMEOUT_LIMIT_MS: u64 = 3_600_000;
@@ -56,10 +58,10 @@ pub enum Request {
         /// Its peer name or its nickname; none: this router.
         name: Option<String>,
     },
-    /// Obey what the operator of the cluster has signed about a router, and tell all others. Whoever expels a router also takes
-    /// over its addresses. Answered with `Response::Done`, a line that says what has happened.
-    PeerMembership {
-        /// As `weft peer admit --print` prints it.
+    /// Make a statement about the whole cluster: who belongs to it, a set of policies, or an address of the LAN. Where there is an
+    /// operator, he must have signed it. Answered with `Response::Done` when it is in force on this host, with lines for people.
+    State {
+        /// As `--print` prints it.
         statement: String,
     },
     /// Connect a network namespace; sent over the attach socket with descriptors. Answered with
@@ -73,6 +75,16 @@ pub enum Request {
         netns: String,
         /// The inode of the namespace; `None` if it no longer exists, and then `netns` finds the attachment.
         netns_inode: Option<u64>,
+    },
+    /// Make a network card of this host part of the containers' Ethernet. Answered with `Response::Done`.
+    AttachCard {
+        /// The name of the card.
+        name: String,
+    },
+    /// Undo that. Answered with `Response::Done`.
+    DetachCard {
+        /// The name of the card.
+        name: String,
     },
     /// Change the names of what is attached under an id. Answered with `Response::Done`.
     SetNames {
@@ -182,12 +194,10 @@ pub enum Request {
         /// What `weft status` and `weft doctor` show.
         problems: Vec<DoctorLine>,
     },
-    /// Enforce these network policies for the containers of this host, in place of those that were given before. Answered with
-    /// `Response::Done` when they are in force, or refused when a part of them is not understood.
-    PolicyApply {
-        /// The policies.
-        policies: Vec<Object>,
-    },
+    /// Have these floating addresses for Kubernetes, in place of those that were told before. Answered with `Response::Done`.
+    SetFloatingAddresses(FloatingAddresses),
+    /// The last connections that policies have refused on any host; answered with `Response::Refused`.
+    PolicyDrops,
     /// All network policies; answered with `Response::Policies`.
     PolicyShow,
     /// Whether a connection is allowed; answered with `Response::Judgement`.
@@ -238,6 +248,31 @@ impl Attach {
     /// The id of the attachment, given or made from the namespace.
     pub fn id(&self) -> String {
         self.id.clone().unwrap_or_else(|| attachment_id(self.netns_inode))
+    }
+}
+
+impl Attachment {
+    /// Opens its namespace and returns the request that attaches it again as it is, which gives it a default route.
+    ///
+    /// # Errors
+    /// When this process cannot enter the namespace, or the path may lead to another one by now.
+    pub fn again(&self) -> Result<(Request, Descriptors), ApiError> {
+        let namespace = Namespace::open(&self.netns)?;
+        if namespace.path().starts_with("/proc") && self.id != attachment_id(namespace.inode()) {
+            return Err(ApiError::failed(format!("{} may belong to another process by now", self.netns)));
+        }
+        let request = Request::Attach(Attach {
+            id: Some(self.id.clone()),
+            addresses: Vec::new(),
+            ifname: self.interface.clone(),
+            default_route: true,
+            unlocked: !self.locked,
+            netns: self.netns.clone(),
+            netns_inode: namespace.inode(),
+            timeout_ms: 10_000,
+            names: Vec::new(),
+        });
+        Ok((request, namespace.into_descriptors()?))
     }
 }
 

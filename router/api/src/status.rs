@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{DoctorLine, PodName};
+use crate::{AttachedCard, DoctorLine, Egress, PodName, Published};
 
 /// The status of a router and what it knows about the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -48,6 +48,15 @@ pub struct Status {
     /// The links from this site to others that frames avoid if they can.
     #[serde(default)]
     pub bad_links: Vec<BadLink>,
+    /// The ports of addresses of the LAN that lead to containers.
+    #[serde(default)]
+    pub published: Vec<Published>,
+    /// The addresses of the LAN as which containers appear outside.
+    #[serde(default)]
+    pub egress: Vec<Egress>,
+    /// The network cards of this host that were attached.
+    #[serde(default)]
+    pub cards: Vec<AttachedCard>,
 }
 
 /// A link between two sites that loses packets, or is much slower than another one between them.
@@ -249,6 +258,8 @@ macro_rules! words {
         }
     };
 }
+
+pub(crate) use words;
 
 words! {
     /// The protocol of a session.

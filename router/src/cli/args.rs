@@ -1,15 +1,17 @@
 //! The commands, their flags and their environment variables. The doc comments are the help texts.
 
-use std::{net::IpAddr, num::NonZero, path::PathBuf};
+mod cluster;
+mod launch;
+
+use std::path::PathBuf;
 
 use clap::{Args as Group, Parser, Subcommand, ValueEnum};
-use ipnet::IpNet;
 use weft_gossip::Target;
 
-use super::value::{AddressArgument, ContainerName, Id, Outside, Silence, Subnet, Timeout, switch};
-use crate::config::{
-    self, Init, InterfaceName, Ipv6Prefix, LogFormat, MetricsAddress, Mtu, Nickname, Operator, Range, Vni,
-};
+use super::value::{AddressArgument, ContainerName, Id, Outside, Subnet, Timeout};
+use crate::config::{InterfaceName, Nickname};
+pub(super) use cluster::{Egress, PolicyCommand, Publish, Signing};
+pub(super) use launch::{Launch, Places};
 
 /// Connects the containers of many hosts into one network, without a central store.
 #[derive(Debug, Parser)]
@@ -127,6 +129,10 @@ pub(super) enum Command {
     /// Say which containers may talk to each other
     #[command(subcommand)]
     Policy(PolicyCommand),
+    /// Lead an address of the LAN to containers on any host
+    Publish(Publish),
+    /// Let containers appear outside as one address of the LAN
+    Egress(Egress),
     /// Install or remove the CNI plugin on this host
     #[command(subcommand)]
     Cni(CniCommand),
@@ -143,7 +149,7 @@ pub(super) enum Command {
     /// Generate a cluster secret
     #[command(subcommand)]
     Secret(SecretCommand),
-    /// Make the key that decides which routers may join
+    /// Make and use the key that decides about the cluster
     #[command(subcommand)]
     Operator(OperatorCommand),
     /// Print the completion script for a shell
@@ -282,9 +288,12 @@ pub(super) struct Attach {
     pub no_lock: bool,
     #[command(flatten)]
     pub wait: Wait,
+    /// Connect a network card or a VLAN instead, so that its LAN and the containers are one Ethernet
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["netns", "id", "names", "addresses", "no_default_route", "no_lock"])]
+    pub card: Option<InterfaceName>,
     /// A path, a name under /run/netns, or pid:N
-    #[arg(value_name = "NETNS")]
-    pub netns: String,
+    #[arg(value_name = "NETNS", required_unless_present = "card")]
+    pub netns: Option<String>,
 }
 
 #[derive(Debug, Group)]
@@ -292,9 +301,12 @@ pub(super) struct Detach {
     /// Name of the attachment [default: the one of the namespace]
     #[arg(long)]
     pub id: Option<Id>,
+    /// Disconnect this network card instead
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["netns", "id"])]
+    pub card: Option<InterfaceName>,
     /// A path, a name under /run/netns, pid:N, or the name of the container
-    #[arg(value_name = "NETNS")]
-    pub netns: String,
+    #[arg(value_name = "NETNS", required_unless_present = "card")]
+    pub netns: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -329,33 +341,6 @@ pub(super) struct CniPlaces {
     /// Directory of the CNI configurations
     #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
     pub conf_dir: PathBuf,
-}
-
-#[derive(Debug, Subcommand)]
-pub(super) enum PolicyCommand {
-    /// Enforce the policies in a file for the containers of this host, in place of those of the last file
-    Apply {
-        /// NetworkPolicy objects of Kubernetes in YAML; '-' is stdin
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
-        /// Has no effect; kubectl wants it before the file
-        #[arg(short, long, hide = true)]
-        filename: bool,
-    },
-    /// List all policies and the containers of this host that they are about
-    Show,
-    /// Tell whether a connection is allowed, and if not, by which policy
-    Test {
-        /// Who connects: the name or id of a container, NAMESPACE/POD, or an address
-        #[arg(value_name = "FROM")]
-        from: String,
-        /// Where to
-        #[arg(value_name = "TO")]
-        to: String,
-        /// 80, 53/udp or icmp
-        #[arg(value_name = "PORT")]
-        port: String,
-    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -467,120 +452,10 @@ pub(super) enum OperatorCommand {
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-}
-
-/// Settings of the router that `doctor` and `reset` need when it does not answer.
-#[derive(Debug, Group)]
-pub(super) struct Places {
-    /// Directory of the router's state
-    #[arg(long, value_name = "DIR", env = "WEFT_STATE_DIR", default_value = "/var/lib/weft")]
-    pub state_dir: PathBuf,
-    /// Name of the bridge that connects the containers of this host
-    #[arg(long, value_name = "NAME", env = "WEFT_BRIDGE", default_value = "weft")]
-    pub bridge: InterfaceName,
-    /// TCP port for peers, and UDP port for encrypted frames
-    #[arg(long, value_name = "N", env = "WEFT_PORT", default_value = "6783", value_parser = clap::value_parser!(u16).range(1..))]
-    pub port: u16,
-    /// UDP port for VXLAN [default: port + 1]
-    #[arg(long, value_name = "N", env = "WEFT_VXLAN_PORT", value_parser = clap::value_parser!(u16).range(1..))]
-    pub vxlan_port: Option<u16>,
-}
-
-/// The flags of `weft launch` as typed. `launch.rs` turns them into a `Config`.
-#[derive(Debug, Group)]
-pub(super) struct Launch {
-    /// Name of this router for people [default: the host name]
-    #[arg(long, value_name = "NAME", env = "WEFT_NICKNAME")]
-    pub nickname: Option<Nickname>,
-    /// Local address to listen on and send from [default: all addresses]
-    #[arg(long, value_name = "ADDR", env = "WEFT_LISTEN")]
-    pub listen: Option<IpAddr>,
-    #[command(flatten)]
-    pub places: Places,
-    /// File with the cluster secret; peers may also use those on further lines. Or set WEFT_SECRET to the secret
-    #[arg(long, value_name = "PATH", env = "WEFT_SECRET_FILE")]
-    pub secret_file: Option<PathBuf>,
-    /// Public key of the operator: only routers that he has admitted belong to the cluster
-    #[arg(long, value_name = "KEY", env = "WEFT_OPERATOR")]
-    pub operator: Option<Operator>,
-    /// Allow unencrypted frames to peers in these subnets, if they allow it too
-    #[arg(long, value_name = "CIDR,...", env = "WEFT_TRUSTED_SUBNETS", value_delimiter = ',')]
-    pub trusted_subnets: Vec<IpNet>,
-    /// Addresses for containers, the same on every host; 'none' turns address management off
-    #[arg(long, value_name = "CIDR", env = "WEFT_RANGE", default_value = "10.32.0.0/12")]
-    pub range: Range,
-    /// Also give containers IPv6 addresses: this /96 and their IPv4 address; the same on every host
-    #[arg(long, value_name = "CIDR", env = "WEFT_IPV6_PREFIX", default_value = "none")]
-    pub ipv6_prefix: Ipv6Prefix,
-    /// How the peers first divide the range: consensus[=N], seed=NICKNAME,... or observer
-    #[arg(long, value_name = "MODE", env = "WEFT_INIT", default_value = "consensus")]
-    pub init: Init,
-    /// Let the others remove this host when it has been silent for this long, as in 10m; for machines that never return
-    #[arg(long, value_name = "DURATION", env = "WEFT_REMOVE_AFTER")]
-    pub remove_after: Option<Silence>,
-    /// VXLAN network identifier, the same on every host
-    #[arg(long, value_name = "N", env = "WEFT_VNI", default_value_t)]
-    pub vni: Vni,
-    /// Do not use fastpath (VXLAN in the kernel)
-    #[arg(long, env = "WEFT_NO_FASTPATH", value_parser = switch)]
-    pub no_fastpath: bool,
-    /// Interface by which IPv4 packets go to peers in its subnet without a tunnel, if these do the same
-    #[arg(long, value_name = "INTERFACE", env = "WEFT_DIRECT")]
-    pub direct: Option<InterfaceName>,
-    /// Do not use sleeve (encrypted UDP)
-    #[arg(long, env = "WEFT_NO_SLEEVE", value_parser = switch)]
-    pub no_sleeve: bool,
-    /// How sleeve reads frames from the bridge: by libpcap, by the faster vnet, or by what works here
-    #[arg(
-        long,
-        value_name = "auto|pcap|vnet",
-        env = "WEFT_CAPTURE",
-        value_enum,
-        hide_possible_values = true,
-        default_value = "auto"
-    )]
-    pub capture: config::Capture,
-    /// Threads that encrypt frames [default: one for each processor, but one on hosts with two]
-    #[arg(long, value_name = "N", env = "WEFT_THREADS")]
-    pub threads: Option<NonZero<u8>>,
-    /// MTU of attached containers [default: measured]
-    #[arg(long, value_name = "N", env = "WEFT_MTU")]
-    pub mtu: Option<Mtu>,
-    /// Do not answer containers that ask for the names of others
-    #[arg(long, env = "WEFT_NO_DNS", value_parser = switch)]
-    pub no_dns: bool,
-    /// Dial only the given peers, not those that they know
-    #[arg(long, env = "WEFT_NO_DISCOVERY", value_parser = switch)]
-    pub no_discovery: bool,
-    /// Also dial the peers that were added before the last restart
-    #[arg(long, env = "WEFT_RESUME", value_parser = switch)]
-    pub resume: bool,
-    /// Attach no pod of Kubernetes until weft-kube has told its policies; `weft-kube launch` sets this
-    #[arg(long, env = "WEFT_AWAIT_POLICIES", value_parser = switch, hide = true)]
-    pub await_policies: bool,
-    /// Name of the site (data centre) of this router
-    #[arg(long, value_name = "NAME", env = "WEFT_SITE", default_value = "default")]
-    pub site: Nickname,
-    /// Keep links to the gateways of other sites, over QUIC
-    #[arg(long, env = "WEFT_GATEWAY", value_parser = switch)]
-    pub gateway: bool,
-    /// Address for /metrics, /healthz and /readyz, or 'none'
-    #[arg(long, value_name = "ADDR", env = "WEFT_METRICS", default_value = "127.0.0.1:6782")]
-    pub metrics: MetricsAddress,
-    /// What to log: error, warn, info, debug, trace or off, or MODULE=LEVEL,...
-    #[arg(long, value_name = "FILTER", env = "WEFT_LOG", default_value = "info")]
-    pub log: String,
-    /// The format of log lines
-    #[arg(
-        long,
-        value_name = "text|json",
-        env = "WEFT_LOG_FORMAT",
-        value_enum,
-        hide_possible_values = true,
-        default_value = "text"
-    )]
-    pub log_format: LogFormat,
-    /// HOST, HOST:PORT, [IPV6]:PORT or quic://HOST[:PORT]
-    #[arg(value_name = "PEER", env = "WEFT_PEERS", value_delimiter = ',')]
-    pub peers: Vec<Target>,
+    /// Give the cluster what was signed elsewhere with --print
+    Submit {
+        /// File with these statements; '-' is stdin
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
 }

@@ -13,8 +13,12 @@ use crate::{
 };
 
 pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<ExitCode, CliError> {
-    let namespace = Namespace::open(&arguments.netns)?;
-    let typed = Typed { netns: arguments.netns.clone(), id: attachment_id(namespace.inode()) };
+    if let Some(card) = arguments.card {
+        return super::lan::attach_card(context, card.as_str());
+    }
+    let netns = arguments.netns.unwrap_or_default();
+    let namespace = Namespace::open(&netns)?;
+    let typed = Typed { netns, id: attachment_id(namespace.inode()) };
     let group = arguments.group.map(String::from);
     let in_group = |name| full_name(&String::from(name), group.as_deref());
     let request = Request::Attach(weft_api::Attach {
@@ -68,8 +72,8 @@ impl Typed {
     }
 }
 
-/// Finds the container of this host that has this name or id. A namespace with that name goes first.
-fn container_called(context: &Context<'_>, name: &str) -> Result<Option<Detach>, CliError> {
+/// Finds the container of this host that has this name or id, and returns its id and its namespace. A namespace with that name goes first.
+fn container_called(context: &Context<'_>, name: &str) -> Result<Option<(String, String)>, CliError> {
     let path = Namespace::locate(name)?;
     if path.exists() {
         return Ok(None);
@@ -85,31 +89,32 @@ fn container_called(context: &Context<'_>, name: &str) -> Result<Option<Detach>,
             "several containers here are called {name}: give the namespace of one, which `weft status attachments` shows"
         )));
     }
-    Ok(Some(Detach { id: one.id.parse().ok(), netns: one.netns }))
+    Ok(Some((one.id, one.netns)))
 }
 
-pub(super) fn detach(context: &mut Context<'_>, mut arguments: Detach) -> Result<ExitCode, CliError> {
-    if arguments.id.is_none()
-        && let Some(container) = container_called(context, &arguments.netns)?
-    {
-        arguments = container;
+pub(super) fn detach(context: &mut Context<'_>, arguments: Detach) -> Result<ExitCode, CliError> {
+    if let Some(card) = arguments.card {
+        let response = context.call(&Request::DetachCard { name: card.to_string() })?;
+        return context.show(response);
     }
-    let path = Namespace::locate(&arguments.netns)?;
-    let netns_inode = match Namespace::open(&arguments.netns) {
+    let (mut id, mut typed) = (arguments.id.map(String::from), arguments.netns.unwrap_or_default());
+    if id.is_none()
+        && let Some((its_id, its_netns)) = container_called(context, &typed)?
+    {
+        (id, typed) = (Some(its_id), its_netns);
+    }
+    let path = Namespace::locate(&typed)?;
+    let netns_inode = match Namespace::open(&typed) {
         Ok(namespace) => Some(namespace.inode()),
         // The container has usually ended before it is detached. The router then finds the attachment by the path.
         Err(NetnsError::Missing(_) | NetnsError::NotOne(_)) => None,
         Err(error) => return Err(error.into()),
     };
-    let request = Request::Detach {
-        id: arguments.id.map(String::from),
-        netns: path.display().to_string(),
-        netns_inode,
-    };
+    let request = Request::Detach { id, netns: path.display().to_string(), netns_inode };
     let mut response = context.call(&request)?;
     if let (Response::Done(lines), Some(inode)) = (&mut response, netns_inode) {
         let made = attachment_id(inode);
-        lines.iter_mut().for_each(|line| *line = line.replace(&made, &arguments.netns));
+        lines.iter_mut().for_each(|line| *line = line.replace(&made, &typed));
     }
     let netns = path.display().to_string();
     let is_attached = |status: &Status| status.attachments.iter().any(|one| one.netns == netns);

@@ -4,12 +4,12 @@
 //! everything that follows can be understood. The router also lists the containers that were detached last, because one may
 //! come and go between two answers.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use serde::Serialize;
-use weft_api::{Attachment, AttachmentState, Metrics, Peer, Request, Response, Status};
+use weft_api::{Attachment, AttachmentState, Metrics, Peer, RefusedConnection, Request, Response, Status};
 
-use super::{Context, error::CliError, table::printable};
+use super::{Context, error::CliError, policy, table::printable};
 use crate::{exit_code::ExitCode, io::clock};
 
 /// How often the status is asked for.
@@ -18,12 +18,15 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// A change between two answers: one line of output.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Event {
-    /// What it is about: `router`, `peer`, `container` or `drop`.
+    /// What it is about: `router`, `peer`, `container`, `address` or `drop`.
     kind: &'static str,
     /// Which one.
     name: String,
     /// What has happened to it.
     event: String,
+    /// The details of a connection that was refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    connection: Option<RefusedConnection>,
 }
 
 /// An event and its time, as one line of JSON.
@@ -43,21 +46,25 @@ pub(super) fn run(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
         peers: Vec::new(),
         attachments: Vec::new(),
         drops: BTreeMap::new(),
+        published: Vec::new(),
+        egress: Vec::new(),
         ..first.clone()
     };
     show(context, &changes(&nothing, first))?;
-    let mut away = false;
+    let (mut away, mut known) = (false, policy::refused(context)?);
     while !context.output.is_closed() {
         clock::pause(INTERVAL);
         let name = before.status.peer.nickname.clone();
-        match look(context) {
-            Ok(now) => {
+        match look(context).and_then(|now| Ok((now, policy::refused(context)?))) {
+            Ok((now, refused)) => {
                 if std::mem::take(&mut away) {
                     show(context, &[Event::new("router", &name, "answers again")])?;
                 }
                 show(context, &take_detached(&mut before, &now))?;
                 show(context, &changes(&before.status, &now.status))?;
-                before = now;
+                let new = refused.iter().filter(|one| known.binary_search(one).is_err());
+                show(context, &new.map(refusal).collect::<Vec<_>>())?;
+                (before, known) = (now, refused);
             }
             Err(error) if error.is_router_away() => {
                 if !std::mem::replace(&mut away, true) {
@@ -83,7 +90,7 @@ fn show(context: &mut Context<'_>, events: &[Event]) -> Result<(), CliError> {
         if context.json {
             context.output.json_line(&Line { time: &time, event })?;
         } else {
-            let Event { kind, name, event } = event;
+            let Event { kind, name, event, .. } = event;
             let seconds = time.split('.').next().unwrap_or_default();
             context.output.text(&format!("{seconds}Z  {kind:<9}  {}  {event}\n", printable(name)))?;
         }
@@ -93,7 +100,7 @@ fn show(context: &mut Context<'_>, events: &[Event]) -> Result<(), CliError> {
 
 impl Event {
     fn new(kind: &'static str, name: &str, event: impl Into<String>) -> Self {
-        Self { kind, name: name.to_owned(), event: event.into() }
+        Self { kind, name: name.to_owned(), event: event.into(), connection: None }
     }
 }
 
@@ -130,11 +137,38 @@ fn changes(before: &Status, now: &Status) -> Vec<Event> {
     }));
     let changed = pairs(&before.attachments, &now.attachments, |one| (&one.netns, &one.id, &one.interface));
     events.extend(changed.filter_map(|(before, now)| container_event(before, now)));
-    events.extend(now.drops.iter().filter_map(|(reason, count)| {
+    let (holders_before, holders) = (holders(before), holders(now));
+    for (address, host) in
+        holders.into_iter().filter(|(address, host)| holders_before.get(address) != Some(host))
+    {
+        events.push(Event::new(
+            "address",
+            &address.to_string(),
+            format!("is on {}", host.unwrap_or("no host")),
+        ));
+    }
+    // What policies drop is told connection by connection.
+    let frames = now
+        .drops
+        .iter()
+        .filter(|(reason, _)| !reason.starts_with("denied by") && !reason.starts_with("isolated by"));
+    events.extend(frames.filter_map(|(reason, count)| {
         let more = count.saturating_sub(before.drops.get(reason).copied().unwrap_or_default());
         (more > 0).then(|| Event::new("drop", reason, format!("{more} frames")))
     }));
     events
+}
+
+/// The host of each address of the LAN.
+fn holders(status: &Status) -> BTreeMap<IpAddr, Option<&str>> {
+    let published = status.published.iter().map(|line| (line.address, line.host.as_deref()));
+    published.chain(status.egress.iter().map(|line| (line.address, line.host.as_deref()))).collect()
+}
+
+fn refusal(refused: &RefusedConnection) -> Event {
+    let RefusedConnection { from, to, port, policy, direction, .. } = refused;
+    let text = printable(&format!("→ {to} {port} denied by {policy} ({direction})"));
+    Event { connection: Some(refused.clone()), ..Event::new("drop", from, text) }
 }
 
 /// The entries of two lists that are about the same thing, side by side.
@@ -198,7 +232,7 @@ mod tests {
     fn between(before: &Status, now: &Status) -> String {
         let lines = changes(before, now)
             .into_iter()
-            .map(|Event { kind, name, event }| format!("{kind} {name} {event}"));
+            .map(|Event { kind, name, event, .. }| format!("{kind} {name} {event}"));
         lines.collect::<Vec<_>>().join("\n")
     }
 

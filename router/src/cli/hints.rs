@@ -66,6 +66,12 @@ const HABITS: &[(&str, &str, &str)] = &[
         "set config showconf setconf",
         "settings are in /etc/weft/weft.toml, and `weft launch --help` lists them",
     ),
+    (
+        "weft",
+        "ingress service vip funnel",
+        "`weft publish ADDRESS:PORT NAME:PORT` leads an address of the LAN to containers",
+    ),
+    ("weft", "unpublish", "use `weft publish --remove ADDRESS:PORT`"),
     ("weft", "exec", "`ip netns exec NAME COMMAND` runs a command in a container"),
     (
         "weft",
@@ -83,8 +89,8 @@ const HABITS: &[(&str, &str, &str)] = &[
     ("policy", "add create import", "use `weft policy apply FILE`"),
     (
         "policy",
-        "rm del delete remove",
-        "take the policy out of its file, and run `weft policy apply FILE` again; an empty file removes all policies",
+        "rm del delete",
+        "take the policy out of its file, and run `weft policy apply FILE` again; `weft policy remove` removes all of them",
     ),
     ("secret", "new create gen", "`weft secret generate` makes a secret"),
     (

@@ -29,8 +29,8 @@ pub(super) fn judge(
         let statement = statement(context, operator.as_ref(), router, membership)?;
         if arguments.print {
             lines.push(statement);
-        } else if let Response::Done(done) = context.call(&Request::PeerMembership { statement })? {
-            lines.extend(done);
+        } else {
+            lines.extend(super::statement::hand_over(context, vec![statement])?);
         }
     }
     context.show(Response::Done(lines))

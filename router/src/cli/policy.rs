@@ -1,37 +1,32 @@
 //! `weft policy`: says which containers may talk to each other, shows it, and tests it.
 
-use std::{
-    fs,
-    io::{self, Read as _},
-    path::Path,
-};
+use std::collections::BTreeMap;
 
 use anyhow::Context as _;
 use serde::Deserialize;
 use serde_json::Value;
-use weft_api::{PolicyView, Request, Response};
+use weft_api::{DEFAULT_POLICY_SET, PolicyView, RefusedConnection, Request, Response};
 use weft_policy::{Kind, Object};
 
-use super::{Context, args::PolicyCommand, error::CliError, table::Table};
-use crate::exit_code::ExitCode;
+use super::args::{PolicyCommand, Signing};
+use super::{Context, error::CliError, statement, table::Table};
+use crate::{exit_code::ExitCode, facts::PolicySet};
 
 pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<ExitCode, CliError> {
     match command {
-        PolicyCommand::Apply { file, .. } => {
-            let policies = read(&file)?;
-            let count = policies.len();
-            let Response::Done(mut lines) = context.call(&Request::PolicyApply { policies })? else {
-                return Err(CliError::Unexpected);
-            };
-            lines.insert(
-                0,
-                match count {
-                    0 => "no policies are in force on this host".to_owned(),
-                    1 => "1 policy is in force on this host".to_owned(),
-                    more => format!("{more} policies are in force on this host"),
-                },
-            );
-            context.show(Response::Done(lines))
+        PolicyCommand::Apply { file, name, signing, .. } => {
+            let policies =
+                parse(&statement::read_text(&file)?).with_context(|| file.display().to_string())?;
+            apply(context, name.into(), &policies, &signing)
+        }
+        PolicyCommand::Remove { name, signing } => apply(context, name.into(), &[], &signing),
+        PolicyCommand::Drops => {
+            let refused = refused(context)?;
+            match context.json {
+                true => context.output.json(&refused)?,
+                false => context.output.text(&drops(&refused))?,
+            }
+            Ok(ExitCode::Done)
         }
         PolicyCommand::Show => {
             let Response::Policies(policies) = context.call(&Request::PolicyShow)? else {
@@ -57,6 +52,46 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
     }
 }
 
+/// Replaces a set of policies.
+fn apply(
+    context: &mut Context<'_>,
+    name: String,
+    policies: &[Object],
+    signing: &Signing,
+) -> Result<ExitCode, CliError> {
+    let of_set = if name == DEFAULT_POLICY_SET { String::new() } else { format!(" of the set {name}") };
+    let first = match policies.len() {
+        0 => format!("the set {name} has no policies now"),
+        1 => format!("1 policy{of_set} is in force in the cluster"),
+        more => format!("{more} policies{of_set} are in force in the cluster"),
+    };
+    let json = serde_json::to_string(policies).context("cannot write the policies")?;
+    match statement::make(context, signing, &[(name, (!policies.is_empty()).then_some(PolicySet(json)))])? {
+        Some(remarks) => context.show(Response::Done([vec![first], remarks].concat())),
+        None => Ok(ExitCode::Done),
+    }
+}
+
+/// Asks for the last connections that were refused on any host.
+pub(super) fn refused(context: &Context<'_>) -> Result<Vec<RefusedConnection>, CliError> {
+    let Response::Refused(refused) = context.call(&Request::PolicyDrops)? else {
+        return Err(CliError::Unexpected);
+    };
+    Ok(refused)
+}
+
+/// One row for each refused connection.
+fn drops(refused: &[RefusedConnection]) -> String {
+    if refused.is_empty() {
+        return "no connection was refused since the routers started\n".to_owned();
+    }
+    let mut table = Table::new(["TIME (UTC)", "FROM", "TO", "PORT", "POLICY", "DIRECTION"]);
+    for RefusedConnection { time, from, to, port, policy, direction, .. } in refused.iter().cloned() {
+        table.row([time.get(5..19).unwrap_or(&time).replace('T', " "), from, to, port, policy, direction]);
+    }
+    table.render(&[])
+}
+
 /// A document of a policy file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
@@ -75,20 +110,6 @@ struct Metadata {
     _labels: Value,
     #[serde(default, rename = "annotations")]
     _annotations: Value,
-}
-
-/// Reads the policies in a file.
-fn read(file: &Path) -> Result<Vec<Object>, CliError> {
-    let shown = file.display();
-    let text = match file == Path::new("-") {
-        true => {
-            let mut text = String::new();
-            io::stdin().read_to_string(&mut text).map(|_| text)
-        }
-        false => fs::read_to_string(file),
-    };
-    let objects = parse(&text.with_context(|| format!("cannot read {shown}"))?);
-    Ok(objects.with_context(|| shown.to_string())?)
 }
 
 fn parse(text: &str) -> anyhow::Result<Vec<Object>> {
@@ -123,18 +144,23 @@ fn text(policies: &[PolicyView]) -> String {
     if policies.is_empty() {
         return "no policies: all containers may talk to each other\n".to_owned();
     }
-    let mut table = Table::new(["POLICY", "SELECTS", "HERE", "FROM", "TO"]);
+    let mut table = Table::new(["POLICY", "SELECTS", "CONTAINERS", "FROM", "TO"]);
     for policy in policies {
         let rules = |rules: &Option<Vec<String>>| match rules.as_deref() {
             None => "anybody".to_owned(),
             Some([]) => "nobody".to_owned(),
             Some(rules) => rules.join("; "),
         };
-        let here = if policy.here.is_empty() { "-".to_owned() } else { policy.here.join(" ") };
+        let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
+        policy.here.iter().chain(&policy.elsewhere).for_each(|name| *counts.entry(name).or_default() += 1);
+        let counted = |(name, count): (&String, usize)| {
+            if count == 1 { name.clone() } else { format!("{count}×{name}") }
+        };
+        let names: Vec<String> = counts.into_iter().map(counted).collect();
         table.row([
             policy.name.clone(),
             policy.selects.clone(),
-            here,
+            if names.is_empty() { "-".to_owned() } else { names.join(" ") },
             rules(&policy.ingress),
             rules(&policy.egress),
         ]);
@@ -188,12 +214,16 @@ spec: {podSelector: {matchLabels: {name: web}}}
             name: "web".into(),
             selects: "containers name=web".into(),
             here: vec!["web".into()],
+            elsewhere: vec!["web".into()],
             ingress: Some(vec!["containers name=front: TCP 80".into(), "10.0.0.0/8".into()]),
             egress: None,
         };
         let shown = text(&[view.clone(), PolicyView { ingress: Some(Vec::new()), here: Vec::new(), ..view }]);
         assert!(
-            shown.contains("TCP 80") && shown.contains("10.0.0.0/8") && shown.contains("nobody"),
+            shown.contains("TCP 80")
+                && shown.contains("10.0.0.0/8")
+                && shown.contains("nobody")
+                && shown.contains("2×web"),
             "{shown}"
         );
     }

@@ -33,6 +33,7 @@ pub(super) fn operator(context: &mut Context<'_>, command: &OperatorCommand) -> 
             let public = Token::Operator.write(read_operator(file)?.signing_key());
             print(context, "operator", &public)
         }
+        OperatorCommand::Submit { file } => super::statement::submit(context, file),
     }
 }
 

@@ -3,9 +3,9 @@
 mod glance;
 mod text;
 
-pub(super) use text::round_trip;
 #[cfg(test)]
 pub(super) use text::tests::status as sample;
+pub(super) use text::{or_nothing, round_trip};
 
 use std::time::Duration;
 

@@ -1,6 +1,8 @@
 //! The types of command-line arguments. They check the form, so a malformed value is a usage error and never reaches
 //! the router.
 
+pub(super) mod lan;
+
 use std::{
     fmt,
     net::{Ipv4Addr, SocketAddr},

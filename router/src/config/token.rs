@@ -22,7 +22,7 @@ pub enum Token {
     OperatorKey,
     /// The public half of that, which every router knows.
     Operator,
-    /// What an operator has signed about a router.
+    /// What is stated about the whole cluster.
     Statement,
 }
 
@@ -42,7 +42,7 @@ impl Token {
             Self::Secret => ("secret", "weft secret generate"),
             Self::OperatorKey => ("operator key", "weft operator generate"),
             Self::Operator => ("public operator key", "weft operator public"),
-            Self::Statement => ("signed statement", "weft peer admit --print"),
+            Self::Statement => ("signed statement", "--print"),
         }
     }
 

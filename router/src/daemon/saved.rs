@@ -51,6 +51,7 @@ pub(super) async fn restore(
     attempt.succeeded()?;
 
     node.handle_other_interfaces(&resources.fastpath.survey.look(true).await?);
+    node.handle_cards(resources.fastpath.lan.cards().await?);
     if config.await_policies {
         node.wait_for_policies();
     }

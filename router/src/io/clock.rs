@@ -21,6 +21,12 @@ pub fn timestamp() -> String {
     text
 }
 
+/// Returns the time of day in microseconds since 1970.
+pub fn microseconds() -> u64 {
+    let elapsed = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
+}
+
 /// Stops the calling thread for a while: for commands that look again and again, never in the router.
 #[expect(clippy::disallowed_methods, reason = "the router has no event for what these commands wait for")]
 pub fn pause(time: Duration) {

@@ -218,6 +218,7 @@ async fn snapshot(calls: &mpsc::Sender<Call>) -> Result<Metrics, ApiError> {
         | Response::Endpoints(_)
         | Response::Policies(_)
         | Response::Judgement(_)
+        | Response::Refused(_)
         | Response::CniAttached(_) => Err(ApiError::failed("the control loop sent the wrong kind of answer")),
     }
 }

@@ -16,8 +16,8 @@ mod apply;
 mod inspect;
 mod watch;
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep_until};
 use weft_api::{ApiError, Descriptors, DoctorLine, Response};
 use weft_fastpath::{AddressChange, ContainerLink, DropCounts, Fastpath, Part, PortId};
 
+use super::clock;
 use super::firewall_watch::{Finding, FirewallWatch};
 use super::host::Places;
 use crate::node::{CallId, Changed, DesiredKernel, Inspection, KernelReport, Outcome, Wish};
@@ -43,6 +44,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const INHERITED_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often we read what the kernel sends no news of: settings, full tables, and what network policies have dropped.
 const POLL_INTERVAL: Duration = Duration::from_millis(800);
+
+/// How many refused connections are reported each time. The rest of a flood is only counted, as packets.
+const REFUSED_LIMIT: usize = 100;
 
 /// A message to the kernel task: a wish, or one of three orders.
 #[derive(Debug)]
@@ -84,6 +88,7 @@ pub fn spawn(
     let now = Instant::now();
     let mut outcome = Outcome::default();
     outcome.problems.set(Part::Sockets, places.taken.problems());
+    let refused = fastpath.firewall.refused().unwrap_or_default();
     let task = Task {
         fastpath,
         desired,
@@ -96,6 +101,7 @@ pub fn spawn(
         refresh_at: now + Fastpath::REFRESH_INTERVAL,
         inherited_until: now + INHERITED_TIMEOUT,
         dropped: DropCounts::new(),
+        refused,
         poll_at: now + POLL_INTERVAL,
     };
     let outbox = task.outbox.clone();
@@ -127,6 +133,8 @@ struct Task {
     inherited_until: Instant,
     /// What network policies have dropped, as last counted.
     dropped: DropCounts,
+    /// The connections that they had refused lately then.
+    refused: BTreeSet<(u8, SocketAddr, SocketAddr)>,
     poll_at: Instant,
 }
 
@@ -191,6 +199,7 @@ impl Task {
                 () = sleep_until(self.poll_at) => {
                     self.poll_at = Instant::now() + POLL_INTERVAL;
                     changed.settings = true;
+                    changed.lan = self.fastpath.lan.renew(&self.desired.local.rules.lan, |held| held.needs_router).await.is_err();
                     self.count().await;
                 }
             }
@@ -267,8 +276,22 @@ impl Task {
             }
         }
         self.dropped = counts;
+        // A connection that the kernel has forgotten is a new one when it comes again.
+        if !more.is_empty() || !self.refused.is_empty() {
+            self.report_refused().await;
+        }
         if !more.is_empty() {
             self.report(KernelReport::Dropped(more)).await;
+        }
+    }
+
+    /// Reports the connections that were refused for the first time.
+    async fn report_refused(&mut self) {
+        let Ok(refused) = self.fastpath.firewall.refused() else { return };
+        let before = std::mem::replace(&mut self.refused, refused);
+        let connections: Vec<_> = self.refused.difference(&before).take(REFUSED_LIMIT).copied().collect();
+        if !connections.is_empty() {
+            self.report(KernelReport::Refused { time: clock::timestamp(), connections }).await;
         }
     }
 

@@ -67,6 +67,8 @@ pub struct Attachment {
     pub names: Names,
     /// Whether it gets a default route.
     pub default_route: bool,
+    /// Whether it has got one that leads to this host.
+    pub has_gateway: bool,
     /// Whether it may send from its own addresses only.
     pub locked: bool,
     /// Whether its link is known to be complete.
@@ -96,6 +98,11 @@ impl Attachment {
     /// Whether it is locked to one IPv4 address and to the MAC address that follows from it.
     pub(super) fn has_plain_lock(&self) -> bool {
         self.locked && matches!(self.addresses[..], [only] if self.mac == MacAddr::from_ip(only.addr()))
+    }
+
+    /// Whether it was attached before this host had an address that could be its gateway.
+    pub(super) fn lacks_gateway(&self) -> bool {
+        self.default_route && self.pod.is_none() && !self.has_gateway
     }
 
     /// What Kubernetes calls it; `None` if that is unknown, or if it is no pod.

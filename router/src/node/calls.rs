@@ -1,20 +1,20 @@
 //! Carries out the calls of the local API, or refuses them with a clear message.
 
 mod peers;
+mod statements;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use weft_api::{ApiError, CniName, Request, Response};
-use weft_policy::{Object, Policies};
+use weft_policy::Policies;
 
 use super::arguments::{assignable, optional, with_length_of};
 use super::attachments::{Attachment, LinkKey};
 use super::containers::Wanted;
 use super::counters::Document;
 use super::output::done;
-use super::policies::Everybody;
 use super::waiting::{Call, Failure};
 use super::wishes::Pending;
 use super::{CallId, Deferred, Inspection, Node, Output, names};
@@ -104,7 +104,7 @@ impl Node {
             Request::PeerRemove { name, force } => self.peer_remove(name, *force, now)?,
             Request::PeerRemoveLost { names } => self.peer_remove_lost(names, call.since == now, now)?,
             Request::PeerKey { name } => self.peer_key(name.as_deref())?,
-            Request::PeerMembership { statement } => self.peer_membership(statement, now)?,
+            Request::State { statement } => self.make_statement(call, statement, now)?,
 
             Request::Attach(attach) => self.attach(call, &Wanted::container(attach, &settings)?, now)?,
             Request::CniAdd(add) => self.attach(call, &Wanted::pod(add, &settings)?, now)?,
@@ -122,6 +122,16 @@ impl Node {
                 self.overview(now).takes_pods(*addresses).map_err(ApiError::not_now)?;
                 Answer::Now(done())
             }
+            Request::AttachCard { name } => {
+                self.lan.check_card(name, now)?;
+                self.containers.change_host(|host| host.cards.insert(name.clone()));
+                Answer::applied(done())
+            }
+            Request::DetachCard { name } => {
+                let was_attached = self.containers.change_host(|host| host.cards.remove(name));
+                let remark = (!was_attached).then(|| format!("the card {name} is not attached"));
+                Answer::applied(Response::Done(remark.into_iter().collect()))
+            }
             Request::SetNames { id, names } => {
                 self.containers.set_names(id, &names::checked(names)?)?;
                 Answer::Saved(done())
@@ -131,6 +141,10 @@ impl Node {
                 let wanted = cidr.as_ref().map(|cidr| with_length_of(settings.range, cidr)).transpose()?;
                 self.containers.change_host(|host| host.expose(wanted, addresses, &settings, now))?;
                 Answer::applied(settings.addresses_reply(&self.containers.host().exposed))
+            }
+            Request::Hide if self.lan.needs_gateway(&self.containers) => {
+                let text = "this host needs its address for the addresses that `weft publish` and `weft egress` list: remove those first";
+                return Err(ApiError::failed(text).into());
             }
             Request::Hide => {
                 let is_gateway = self.containers.iter().any(|attachment| attachment.default_route);
@@ -184,7 +198,14 @@ impl Node {
                 self.observed.told_problems.clone_from(problems);
                 Answer::Now(done())
             }
-            Request::PolicyApply { policies } => self.apply_policies(policies.clone())?,
+            Request::SetFloatingAddresses(addresses) => {
+                if self.lan.kubernetes() != addresses {
+                    self.lan.set_wanted(addresses.clone(), &self.network.mesh);
+                    self.durability.change();
+                }
+                Answer::Saved(done())
+            }
+            Request::PolicyDrops => Answer::Now(Response::Refused(self.refusals.all(&self.network))),
             Request::PolicyShow => Answer::Now(Response::Policies(self.policies.views(&self.everybody()))),
             Request::PolicyTest { from, to, port } => {
                 Answer::Now(Response::Judgement(self.policies.judge((from, to, port), &self.everybody())?))
@@ -220,6 +241,12 @@ impl Node {
             );
             let waits = now < call.since + POLICIES_TIMEOUT;
             return Err(if waits { Failure::NotYet(text) } else { ApiError::not_now(text).into() });
+        }
+        if wanted.pod_uid.is_none() && self.network.may_miss_news(now) {
+            return Err(Failure::NotYet("the policies of the cluster are not known yet".to_owned()));
+        }
+        if self.lan.has_exit_for(&wanted.attachment) {
+            self.become_gateway(now)?;
         }
         let link = self.containers.attach(call.id, wanted, &mut self.addresses, now)?;
         // The kernel locks and isolates a container before it is connected.
@@ -305,16 +332,6 @@ impl Node {
             self.durability.change();
         }
         Ok(Answer::Applied(Pending::Policies(Vec::new())))
-    }
-
-    /// Takes the policies of this host.
-    fn apply_policies(&mut self, policies: Vec<Object>) -> Result<Answer, ApiError> {
-        let everybody = Everybody::new(&self.containers, &self.names, &self.settings);
-        let (changed, lines) = self.policies.set_host(policies, &everybody)?;
-        if changed {
-            self.durability.change();
-        }
-        Ok(Answer::Applied(Pending::Policies(lines)))
     }
 
     /// Hands over the addresses and leaves the cluster; with `force` also if nobody has taken them in time.

@@ -18,7 +18,7 @@ use std::time::Instant;
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::{ApiError, Response};
-use weft_fastpath::{ContainerLink, MacAddr, PortId, StandingLink};
+use weft_fastpath::{ContainerLink, DefaultRoute, MacAddr, PortId, StandingLink};
 
 use super::CallId;
 use super::addresses::Addresses;
@@ -159,6 +159,7 @@ impl Containers {
         }
         let on_link = attachment.addresses.first().and_then(|net| self.host.address_in(*net));
         let link = wanted.link(&attachment, on_link.or(self.host.gateway()), &settings);
+        attachment.has_gateway = matches!(link.gateway, DefaultRoute::Via(by) if self.host.has(by));
         self.connecting.insert(call, (key.clone(), wanted.answer(&attachment, &link, &settings)));
         self.host.outward |= wanted.outward;
         self.attachments.insert(key, attachment);

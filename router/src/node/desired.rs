@@ -70,6 +70,8 @@ pub struct Changed {
     pub other_firewalls: bool,
     /// Any interface, address or forwarding entry.
     pub links: bool,
+    /// Floating addresses, the routes to their holders, and attached cards.
+    pub lan: bool,
     /// The routes that affect containers.
     pub routes: bool,
     /// Settings, and the room in the kernel's tables.
@@ -116,6 +118,8 @@ impl DesiredKernel {
         let before = std::mem::replace(&mut self.local, host);
         let after = &self.local;
         changed.tables |= before.rules != after.rules || before.isolation != after.isolation;
+        changed.lan |= before.rules.lan != after.rules.lan;
+        changed.links |= before.rules.lan.leads_to_containers() != after.rules.lan.leads_to_containers();
         // A link that comes or goes needs no comparison of all others.
         let bridge = |links: &Desired| Desired { ports: BTreeMap::new(), ..links.clone() };
         changed.links |= bridge(&before.links) != bridge(&after.links);
@@ -150,7 +154,7 @@ impl DesiredKernel {
             News::Links => changed.links = true,
             News::Firewall => (changed.tables, changed.other_firewalls) = (true, true),
             News::Route(destination) => changed.routes |= self.needs().is_affected_by(destination),
-            News::RoutingRule => changed.routes = true,
+            News::RoutingRule => (changed.routes, changed.lan) = (true, true),
             // We remove entries ourselves whenever a container of another host ends.
             News::EntryRemoved(mac) => changed.links = changed.links || self.needs_entry(mac),
             News::NeighbourRemoved(address) => changed.links = changed.links || self.is_remote(address),

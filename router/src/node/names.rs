@@ -21,7 +21,7 @@ use super::containers::Containers;
 use super::network::Network;
 use super::policies::PolicyKeeper;
 use crate::dns::{Client, Clients, Named};
-use crate::facts::ContainerNames;
+use crate::facts::{ContainerId, ContainerNames};
 
 /// The names of one container.
 pub(super) type Names = BTreeSet<String>;
@@ -39,9 +39,16 @@ const NAMED_NAMESPACES: &str = "/run/netns";
 #[derive(Debug)]
 pub(super) struct Directory {
     settings: Arc<Settings>,
-    told: BTreeMap<PeerName, Vec<Named>>,
+    known: BTreeMap<PeerName, Vec<Listed>>,
     /// The policies that the name server was given with its clients. Empty if the clients have changed since.
     told_policies: Weak<Policies>,
+}
+
+/// A container of any host that has a name or an id.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Listed {
+    pub(super) id: Option<String>,
+    pub(super) named: Named,
 }
 
 /// Checks the names in a call.
@@ -83,8 +90,10 @@ pub(super) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String
     names.into_iter().flat_map(|names| names.0).collect()
 }
 
-/// Puts the names of our containers into our record. If there is no room for all, the containers with the longest lists are left out.
+/// Puts the names and ids of our containers into our record. If there is no room for all, the containers with the longest lists are left out.
 pub(super) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
+    let plain = containers.iter().filter(|attachment| attachment.pod_name().is_none());
+    mesh.set_all(plain.map(|attachment| (attachment.mac, ContainerId(attachment.key.id.clone()))), now);
     let size = |attachment: &Attachment| attachment.names.iter().map(String::len).sum::<usize>();
     let mut named: Vec<_> = containers.iter().filter(|attachment| !attachment.names.is_empty()).collect();
     named.sort_by_cached_key(|attachment| size(attachment));
@@ -108,7 +117,7 @@ pub(super) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
 
 impl Directory {
     pub(super) fn new(settings: Arc<Settings>) -> Self {
-        Self { settings, told: BTreeMap::new(), told_policies: Weak::new() }
+        Self { settings, known: BTreeMap::new(), told_policies: Weak::new() }
     }
 
     /// Returns what the name server must know of the routers that have `changed`: the containers of each that have names.
@@ -122,17 +131,14 @@ impl Directory {
         }
         let mut news = Vec::new();
         for peer in changed {
-            let named = self.named(peer, network);
-            let told = self.told.get(&peer).map(Vec::as_slice).unwrap_or_default();
-            if told == named {
-                continue;
+            let listed = listed(peer, network);
+            if self.known.remove(&peer).unwrap_or_default() != listed {
+                let named = listed.iter().filter(|one| !one.named.names.is_empty());
+                news.push((peer, named.map(|one| one.named.clone()).collect()));
             }
-            if named.is_empty() {
-                self.told.remove(&peer);
-            } else {
-                self.told.insert(peer, named.clone());
+            if !listed.is_empty() {
+                self.known.insert(peer, listed);
             }
-            news.push((peer, named));
         }
         news
     }
@@ -161,32 +167,48 @@ impl Directory {
         Some(Clients::new(containers.connected().map(client), Arc::clone(policies)))
     }
 
-    /// Returns the containers on other hosts that have names.
-    pub(super) fn elsewhere(&self) -> impl Iterator<Item = &Named> {
-        self.told.iter().filter(|(peer, _)| **peer != self.settings.me).flat_map(|(_, named)| named)
+    /// Returns the containers on other hosts.
+    pub(super) fn elsewhere(&self) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
+        let others = self.known.iter().filter(|(peer, _)| **peer != self.settings.me);
+        others.flat_map(|(peer, listed)| listed.iter().map(|one| (*peer, one)))
     }
 
-    /// Returns the containers behind a peer, or on this host, that have names.
-    fn named(&self, peer: PeerName, network: &Network) -> Vec<Named> {
-        if network.is_other_cluster(peer) {
-            return Vec::new();
-        }
-        // The carrier decides and not the session: the kernel of a host goes on forwarding while its router is away.
-        let unreachable = network.carriers.peer(peer).is_some_and(|peer| peer.choice().carrier.is_none());
-        let container = |(mac, ContainerNames(names))| {
-            let addresses = network.endpoint(peer, mac)?.addresses;
-            // Another router may have sent anything.
-            let names = names.iter().take(NAMES_LIMIT).filter_map(|name| parse_full_name(name)).collect();
-            Some(Named { names, addresses, unreachable })
-        };
-        network
-            .mesh
-            .facts(peer)
-            .into_iter()
-            .flat_map(|facts| facts.all::<ContainerNames>())
-            .filter_map(container)
-            .collect()
+    fn names(&self) -> impl Iterator<Item = &String> {
+        self.known.values().flatten().flat_map(|one| &one.named.names)
     }
+
+    /// Whether any container has this full name.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.names().any(|known| known == name)
+    }
+
+    /// Returns the full name of a container that has this name within a group.
+    pub(super) fn in_a_group(&self, name: &str) -> Option<&String> {
+        self.names().find(|known| split_name(known).0 == name)
+    }
+}
+
+/// Returns the containers behind a peer, or on this host.
+fn listed(peer: PeerName, network: &Network) -> Vec<Listed> {
+    let Some(facts) = network.mesh.facts(peer).filter(|_| !network.is_other_cluster(peer)) else {
+        return Vec::new();
+    };
+    // The carrier decides and not the session: the kernel of a host goes on forwarding while its router is away.
+    let unreachable = network.carriers.peer(peer).is_some_and(|peer| peer.choice().carrier.is_none());
+    let mut all: BTreeMap<MacAddr, (Option<String>, Names)> = BTreeMap::new();
+    for (mac, ContainerId(id)) in facts.all() {
+        all.entry(mac).or_default().0 = Some(id);
+    }
+    for (mac, ContainerNames(names)) in facts.all() {
+        // Another router may have sent anything.
+        all.entry(mac).or_default().1 =
+            names.iter().take(NAMES_LIMIT).filter_map(|name| parse_full_name(name)).collect();
+    }
+    let container = |(mac, (id, names))| {
+        let addresses = network.endpoint(peer, mac)?.addresses;
+        Some(Listed { id, named: Named { names, addresses, unreachable } })
+    };
+    all.into_iter().filter_map(container).collect()
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ mod status;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weft_api::ApiError;
 use weft_fastpath::{MacAddr, Remote};
@@ -37,6 +37,9 @@ use distribution::Distribution;
 use endpoints::Endpoints;
 use locations::Locations;
 pub(super) use status::microseconds;
+
+/// How long a router that has started waits for the news of its peers before it attaches a container without.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What has changed since [`Network::advance`] was last called.
 #[derive(Debug, Default)]
@@ -69,6 +72,8 @@ pub(super) struct Network {
     distribution: Distribution,
     /// The peers that were given at launch.
     launched_with: Vec<String>,
+    /// Until when this router waits for what has happened while it was away; `None` when it has heard that.
+    catches_up_until: Option<Instant>,
     outputs: VecDeque<Output>,
     news: News,
 }
@@ -83,7 +88,9 @@ impl Network {
         launched_with: Vec<String>,
         now: Instant,
     ) -> Self {
+        let is_alone = mesh.records().next().is_none() && mesh.targets().is_empty();
         let mut network = Self {
+            catches_up_until: (!is_alone).then_some(now + CATCH_UP_TIMEOUT),
             settings,
             mesh,
             carriers,
@@ -201,7 +208,7 @@ impl Network {
             Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, now),
             Mesh::Removed { peer } => self.removed(peer, now),
             Mesh::StatementsChanged => self.news.statements = true,
-            Mesh::CaughtUp => self.news.caught_up = true,
+            Mesh::CaughtUp => (self.news.caught_up, self.catches_up_until) = (true, None),
             Mesh::Refused { remote, reason } => tracing::warn!(%remote, reason, "connection refused"),
             Mesh::Unreached { target, reason } => {
                 tracing::warn!(%target, reason, "cannot connect to a peer; the router keeps trying");
@@ -386,6 +393,17 @@ impl Network {
     /// Whether a peer belongs to another cluster, so that no frames are exchanged with it.
     pub(super) fn is_other_cluster(&self, peer: PeerName) -> bool {
         self.other_cluster.contains(&peer)
+    }
+
+    /// Whether this router has just started, and may soon hear what its peers have stated meanwhile.
+    pub(super) fn may_miss_news(&self, now: Instant) -> bool {
+        self.catches_up_until.is_some_and(|until| now < until)
+    }
+
+    /// Whether frames get to a peer without any router.
+    pub(super) fn is_reached_by_kernel(&self, peer: PeerName) -> bool {
+        let carrier = self.carriers.peer(peer).and_then(|peer| peer.choice().carrier.as_ref());
+        matches!(carrier, Some(carrier::Carrier::Direct | carrier::Carrier::Fastpath))
     }
 
     /// Returns the peers that can be reached.

@@ -1,10 +1,11 @@
 //! Every effect the control half can ask for.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use weft_api::{ApiError, DoctorLine, Report, Response};
 
-use weft_fastpath::{ContainerLink, MacAddr};
+use weft_fastpath::{ContainerLink, Listener, MacAddr};
 use weft_gossip::PeerName;
 
 use super::wishes::{Outcome, Wish};
@@ -46,6 +47,12 @@ pub enum Output {
         /// Whether it travels by VXLAN.
         way: ProbeCarrier,
     },
+    /// Listen in the LAN for these and no others, and report to [`super::Node::handle_signs`].
+    Listen(BTreeSet<Listener>),
+    /// Send a frame on the card of a listener.
+    Frame(Listener, Vec<u8>),
+    /// Attach a container again if its namespace can be entered, so that it gets a default route.
+    AttachAgain(Box<weft_api::Attachment>),
     /// Tell the name server all containers behind a peer, or on this host, that have names.
     Names(PeerName, Vec<Named>),
     /// Tell the name server which containers are on this host, and what they may ask.
@@ -80,6 +87,13 @@ pub enum KernelReport {
     Attached(CallId, Result<(), String>),
     /// How many packets network policies have dropped since the last report, by reason.
     Dropped(BTreeMap<String, u64>),
+    /// Network policies have refused new connections.
+    Refused {
+        /// When that was noticed, in the format of RFC 3339.
+        time: String,
+        /// The number of the protocol, the client and the server of each.
+        connections: Vec<(u8, SocketAddr, SocketAddr)>,
+    },
     /// The bridge has learned a MAC address on a local port, or has forgotten it.
     Learned {
         /// The MAC address.

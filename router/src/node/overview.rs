@@ -15,8 +15,10 @@ use weft_gossip::{PeerName, Psk};
 use super::config::Settings;
 use super::containers::Containers;
 use super::counters::{Document, Observed};
+use super::lan::LanAccess;
+use super::names::Directory;
 use super::network::Network;
-use super::policies::PolicyKeeper;
+use super::policies::{PolicyKeeper, Refusals};
 use super::wishes::Wishes;
 use super::{CallId, Inspection, Output, attachments, counters};
 use crate::ipam::{self, Allocator};
@@ -38,7 +40,10 @@ pub(super) struct Overview<'a> {
     pub(super) network: &'a Network,
     pub(super) allocator: Option<&'a Allocator>,
     pub(super) containers: &'a Containers,
+    pub(super) names: &'a Directory,
     pub(super) policies: &'a PolicyKeeper,
+    pub(super) refusals: &'a Refusals,
+    pub(super) lan: &'a LanAccess,
     pub(super) wishes: &'a Wishes,
     pub(super) observed: &'a Observed,
     /// Whether the last write of the state has failed.
@@ -71,6 +76,9 @@ impl Overview<'_> {
             bridge: self.settings.kernel.bridge.to_string(),
             dns: self.answers_names().then(|| weft_api::DNS_ADDRESS.to_string()),
             bad_links: self.network.bad_links(),
+            published: self.lan.published(self.network),
+            egress: self.lan.egress(self.network),
+            cards: self.lan.attached_cards(self.containers),
             problems: self.doctor().into_iter().filter(|line| line.severity >= Severity::Warning).collect(),
         }
     }
@@ -276,6 +284,7 @@ impl Overview<'_> {
         counters::list("data", &serde_json::json!(self.observed.data), &none, &mut list);
         counters::list("mesh", &serde_json::json!(self.network.mesh.counters()), &none, &mut list);
         counters::list("node", &serde_json::json!(self.observed), &none, &mut list);
+        list.extend(self.refusals.counters());
         list.sort_by(|a, b| a.name.cmp(&b.name));
         list
     }

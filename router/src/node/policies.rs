@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  weft-kube ──────────► policies of Kubernetes ─┐
-//!  weft policy apply ──► policies of this host ──┼──► Isolation ──► kernel task
+//!  weft policy apply ──► statements ──► Sets ────┼──► Isolation ──► kernel task
 //!  attachments, names ──► who is where ──────────┘
 //! ```
 //!
@@ -12,27 +12,37 @@
 
 mod members;
 mod others;
+mod passages;
 mod question;
+mod refusals;
+mod sets;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{ApiError, DoctorLine, PodName, PolicyView};
 use weft_fastpath::{BridgeName, Isolation, OtherInterfaces};
+use weft_gossip::Statements;
 use weft_gossip::codec::Blob;
-use weft_policy::{Direction, Kind, Object, Policies};
+use weft_policy::{Direction, Policies};
 
 use super::state::SavedPolicies;
 pub(super) use members::Everybody;
 use members::Local;
+pub(super) use passages::{Passage, Passages};
+pub(super) use refusals::Refusals;
+use sets::Sets;
 
 /// What is known of policies, and what the kernel was told.
 #[derive(Debug, Default)]
 pub(super) struct PolicyKeeper {
     /// The next version of what the kernel must enforce.
     version: u64,
+    sets: Sets,
+    passages: Passages,
     given: Given,
     /// The same for the disk, once it has been encoded.
     saved: OnceCell<SavedPolicies>,
@@ -53,26 +63,20 @@ pub(super) struct PolicyKeeper {
     dropped: BTreeMap<String, u64>,
 }
 
-/// The policies as they were given, which are kept on disk.
+/// What only this host was told about policies, which is kept on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Given {
     /// Those of Kubernetes; `None` if there is no Kubernetes.
     cluster: Option<Policies>,
-    /// Those that were applied on this host.
-    host: Vec<Object>,
     /// Whether the policies of an earlier run were left out, and no others have been given since.
     left_out: bool,
 }
 
 impl Given {
-    fn is_empty(&self) -> bool {
-        self.host.is_empty() && self.cluster.as_ref().is_none_or(|cluster| cluster.policies.is_empty())
-    }
-
     /// Whether all policies about a pod are known.
     fn knows(&self, pod: &PodName) -> bool {
         let Some(cluster) = &self.cluster else { return true };
-        let full_name = format!("{}/{}", pod.namespace, pod.name);
+        let full_name = pod.to_string();
         // A policy is about pods of its own namespace, or belongs to no namespace and is about any.
         let concerns = |policy: &weft_policy::Policy| {
             policy.name.split_once('/').is_none_or(|(namespace, _)| namespace == pod.namespace)
@@ -84,7 +88,12 @@ impl Given {
 impl PolicyKeeper {
     /// Begins with the policies of the last run, and with a random version: the kernel still knows connections that the last run has
     /// allowed. If the policies are left out, the kernel keeps the rules that it has until others are given.
-    pub(super) fn new(saved: Option<SavedPolicies>, leave_out: bool, version: u64) -> Self {
+    pub(super) fn new(
+        saved: Option<SavedPolicies>,
+        statements: &Statements,
+        leave_out: bool,
+        version: u64,
+    ) -> Self {
         let left_out = || Given { left_out: true, ..Given::default() };
         let given = match saved {
             _ if leave_out => left_out(),
@@ -92,7 +101,17 @@ impl PolicyKeeper {
             None => Given::default(),
         };
         let isolation = Arc::new(if given.left_out { Isolation::as_found() } else { Isolation::default() });
-        Self { version, changed: !given.is_empty(), given, isolation, ..Self::default() }
+        let mut keeper = Self { version, given, isolation, ..Self::default() };
+        keeper.sets.read(statements);
+        keeper.containers_changed();
+        keeper
+    }
+
+    /// Whether there are no policies to enforce.
+    fn is_empty(&self) -> bool {
+        let has_none = self.sets.is_empty()
+            && self.given.cluster.as_ref().is_none_or(|cluster| cluster.policies.is_empty());
+        has_none || self.given.left_out
     }
 
     /// Returns the policies for the next start.
@@ -129,7 +148,7 @@ impl PolicyKeeper {
 
     /// Notes that containers have come or gone, or have other addresses.
     pub(super) fn containers_changed(&mut self) {
-        self.changed |= !self.given.is_empty();
+        self.changed |= !self.is_empty();
     }
 
     /// Takes over the other interfaces of containers; returns whether they have changed.
@@ -149,8 +168,9 @@ impl PolicyKeeper {
 
     /// Notes that containers have other names, by which policies may select them. Returns whether the kernel must hear of it.
     pub(super) fn names_changed(&mut self) -> bool {
-        self.changed |= !self.given.host.is_empty();
-        !self.given.host.is_empty()
+        let matters = !self.sets.is_empty() && !self.given.left_out;
+        self.changed |= matters;
+        matters
     }
 
     /// Takes the policies of Kubernetes, and the pods that may start. Returns whether the policies are others.
@@ -170,38 +190,21 @@ impl PolicyKeeper {
         Ok(self.note_given(differs))
     }
 
-    /// Takes the policies of this host. Returns whether they are others, and what is remarkable about them.
-    pub(super) fn set_host(
-        &mut self,
-        host: Vec<Object>,
-        everybody: &Everybody<'_>,
-    ) -> Result<(bool, Vec<String>), ApiError> {
-        if let Some(other) = host.iter().find(|object| object.kind != Kind::NetworkPolicy) {
-            let text = format!("{}: only objects of the kind NetworkPolicy can be applied", other.name);
-            return Err(ApiError::failed(text));
+    /// Reads the sets of policies again. Returns whether the kernel must hear of them.
+    pub(super) fn statements_changed(&mut self, statements: &Statements) -> bool {
+        self.sets.read(statements) && self.note_given(true)
+    }
+
+    /// Takes the ways by which the clients of published addresses get to containers.
+    pub(super) fn set_passages(&mut self, passages: &Passages) {
+        if self.passages != *passages {
+            self.passages = passages.clone();
+            self.containers_changed();
         }
-        let resolved = everybody.objects(&host).resolve();
-        if let Some(problem) = resolved.problems.first().or(resolved.too_large.first()) {
-            return Err(ApiError::failed(problem.clone()));
-        }
-        let selects = |policy: &weft_policy::Policy| {
-            resolved.groups.get(policy.selects).is_some_and(|group| !group.members.is_empty())
-        };
-        let idle = resolved.policies.iter().filter(|policy| !selects(policy));
-        let mut lines: Vec<_> =
-            idle.map(|policy| format!("{} selects no container yet", policy.name)).collect();
-        if !lines.is_empty() && everybody.here.iter().any(|one| super::names::group(&one.names).is_some()) {
-            lines.push(
-                "to select a container of a group or Compose project, write name: NAME.GROUP".to_owned(),
-            );
-        }
-        let differs = self.given.host != host;
-        self.given.host = host;
-        Ok((self.note_given(differs), lines))
     }
 
     /// Notes that policies were given; returns whether disk and kernel must hear of them.
-    fn note_given(&mut self, differs: bool) -> bool {
+    pub(super) fn note_given(&mut self, differs: bool) -> bool {
         let changed = std::mem::take(&mut self.given.left_out) || differs;
         if changed {
             (self.saved, self.changed) = (OnceCell::new(), true);
@@ -235,10 +238,12 @@ impl PolicyKeeper {
     pub(super) fn update(&mut self, bridge: &BridgeName, everybody: &Everybody<'_>) {
         self.changed = false;
         let (mut policies, members) = self.members(everybody);
-        let endpoints: Vec<u32> =
-            members.values().flat_map(|one| one.endpoints.iter().flatten()).copied().collect();
+        let backends = self.passages.backends(&policies, &members);
+        let judged = members.values().chain(&backends);
+        let endpoints: Vec<u32> = judged.flat_map(|one| one.endpoints.iter().flatten()).copied().collect();
         policies.fit_into_kernel(&endpoints);
-        let isolation = Isolation::new(bridge, &policies, &members, self.version);
+        let isolation =
+            Isolation::new(bridge, &self.passages.open(&policies), &members, &backends, self.version);
         self.policies = Arc::new(policies);
         self.gaps = others::gaps(&everybody.here, &isolation, &self.others);
         self.unknown = self.unknown_pods(&everybody.here);
@@ -251,15 +256,23 @@ impl PolicyKeeper {
     /// Returns all policies for `weft policy show`.
     pub(super) fn views(&self, everybody: &Everybody<'_>) -> Vec<PolicyView> {
         let policies = &self.policies;
-        let endpoints = |one: &Local| one.addresses.first().map(|address| policies.at(*address));
-        let local: Vec<(Vec<u32>, String)> =
-            everybody.here.iter().map(|one| (endpoints(one).unwrap_or_default(), one.shown())).collect();
+        let endpoints = |addresses: &BTreeSet<IpAddr>| {
+            addresses.first().map(|address| policies.at(*address)).unwrap_or_default()
+        };
+        let here: Vec<_> =
+            everybody.here.iter().map(|one| (endpoints(&one.addresses), one.shown())).collect();
+        let elsewhere: Vec<_> =
+            everybody.elsewhere.iter().map(|one| (endpoints(&one.named.addresses), one.shown())).collect();
         let view = |policy: &weft_policy::Policy| {
             let rules = |direction| {
                 let rules = policy.rules(direction)?;
                 Some(rules.iter().map(|rule| policies.describe(rule)).collect())
             };
-            let here = local.iter().filter(|(endpoints, _)| policies.is_member(endpoints, policy.selects));
+            let selected = |all: &[(Vec<u32>, String)]| {
+                let selected =
+                    all.iter().filter(|(endpoints, _)| policies.is_member(endpoints, policy.selects));
+                selected.map(|(_, name)| name.clone()).collect()
+            };
             PolicyView {
                 name: policy.name.clone(),
                 selects: policies
@@ -267,7 +280,8 @@ impl PolicyKeeper {
                     .get(policy.selects)
                     .map(|group| group.name.clone())
                     .unwrap_or_default(),
-                here: here.map(|(_, name)| name.clone()).collect(),
+                here: selected(&here),
+                elsewhere: selected(&elsewhere),
                 ingress: rules(Direction::Ingress),
                 egress: rules(Direction::Egress),
             }
@@ -289,7 +303,7 @@ impl PolicyKeeper {
                 "run `weft policy apply` again; in Kubernetes, the policies come back within a minute";
             return vec![DoctorLine::error("policies", text, advice)];
         }
-        if given.is_empty() {
+        if self.is_empty() {
             return Vec::new();
         }
         let (all, here) = (policies.policies.len(), isolation.count());

@@ -4,6 +4,7 @@
 //! attachments are about 100 kB) and read only at start, so one file is enough. `io/store.rs` writes the bytes.
 
 use serde::{Deserialize, Serialize};
+use weft_api::FloatingAddresses;
 use weft_gossip::codec::{self, Blob, DecodeError};
 use weft_gossip::{Fact, Facts, Statement};
 
@@ -30,8 +31,10 @@ pub struct State {
     pub host: Host,
     /// What is stated about the whole cluster.
     pub statements: Vec<Statement>,
-    /// The network policies, as JSON.
+    /// The network policies of Kubernetes, as JSON.
     pub policies: Option<SavedPolicies>,
+    /// The floating addresses that Kubernetes has asked for.
+    pub floating: FloatingAddresses,
 }
 
 /// How a router was started.
@@ -72,10 +75,14 @@ saved! {
     0x103: Host, ();
     0x104: SavedStatements, ();
     0x105: SavedPolicies, ();
+    0x106: SavedFloating, ();
 }
 
 #[derive(Serialize, Deserialize)]
 struct SavedStatements(Vec<Statement>);
+
+#[derive(Serialize, Deserialize)]
+struct SavedFloating(FloatingAddresses);
 
 /// Why the state cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -99,6 +106,7 @@ impl State {
         facts.set(&(), Some(&self.host));
         facts.set(&(), Some(&SavedStatements(self.statements.clone())));
         facts.set(&(), self.policies.as_ref());
+        facts.set(&(), Some(&SavedFloating(self.floating.clone())));
         [FORMAT, codec::encode(&facts).as_slice()].concat()
     }
 
@@ -118,6 +126,7 @@ impl State {
             host: facts.get(&()).unwrap_or_default(),
             statements: facts.get::<SavedStatements>(&()).map(|saved| saved.0).unwrap_or_default(),
             policies: facts.get(&()),
+            floating: facts.get::<SavedFloating>(&()).map(|saved| saved.0).unwrap_or_default(),
         })
     }
 }

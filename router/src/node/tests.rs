@@ -33,6 +33,9 @@ fn words(outputs: &[Output]) -> Vec<&'static str> {
         Output::Stop => Some("stop"),
         Output::Wish(_)
         | Output::Probe { .. }
+        | Output::Listen(_)
+        | Output::Frame(..)
+        | Output::AttachAgain(_)
         | Output::Transport(_)
         | Output::Data(_)
         | Output::Names(..)

@@ -1,14 +1,16 @@
 //! The end of each turn: after an event, every part of [`Node`] follows what has changed in the others.
 //!
 //! ```text
-//!  network ──► removals, allocator ──► waiting calls ──► containers ──► our record, name server, policies ──► kernel, disk
+//!  network ──► removals, allocator ──► waiting calls ──► containers ──► LAN ──► our record, names, policies ──► kernel, disk
 //! ```
 
 use std::time::Instant;
 
 use weft_api::{ApiError, Response};
 
+use super::lan::Around;
 use super::policies::Everybody;
+use super::waiting::Failure;
 use super::{CallId, Deferred, Node, Output, names};
 use crate::ipam::Allocator;
 
@@ -22,10 +24,11 @@ impl Node {
             }
             let has_advanced = self.addresses.advance(&mut self.network, now);
             self.follow_changes(now);
-            if has_advanced {
+            if self.follow_lan(now) || has_advanced {
                 self.log_ready(now);
                 continue;
             }
+            self.refusals.tell(&mut self.network.mesh, now);
             if self.durability.is_saved() {
                 self.addresses.publish_saved(&mut self.network.mesh, now);
             }
@@ -34,6 +37,9 @@ impl Node {
             }
         }
         let changed = self.network.distribute(&mut self.wishes, &mut self.outputs);
+        if !changed.is_empty() {
+            self.lan.containers_changed();
+        }
         for (peer, named) in self.names.update(changed, &self.network) {
             self.outputs.push_back(Output::Names(peer, named));
             if self.policies.names_changed() {
@@ -54,6 +60,13 @@ impl Node {
         let news = self.network.advance(&mut self.outputs, now);
         if !news.peers.is_empty() || news.targets || news.caught_up {
             self.addresses.peers_changed(&news.peers, news.caught_up, &self.network.mesh, now);
+        }
+        self.lan.peers_changed(news.peers.iter().copied(), &self.network.mesh);
+        if news.statements {
+            self.lan.set_wanted(self.lan.kubernetes().clone(), &self.network.mesh);
+            if self.policies.statements_changed(self.network.mesh.statements()) {
+                self.wishes.change_host();
+            }
         }
         // Peers may remember a higher incarnation than ours, if our state was lost or we were removed.
         let incarnation = self.network.mesh.own_record().incarnation.0;
@@ -83,6 +96,7 @@ impl Node {
         if containers.any {
             self.wishes.change_host();
             self.policies.containers_changed();
+            self.lan.host_changed();
             self.network.announce(self.containers.announced(), now);
             names::publish(&self.containers, &mut self.network.mesh, now);
         }
@@ -91,6 +105,27 @@ impl Node {
         } else if addresses.may_save {
             self.durability.note(now);
         }
+    }
+
+    /// Lets floating addresses follow all else. Returns whether they have changed.
+    fn follow_lan(&mut self, now: Instant) -> bool {
+        let has_changed = self.lan.advance(&self.containers, &mut self.network.mesh, &mut self.outputs, now);
+        let lacks_gateway = !self.containers.host().is_gateway() && self.lan.needs_gateway(&self.containers);
+        // If no address is at hand, the allocator gets some, and that is another turn.
+        lacks_gateway && self.become_gateway(now).is_ok() || has_changed
+    }
+
+    /// Does what `weft expose` does, unless that was done.
+    pub(super) fn become_gateway(&mut self, now: Instant) -> Result<(), Failure> {
+        if self.containers.host().is_gateway() {
+            return Ok(());
+        }
+        self.containers.change_host(|host| host.expose(None, &mut self.addresses, &self.settings, now))?;
+        let without = self.containers.connected().filter(|attachment| attachment.lacks_gateway());
+        let again: Vec<_> =
+            without.map(|attachment| Box::new(self.overview(now).attachment(attachment))).collect();
+        self.outputs.extend(again.into_iter().map(Output::AttachAgain));
+        Ok(())
     }
 
     /// Answers a call: a success when the state that it depends on is on disk, and a refusal at once.
@@ -129,6 +164,16 @@ impl Node {
 
     /// Tells the kernel task what has changed since the last wish.
     pub(super) fn wish(&mut self) {
+        let (network, containers, names) = (&self.network, &self.containers, &self.names);
+        if self.lan.update_plan(&Around {
+            network,
+            containers,
+            names,
+            others: self.policies.other_interfaces(),
+        }) {
+            self.policies.set_passages(&self.lan.plan().passages);
+            self.wishes.change_host();
+        }
         if self.wishes.needs_host() && self.policies.is_changed() {
             let everybody = Everybody::new(&self.containers, &self.names, &self.settings);
             self.policies.update(&self.settings.kernel.bridge, &everybody);

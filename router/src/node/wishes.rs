@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::{ApiError, DoctorLine, Response};
+use weft_fastpath::lan::Cards;
 use weft_fastpath::{Card, OtherInterfaces, Part, PortId, Problem, Problems, Remote, StandingLink};
 use weft_gossip::PeerName;
 
@@ -40,6 +41,8 @@ pub struct Outcome {
     pub card: Option<Card>,
     /// The interfaces that containers have besides ours.
     pub others: OtherInterfaces,
+    /// The network cards of the host, while they matter.
+    pub cards: Option<Cards>,
     /// All container links that exist; `None` if they were not read this time.
     pub links: Option<Vec<StandingLink>>,
 }

@@ -177,6 +177,9 @@ impl World {
             | Output::Detached { .. }
             | Output::DnsClients(_)
             | Output::Probe { .. }
+            | Output::Listen(_)
+            | Output::Frame(..)
+            | Output::AttachAgain(_)
             | Output::Inspect(..)
             | Output::Reply(..)
             | Output::Stop

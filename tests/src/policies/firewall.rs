@@ -6,10 +6,6 @@ use std::net::IpAddr;
 
 use weft_nftables::{Bound, Element, Expression, Header, Meta, Table, Tracked};
 
-/// The first 4 bytes after register 1 of 4, and register 2.
-const BESIDE_ADDRESS: usize = 4;
-const BESIDE: usize = 16;
-
 /// A packet between two containers, on a bridge called `weft`.
 #[derive(Clone, Copy, Debug)]
 pub struct Packet {
@@ -48,7 +44,7 @@ pub fn passes(table: &Table, packet: &mut Packet) -> bool {
 fn chain(table: &Table, name: &str, packet: &mut Packet, depth: usize) -> Verdict {
     assert!(depth < 16, "the kernel allows no more jumps");
     'rules: for rule in &table.chains.get(name).unwrap_or_else(|| panic!("no chain {name}")).rules {
-        let mut taken = [0; 32];
+        let mut taken = [0; 64];
         for part in &rule.expressions {
             let holds = match part {
                 Expression::Accept => return Verdict::Goes,
@@ -84,18 +80,16 @@ fn chain(table: &Table, name: &str, packet: &mut Packet, depth: usize) -> Verdic
                     packet.mark.copy_from_slice(&taken[..4]);
                     true
                 }
-                Expression::Counter => true,
+                Expression::Counter | Expression::Remember(_) => true,
+                Expression::Above(..) => false,
                 Expression::Value(value) => take(&mut taken, 0, value),
                 Expression::Meta(fact) => take(&mut taken, 0, &meta(*fact, packet)),
                 Expression::Tracked(fact) => take(&mut taken, 0, &tracked(*fact, packet)),
                 Expression::Payload { header, offset, length } => {
                     take(&mut taken, 0, &payload(*header, *offset, *length, packet))
                 }
-                Expression::BesideAddress { header, offset, length } => {
-                    take(&mut taken, BESIDE_ADDRESS, &payload(*header, *offset, *length, packet))
-                }
-                Expression::Beside { header, offset, length } => {
-                    take(&mut taken, BESIDE, &payload(*header, *offset, *length, packet))
+                Expression::Beside { at, header, offset, length } => {
+                    take(&mut taken, *at as usize, &payload(*header, *offset, *length, packet))
                 }
                 other => panic!("policies do not use {other:?}"),
             };
@@ -109,7 +103,7 @@ fn chain(table: &Table, name: &str, packet: &mut Packet, depth: usize) -> Verdic
 }
 
 /// Puts bytes into the registers. It always holds.
-fn take(taken: &mut [u8; 32], at: usize, value: &[u8]) -> bool {
+fn take(taken: &mut [u8; 64], at: usize, value: &[u8]) -> bool {
     taken[at..at + value.len()].copy_from_slice(value);
     true
 }
@@ -126,7 +120,7 @@ fn meta(fact: Meta, packet: &Packet) -> Vec<u8> {
         Meta::InterfaceIn | Meta::InterfaceOut => [b"weft".as_slice(), &[0; 12]].concat(),
         Meta::Family => vec![if packet.source.is_ipv4() { 2 } else { 10 }],
         Meta::Protocol => vec![packet.protocol],
-        Meta::GroupIn | Meta::GroupOut => panic!("policies do not use link groups"),
+        Meta::GroupIn | Meta::GroupOut | Meta::Mark => panic!("policies do not use {fact:?}"),
     }
 }
 
@@ -153,7 +147,7 @@ fn payload(header: Header, offset: u32, length: u32, packet: &Packet) -> Vec<u8>
 }
 
 /// The element of a set or map for what was taken.
-fn element<'a>(table: &'a Table, set: &str, taken: &[u8; 32]) -> Option<&'a Element> {
+fn element<'a>(table: &'a Table, set: &str, taken: &[u8; 64]) -> Option<&'a Element> {
     let set = table.sets.get(set).unwrap_or_else(|| panic!("no set {set}"));
     let begins = |address: &IpAddr| taken.starts_with(&octets(*address));
     let is = |element: &&Element| match element {

@@ -190,6 +190,14 @@ impl Fabric {
         })
     }
 
+    /// Changes the port of the switch that a host has on one segment, with the words of `ip link set`.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub fn set_port(&self, host: &Host, segment: u8, words: &str) -> Result<()> {
+        self.netns.ip(&format!("link set dev {} {words}", port(host.name(), segment))).map(drop)
+    }
+
     /// Drops UDP to these ports.
     ///
     /// # Errors

@@ -5,9 +5,10 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use weft_nftables::{Conntrack, TableChange};
+use weft_nftables::{Conntrack, Flow, TableChange};
 
 use crate::error::Error;
+use crate::lan::Lan;
 use crate::nat::{Nat, Stale};
 
 const RECORD_COUNT: &str = "/proc/sys/net/netfilter/nf_conntrack_count";
@@ -21,6 +22,8 @@ pub struct Flows {
     kernel: Option<Arc<Conntrack>>,
     /// The state that the records agree with.
     settled: Nat,
+    /// The same for floating addresses; `None` at first, when the records are those of the last run and most likely right.
+    settled_lan: Option<Lan>,
     /// Whether something was added to the table of host ports since then.
     rewritten: bool,
     /// Whether network policies have switched tracking on since then.
@@ -32,6 +35,7 @@ impl Flows {
         Self {
             kernel: Conntrack::open().ok().map(Arc::new),
             settled: Nat::default(),
+            settled_lan: None,
             rewritten: false,
             began_tracking: false,
         }
@@ -62,13 +66,19 @@ impl Flows {
     ///
     /// # Errors
     /// When the kernel refuses. The same records are not tried again, because their address may have a new owner by then.
-    pub async fn delete_stale(&mut self, nat: &Nat) -> Result<(), Error> {
+    pub async fn delete_stale(&mut self, nat: &Nat, lan: &Lan) -> Result<(), Error> {
         let mut stale = Stale::between(&self.settled, nat, std::mem::take(&mut self.rewritten));
         if std::mem::take(&mut self.began_tracking) {
             stale.get_or_insert_default().add_all_containers(nat);
         }
         if self.settled != *nat {
             self.settled = nat.clone();
+        }
+        let is_like = |before: &Lan| before.entrances == lan.entrances && before.exits == lan.exits;
+        let mut lans = None;
+        if !self.settled_lan.as_ref().is_some_and(is_like) {
+            lans = self.settled_lan.replace(lan.clone()).map(|before| (before, lan.clone()));
+            stale = stale.or(lans.as_ref().map(|_| Stale::default()));
         }
         let (Some(stale), Some(kernel)) = (stale.filter(|_| has_records()), self.kernel.clone()) else {
             return Ok(());
@@ -78,7 +88,11 @@ impl Flows {
         };
         let host =
             if stale.needs_host_addresses() { host_addresses().map_err(failed)? } else { BTreeSet::new() };
-        let deleting = tokio::task::spawn_blocking(move || kernel.delete(|flow| stale.contains(flow, &host)));
+        let is_stale = move |flow: &Flow| {
+            stale.contains(flow, &host)
+                || lans.as_ref().is_some_and(|(before, now)| now.outdates(before, flow))
+        };
+        let deleting = tokio::task::spawn_blocking(move || kernel.delete(is_stale));
         let count = deleting.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
         tracing::debug!(count, "deleted stale records of connections");
         Ok(())

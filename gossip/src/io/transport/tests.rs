@@ -132,11 +132,10 @@ impl crate::Fact for Filler {
 
 /// Has one router make a statement of this length, and waits until another one knows it.
 async fn talk(routers: &mut [Router], from: usize, to: usize, length: usize) {
-    let version = routers[from].mesh.statements().highest_version() + 1;
-    let statement = crate::Statement::new(&(), Some(&Filler(crate::codec::Blob(vec![7; length]))), version);
-    routers[from].mesh.state(statement, now()).unwrap();
+    let statement = crate::Statement::new(&(), Some(&Filler(crate::codec::Blob(vec![7; length]))), 0);
+    routers[from].mesh.state(statement.clone(), now()).unwrap();
     routers[from].drain();
-    until(routers, |all| all[to].mesh.statements().highest_version() == version).await;
+    until(routers, |all| all[to].mesh.statements().agree_with(&statement)).await;
 }
 
 #[tokio::test(flavor = "current_thread")]

@@ -25,6 +25,18 @@ export const rate = (name) => (rates.get(name) ?? [0, 0])[0] + (rates.get(name) 
 export const isBusy = (name) => rate(name) > (name === me().name ? IDLE_FASTPATH * peers.length : IDLE);
 export const containers = (name) => addresses[name] ?? [];
 
+// The addresses of the LAN that a host holds, each with what it is for.
+export function floating(name) {
+  const isThere = (line) => line.host === nickname(name);
+  const port = ({ address, port, protocol }) => `${address.includes(":") ? `[${address}]` : address}:${port}${protocol === "tcp" ? "" : `/${protocol}`}`;
+  return [
+    ...status.published.filter(isThere).map((line) => [line.address, `${port(line)} → ${line.to}`]),
+    ...status.egress.filter(isThere).map((line) => [line.address, `${line.name} as ${line.address}`]),
+  ];
+}
+
+const lanRow = (name) => ["In the LAN", floating(name).length && list(floating(name).map(([, words]) => words))];
+
 // Takes an answer of the server.
 export function take(answer) {
   ({ status, fastpath } = answer);
@@ -103,6 +115,7 @@ export function about(peer) {
     ["Last contact", isGone && `${duration(peer.last_contact_ms / 1000)} ago`],
     ["No straight path", peer.relayed.length && list(peer.relayed.map(nickname))],
     ["Containers", peer.isStranger ? null : list(containers(peer.name))],
+    lanRow(peer.name),
   ];
 }
 
@@ -115,6 +128,7 @@ export function aboutMe() {
   const drops = Object.entries(status.drops).filter(([, number]) => number > 0);
   return [
     ["Containers", list(attached)],
+    lanRow(me().name),
     ["Host address", status.exposed.join(" ")],
     ["Addresses", status.ipam.range && `${status.ipam.used} used here, of ${status.ipam.range}`],
     ["Fastpath", traffic(me().name)],

@@ -1,15 +1,19 @@
 //! The status at a glance: a verdict, what to do about problems, and a line for each peer.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use anstyle::{AnsiColor, Style};
 use weft_api::{Carrier, DoctorLine, IpamState, Peer, Severity, Status};
 
 use super::text::{NOTHING, or_nothing, round_trip};
+use crate::cli::lan::port;
 use crate::cli::table::{Table, printable};
 
 /// A reachable peer is asked for a sign of life after ten seconds of silence, so this is as good as now.
 const NOW_MS: u64 = 20_000;
+/// How many addresses of the LAN are listed. `weft publish` and `weft egress` list all.
+const LAN_LINES: usize = 8;
 
 /// Everything that a person wants to know first, for a terminal of this width.
 pub(super) fn glance(status: &Status, width: Option<u16>) -> String {
@@ -133,6 +137,13 @@ fn host(status: &Status, width: Option<u16>) -> String {
     if !status.exposed.is_empty() {
         row("This host", status.exposed.join(", "));
     }
+    for (title, lines) in lan(status) {
+        let more = lines.len().saturating_sub(LAN_LINES);
+        let rest = (more > 0).then(|| format!("and {more} more"));
+        for (at, line) in lines.into_iter().take(LAN_LINES).chain(rest).enumerate() {
+            row(if at == 0 { title } else { "" }, line);
+        }
+    }
     if !status.drops.is_empty() {
         let drops: Vec<String> =
             status.drops.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
@@ -140,6 +151,23 @@ fn host(status: &Status, width: Option<u16>) -> String {
     }
     row("More", "weft status peers|connections|ipam|attachments, weft doctor".to_owned());
     table.render(&[])
+}
+
+/// The addresses of the LAN with their hosts, and the attached cards.
+fn lan(status: &Status) -> [(&'static str, Vec<String>); 3] {
+    let on = |host: &Option<String>| format!("on {}", host.as_deref().unwrap_or("no host"));
+    let published = status.published.iter().map(|line| {
+        format!(
+            "{} → {}, {}",
+            port(SocketAddr::new(line.address, line.port), &line.protocol),
+            line.to,
+            on(&line.host)
+        )
+    });
+    let egress =
+        status.egress.iter().map(|line| format!("{} as {}, {}", line.name, line.address, on(&line.host)));
+    let cards = status.cards.iter().map(|card| format!("{}, {}", card.name, card.state));
+    [("Published", published.collect()), ("Egress", egress.collect()), ("Cards", cards.collect())]
 }
 
 fn addresses(status: &Status) -> String {

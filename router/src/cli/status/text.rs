@@ -241,7 +241,7 @@ fn yes(value: bool) -> &'static str {
     if value { "yes" } else { "no" }
 }
 
-pub(super) fn or_nothing(value: Option<impl ToString>) -> String {
+pub(in crate::cli) fn or_nothing(value: Option<impl ToString>) -> String {
     value.map_or_else(|| NOTHING.to_owned(), |value| value.to_string())
 }
 

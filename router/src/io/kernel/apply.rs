@@ -1,10 +1,11 @@
 //! Brings the changed parts of the kernel to the desired state, always in this order:
 //!
 //! 1. Container links are removed or taken down, while their locks and policies are still in force.
-//! 2. Our tables are written: the source filter before there is VXLAN, and the rules of a container before its link.
-//! 3. Interfaces, addresses and forwarding entries.
-//! 4. The way without a tunnel, which needs these interfaces.
-//! 5. What belongs to others.
+//! 2. Floating addresses move, because clients wait for that. Their rules were written long before.
+//! 3. Our tables are written: the source filter before there is VXLAN, and the rules of a container before its link.
+//! 4. Interfaces, addresses and forwarding entries.
+//! 5. The way without a tunnel, which needs these interfaces.
+//! 6. What belongs to others.
 
 use std::collections::BTreeMap;
 
@@ -25,12 +26,17 @@ pub async fn apply(
     outcome: &mut Outcome,
 ) {
     cut_off(fastpath, changed, &mut outcome.problems).await;
+    if changed.lan && !changed.links {
+        write_lan(fastpath, desired, outcome).await;
+    }
     let mut compare_links = changed.links;
     let other_shares = changed.settings && fastpath.firewall.update_shares();
     fastpath.survey.is_due |= other_shares;
     if changed.tables || changed.links || other_shares {
         write_tables(fastpath, desired, &mut outcome.problems);
-        if let Err(error) = fastpath.firewall.flows.delete_stale(&desired.local.rules.nat).await {
+        if let Err(error) =
+            fastpath.firewall.flows.delete_stale(&desired.local.rules.nat, &desired.local.rules.lan).await
+        {
             tracing::warn!(%error, "connections may outlive their container");
         }
         compare_links |= outcome.has_vxlan && outcome.problems.of(Part::SourceFilter).is_some();
@@ -41,6 +47,7 @@ pub async fn apply(
     }
     if compare_links {
         write_links(fastpath, desired, outcome).await;
+        write_lan(fastpath, desired, outcome).await;
     }
     survey(fastpath, desired, changed, outcome).await;
     if changed.direct() {
@@ -53,10 +60,11 @@ pub async fn apply(
     keep_surroundings(fastpath, desired, changed, &mut outcome.problems).await;
 }
 
-/// Looks for other interfaces of containers when links have changed. Policies and shares need their addresses, which come later,
+/// Looks for other interfaces of containers when links have changed. Policies, shares and floating addresses need their addresses, which come later,
 /// so it then looks again at the next poll.
 async fn survey(fastpath: &mut Fastpath, desired: &DesiredKernel, changed: &Changed, outcome: &mut Outcome) {
-    let needs_addresses = !desired.local.isolation.is_empty() || fastpath.firewall.shares().is_some();
+    let has_rules = !desired.local.isolation.is_empty() || desired.local.rules.lan.leads_to_containers();
+    let needs_addresses = has_rules || fastpath.firewall.shares().is_some();
     let survey = &mut fastpath.survey;
     if changed.links || (changed.settings && std::mem::take(&mut survey.is_due)) {
         match survey.look(needs_addresses).await {
@@ -135,6 +143,15 @@ async fn write_links(fastpath: &mut Fastpath, desired: &DesiredKernel, outcome: 
     }
     outcome.problems.set(Part::Bridge, result.err());
     outcome.links = fastpath.adopt().await.ok().map(Vec::from_iter);
+}
+
+async fn write_lan(fastpath: &mut Fastpath, desired: &DesiredKernel, outcome: &mut Outcome) {
+    let result = fastpath.lan.converge(&desired.local.rules.lan).await;
+    outcome.cards = match &result {
+        Ok(cards) => cards.clone(),
+        Err(_) => fastpath.lan.cards().await.ok(),
+    };
+    outcome.problems.set(Part::Lan, result.err());
 }
 
 /// Writes or removes the rules for packets without a tunnel. They need VXLAN, which carries all other packets.

@@ -1,13 +1,12 @@
-//! The calls about other routers: where to find them, who may belong to the cluster, and who has left it for good.
+//! The calls about other routers: where to find them, and who has left for good.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use weft_api::{ApiError, Response};
-use weft_gossip::{Membership, PeerName, Statement, Target, TransportKind};
+use weft_gossip::{PeerName, Target, TransportKind};
 
 use super::Answer;
-use crate::config::Token;
 use crate::node::Node;
 use crate::node::output::done;
 use crate::node::removals::Gone;
@@ -142,35 +141,6 @@ impl Node {
             })?,
         };
         Ok(Answer::Now(Response::Done(vec![hex::encode(record.signing_key)])))
-    }
-
-    /// Obeys a statement of the operator, who decides which routers belong to the cluster. The addresses of one that he expels are
-    /// taken over.
-    pub(super) fn peer_membership(&mut self, statement: &str, now: Instant) -> Result<Answer, ApiError> {
-        let bytes = Token::Statement.read(statement).map_err(|error| ApiError::usage(error.to_string()))?;
-        let unreadable = || ApiError::usage("another version of Weft has made this statement");
-        let statement = Statement::decode(&bytes).ok_or_else(unreadable)?;
-        let Some((key, Some(membership))) = statement.read::<Membership>() else { return Err(unreadable()) };
-        let (peer, admits) = (PeerName::of_key(&key), membership == Membership::Admitted);
-        if !admits && !self.network.mesh.statements().has_operator() {
-            let text = "this cluster has no operator (--operator), so nobody can be expelled; `weft peer remove` removes a \
-                        peer that will not come back";
-            return Err(ApiError::failed(text));
-        }
-        let who = format!("{} ({peer})", self.network.nickname(peer));
-        self.network.mesh.state(statement, now).map_err(ApiError::failed)?;
-        if let Some(objection) = self.network.mesh.statements().objection(&key).filter(|_| admits) {
-            return Err(ApiError::failed(objection));
-        }
-        tracing::info!(%peer, admits, "the operator has decided about a router");
-        self.durability.change();
-        if !admits && peer != self.settings.me {
-            self.addresses.take_over(peer, now);
-        }
-        Ok(Answer::Saved(Response::Done(vec![format!(
-            "{} {who}",
-            if admits { "admitted" } else { "expelled" }
-        )])))
     }
 
     /// Asks a peer, given by name or nickname, on the path that frames take.

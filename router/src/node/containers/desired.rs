@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net};
+use weft_fastpath::lan::Lan;
 use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::{
     ContainerPort, Desired, HostRules, LocalPorts, Lock, Masquerade, OtherInterfaces, Sleeve,
@@ -39,7 +40,7 @@ impl Containers {
     }
 
     /// Returns the firewall rules for this host.
-    pub(in crate::node) fn firewall(&self, others: &OtherInterfaces) -> HostRules {
+    pub(in crate::node) fn firewall(&self, others: &OtherInterfaces, lan: Lan) -> HostRules {
         let settings = &self.settings;
         let locks = self.iter().filter(|attachment| attachment.locked).filter_map(|attachment| {
             let lock = Lock { mac: attachment.mac, addresses: self.all_addresses(attachment) };
@@ -56,6 +57,7 @@ impl Containers {
             masquerade,
             masquerade6,
             nat: self.nat(),
+            lan,
             local_ports: Some(LocalPorts {
                 name_server: name_server.map(Ipv4Net::addr),
                 ..LocalPorts::default()

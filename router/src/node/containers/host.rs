@@ -1,7 +1,7 @@
 //! The addresses on this host that belong to no attachment: those of the host itself on the bridge, and *leases*, which `weft-ipam`
 //! has got for containers that another plugin connects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Instant;
 
@@ -24,6 +24,8 @@ pub struct Host {
     pub exposed: Vec<Ipv4Net>,
     /// Whether containers get a way to the outside, because a pod, `weft cni install` or `weft expose` has asked for it.
     pub outward: bool,
+    /// The network cards that were attached.
+    pub cards: BTreeSet<String>,
     /// The network of each lease, by the id of its addresses.
     pub leases: BTreeMap<String, String>,
     /// The boot of the host during which the leases were given.
@@ -34,6 +36,15 @@ impl Host {
     /// Returns the host's address on the bridge, which is the gateway of containers.
     pub(in crate::node) fn gateway(&self) -> Option<Ipv4Addr> {
         self.exposed.first().map(Ipv4Net::addr)
+    }
+
+    /// Whether containers reach the outside through this host.
+    pub(in crate::node) fn is_gateway(&self) -> bool {
+        self.outward && !self.exposed.is_empty()
+    }
+
+    pub(super) fn has(&self, address: Ipv4Addr) -> bool {
+        self.exposed.iter().any(|net| net.addr() == address)
     }
 
     /// Returns the host's address in a network. After a change of the range, it has one in the old and one in the new.

@@ -9,6 +9,7 @@ use weft_gossip::PeerName;
 use super::{Overview, SPLIT_ADVICE, without_secret};
 use crate::ipam::Allocator;
 use crate::node::Outcome;
+use crate::node::lan::Around;
 
 impl Overview<'_> {
     /// Checks the bridge, the addresses, the encryption, the attachments and the path to every peer.
@@ -49,6 +50,13 @@ impl Overview<'_> {
         lines.extend(self.name_server_line());
         lines.extend(self.wishes.outcome().into_iter().flat_map(Outcome::lines));
         lines.extend(self.policies.doctor(self.wishes.check(Part::Policies)));
+        let (network, containers, names) = (self.network, self.containers, self.names);
+        lines.extend(self.lan.doctor(&Around {
+            network,
+            containers,
+            names,
+            others: self.policies.other_interfaces(),
+        }));
         lines.extend(self.network.doctor(self.now));
         lines
     }

@@ -8,14 +8,18 @@ use weft_fastpath::Member;
 use weft_policy::{Object, Objects, Pod, Policies, labels};
 
 use super::PolicyKeeper;
-use crate::dns::Named;
-use crate::node::{attachments::Attachment, config::Settings, containers::Containers, names::Directory};
+use crate::node::{
+    attachments::Attachment,
+    config::Settings,
+    containers::Containers,
+    names::{self, Directory, Listed},
+};
 
 /// All containers that policies can be about.
 pub(in crate::node) struct Everybody<'a> {
     pub(super) here: Vec<Local>,
-    /// Of containers on other hosts, only those with names are known.
-    pub(super) elsewhere: Vec<&'a Named>,
+    /// The containers on other hosts. Kubernetes tells of its pods itself.
+    pub(super) elsewhere: Vec<&'a Listed>,
 }
 
 impl<'a> Everybody<'a> {
@@ -28,27 +32,39 @@ impl<'a> Everybody<'a> {
             addresses: containers.all_addresses(attachment),
             link_local: attachment.mac.link_local().into(),
         };
-        Self { here: containers.connected().map(local).collect(), elsewhere: names.elsewhere().collect() }
+        Self {
+            here: containers.connected().map(local).collect(),
+            elsewhere: names.elsewhere().map(|(_, one)| one).collect(),
+        }
     }
 
     /// Returns these policies together with all containers. Our own containers come first, in order.
-    pub(super) fn objects(&self, policies: &[Object]) -> Objects {
-        let ours = self.here.iter().map(|one| {
-            let names = one.names.iter().flat_map(|name| name_labels(name));
-            Pod {
-                name: one.id.clone(),
-                labels: labels([("id", one.id.clone())].into_iter().chain(names)),
-                addresses: one.addresses.clone(),
-                ..Pod::default()
-            }
-        });
-        let others = self.elsewhere.iter().map(|one| Pod {
-            name: one.names.first().cloned().unwrap_or_default(),
-            labels: labels(one.names.iter().flat_map(|name| name_labels(name))),
-            addresses: one.addresses.clone(),
+    pub(super) fn objects(&self, policies: Vec<Object>) -> Objects {
+        let container = |name, id: Option<&String>, names: Vec<&String>, addresses: &BTreeSet<IpAddr>| Pod {
+            name,
+            labels: labels(
+                id.map(|id| ("id", id.clone()))
+                    .into_iter()
+                    .chain(names.into_iter().flat_map(|name| name_labels(name))),
+            ),
+            addresses: addresses.clone(),
             ..Pod::default()
+        };
+        let ours = self
+            .here
+            .iter()
+            .map(|one| container(one.id.clone(), Some(&one.id), one.names.iter().collect(), &one.addresses));
+        let others = self.elsewhere.iter().map(|one| {
+            container(one.shown(), one.id.as_ref(), one.named.names.iter().collect(), &one.named.addresses)
         });
-        Objects { pods: ours.chain(others).collect(), policies: policies.to_vec(), ..Objects::default() }
+        Objects { pods: ours.chain(others).collect(), policies, ..Objects::default() }
+    }
+
+    /// Whether any container is in a group.
+    pub(super) fn has_groups(&self) -> bool {
+        let here = self.here.iter().map(|one| names::group(&one.names));
+        here.chain(self.elsewhere.iter().map(|one| names::group(&one.named.names)))
+            .any(|group| group.is_some())
     }
 }
 
@@ -67,16 +83,24 @@ pub(super) struct Local {
 }
 
 impl Local {
-    /// Returns its name for people: that of its pod, its first name, or its id.
+    /// Returns its name for people: that of its pod, one of its names, or its id.
     pub(super) fn shown(&self) -> String {
-        let pod = self.pod.as_ref().map(full_name);
-        pod.or_else(|| self.names.first().cloned()).unwrap_or_else(|| self.id.clone())
+        let pod = self.pod.as_ref().map(PodName::to_string);
+        pod.or_else(|| best_name(&self.names)).unwrap_or_else(|| self.id.clone())
     }
 }
 
-/// Returns the name by which policies know a pod.
-pub(super) fn full_name(pod: &PodName) -> String {
-    format!("{}/{}", pod.namespace, pod.name)
+impl Listed {
+    /// Returns its name for people.
+    pub(super) fn shown(&self) -> String {
+        best_name(&self.named.names).or_else(|| self.id.clone()).unwrap_or_default()
+    }
+}
+
+/// Returns the shortest name. Docker gives a container that of its service, its own, and its id.
+fn best_name<'a>(names: impl IntoIterator<Item = &'a String>) -> Option<String> {
+    let is_id = |name: &str| name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    names.into_iter().min_by_key(|name| (is_id(weft_api::split_name(name).0), name.len())).cloned()
 }
 
 /// Returns the labels by which policies select a container with this full name.
@@ -92,15 +116,25 @@ impl PolicyKeeper {
         let mut policies = given.cluster.clone().unwrap_or_default();
         let of_cluster = self.place(&mut policies, here);
         let before = u32::try_from(policies.endpoints.len()).unwrap_or(u32::MAX);
-        if !given.host.is_empty() {
-            policies = policies.join(everybody.objects(&given.host).resolve());
+        if !self.sets.is_empty() {
+            let mut objects = everybody.objects(self.sets.objects(None));
+            // Any host can apply policies, and these must not open what Kubernetes has closed.
+            for (pod, _) in objects
+                .pods
+                .iter_mut()
+                .zip(here)
+                .filter(|(_, one)| given.cluster.is_some() && one.pod.is_some())
+            {
+                pod.namespace = "kubernetes".to_owned();
+            }
+            policies = policies.join(objects.resolve());
         }
         let mut members = BTreeMap::new();
         for ((at, one), endpoint) in (before..).zip(here).zip(of_cluster) {
             let Some(host_end) = one.host_end.clone() else { continue };
-            let of_host = (!given.host.is_empty()).then_some(at);
+            let of_sets = (!self.sets.is_empty()).then_some(at);
             let is_known = one.pod.as_ref().is_none_or(|pod| endpoint.is_some() || given.knows(pod));
-            let endpoints = is_known.then(|| endpoint.into_iter().chain(of_host).collect());
+            let endpoints = is_known.then(|| endpoint.into_iter().chain(of_sets).collect());
             let mut addresses = one.addresses.clone();
             addresses.insert(one.link_local);
             members.insert(host_end, Member { addresses, other_ports: Vec::new(), endpoints });
@@ -123,7 +157,7 @@ impl PolicyKeeper {
             holders.extend(endpoint.addresses.intersection(&ours).map(|address| (*address, at)));
         }
         let find = |one: &Local| match &one.pod {
-            Some(pod) => names.get(full_name(pod).as_str()).copied(),
+            Some(pod) => names.get(pod.to_string().as_str()).copied(),
             // Nobody has told its name, as for containers that are not pods.
             None => one.addresses.iter().find_map(|address| holders.get(address)).copied(),
         };
@@ -145,6 +179,6 @@ impl PolicyKeeper {
     /// Returns the pods of this host that are isolated because their policies are not known.
     pub(super) fn unknown_pods(&self, here: &[Local]) -> Vec<String> {
         let pods = here.iter().filter_map(|one| one.pod.as_ref());
-        pods.filter(|pod| !self.given.knows(pod)).map(full_name).collect()
+        pods.filter(|pod| !self.given.knows(pod)).map(PodName::to_string).collect()
     }
 }

@@ -44,6 +44,13 @@ pub(super) fn add_ports(members: &mut BTreeMap<String, Member>, others: &OtherIn
     }
 }
 
+/// Whether a container has this address on another bridge.
+pub(super) fn has_address(others: &OtherInterfaces, container: &Local, address: IpAddr) -> bool {
+    let mut interfaces =
+        container.host_end.as_ref().and_then(|end| others.containers.get(end)).into_iter().flatten();
+    interfaces.any(|one| matches!(one, OtherInterface::Bridged(port) if port.addresses.contains(&address)))
+}
+
 /// Lists where the policies of these containers do not hold.
 pub(super) fn gaps(here: &[Local], isolation: &Isolation, others: &OtherInterfaces) -> Vec<Gap> {
     let mut gaps = Vec::new();

@@ -9,8 +9,7 @@ use weft_policy::{Connection, Direction, Protocol};
 use super::{Everybody, PolicyKeeper};
 
 impl PolicyKeeper {
-    /// Judges a connection as the kernels of both hosts do, as far as this host knows their policies. Names can be those of
-    /// containers here and elsewhere.
+    /// Judges a connection as the kernels of both hosts do. Names can be those of containers here and elsewhere.
     pub(in crate::node) fn judge(
         &self,
         (from, to, port): (&str, &str, &str),
@@ -47,11 +46,14 @@ impl PolicyKeeper {
         }
         let here =
             everybody.here.iter().filter(|one| one.id == word || one.names.iter().any(|name| name == word));
-        let elsewhere = everybody.elsewhere.iter().filter(|container| container.names.contains(word));
+        let elsewhere = everybody
+            .elsewhere
+            .iter()
+            .filter(|one| one.id.as_deref() == Some(word) || one.named.names.contains(word));
         let pods = self.policies.endpoints.iter().filter(|endpoint| endpoint.name == word);
         let found: BTreeSet<BTreeSet<IpAddr>> = here
             .map(|one| one.addresses.clone())
-            .chain(elsewhere.map(|container| container.addresses.clone()))
+            .chain(elsewhere.map(|one| one.named.addresses.clone()))
             .chain(pods.map(|endpoint| endpoint.addresses.clone()))
             .filter(|addresses| !addresses.is_empty())
             .collect();

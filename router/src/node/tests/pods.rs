@@ -88,7 +88,7 @@ fn after_a_change_of_the_range_old_and_new_pods_have_a_gateway_and_the_outside()
     let mut state = bench.node.state();
     let earlier = |host: &str| vec![format!("10.99.0.{host}/24").parse().unwrap()];
     state.ipam = None;
-    state.exposed.as_mut().unwrap().addresses = earlier("1");
+    state.host.exposed = earlier("1");
     state.attachments[0].addresses = earlier("2");
     let mut bench = Bench::with(state);
     assert_eq!(bench.wired(add("new")).gateway.as_deref(), Some("10.32.0.1"));

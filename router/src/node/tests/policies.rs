@@ -1,11 +1,21 @@
 //! Tests of network policies: when the kernel hears of them, and which pods wait.
 
 use serde_json::json;
-use weft_api::{CniAdd, PodName, Response};
+use weft_api::{CniAdd, DEFAULT_POLICY_SET, PodName, Response};
+use weft_gossip::Statement;
 use weft_policy::{Kind, Object, Objects, Pod, Policies, labels};
 
 use super::pods::add;
 use super::*;
+use crate::config::Token;
+use crate::facts::PolicySet;
+
+/// The call of `weft policy apply`.
+fn apply(policies: &[Object]) -> Request {
+    let set = PolicySet(serde_json::to_string(policies).unwrap());
+    let statement = Statement::new(&DEFAULT_POLICY_SET.to_owned(), Some(&set), 0);
+    Request::State { statement: Token::Statement.write(&statement.encode()) }
+}
 
 /// Policies that isolate all pods of the namespace `default`, of which these are known.
 fn isolate(pods: &[&str]) -> Policies {
@@ -132,12 +142,12 @@ fn a_call_is_answered_when_the_policies_are_in_force_or_with_the_reason_why_not(
         name: name.into(),
         spec: json!({"podSelector": {"matchLabels": {"id": "c1"}}}),
     };
-    bench.call(Request::PolicyApply { policies: vec![object("one")] });
+    bench.call(apply(&[object("one")]));
     assert_eq!(words(&bench.quiet()), ["persist"], "the kernel has not answered yet");
     bench.applied(None);
     assert_eq!(words(&bench.drain()), ["yes"]);
 
-    bench.call(Request::PolicyApply { policies: vec![object("other")] });
+    bench.call(apply(&[object("other")]));
     bench.quiet();
     bench.applied(Some((Part::Policies, "no br_netfilter")));
     let outputs = bench.drain();
@@ -208,7 +218,7 @@ fn who_forbids_a_connection_is_told_by_name() {
     let from = json!([{"podSelector": {"matchLabels": {"id": "front"}}}]);
     let spec = json!({"podSelector": {"matchLabels": {"id": "web"}}, "ingress": [{"from": from, "ports": [{"port": 80}]}]});
     let object = Object { kind: Kind::NetworkPolicy, namespace: String::new(), name: "web".into(), spec };
-    bench.call(Request::PolicyApply { policies: vec![object] });
+    bench.call(apply(&[object]));
     bench.quiet();
     let test = |from, to, port| bench.judge(from, to, port);
     assert_eq!(test("front", "web", "80").unwrap(), "allowed");
@@ -226,7 +236,7 @@ fn a_policy_that_is_not_understood_is_refused_and_changes_nothing() {
     let mut bench = Bench::new();
     let spec = json!({"podSelector": {}, "ingress": [{"from": [{"namespaceSelector": {}}]}]});
     let object = Object { kind: Kind::NetworkPolicy, namespace: String::new(), name: "web".into(), spec };
-    bench.call(Request::PolicyApply { policies: vec![object] });
+    bench.call(apply(&[object]));
     let outputs = bench.quiet();
     let refused = |output: &Output| matches!(output, Output::Reply(_, Err(error)) if error.message.contains("no namespaces"));
     assert!(outputs.iter().any(refused));

@@ -1,0 +1,150 @@
+//! The way in: connections to a port of a floating address lead to containers, to each in turn.
+//!
+//! ```text
+//! table inet weft-<bridge>/published {
+//!   chain prerouting {
+//!     ip daddr 192.0.2.50 tcp dport 443 iifgroup <ours> ct label set 126
+//!     ip daddr 192.0.2.50 tcp dport 443 goto tcp-192.0.2.50-443
+//!   }
+//!   chain output { ip daddr 192.0.2.50 tcp dport 443 ct label set 126 goto tcp-192.0.2.50-443 }
+//!   chain tcp-192.0.2.50-443 {
+//!     numgen inc mod 2 0 dnat to 10.32.0.5:8443                       on this host
+//!     ct label set 126 dnat to 10.40.0.7:8443                         on another host
+//!   }
+//!   chain postrouting { oifgroup <ours> ct label 126 masquerade fully-random }
+//!   chain input { ip daddr @closed4 meta l4proto != icmp drop }
+//! }
+//! ```
+//!
+//! A client keeps its address only if the answers pass this host by themselves. Otherwise it gets the label, and the host's address.
+//!
+//! Containers that are reached by sleeve are not in this table, but in a second one that comes first and has all containers. The kernel
+//! removes that one when the router ends, so no connection is led to where nothing would carry it.
+
+use std::net::{IpAddr, SocketAddr};
+
+use weft_nftables::words::{
+    Hook, IpVersion, destination_port, drop, goto, is, is_protocol, octets, rule, within,
+};
+use weft_nftables::{Chain, Element, Expression, Family, Key, Meta, Place, Rule, Set, Table, TableChange};
+
+use super::{Backend, Lan};
+use crate::filter::table_name;
+use crate::names::BridgeName;
+use crate::nat::Protocol;
+use crate::nat::rules::{is_ours, postrouting, set_label};
+
+const WHAT: &str = "published addresses";
+/// Before `NF_IP_PRI_NAT_DST`, where others take the ports of all addresses of the host.
+const PRIORITY: i32 = -101;
+/// `IPPROTO_ICMP` and `IPPROTO_ICMPV6`.
+const ICMP: u8 = 1;
+const ICMPV6: u8 = 58;
+
+/// One of the two tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Which {
+    /// It stays when the router ends.
+    Lasting,
+    /// It does not.
+    WithRouter,
+}
+
+impl Which {
+    pub(crate) fn place(self, bridge: &BridgeName) -> Place {
+        let ending = if self == Self::Lasting { "" } else { "-by-sleeve" };
+        Place { family: Family::Inet, name: format!("{}/published{ending}", table_name(bridge)), what: WHAT }
+    }
+
+    /// Returns the changes that turn the table in the kernel into the wanted one.
+    pub(crate) fn plan(self, lan: &Lan, found: Option<&Table>) -> Vec<TableChange> {
+        let wanted = match self {
+            Self::Lasting => (!lan.closed.is_empty()).then(|| lasting(lan)),
+            Self::WithRouter => {
+                let flags = if lan.ends_tables { Table::ENDS_WITH_PROCESS } else { 0 };
+                let needs_router = lan.entrances.values().flatten().any(|backend| backend.needs_router);
+                needs_router.then(|| Table { flags, ..translations(lan, PRIORITY - 1, |_| true) })
+            }
+        };
+        let summary = format!("{} ports", lan.entrances.len());
+        Table::plan_parts(wanted.as_ref().map(|table| (table, summary.as_str())), found, WHAT)
+    }
+}
+
+fn lasting(lan: &Lan) -> Table {
+    let mut table = translations(lan, PRIORITY, |backend| !backend.needs_router);
+    let mut input = Vec::new();
+    for (version, set, key, icmp) in
+        [(IpVersion::V4, "closed4", Key::Ipv4, ICMP), (IpVersion::V6, "closed6", Key::Ipv6, ICMPV6)]
+    {
+        let addresses = lan.closed.iter().filter(|address| IpVersion::of(**address) == version);
+        table.sets.insert(set.to_owned(), Set::new(key, addresses.copied().map(Element::Address).collect()));
+        let closed = vec![
+            version.destination(),
+            within(set),
+            Expression::Meta(Meta::Protocol),
+            Expression::IsNot(vec![icmp]),
+        ];
+        input.push(drop("nothing is published at this port", [version.only(), closed].concat()));
+    }
+    table.chains.insert("input".to_owned(), Hook::Input.filter(0, input));
+    table.chains.insert("postrouting".to_owned(), postrouting());
+    table
+}
+
+/// The chains that lead connections to the containers that are `chosen`.
+fn translations(lan: &Lan, priority: i32, chosen: fn(&Backend) -> bool) -> Table {
+    let (mut table, mut prerouting, mut output) = (Table::default(), Vec::new(), Vec::new());
+    for ((address, protocol), backends) in &lan.entrances {
+        let (name, to_it) = (chain_name(*address, *protocol), is_for(*address, *protocol));
+        prerouting
+            .push(rule("from a container", [to_it.clone(), is_ours(Meta::GroupIn), set_label()].concat()));
+        prerouting.push(rule("from anywhere", [to_it.clone(), vec![goto(&name)]].concat()));
+        output.push(rule("from this host", [to_it, set_label(), vec![goto(&name)]].concat()));
+        let backends: Vec<Backend> = backends.iter().copied().filter(chosen).collect();
+        table.chains.insert(name, Chain { base: None, rules: in_turn(&backends) });
+    }
+    table.chains.insert("prerouting".to_owned(), Hook::Prerouting.nat(priority, prerouting));
+    table.chains.insert("output".to_owned(), Hook::Output.nat(priority, output));
+    table
+}
+
+/// Of three containers, the first takes every third connection, the second every other of the rest, and the third what is left.
+/// Without any the packet is dropped, so its client tries again.
+fn in_turn(backends: &[Backend]) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for (left, backend) in (1..).zip(backends) {
+        let mut parts = IpVersion::of(backend.address.ip()).only();
+        if left > 1 {
+            parts.extend([Expression::InTurn(left), is(&[0; 4])]);
+        }
+        if !backend.sees_client {
+            parts.extend(set_label());
+        }
+        parts.push(Expression::Value(octets(backend.address.ip())));
+        parts.extend([
+            Expression::Port(backend.address.port()),
+            Expression::DnatToPort(IpVersion::of(backend.address.ip())),
+        ]);
+        rules.push(rule("to a container", parts));
+    }
+    rules.reverse();
+    rules.push(drop("no container has this name", Vec::new()));
+    rules
+}
+
+fn is_for(address: SocketAddr, protocol: Protocol) -> Vec<Expression> {
+    let version = IpVersion::of(address.ip());
+    let to_address = vec![version.destination(), is(&octets(address.ip()))];
+    let to_port = vec![destination_port(), is(&address.port().to_be_bytes())];
+    [version.only(), to_address, is_protocol(protocol as u8), to_port].concat()
+}
+
+fn chain_name(address: SocketAddr, protocol: Protocol) -> String {
+    format!("{}-{}", name_for(protocol.name(), address.ip()), address.port())
+}
+
+/// Returns a name with an address in it that the `nft` program can read again.
+pub(super) fn name_for(what: &str, address: IpAddr) -> String {
+    format!("{what}-{address}").replace(':', ".").to_lowercase()
+}

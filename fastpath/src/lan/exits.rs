@@ -1,0 +1,177 @@
+//! The way out: what some containers send to the outside leaves by the host that holds a floating address, as that address.
+//!
+//! ```text
+//! table inet weft-<bridge>/egress {
+//!   chain prerouting {
+//!     ct direction reply accept
+//!     ct status dnat accept
+//!     fib daddr type != unicast accept
+//!     ip saddr @as-192.0.2.51 ip daddr != <range> meta mark set <mark>
+//!   }
+//!   chain postrouting {
+//!     meta mark <mark> oifgroup != <ours> oifname != @bridges snat to 192.0.2.51
+//!     meta mark <mark> oifgroup <ours> ip saddr 172.18.0.2 snat to 10.32.0.5
+//!   }
+//! }
+//!
+//! ip rule add fwmark <mark> lookup <mark>
+//! ip route add table <mark>   default via <the holder's address on the bridge>, or: throw default, or: blackhole default
+//! ```
+//!
+//! The route alone says who holds the address. On the holder it sends the packet on to the usual tables, and without any holder nothing
+//! leaves. The holder sends the answers straight to the container, so the bridge of its host must show them to connection tracking.
+//!
+//! Three more rules: the mark is taken away again, because VXLAN would route by it. This host sends no redirects, because a container
+//! would go on using a holder that has died. And a holder drops what another host sends for a container that it has not heard of yet.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use weft_nftables::words::{
+    Hook, IpVersion, accept, drop, inside, is, is_protocol, link, octets, outside, rule, take, within,
+};
+use weft_nftables::{
+    Element, Expression, Family, Header, Key, Meta, Place, Rule, Set, Table, TableChange, Tracked,
+};
+
+use super::entrances::name_for;
+use super::{Exit, Lan, checksum, marks_of};
+use crate::filter::table_name;
+use crate::mac::MacAddr;
+use crate::names::{BridgeName, GROUP};
+use crate::nat::rules::is_ours;
+
+const WHAT: &str = "addresses towards the outside";
+const BRIDGES: &str = "bridges";
+/// Just after `NF_IP_PRI_NAT_DST`, and on both sides of `NF_IP_PRI_NAT_SRC`.
+const AFTER_DNAT: i32 = -90;
+const BEFORE_MASQUERADE: i32 = 99;
+const AFTER_MASQUERADE: i32 = 110;
+/// `IPS_DST_NAT` and `RTN_UNICAST`.
+const DESTINATION_TRANSLATED: u32 = 1 << 5;
+const UNICAST: u32 = 1;
+/// The protocols and types of redirects (RFC 792, RFC 4861).
+const REDIRECTS: [(u8, u8); 2] = [(1, 5), (58, 137)];
+/// The bits of a mark that tell exits apart. kube-proxy has the two above them.
+const NUMBER: u32 = 0x3fff;
+/// The bits of a mark that tell its bridge.
+pub(crate) const BRIDGE_BITS: u32 = 0xffff_0000;
+
+pub(crate) fn place(bridge: &BridgeName) -> Place {
+    Place { family: Family::Inet, name: format!("{}/egress", table_name(bridge)), what: WHAT }
+}
+
+/// Returns the exits with their addresses, by their marks. A mark follows from the address, so it stays when others come and go.
+pub(crate) fn marked<'a>(lan: &'a Lan, bridge: &BridgeName) -> BTreeMap<u32, (IpAddr, &'a Exit)> {
+    let mut marked = BTreeMap::new();
+    for (address, exit) in &lan.exits {
+        let first = u32::from(checksum(&octets(*address)));
+        let mut marks = (first..=first + NUMBER).map(|number| marks_of(bridge) | number & NUMBER);
+        if let Some(mark) = marks.find(|mark| !marked.contains_key(mark)) {
+            marked.insert(mark, (*address, exit));
+        }
+    }
+    marked
+}
+
+/// Returns the changes that turn the table in the kernel into the wanted one.
+pub(crate) fn plan(lan: &Lan, bridge: &BridgeName, found: Option<&Table>) -> Vec<TableChange> {
+    let wanted = (!lan.exits.is_empty()).then(|| table(lan, bridge));
+    let summary = format!("{} addresses", lan.exits.len());
+    Table::plan_parts(wanted.as_ref().map(|table| (table, summary.as_str())), found, WHAT)
+}
+
+fn table(lan: &Lan, bridge: &BridgeName) -> Table {
+    let mut table = Table::default();
+    let (mut prerouting, mut forward, mut postrouting) = (not_outward(), Vec::new(), Vec::new());
+    let marks = || vec![Expression::Meta(Meta::Mark), Expression::Masked(BRIDGE_BITS.to_ne_bytes().into())];
+    let ours = marks_of(bridge).to_ne_bytes();
+    for (mark, (address, exit)) in marked(lan, bridge) {
+        let (version, set) = (IpVersion::of(address), name_for("as", address));
+        let outward = [vec![version.source(), within(&set)], outside(version.destination(), exit.range)];
+        prerouting.push(rule("to the outside", [version.only(), outward.concat(), set_mark(mark)].concat()));
+        postrouting.extend(translations(mark, address, exit));
+        if exit.takes_others {
+            let unmarked = [marks(), vec![Expression::IsNot(ours.into())]].concat();
+            let stranger =
+                [from_another_host(), unmarked, version.only(), inside(version.source(), exit.range)];
+            forward.push(drop("for an unknown container of another host", stranger.concat()));
+        }
+        let key = if version == IpVersion::V4 { Key::Ipv4 } else { Key::Ipv6 };
+        table.sets.insert(set, Set::new(key, exit.clients.keys().copied().map(Element::Address).collect()));
+    }
+    forward.dedup();
+    let unmark = rule("routed", [marks(), vec![is(&ours)], set_mark(0)].concat());
+    let redirects = REDIRECTS.map(|(protocol, kind)| {
+        drop(
+            "a redirect",
+            [
+                is_protocol(protocol),
+                vec![take(Header::Transport, 0, 1), is(&[kind])],
+                is_ours(Meta::GroupOut),
+            ]
+            .concat(),
+        )
+    });
+    let chains = [
+        ("prerouting", Hook::Prerouting.filter(AFTER_DNAT, prerouting)),
+        ("forward", Hook::Forward.filter(0, forward)),
+        ("output", Hook::Output.filter(0, redirects.into())),
+        ("postrouting", Hook::Postrouting.nat(BEFORE_MASQUERADE, postrouting)),
+        ("unmark", Hook::Postrouting.filter(AFTER_MASQUERADE, vec![unmark])),
+    ];
+    table.chains.extend(chains.map(|(name, chain)| (name.to_owned(), chain)));
+    let bridges = lan.other_bridges.iter().cloned().map(Element::Interface);
+    table.sets.insert(BRIDGES.to_owned(), Set::new(Key::Interface, bridges.collect()));
+    table
+}
+
+/// The rules for packets that stay on their usual way, whoever has sent them.
+fn not_outward() -> Vec<Rule> {
+    let translated = Expression::Masked(DESTINATION_TRANSLATED.to_ne_bytes().into());
+    vec![
+        accept("an answer", vec![Expression::Tracked(Tracked::Direction), is(&[1])]),
+        accept(
+            "to a service or a published port",
+            vec![Expression::Tracked(Tracked::Status), translated, Expression::IsNot(vec![0; 4])],
+        ),
+        accept(
+            "to this host or to a group",
+            vec![Expression::DestinationKind, Expression::IsNot(UNICAST.to_ne_bytes().into())],
+        ),
+    ]
+}
+
+fn translations(mark: u32, address: IpAddr, exit: &Exit) -> Vec<Rule> {
+    let version = IpVersion::of(address);
+    let marked = [vec![Expression::Meta(Meta::Mark), is(&mark.to_ne_bytes())], version.only()].concat();
+    let appear_as = |address: IpAddr| vec![Expression::Value(octets(address)), Expression::Snat(version)];
+    let by_a_card = vec![Expression::Meta(Meta::InterfaceOut), Expression::NotIn(BRIDGES.to_owned())];
+    let mut rules = vec![rule(
+        "leaves here",
+        [marked.clone(), is_not_ours(Meta::GroupOut), by_a_card, appear_as(address)].concat(),
+    )];
+    for (source, own) in exit.clients.iter().filter(|(source, own)| source != own) {
+        let from_it = vec![version.source(), is(&octets(*source))];
+        rules.push(rule(
+            "the holder knows another address",
+            [marked.clone(), is_ours(Meta::GroupOut), from_it, appear_as(*own)].concat(),
+        ));
+    }
+    rules
+}
+
+/// Holds for a packet that another host has routed here, and that would leave by a card.
+fn from_another_host() -> Vec<Expression> {
+    let from_a_bridge = vec![link(6, 1), is(&MacAddr::from_peer(0).octets()[..1])];
+    let begins = vec![Expression::Tracked(Tracked::Direction), is(&[0])];
+    [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut), from_a_bridge, begins].concat()
+}
+
+fn is_not_ours(group: Meta) -> Vec<Expression> {
+    vec![Expression::Meta(group), Expression::IsNot(GROUP.to_ne_bytes().into())]
+}
+
+fn set_mark(mark: u32) -> Vec<Expression> {
+    vec![Expression::Value(mark.to_ne_bytes().into()), Expression::SetMark]
+}

@@ -1,0 +1,182 @@
+//! The frames with which routers find out who has an address in the LAN: ARP (RFC 826, RFC 5227) and neighbour discovery (RFC 4861).
+//!
+//! They are ordinary questions, so every kernel answers for its addresses, with or without a router. A router that holds an address also
+//! asks for it, to find rivals, and adds its *term* in six bytes that others ignore: ARP's unknown MAC address, or a nonce (RFC 7527).
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::mac::MacAddr;
+
+/// Ethernet types.
+pub(crate) const ARP: u16 = 0x0806;
+pub(crate) const IPV6: u16 = 0x86dd;
+/// ARP for Ethernet and IPv4: the kinds and lengths of both addresses.
+const ARP_FORM: [u8; 6] = [0, 1, 8, 0, 6, 4];
+const ARP_REQUEST: [u8; 2] = [0, 1];
+/// `IPPROTO_ICMPV6`, and its types for a question about a neighbour and for the answer.
+pub(crate) const ICMPV6: u8 = 58;
+pub(crate) const SOLICITATION: u8 = 135;
+pub(crate) const ADVERTISEMENT: u8 = 136;
+/// The flag of an advertisement that replaces what its receivers know.
+const OVERRIDE: u8 = 0x20;
+/// The beginnings of the options for the sender's MAC address, for that of the target, and for a nonce.
+const SENDER_OPTION: [u8; 2] = [1, 1];
+const TARGET_OPTION: [u8; 2] = [2, 1];
+const NONCE_OPTION: [u8; 2] = [14, 1];
+/// The two bytes before a term.
+const TERM_MARK: [u8; 2] = [0x02, b'w'];
+
+/// What a router has to say about an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Message {
+    /// Who has it? The question goes to one card, or to all.
+    Question(Option<MacAddr>),
+    /// This router holds it in this term. Who else has it?
+    Claim(u32),
+    /// It is here now.
+    Announcement,
+}
+
+/// A sign that somebody has an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Sign {
+    /// The address.
+    pub address: IpAddr,
+    /// Who has it.
+    pub mac: MacAddr,
+    /// Its term, if its router has said so. Otherwise its kernel has spoken.
+    pub term: Option<u32>,
+}
+
+impl Message {
+    /// Returns the frame about `address` for a card with this MAC address and this address of its `own`.
+    pub fn frame(self, address: IpAddr, mac: MacAddr, own: Option<IpAddr>) -> Vec<u8> {
+        match (address, own) {
+            (IpAddr::V4(address), Some(IpAddr::V4(own))) => self.arp(address, mac, own),
+            (IpAddr::V4(address), _) => self.arp(address, mac, Ipv4Addr::UNSPECIFIED),
+            (IpAddr::V6(address), Some(IpAddr::V6(own))) => self.neighbour_discovery(address, mac, own),
+            (IpAddr::V6(address), _) => self.neighbour_discovery(address, mac, mac.link_local()),
+        }
+    }
+
+    fn arp(self, address: Ipv4Addr, mac: MacAddr, own: Ipv4Addr) -> Vec<u8> {
+        let (to, sender, unknown) = match self {
+            Self::Question(to) => (to.map_or([0xff; 6], MacAddr::octets), own, vec![0; 6]),
+            Self::Claim(term) => ([0xff; 6], own, marked(term)),
+            Self::Announcement => ([0xff; 6], address, vec![0; 6]),
+        };
+        let ethernet = [&to[..], &mac.octets(), &ARP.to_be_bytes()].concat();
+        [&ethernet[..], &ARP_FORM, &ARP_REQUEST, &mac.octets(), &sender.octets(), &unknown, &address.octets()]
+            .concat()
+    }
+
+    fn neighbour_discovery(self, address: Ipv6Addr, mac: MacAddr, own: Ipv6Addr) -> Vec<u8> {
+        let group = |bits: u128| {
+            let [.., a, b, c, d] = bits.to_be_bytes();
+            ([0x33, 0x33, a, b, c, d], Ipv6Addr::from_bits(0xff02 << 112 | bits))
+        };
+        let (to, destination) = match self {
+            Self::Question(Some(to)) => (to.octets(), address),
+            Self::Question(None) | Self::Claim(_) => group(0x1_ff00_0000 | address.to_bits() & 0xff_ffff),
+            Self::Announcement => group(1),
+        };
+        let (kind, flags, option) = if self == Self::Announcement {
+            (ADVERTISEMENT, OVERRIDE, TARGET_OPTION)
+        } else {
+            (SOLICITATION, 0, SENDER_OPTION)
+        };
+        let mut message =
+            [&[kind, 0, 0, 0, flags, 0, 0, 0][..], &address.octets(), &option, &mac.octets()].concat();
+        if let Self::Claim(term) = self {
+            message.extend([&NONCE_OPTION[..], &marked(term)].concat());
+        }
+        let length = u8::try_from(message.len()).expect("it has at most 40 bytes");
+        let ends = [own.octets(), destination.octets()].concat();
+        let sum = checksum(&[&ends[..], &[0, length, 0, ICMPV6], &message].concat());
+        message[2..4].copy_from_slice(&sum);
+        [
+            &to[..],
+            &mac.octets(),
+            &IPV6.to_be_bytes(),
+            &[0x60, 0, 0, 0, 0, length, ICMPV6, 255],
+            &ends,
+            &message,
+        ]
+        .concat()
+    }
+}
+
+impl Sign {
+    /// Reads a frame; `None` if it shows nobody to have an address.
+    pub fn read(frame: &[u8]) -> Option<Self> {
+        let mac = MacAddr::from_slice(frame.get(6..12)?)?;
+        let (kind, packet) = frame.get(12..)?.split_first_chunk()?;
+        match u16::from_be_bytes(*kind) {
+            ARP if packet.starts_with(&ARP_FORM) => {
+                let term = term(packet.get(18..24)?);
+                let address: [u8; 4] = *packet.get(if term.is_some() { 24 } else { 14 }..)?.first_chunk()?;
+                Some(Self { address: address.into(), mac, term })
+            }
+            IPV6 if packet.get(6..8)? == [ICMPV6, 255] => {
+                let address: [u8; 16] = *packet.get(48..)?.first_chunk()?;
+                let term = match *packet.get(40)? {
+                    ADVERTISEMENT => None,
+                    SOLICITATION => Some(term(packet.get(72..80)?.strip_prefix(&NONCE_OPTION)?)?),
+                    _ => return None,
+                };
+                Some(Self { address: address.into(), mac, term })
+            }
+            _ => None,
+        }
+    }
+}
+
+fn marked(term: u32) -> Vec<u8> {
+    [&TERM_MARK[..], &term.to_be_bytes()].concat()
+}
+
+fn term(bytes: &[u8]) -> Option<u32> {
+    Some(u32::from_be_bytes(bytes.strip_prefix(&TERM_MARK)?.try_into().ok()?))
+}
+
+/// The checksum of IP (RFC 1071), of an even number of bytes.
+pub(crate) fn checksum(bytes: &[u8]) -> [u8; 2] {
+    let sum = bytes.as_chunks().0.iter().fold(0_u16, |sum, pair| {
+        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*pair));
+        sum + u16::from(carry)
+    });
+    (!sum).to_be_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const MAC: MacAddr = MacAddr::new([2, 0, 0, 0, 0, 7]);
+
+    #[test]
+    fn a_claim_and_an_announcement_show_who_has_an_address_and_a_question_does_not() {
+        for (address, own) in [("192.0.2.50", "192.0.2.1"), ("2001:db8::50", "2001:db8::1")] {
+            let (address, own) = (address.parse().unwrap(), own.parse().ok());
+            let read = |message: Message| {
+                Sign::read(&message.frame(address, MAC, own)).filter(|sign| sign.address == address)
+            };
+            assert_eq!(read(Message::Claim(7)), Some(Sign { address, mac: MAC, term: Some(7) }));
+            assert_eq!(read(Message::Announcement), Some(Sign { address, mac: MAC, term: None }));
+            assert_eq!([None, Some(MAC)].map(|to| read(Message::Question(to))), [None, None]);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_frame_causes_a_panic(is_arp: bool, length in 0_usize..100, at in 0_usize..100, byte: u8) {
+            let address = if is_arp { "192.0.2.50" } else { "2001:db8::50" };
+            let mut frame = Message::Claim(1).frame(address.parse().unwrap(), MAC, None);
+            frame.truncate(length);
+            frame.get_mut(at).into_iter().for_each(|old| *old = byte);
+            Sign::read(&frame);
+        }
+    }
+}

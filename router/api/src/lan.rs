@@ -1,0 +1,93 @@
+//! Addresses of the LAN that live on one of the hosts, and network cards that are part of the containers' Ethernet.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::status::words;
+
+/// A port of an address of the LAN that leads to containers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Published {
+    /// The address.
+    pub address: IpAddr,
+    /// The port.
+    pub port: u16,
+    /// `tcp`, `udp` or `sctp`.
+    pub protocol: String,
+    /// `NAME:PORT` of the containers, or `NAMESPACE/NAME` of a service of Kubernetes.
+    pub to: String,
+    /// The nickname of the host that has the address now.
+    pub host: Option<String>,
+}
+
+/// An address of the LAN as which containers appear outside.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Egress {
+    /// The name of the containers, or of what has the address in Kubernetes.
+    pub name: String,
+    /// The address.
+    pub address: IpAddr,
+    /// The nickname of the host that has the address now.
+    pub host: Option<String>,
+}
+
+/// A network card of this host that was attached.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachedCard {
+    /// Its name.
+    pub name: String,
+    /// Whether frames pass it.
+    pub state: CardState,
+}
+
+words! {
+    /// Whether frames pass an attached card.
+    CardState {
+        /// It is missing, has no link, or is used for something else.
+        Down = "down",
+        /// The router looks whether its LAN is attached already.
+        Starting = "starting",
+        /// They do.
+        Active = "active",
+        /// Another card joins the same LAN, and this one takes over if that fails.
+        Standby = "standby",
+    }
+}
+
+/// The floating addresses that Kubernetes wants, as one node sees them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FloatingAddresses {
+    /// Those of services. The router only holds them; kube-proxy leads their connections to pods.
+    pub services: Vec<ServiceAddress>,
+    /// Those as which pods appear outside.
+    pub exits: Vec<PodExit>,
+}
+
+/// An address of a service of the type `LoadBalancer`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceAddress {
+    /// The address.
+    pub address: IpAddr,
+    /// `NAMESPACE/NAME` of the service.
+    pub name: String,
+    /// Its ports, each with `tcp`, `udp` or `sctp`.
+    pub ports: Vec<(u16, String)>,
+    /// Whether a node leads connections only to its own pods (`externalTrafficPolicy: Local`).
+    pub is_local: bool,
+    /// Whether this node has a pod of the service that is ready. It matters only with `is_local`.
+    pub has_pods: bool,
+}
+
+/// An address as which some pods appear outside.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodExit {
+    /// The address.
+    pub address: IpAddr,
+    /// Who has asked for it, for people.
+    pub name: String,
+    /// `NAMESPACE/NAME` of each of these pods on this node, also of those that have not started yet.
+    pub pods: BTreeSet<String>,
+}

@@ -1,0 +1,250 @@
+//! Candidates in a LAN and a mesh that can be cut independently, in virtual time.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, Instant};
+
+use proptest::prelude::*;
+use weft_fastpath::lan::frames::Message;
+use weft_gossip::PeerName;
+
+use super::*;
+
+const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 50));
+const STEP: Duration = Duration::from_millis(10);
+const CLAIM_INTERVAL: Duration = Duration::from_millis(800);
+/// How long the mesh believes in a host that it cannot reach any more.
+const BELIEF: Duration = Duration::from_millis(650);
+
+struct Host {
+    /// `None` while its router does not run.
+    watch: Option<Watch>,
+    /// Whether its kernel has the address.
+    has_it: bool,
+    has_container: bool,
+    /// Hosts hear each other if they are in the same part of the LAN, or of the mesh.
+    lan: usize,
+    mesh: usize,
+    /// What each other host has said last, and when.
+    told: Vec<Option<(Candidate, Instant)>>,
+}
+
+struct World {
+    hosts: Vec<Host>,
+    now: Instant,
+    /// How often the address was taken.
+    moves: usize,
+}
+
+fn mac(host: usize) -> MacAddr {
+    MacAddr::new([2, 0, 0, 0, 0, u8::try_from(host).unwrap()])
+}
+
+fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+impl World {
+    /// Hosts that have settled on a holder.
+    fn new(size: usize) -> Self {
+        #[expect(clippy::disallowed_methods, reason = "any instant will do, time is moved by hand")]
+        let now = Instant::now();
+        let host = |_| Host {
+            watch: None,
+            has_it: false,
+            has_container: true,
+            lan: 0,
+            mesh: 0,
+            told: vec![None; size],
+        };
+        let mut world = Self { hosts: (0..size).map(host).collect(), now, moves: 0 };
+        (0..size).for_each(|host| world.start(host));
+        world.run(seconds(10));
+        assert_eq!(std::mem::take(&mut world.moves), 1);
+        world
+    }
+
+    fn start(&mut self, host: usize) {
+        self.hosts[host].watch =
+            Some(Watch::new(mac(host), self.hosts[host].has_it, CLAIM_INTERVAL, self.now));
+    }
+
+    fn cut_off(&mut self, host: usize) {
+        (self.hosts[host].lan, self.hosts[host].mesh) = (1 + host, 1 + host);
+    }
+
+    fn heal(&mut self) {
+        self.hosts.iter_mut().for_each(|host| (host.lan, host.mesh) = (0, 0));
+    }
+
+    fn holders(&self) -> Vec<usize> {
+        (0..self.hosts.len()).filter(|host| self.hosts[*host].has_it).collect()
+    }
+
+    fn candidate(&self, host: usize) -> Option<Candidate> {
+        let Host { watch, has_container, .. } = &self.hosts[host];
+        Some(Candidate { mac: mac(host), stance: watch.as_ref()?.stance(), has_container: *has_container })
+    }
+
+    fn run(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.now += STEP;
+            (0..self.hosts.len()).for_each(|host| self.gossip(host));
+            (0..self.hosts.len()).for_each(|host| self.step(host));
+        }
+    }
+
+    fn gossip(&mut self, from: usize) {
+        let (Some(said), mesh) = (self.candidate(from), self.hosts[from].mesh) else { return };
+        for (_, to) in self.hosts.iter_mut().enumerate().filter(|(to, host)| *to != from && host.mesh == mesh)
+        {
+            to.told[from] = Some((said.clone(), self.now));
+        }
+    }
+
+    fn step(&mut self, at: usize) {
+        let (Some(own), now) = (self.candidate(at), self.now) else { return };
+        let Host { watch: Some(watch), told, has_it, .. } = &mut self.hosts[at] else { return };
+        let others = told.iter().flatten().filter(|(_, when)| now < *when + BELIEF);
+        let others: Vec<_> =
+            others.map(|(said, _)| (PeerName::of_key(&[said.mac.octets()[5]; 32]), said)).collect();
+        watch.set_company(Company::of(ADDRESS, &own, &others), true, now);
+        let actions = watch.advance(now);
+        self.moves += usize::from(watch.holds() && !*has_it);
+        *has_it = watch.holds();
+        for action in actions {
+            if let Action::Send(message) = action {
+                self.send(at, message);
+            }
+        }
+    }
+
+    fn send(&mut self, from: usize, message: Message) {
+        let lan = self.hosts[from].lan;
+        for to in (0..self.hosts.len()).filter(|to| *to != from) {
+            let is_answered = match message {
+                _ if self.hosts[to].lan != lan => continue,
+                Message::Question(card) => card.is_none_or(|card| card == mac(to)),
+                Message::Claim(term) => self.hear(to, from, Some(term)),
+                Message::Announcement => !self.hear(to, from, None),
+            };
+            if is_answered && self.hosts[to].has_it {
+                self.hear(from, to, None);
+            }
+        }
+    }
+
+    fn hear(&mut self, at: usize, from: usize, term: Option<u32>) -> bool {
+        self.hosts[at].watch.iter_mut().for_each(|watch| watch.handle_sign(mac(from), term, self.now));
+        true
+    }
+}
+
+#[test]
+fn the_address_of_a_dead_host_moves_within_a_second_and_stays_when_it_returns() {
+    for size in [2, 3, 5, 20] {
+        let mut world = World::new(size);
+        let dead = world.holders()[0];
+        (world.hosts[dead].watch, world.hosts[dead].has_it) = (None, false);
+        world.run(Duration::from_millis(700));
+        let next = world.holders();
+        assert_eq!(next.len(), 1, "{size} hosts");
+        world.start(dead);
+        world.run(seconds(10));
+        assert_eq!((world.holders(), world.moves), (next, 1));
+    }
+}
+
+#[test]
+fn nothing_moves_when_only_a_router_ends_or_only_the_mesh_is_cut() {
+    let mut world = World::new(3);
+    let holder = world.holders()[0];
+    world.hosts[holder].watch = None;
+    world.run(seconds(10));
+    world.start(holder);
+    world.hosts.iter_mut().enumerate().for_each(|(part, host)| host.mesh = part);
+    world.run(seconds(10));
+    assert_eq!((world.holders(), world.moves), (vec![holder], 0));
+}
+
+#[test]
+fn the_address_stays_with_most_hosts_when_only_the_lan_is_cut() {
+    let mut world = World::new(3);
+    let holder = world.holders()[0];
+    world.hosts[(holder + 1) % 3].lan = 1;
+    world.run(seconds(10));
+    assert_eq!(world.moves, 0);
+    world.heal();
+    world.run(seconds(1));
+    world.hosts[holder].lan = 1;
+    world.run(seconds(10));
+    assert!(world.moves == 1 && world.holders().len() == 1 && world.holders() != [holder]);
+}
+
+#[test]
+fn the_address_does_not_go_round_in_a_lan_that_carries_nothing() {
+    let mut world = World::new(4);
+    world.hosts.iter_mut().enumerate().for_each(|(part, host)| host.lan = part);
+    world.run(seconds(60));
+    assert!(world.moves < 4 && world.holders().len() == 1, "{} moves", world.moves);
+}
+
+#[test]
+fn a_host_that_was_cut_off_gives_way_whether_it_had_the_address_or_not() {
+    for offset in 0..3 {
+        let mut world = World::new(3);
+        let lonely = (world.holders()[0] + offset) % 3;
+        world.cut_off(lonely);
+        world.run(seconds(10));
+        let in_company: Vec<usize> = world.holders().into_iter().filter(|host| *host != lonely).collect();
+        world.hosts[lonely].lan = 0;
+        world.run(seconds(1));
+        assert_eq!(world.holders(), in_company);
+    }
+}
+
+#[test]
+fn a_holder_gives_way_to_a_kernel_without_a_router() {
+    let mut world = World::new(3);
+    let old = world.holders()[0];
+    world.cut_off(old);
+    world.hosts[old].watch = None;
+    world.run(seconds(10));
+    world.heal();
+    world.run(Duration::from_millis(1600));
+    assert_eq!(world.holders(), [old]);
+}
+
+#[test]
+fn the_address_follows_the_containers_but_not_a_short_restart() {
+    let mut world = World::new(3);
+    let (holder, other) = (world.holders()[0], (world.holders()[0] + 1) % 3);
+    world.hosts.iter_mut().enumerate().for_each(|(at, host)| host.has_container = at == other);
+    world.run(Duration::from_millis(900));
+    assert_eq!(world.holders(), [holder]);
+    world.run(seconds(5));
+    assert_eq!((world.holders(), world.moves), (vec![other], 1));
+}
+
+proptest! {
+    #[test]
+    fn whatever_is_cut_no_part_of_the_lan_has_two_holders_after_two_seconds(
+        size in 2_usize..6,
+        cuts in prop::collection::vec((0_usize..6, 0_usize..2, 0_usize..2, any::<bool>(), 0_u64..4000), 1..12),
+    ) {
+        let mut world = World::new(size);
+        for (host, lan, mesh, restarts, milliseconds) in cuts {
+            (world.hosts[host % size].lan, world.hosts[host % size].mesh) = (lan, mesh);
+            if restarts {
+                world.start(host % size);
+            }
+            world.run(Duration::from_millis(milliseconds));
+            let parts: BTreeSet<usize> = world.holders().iter().map(|host| world.hosts[*host].lan).collect();
+            prop_assert!(milliseconds < 2000 || parts.len() == world.holders().len());
+        }
+        world.heal();
+        world.run(seconds(3));
+        prop_assert_eq!(world.holders().len(), 1);
+    }
+}

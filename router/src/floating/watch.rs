@@ -1,0 +1,279 @@
+//! One candidate for one floating address: when it asks, when it takes the address, and when it gives way.
+
+use std::time::{Duration, Instant};
+
+use weft_fastpath::MacAddr;
+use weft_fastpath::lan::frames::Message;
+use weft_gossip::PeerName;
+
+use super::{Company, Stance};
+
+/// How long the holder may be quiet until a successor asks for it, and until any other candidate does.
+const SHORT_QUIET: Duration = Duration::from_millis(200);
+const LONG_QUIET: Duration = Duration::from_millis(1500);
+/// How many questions must stay without an answer, and how long each may take. A device that nobody has heard yet gets twice of both.
+const QUESTIONS: u32 = 3;
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(50);
+/// How often a candidate asks while nobody answers.
+const SILENT_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a holder may be without a container before the address goes to a host that has one.
+const HANDOVER_DELAY: Duration = Duration::from_secs(1);
+/// For how long a holder announces the address after anything has changed, and how often.
+const ANNOUNCE_TIME: Duration = Duration::from_secs(3);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
+/// A holder gives way to any rival that has answered this many claims in a row: that one has no router to make it give way.
+const RIVALRY_LIMIT: u32 = 3;
+/// The terms: of an address that was found on the card at the start, of one that was taken alone, and the first that had a witness.
+const FOUND: u32 = 1;
+const ALONE: u32 = 2;
+const WITNESSED: u32 = 3;
+
+/// What a watch wants done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// Send this into the LAN.
+    Send(Message),
+    /// Check whether this router is still there.
+    Verify(PeerName),
+}
+
+/// The state machine of one candidate.
+#[derive(Debug)]
+pub struct Watch {
+    mac: MacAddr,
+    /// How often a holder looks for rivals.
+    claim_interval: Duration,
+    company: Company,
+    /// False while this candidate only looks who has the address.
+    may_hold: bool,
+    highest_term: u32,
+    role: Role,
+}
+
+#[derive(Debug)]
+enum Role {
+    Waits(Waiting),
+    Holds(Holding),
+}
+
+#[derive(Debug)]
+struct Waiting {
+    /// Who has answered last. `None` if nobody has since this candidate began to wait.
+    heard: Option<MacAddr>,
+    /// The questions since then.
+    questions: u32,
+    /// When the last answer came or the last question was sent; `None` before the first.
+    last: Option<Instant>,
+    /// Since when this candidate has had a reason to take the address.
+    entitled_since: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Holding {
+    term: u32,
+    /// When the last claim was sent; `None` before the first.
+    claimed: Option<Instant>,
+    announces_until: Instant,
+    /// Whether a rival was heard since the last claim, and after how many claims in a row before that.
+    has_rival: bool,
+    rivalry: u32,
+}
+
+impl Role {
+    fn waits() -> Self {
+        Self::Waits(Waiting { heard: None, questions: 0, last: None, entitled_since: None })
+    }
+
+    fn holds(term: u32, now: Instant) -> Self {
+        Self::Holds(Holding {
+            term,
+            claimed: None,
+            announces_until: now + ANNOUNCE_TIME,
+            has_rival: false,
+            rivalry: 0,
+        })
+    }
+}
+
+impl Waiting {
+    /// How many questions it takes to be sure, and how long each may take.
+    fn patience(&self) -> (u32, Duration) {
+        let factor = if self.heard.is_some() { 1 } else { 2 };
+        (factor * QUESTIONS, factor * ANSWER_TIMEOUT)
+    }
+
+    fn is_silent(&self) -> bool {
+        self.questions > self.patience().0
+    }
+}
+
+impl Watch {
+    /// Begins to watch on the card with this MAC address, which `has_it` if an earlier run has left the address there.
+    #[must_use]
+    pub fn new(mac: MacAddr, has_it: bool, claim_interval: Duration, now: Instant) -> Self {
+        let role = if has_it { Role::holds(FOUND, now) } else { Role::waits() };
+        Self {
+            mac,
+            claim_interval,
+            company: Company::alone(Duration::ZERO),
+            may_hold: false,
+            highest_term: ALONE,
+            role,
+        }
+    }
+
+    /// Returns what this candidate has found out.
+    #[must_use]
+    pub fn stance(&self) -> Stance {
+        match &self.role {
+            Role::Holds(holding) => Stance::Holds(holding.term),
+            Role::Waits(waiting) if waiting.is_silent() => Stance::Silent,
+            Role::Waits(waiting) => waiting.heard.map_or(Stance::Looking, Stance::Hears),
+        }
+    }
+
+    /// Whether the address must be on this host.
+    #[must_use]
+    pub fn holds(&self) -> bool {
+        matches!(self.role, Role::Holds(_))
+    }
+
+    /// Takes what the other candidates say, and whether this one may hold the address.
+    pub fn set_company(&mut self, company: Company, may_hold: bool, now: Instant) {
+        if let Role::Holds(holding) = &mut self.role {
+            if !may_hold {
+                self.role = Role::waits();
+            } else if company != self.company {
+                // One of the others may have had the address for a moment.
+                holding.announces_until = now + ANNOUNCE_TIME;
+            }
+        }
+        if let Some(holder) = company.holder {
+            self.meet(holder.term, holder.mac);
+        }
+        (self.company, self.may_hold) = (company, may_hold);
+        self.note_entitlement(now);
+    }
+
+    /// Takes a sign in the LAN that another card has the address, with its term if a router has sent it.
+    pub fn handle_sign(&mut self, mac: MacAddr, term: Option<u32>, now: Instant) {
+        if let Some(term) = term {
+            self.meet(term, mac);
+        }
+        match &mut self.role {
+            Role::Waits(waiting) => {
+                (waiting.heard, waiting.questions, waiting.last) = (Some(mac), 0, Some(now))
+            }
+            Role::Holds(holding) => {
+                (holding.has_rival, holding.announces_until) = (true, now + ANNOUNCE_TIME)
+            }
+        }
+        self.note_entitlement(now);
+    }
+
+    /// Of two holders, the one in the lower term gives way.
+    fn meet(&mut self, term: u32, mac: MacAddr) {
+        self.highest_term = self.highest_term.max(term);
+        if matches!(&self.role, Role::Holds(holding) if (holding.term, self.mac) < (term, mac)) {
+            self.role = Role::waits();
+        }
+    }
+
+    /// Returns after how long this candidate takes the address, if things stay as they are.
+    fn entitlement(&self) -> Option<Duration> {
+        let (Role::Waits(waiting), true) = (&self.role, self.may_hold) else { return None };
+        let holder = self.company.holder.map(|holder| holder.mac);
+        if !waiting.is_silent() {
+            return (self.company.is_preferred && waiting.heard == holder).then_some(HANDOVER_DELAY);
+        }
+        // A host that has never heard the holder may itself be the one that is cut off.
+        let has_missed = holder.is_none() || waiting.heard.is_some();
+        (has_missed && self.company.is_mostly_silent()).then_some(self.company.delay)
+    }
+
+    fn note_entitlement(&mut self, now: Instant) {
+        let is_entitled = self.entitlement().is_some();
+        if let Role::Waits(waiting) = &mut self.role {
+            waiting.entitled_since = is_entitled.then(|| waiting.entitled_since.unwrap_or(now));
+        }
+    }
+
+    /// Returns when this candidate takes the address.
+    fn takes_at(&self) -> Option<Instant> {
+        let Role::Waits(waiting) = &self.role else { return None };
+        Some(waiting.entitled_since? + self.entitlement()?)
+    }
+
+    /// Returns when the next question or claim is due; `None` for at once.
+    fn sends_at(&self) -> Option<Instant> {
+        match &self.role {
+            Role::Holds(holding) => {
+                let claimed = holding.claimed?;
+                let soon = (claimed < holding.announces_until).then_some(ANNOUNCE_INTERVAL);
+                Some(claimed + soon.map_or(self.claim_interval, |soon| soon.min(self.claim_interval)))
+            }
+            Role::Waits(waiting) => {
+                let pause = match waiting.questions {
+                    0 if self.company.is_successor || self.company.silent > 0 => SHORT_QUIET,
+                    0 => LONG_QUIET,
+                    _ if waiting.is_silent() => SILENT_INTERVAL,
+                    _ => waiting.patience().1,
+                };
+                Some(waiting.last? + pause)
+            }
+        }
+    }
+
+    /// Returns when [`Self::advance`] has something to do; `None` for at once.
+    #[must_use]
+    pub fn due(&self) -> Option<Instant> {
+        let sends_at = self.sends_at()?;
+        Some(self.takes_at().map_or(sends_at, |at| at.min(sends_at)))
+    }
+
+    /// Does what is due.
+    pub fn advance(&mut self, now: Instant) -> Vec<Action> {
+        let mut actions = Vec::new();
+        while self.due().is_none_or(|due| due <= now) {
+            if self.takes_at().is_some_and(|at| at <= now) {
+                let term = if self.company.size == 0 { ALONE } else { self.next_term() };
+                self.role = Role::holds(term, now);
+            }
+            actions.extend(if self.holds() { self.claim(now) } else { self.ask(now) });
+            self.note_entitlement(now);
+        }
+        actions
+    }
+
+    fn next_term(&mut self) -> u32 {
+        self.highest_term = self.highest_term.saturating_add(1);
+        self.highest_term
+    }
+
+    /// Asks who has the address: first only the card that had it, and then all.
+    fn ask(&mut self, now: Instant) -> Vec<Action> {
+        let Role::Waits(waiting) = &mut self.role else { return Vec::new() };
+        (waiting.questions, waiting.last) = (waiting.questions.saturating_add(1), Some(now));
+        let question = Action::Send(Message::Question(waiting.heard.filter(|_| waiting.questions == 1)));
+        let missed = self.company.holder.filter(|_| waiting.questions == 2);
+        [question].into_iter().chain(missed.map(|holder| Action::Verify(holder.peer))).collect()
+    }
+
+    /// Looks for rivals. The address is announced only while there is none, so that clients do not go back and forth.
+    fn claim(&mut self, now: Instant) -> Vec<Action> {
+        let Role::Holds(holding) = &mut self.role else { return Vec::new() };
+        holding.rivalry = if std::mem::take(&mut holding.has_rival) { holding.rivalry + 1 } else { 0 };
+        holding.claimed = Some(now);
+        if holding.rivalry >= RIVALRY_LIMIT {
+            self.role = Role::waits();
+            return Vec::new();
+        }
+        let is_calm = holding.announces_until <= now;
+        if is_calm && holding.term < WITNESSED && self.company.has_witness {
+            self.highest_term = self.highest_term.saturating_add(1);
+            holding.term = self.highest_term;
+        }
+        let announcement = (!is_calm && holding.rivalry == 0).then_some(Message::Announcement);
+        announcement.into_iter().chain([Message::Claim(holding.term)]).map(Action::Send).collect()
+    }
+}

@@ -1,0 +1,103 @@
+//! The policies of the whole cluster: the sets that `weft policy apply` has stated on any host.
+
+use std::collections::BTreeMap;
+
+use weft_api::{ApiError, DEFAULT_POLICY_SET, container_name};
+use weft_gossip::Statements;
+use weft_policy::{Kind, Object, Policy};
+
+use super::{Everybody, PolicyKeeper};
+use crate::facts::PolicySet;
+
+/// All sets by their names: as they were stated, and their policies.
+#[derive(Debug, Default)]
+pub(super) struct Sets(BTreeMap<String, (PolicySet, Vec<Object>)>);
+
+impl Sets {
+    /// Reads the sets that are stated. Returns whether they are others than before.
+    pub(super) fn read(&mut self, statements: &Statements) -> bool {
+        let stated: BTreeMap<String, PolicySet> = statements.all().collect();
+        if self.0.iter().map(|(name, (set, _))| (name, set)).eq(&stated) {
+            return false;
+        }
+        self.0.clear();
+        for (name, set) in stated {
+            match objects(&name, &set) {
+                Ok(objects) => _ = self.0.insert(name, (set, objects)),
+                Err(error) => tracing::warn!(%error, "a set of policies is ignored"),
+            }
+        }
+        true
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.values().all(|(_, objects)| objects.is_empty())
+    }
+
+    /// Returns the policies of all sets, but not those of the one that is named.
+    pub(super) fn objects(&self, without: Option<&str>) -> Vec<Object> {
+        let sets = self.0.iter().filter(|(name, _)| Some(name.as_str()) != without);
+        sets.flat_map(|(_, (_, objects))| objects).cloned().collect()
+    }
+}
+
+/// Reads the policies of a set. Their names begin with that of the set, so two teams can use the same.
+fn objects(name: &str, set: &PolicySet) -> Result<Vec<Object>, ApiError> {
+    if container_name(name).as_deref() != Some(name) {
+        return Err(ApiError::usage(format!("'{name:.80}' cannot be the name of a set of policies")));
+    }
+    let mut objects: Vec<Object> =
+        serde_json::from_str(&set.0).map_err(|error| ApiError::usage(format!("{name}: {error}")))?;
+    for object in &mut objects {
+        if object.kind != Kind::NetworkPolicy
+            || !object.namespace.is_empty()
+            || object.name.contains(['/', ':'])
+        {
+            let text =
+                "only a NetworkPolicy without a namespace can be applied, and its name has no '/' or ':'";
+            return Err(ApiError::failed(format!("{}: {text}", object.name)));
+        }
+        if name != DEFAULT_POLICY_SET {
+            object.name = format!("{name}:{}", object.name);
+        }
+    }
+    Ok(objects)
+}
+
+impl PolicyKeeper {
+    /// Checks a set that is to replace the one of this name. Returns what is remarkable about it.
+    pub(in crate::node) fn check_set(
+        &self,
+        name: &str,
+        set: Option<&PolicySet>,
+        everybody: &Everybody<'_>,
+    ) -> Result<Vec<String>, ApiError> {
+        let Some(set) = set else {
+            let unknown = !self.sets.0.contains_key(name) && name != DEFAULT_POLICY_SET;
+            return Ok(unknown
+                .then(|| format!("no set of policies was called {name}"))
+                .into_iter()
+                .collect());
+        };
+        let (new, others) = (objects(name, set)?, self.sets.objects(Some(name)));
+        let alone = everybody.objects(new.clone()).resolve();
+        let together = everybody.objects([others, new].concat()).resolve();
+        if let Some(problem) = alone.problems.first().or(together.too_large.first()) {
+            return Err(ApiError::failed(problem.clone()));
+        }
+        let is_idle =
+            |policy: &&Policy| alone.groups.get(policy.selects).is_none_or(|group| group.members.is_empty());
+        let mut lines: Vec<_> = alone
+            .policies
+            .iter()
+            .filter(is_idle)
+            .map(|policy| format!("{} selects no container yet", policy.name))
+            .collect();
+        if !lines.is_empty() && everybody.has_groups() {
+            lines.push(
+                "to select a container of a group or Compose project, write name: NAME.GROUP".to_owned(),
+            );
+        }
+        Ok(lines)
+    }
+}

@@ -1,0 +1,129 @@
+//! `weft attach --card`: a LAN becomes part of the containers' Ethernet, without a loop.
+
+use std::net::{Ipv4Addr, UdpSocket};
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use weft_tests::process::Process;
+use weft_tests::traffic::wait_reaches;
+use weft_tests::{Fabric, Netns, System, deadline, scenario};
+
+use super::{SECOND, SOON, Site};
+
+/// The address of the machine outside, in the network of the containers.
+const ROBOT: Ipv4Addr = Ipv4Addr::new(10, 47, 0, 9);
+const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 0, 1);
+
+/// Three hosts with a container each. They have no address in the LAN, and the last one has no card there.
+fn with_robot(fabric: &Fabric, secret: Option<&str>) -> Result<Site> {
+    let mut site = Site::new(fabric, 3, secret, &[])?;
+    site.attach_everywhere(fabric, "web")?;
+    let refused = site.hosts[0].weft(&["attach", "--card", "eth1"])?;
+    ensure!(refused.code == 1 && refused.stderr.contains("it has the address 10.99.1.1"), "{refused:?}");
+    for machine in site.hosts.iter().chain([&site.outside]) {
+        machine.netns().ip("addr flush dev eth1 scope global")?;
+    }
+    site.hosts[2].netns().ip("link del eth1")?;
+    site.hosts[2].expect(&["ipam", "claim", "--id", "robot", &ROBOT.to_string()])?;
+    site.outside.netns().ip(&format!("addr add {ROBOT}/12 dev eth1"))?;
+    site.outside.netns().ip("route add 224.0.0.0/4 dev eth1")?;
+    site.container(2).netns().ip("route add 224.0.0.0/4 dev eth0")?;
+    Ok(site)
+}
+
+fn attach_card(site: &Site, at: usize) -> Result<String> {
+    // The router hears a moment later that the card has lost its address.
+    Ok(deadline::until("the card is attached", SOON, || {
+        site.hosts[at].expect(&["attach", "--card", "eth1"]).map(Some)
+    })?
+    .0)
+}
+
+/// How often one datagram to a group arrives.
+fn copies(from: &Netns, to: &Netns) -> Result<usize> {
+    let receiver = to.run(|| Ok(UdpSocket::bind((GROUP, 7400))?))?;
+    receiver.join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED)?;
+    receiver.set_read_timeout(Some(SECOND / 2))?;
+    from.run(|| Ok(UdpSocket::bind("0.0.0.0:0")?.send_to(b"here", (GROUP, 7400))?))?;
+    Ok((0..100).take_while(|_| receiver.recv(&mut [0; 8]).is_ok()).count())
+}
+
+fn wait_one_copy(site: &Site) -> Result<()> {
+    let (robot, container) = (site.outside.netns(), site.container(2).netns());
+    deadline::until_true("multicast arrives once, both ways", SOON, || {
+        Ok(copies(robot, container)? == 1 && copies(container, robot)? == 1)
+    })?;
+    wait_reaches(container, ROBOT, SOON).map(drop)
+}
+
+#[test]
+fn two_hosts_attach_one_lan_without_a_loop_and_stand_in_for_each_other() -> Result<()> {
+    for secret in [None, Some("words")] {
+        scenario(|fabric| {
+            let mut site = with_robot(fabric, secret)?;
+            let (first, second) = (attach_card(&site, 0)?, attach_card(&site, 1)?);
+            ensure!(first.contains("one Ethernet") && second.contains("takes over"), "{first}{second}");
+            wait_one_copy(&site)?;
+            site.hosts[0].kill()?;
+            site.launch_again(0)?;
+            wait_one_copy(&site)?;
+            ensure!(site.hosts[1].status()?["cards"][0]["state"] == "standby");
+
+            // The first card leads nowhere for a while, so both are ports when the cable is back.
+            fabric.set_port(&site.hosts[0], 1, "nomaster")?;
+            wait_one_copy(&site)?;
+            fabric.set_port(&site.hosts[0], 1, "master seg1")?;
+            let ports = || {
+                Ok(site.hosts[..2]
+                    .iter()
+                    .filter(|host| {
+                        host.netns().ip("link show dev eth1").is_ok_and(|link| link.contains("master"))
+                    })
+                    .count())
+            };
+            deadline::until_true("one card leaves the bridge", 2 * SECOND, || {
+                ports().map(|count: usize| count == 1)
+            })?;
+            wait_one_copy(&site)?;
+
+            site.hosts[0].expect(&["detach", "--card", "eth1"])?;
+            wait_one_copy(&site)?;
+            site.hosts[1].expect(&["reset"])?;
+            ensure!(ports()? == 0, "a card is still a port");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Runs a program of the guide in a namespace, and waits until it has printed these words.
+fn finds(fabric: &Fabric, netns: &Netns, line: &str, words: Option<&str>) -> Result<Process> {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("exec stdbuf -oL {line}")]);
+    let log = fabric.home().join(format!("{}-{}.log", netns.name(), line.len()));
+    let process = Process::start(netns, shell, &log)?;
+    if let Some(words) = words {
+        deadline::until_true(line, 3 * SOON, || Ok(std::fs::read_to_string(&log)?.contains(words)))?;
+    }
+    Ok(process)
+}
+
+#[test]
+fn mdns_and_dds_find_a_machine_in_the_lan_from_a_container_on_another_host() -> Result<()> {
+    scenario(|fabric| {
+        let site = with_robot(fabric, Some("words"))?;
+        attach_card(&site, 0)?;
+        let (robot, container) = (site.outside.netns(), site.container(2).netns());
+        let _publisher = finds(fabric, robot, "ddsperf -D 60 pub 10Hz size 100", None)?;
+        finds(fabric, container, "ddsperf -D 60 sub", Some(" size 100 total"))?;
+
+        let system = System::boot(fabric, &site.outside)?;
+        system.run(
+            "hostname robot; echo avahi:x:0:0::/:/bin/false >> /etc/passwd; echo avahi:x:0: >> /etc/group",
+        )?;
+        system
+            .run("sed -i s/^publish-workstation=no/publish-workstation=yes/ /etc/avahi/avahi-daemon.conf")?;
+        let _avahi = system.start("avahi-daemon --no-drop-root --no-chroot --no-rlimits")?;
+        finds(fabric, container, "mdns-scan", Some("robot [")).map(drop)
+    })
+}

@@ -1,0 +1,134 @@
+//! `weft egress`: containers on any host appear outside as one address of the LAN.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use weft_tests::{Fabric, deadline, scenario, scenario_alone};
+
+use super::visits::{Greeter, PORT, Visitor, ask, visit, wait_greeting};
+use super::{FLOATING, FLOATING6, SECOND, SOON, Site, WITH_IPV6};
+
+/// Three hosts whose containers `web` appear as the floating address, and the server outside.
+fn with_exit(
+    fabric: &Fabric,
+    secret: Option<&str>,
+    flags: &[&'static str],
+) -> Result<(Site, Greeter, SocketAddr)> {
+    let mut site = Site::new(fabric, 3, secret, flags)?;
+    site.attach_everywhere(fabric, "web")?;
+    let (greeter, server) =
+        (Greeter::start(site.outside.netns(), "outside")?, SocketAddr::from((site.outside.address(), PORT)));
+    let said = site.hosts[0].expect(&["egress", "web", &FLOATING.to_string()])?;
+    ensure!(said.starts_with("web appears outside as 10.99.1.50, by way of host"), "{said}");
+    for (web, _) in &site.containers {
+        wait_greeting(web.netns(), server, |said| said.client == FLOATING)?;
+    }
+    Ok((site, greeter, server))
+}
+
+#[test]
+fn the_containers_of_a_name_appear_outside_as_one_address_and_others_as_their_host() -> Result<()> {
+    for secret in [None, Some("words")] {
+        scenario(|fabric| {
+            let (mut site, _greeter, server) = with_exit(fabric, secret, &WITH_IPV6)?;
+            let (holder, floating6) = (site.holder(SOON)?, FLOATING6.parse::<IpAddr>()?);
+            let elsewhere = (holder + 1) % 3;
+            site.hosts[1].expect(&["egress", "web", FLOATING6])?;
+            for (web, _) in &site.containers {
+                wait_greeting(web.netns(), ("2001:db8:1::4".parse::<IpAddr>()?, PORT), |said| {
+                    said.client == floating6
+                })?;
+                ensure!(ask(web.netns(), 5000, server)??.client == FLOATING);
+            }
+            let (late, other) =
+                (site.attach(fabric, elsewhere, "web")?, site.attach(fabric, elsewhere, "other")?);
+            let first = wait_greeting(site.container(late).netns(), server, |_| true)?;
+            ensure!(first.client == FLOATING, "a new container has appeared as {}", first.client);
+            let own = IpAddr::from(site.hosts[elsewhere].addresses()[1]);
+            ensure!(visit(site.container(other).netns(), server)??.client == own);
+            ensure!(visit(site.hosts[holder].netns(), server)??.client == site.hosts[holder].addresses()[1]);
+            let inside = wait_greeting(
+                site.container(late).netns(),
+                (site.container(holder).address(), PORT),
+                |_| true,
+            )?;
+            ensure!(inside.client == site.container(late).address());
+
+            let listed: Value = serde_json::from_str(&site.hosts[2].expect(&["egress", "-o", "json"])?)?;
+            ensure!(
+                listed["egress"][0]
+                    == json!({"name": "web", "address": FLOATING, "host": site.hosts[holder].name()}),
+                "{listed:#}"
+            );
+            ensure!(site.hosts[elsewhere].weft(&["hide"])?.stderr.contains("weft egress"));
+            site.hosts[2].expect(&["egress", "--remove", "web"])?;
+            let is_own = || {
+                Ok(ask(site.container(elsewhere).netns(), 5000, server)?.is_ok_and(|said| said.client == own))
+            };
+            deadline::until_true("the same socket appears as its host", SOON, is_own)?;
+            for host in &site.hosts {
+                let left = || {
+                    Ok(host.netns().ip("rule")? + &host.netns().ip("-6 rule")? + &host.netns().filters()?)
+                };
+                deadline::until_true("nothing is left", SOON, || {
+                    left().map(|left: String| !left.contains("fwmark") && !left.contains("egress"))
+                })?;
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+#[expect(clippy::print_stdout, reason = "the figure is worth knowing")]
+fn the_way_out_is_open_again_within_two_seconds_and_never_has_another_address() -> Result<()> {
+    for secret in [None, Some("words")] {
+        scenario_alone(|fabric| {
+            let (mut site, _greeter, server) = with_exit(fabric, secret, &[])?;
+            let dead = site.holder(SOON)?;
+            let visitors =
+                [1, 2].map(|offset| Visitor::start(site.container((dead + offset) % 3).netns(), server));
+            deadline::pause(SECOND / 2);
+            site.power_off(fabric, dead)?;
+            deadline::pause(5 * SECOND / 2);
+            let end = deadline::now();
+            for visitor in visitors {
+                let visits = visitor.finish()?;
+                let silence = visits.longest_silence(end);
+                println!("secret {secret:?}: no way out for {silence:?}");
+                ensure!(
+                    silence < 2 * SECOND && visits.answers().all(|(_, said)| said.client == FLOATING),
+                    "{silence:?}"
+                );
+            }
+            let next = site.holder(SECOND)?;
+            fabric.heal()?;
+            site.launch_again(dead)?;
+            ensure!(wait_greeting(site.container(dead).netns(), server, |_| true)?.client == FLOATING);
+            site.stays_on(next, SECOND)
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_way_out_outlasts_the_router_of_its_holder_and_a_cut_of_its_lan() -> Result<()> {
+    scenario(|fabric| {
+        let (mut site, _greeter, server) = with_exit(fabric, None, &[])?;
+        let holder = site.holder(SOON)?;
+        site.hosts[holder].kill()?;
+        site.stays_on(holder, 2 * SECOND)?;
+        for (web, _) in &site.containers {
+            ensure!(visit(web.netns(), server)??.client == FLOATING);
+        }
+        site.launch_again(holder)?;
+        fabric.set_port(&site.hosts[holder], 1, "down")?;
+        for (web, _) in &site.containers {
+            ensure!(wait_greeting(web.netns(), server, |_| true)?.client == FLOATING);
+        }
+        ensure!(site.holder(SOON)? != holder);
+        Ok(())
+    })
+}

@@ -1,0 +1,286 @@
+//! `weft publish`: an address of the LAN that leads to containers and lives on one of the hosts.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, TcpListener};
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use weft_tests::{Fabric, deadline, scenario, scenario_alone};
+
+use super::visits::{Greeting, Visitor, ask, visit, wait_greeting};
+use super::{FLOATING, FLOATING6, SECOND, SOON, Site, WITH_IPV6};
+use crate::policy_file::apply;
+
+const ENTRANCE: SocketAddr = SocketAddr::new(FLOATING, 443);
+const PUBLISH: [&str; 3] = ["publish", "10.99.1.50:443", "web:8443"];
+
+/// Hosts with a container each, behind the floating address. Returns its holder, too.
+fn published(fabric: &Fabric, size: usize, secret: Option<&str>) -> Result<(Site, usize)> {
+    let mut site = Site::new(fabric, size, secret, &[])?;
+    site.attach_everywhere(fabric, "web")?;
+    site.hosts[0].expect(&PUBLISH)?;
+    wait_greeting(site.outside.netns(), ENTRANCE, |_| true)?;
+    let holder = site.holder(SOON)?;
+    Ok((site, holder))
+}
+
+#[test]
+fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_versions() -> Result<()> {
+    scenario(|fabric| {
+        let mut site = Site::new(fabric, 3, Some("words"), &WITH_IPV6)?;
+        let before = site
+            .hosts
+            .iter()
+            .map(|host| host.netns().ip("-o addr show dev eth1"))
+            .collect::<Result<Vec<_>>>()?;
+        site.attach_everywhere(fabric, "web")?;
+        let front = site.attach(fabric, 0, "front")?;
+        let ports = [ENTRANCE, SocketAddr::new(FLOATING6.parse()?, 443)];
+        for at in ports {
+            for protocol in ["tcp", "udp"] {
+                let said = site.hosts[1].expect(&["publish", &format!("{at}/{protocol}"), "web:8443"])?;
+                ensure!(said.contains("leads to web:8443, by way of host"), "{said}");
+            }
+            wait_greeting(site.outside.netns(), at, |_| true)?;
+            let by_tcp = (0..6)
+                .map(|_| Ok(visit(site.outside.netns(), at)??.server))
+                .collect::<Result<BTreeSet<_>>>()?;
+            let by_udp = (0..6)
+                .map(|_| Ok(ask(site.outside.netns(), 0, at)??.server))
+                .collect::<Result<BTreeSet<_>>>()?;
+            ensure!(by_tcp.len() == 3 && by_udp.len() == 3, "{at}: {by_tcp:?} and {by_udp:?}");
+            for inside in site
+                .hosts
+                .iter()
+                .map(weft_tests::Host::netns)
+                .chain([0, front].map(|one| site.container(one).netns()))
+            {
+                (0..3).try_for_each(|_| wait_greeting(inside, at, |_| true).map(drop))?;
+            }
+        }
+        let holder = &site.hosts[site.holder(SOON)?];
+        let is_near = |said: &Greeting| said.server.ends_with(holder.name());
+        ensure!(wait_greeting(site.outside.netns(), ENTRANCE, is_near)?.client == site.outside.address());
+        let listed: Value = serde_json::from_str(&site.hosts[2].expect(&["publish", "-o", "json"])?)?;
+        let first = json!({"address": FLOATING, "port": 443, "protocol": "tcp", "to": "web:8443", "host": holder.name()});
+        ensure!(listed["published"][0] == first, "{listed:#}");
+        let status = site.hosts[0].expect(&["status"])?;
+        ensure!(
+            status.contains(&format!("10.99.1.50:443 → web:8443, on {}", holder.name()))
+                && status.contains("host1 works:"),
+            "{status}"
+        );
+
+        let _own = holder.netns().run(|| Ok(TcpListener::bind(("0.0.0.0", 22))?))?;
+        let stray = site
+            .outside
+            .netns()
+            .run(|| Ok(std::net::TcpStream::connect_timeout(&(FLOATING, 22).into(), SECOND)))?;
+        ensure!(stray.is_err(), "a program of the host is reached at the published address");
+
+        for at in ports.iter().flat_map(|at| [at.to_string(), format!("{at}/udp")]) {
+            site.hosts[2].expect(&["publish", "--remove", &at])?;
+        }
+        for (host, before) in site.hosts.iter().zip(before) {
+            let count = |text: &str| text.matches("global").count();
+            let is_clean = || {
+                Ok(count(&host.netns().ip("-o addr show dev eth1")?) == count(&before)
+                    && !host.netns().filters()?.contains("published"))
+            };
+            deadline::until_true("nothing is left", SOON, is_clean)?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[expect(clippy::print_stdout, reason = "the figure is worth knowing")]
+fn a_client_gets_answers_again_within_a_second_after_the_holder_has_lost_its_power() -> Result<()> {
+    for (size, secret) in [(3, None), (3, Some("words")), (2, None)] {
+        scenario_alone(|fabric| {
+            let (mut site, dead) = published(fabric, size, secret)?;
+            let visitor = Visitor::start(site.outside.netns(), ENTRANCE);
+            deadline::pause(SECOND / 2);
+            site.power_off(fabric, dead)?;
+            deadline::pause(2 * SECOND);
+            let end = deadline::now();
+            let silence = visitor.finish()?.longest_silence(end);
+            println!("{size} hosts, secret {secret:?}: no answer for {silence:?}");
+            ensure!(silence < SECOND, "{size} hosts: no answer for {silence:?}");
+            let next = site.holder(SECOND)?;
+            fabric.heal()?;
+            site.launch_again(dead)?;
+            site.stays_on(next, 2 * SECOND)
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn no_connection_is_refused_or_lost_while_the_router_of_the_holder_is_away() -> Result<()> {
+    for secret in [None, Some("words")] {
+        scenario(|fabric| {
+            let (mut site, holder) = published(fabric, 3, secret)?;
+            let visitor = Visitor::start(site.outside.netns(), ENTRANCE);
+            site.hosts[holder].kill()?;
+            site.stays_on(holder, 4 * SECOND)?;
+            for _ in 0..6 {
+                visit(site.outside.netns(), ENTRANCE)??;
+            }
+            let other = site.hosts[(holder + 1) % 3].status()?;
+            ensure!(other["published"][0]["host"] == site.hosts[holder].name(), "{other:#}");
+            site.launch_again(holder)?;
+            site.stays_on(holder, SECOND)?;
+            let refused = visitor.finish()?.refused();
+            ensure!(refused == 0, "{refused} connections were refused");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn an_address_that_is_useless_without_its_router_moves_when_that_ends() -> Result<()> {
+    scenario(|fabric| {
+        let mut site = Site::new(fabric, 3, Some("words"), &[])?;
+        site.hosts[2].netns().ip("addr flush dev eth1")?;
+        site.attach(fabric, 2, "web")?;
+        site.hosts[2].expect(&PUBLISH)?;
+        wait_greeting(site.outside.netns(), ENTRANCE, |_| true)?;
+        let holder = site.holder(SOON)?;
+        site.hosts[holder].kill()?;
+        wait_greeting(site.outside.netns(), ENTRANCE, |_| true)?;
+        ensure!(site.holder(SOON)? == 1 - holder, "only the first two hosts are in the LAN");
+        Ok(())
+    })
+}
+
+#[test]
+fn no_cut_of_the_lan_or_of_the_mesh_leaves_two_holders_for_two_seconds() -> Result<()> {
+    scenario_alone(|fabric| {
+        let (site, holder) = published(fabric, 3, None)?;
+        let (one, other) = (&site.hosts[holder], &site.hosts[(holder + 1) % 3]);
+        // Two hosts do not hear each other in the LAN; then the holder has no mesh.
+        [one, other].iter().try_for_each(|host| fabric.set_port(host, 1, "type bridge_slave isolated on"))?;
+        site.stays_on(holder, 2 * SECOND)?;
+        [one, other]
+            .iter()
+            .try_for_each(|host| fabric.set_port(host, 1, "type bridge_slave isolated off"))?;
+        fabric.set_port(one, 0, "nomaster")?;
+        site.stays_on(holder, 3 * SECOND)?;
+        wait_greeting(site.outside.netns(), ENTRANCE, |_| true)?;
+
+        // Now it has nothing, so there are two holders until it hears the LAN again.
+        fabric.set_port(one, 1, "nomaster")?;
+        deadline::until_true("the others take the address", SOON, || Ok(site.holders()?.len() == 2))?;
+        fabric.set_port(one, 1, "master seg1")?;
+        let next = site.holder(2 * SECOND)?;
+        ensure!(next != holder, "the address has moved back");
+        fabric.set_port(one, 0, "master seg0")?;
+        weft_tests::host::wait_all_on(&site.hosts, "fastpath")?;
+
+        // The new holder has the mesh, and a link that leads nowhere.
+        fabric.set_port(&site.hosts[next], 1, "nomaster")?;
+        deadline::until_true("the address moves", 3 * SECOND, || Ok(!site.holders()?.contains(&next)))?;
+        let last = site.holder(2 * SECOND)?;
+        wait_greeting(site.outside.netns(), ENTRANCE, |said| said.client == site.outside.address())?;
+        fabric.set_port(&site.hosts[next], 1, "master seg1")?;
+        site.stays_on(last, 2 * SECOND)
+    })
+}
+
+#[test]
+fn the_address_goes_to_a_host_with_a_container_and_udp_follows_it() -> Result<()> {
+    scenario(|fabric| {
+        let mut site = Site::new(fabric, 3, None, &[])?;
+        let said = site.hosts[0].expect(&["publish", "10.99.1.50:443/udp", "web:8443"])?;
+        ensure!(said.contains("no container is called web yet"), "{said}");
+        let first = site.holder(SOON)?;
+        ensure!(ask(site.outside.netns(), 5000, ENTRANCE)?.is_err());
+        for at in [(first + 1) % 3, (first + 2) % 3] {
+            let web = site.attach(fabric, at, "web")?;
+            let expected = Greeting {
+                server: format!("web-on-{}", site.hosts[at].name()),
+                client: site.outside.address().into(),
+            };
+            deadline::until_true("the same socket gets there", SOON, || {
+                Ok(ask(site.outside.netns(), 5000, ENTRANCE)?.ok().as_ref() == Some(&expected))
+            })?;
+            ensure!(site.holder(SOON)? == at);
+            site.hosts[at].expect(&["detach", site.container(web).netns().name()])?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn an_address_that_cannot_be_had_is_refused_with_the_reason() -> Result<()> {
+    scenario(|fabric| {
+        let site = Site::new(fabric, 2, None, &[])?;
+        site.hosts[0].netns().ip("addr flush dev eth1")?;
+        let mac = |host: &weft_tests::Host| {
+            Ok::<_, anyhow::Error>(
+                host.netns()
+                    .ip("-br link show dev eth1")?
+                    .split_whitespace()
+                    .nth(2)
+                    .unwrap_or("?")
+                    .to_owned(),
+            )
+        };
+        for (address, reason) in [
+            (site.outside.address().to_string(), mac(&site.outside)?),
+            (site.hosts[1].addresses()[1].to_string(), mac(&site.hosts[1])?),
+            ("10.99.1.255".to_owned(), "the whole network".to_owned()),
+            ("10.32.0.9".to_owned(), "range of containers".to_owned()),
+            ("198.51.100.7".to_owned(), "has a network card in its LAN".to_owned()),
+            (format!("[{FLOATING6}]"), "--ipv6-prefix".to_owned()),
+        ] {
+            let refused = site.hosts[0].weft(&["publish", &format!("{address}:443"), "web:8443"])?;
+            ensure!(refused.code == 1 && refused.stderr.contains(&reason), "{address}: {refused:?}");
+        }
+        let status = site.hosts[1].status()?;
+        ensure!(status["published"] == json!([]) && status["exposed"] == json!([]), "{status:#}");
+
+        // A device that gets the address later keeps it, and people hear of that.
+        site.hosts[0].expect(&PUBLISH)?;
+        site.outside.netns().ip(&format!("addr add {FLOATING}/24 dev eth1"))?;
+        let intruder = mac(&site.outside)?;
+        site.hosts[0].wait_status("it names the device", SOON, |status| {
+            status["problems"].to_string().contains(&intruder)
+        })?;
+        deadline::until_true("no host has the address", SOON, || Ok(site.holders()?.is_empty())).map(drop)
+    })
+}
+
+#[test]
+fn policies_judge_the_real_client_also_for_a_container_on_another_host() -> Result<()> {
+    scenario(|fabric| {
+        let (mut site, holder) = published(fabric, 2, None)?;
+        let front = site.attach(fabric, 1 - holder, "front")?;
+        let stranger = fabric.host_on("stranger", &[1])?;
+        let from = format!("ipBlock: {{cidr: {}/32}}", site.outside.address());
+        let policy = crate::policy_file::WEB
+            .replace("podSelector: {matchLabels: {name: front}}", &from)
+            .replace("port: 80", "port: 8443");
+        apply(fabric, &site.hosts[0], &policy)?;
+        let are_judged =
+            || Ok(visit(stranger.netns(), ENTRANCE)?.is_err() && visit(stranger.netns(), ENTRANCE)?.is_err());
+        deadline::until_true("both containers refuse the stranger", SOON, are_judged)?;
+        let seen = (0..4)
+            .map(|_| Ok(visit(site.outside.netns(), ENTRANCE)??.client))
+            .collect::<Result<BTreeSet<IpAddr>>>()?;
+        ensure!(seen == [site.outside.address().into(), site.bridge_address(holder)?].into(), "{seen:?}");
+        for _ in 0..2 {
+            ensure!(
+                visit(site.container(front).netns(), ENTRANCE)?.is_err(),
+                "a container gets round the policy"
+            );
+        }
+        let named = format!("{}", stranger.address());
+        deadline::until_true("the stranger is named", SOON, || {
+            Ok(site.hosts[1 - holder].expect(&["policy", "drops"])?.contains(&named))
+        })
+        .map(drop)
+    })
+}

@@ -1,0 +1,256 @@
+//! Policies belong to the cluster: they hold on every host, outlive the one where they were typed, and say whom they have refused.
+
+use std::net::TcpStream;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use weft_tests::process::Process;
+use weft_tests::traffic::{ECHO_PORT, Echo, Flow, reaches, wait_reaches};
+use weft_tests::{Container, Fabric, Host, deadline, host, scenario, scenario_alone};
+
+use crate::policy_file::{WEB, apply, two_hosts};
+
+const SECOND: Duration = Duration::from_secs(1);
+const SOON: Duration = Duration::from_secs(10);
+
+fn named(fabric: &Fabric, host: &Host, name: &str) -> Result<Container> {
+    let mut container = fabric.container(&format!("{name}-{}", host.name()))?;
+    host.attach_with(&mut container, &["--name", name])?;
+    Ok(container)
+}
+
+/// Applies a set that isolates the containers with this name.
+fn apply_set(
+    fabric: &Fabric,
+    host: &Host,
+    set: &str,
+    name: &str,
+    more: &[&str],
+) -> Result<weft_tests::Outcome> {
+    let file = fabric.home().join(format!("{set}.yaml"));
+    std::fs::write(
+        &file,
+        WEB.replace("{matchLabels: {name: web}}", &format!("{{matchLabels: {{name: {name}}}}}")),
+    )?;
+    host.weft(&[&["policy", "apply", "--name", set, &file.display().to_string()], more].concat())
+}
+
+/// Waits until a host has the policies with these names, and no others.
+fn wait_policies(host: &Host, names: &[&str]) -> Result<()> {
+    let has_them = || {
+        let shown: Vec<Value> = serde_json::from_str(&host.expect(&["policy", "show", "-o", "json"])?)?;
+        Ok(shown.iter().map(|policy| &policy["name"]).eq(names))
+    };
+    deadline::until_true(&format!("{} has {names:?}", host.name()), SOON, has_them).map(drop)
+}
+
+#[test]
+#[expect(clippy::print_stdout, reason = "the figure is worth knowing")]
+fn a_policy_is_in_force_on_thirty_other_hosts_within_200_ms() -> Result<()> {
+    scenario_alone(|fabric| {
+        let mut hosts = fabric.hosts(31)?;
+        host::mesh(&mut hosts, &[])?;
+        let client = named(fabric, &hosts[0], "other")?;
+        let webs = hosts[1..].iter().map(|host| named(fabric, host, "web")).collect::<Result<Vec<_>>>()?;
+        let _echoes = webs.iter().map(|web| Echo::start(web.netns())).collect::<Result<Vec<_>>>()?;
+        webs.iter().try_for_each(|web| wait_reaches(client.netns(), web.address(), SOON).map(drop))?;
+        // All 31 routers share the processors of this machine, so the best of three counts.
+        let mut times = Vec::new();
+        while times.len() < 3 && times.iter().all(|time| *time > SECOND / 5) {
+            apply(fabric, &hosts[0], "")?;
+            deadline::pause(2 * SECOND);
+            let flows = webs
+                .iter()
+                .map(|web| Flow::start(client.netns(), web.address(), SECOND / 50))
+                .collect::<Result<Vec<_>>>()?;
+            deadline::pause(SECOND / 2);
+            let began = deadline::now();
+            apply(fabric, &hosts[0], WEB)?;
+            deadline::pause(SECOND);
+            let reports = std::thread::scope(|scope| {
+                let threads: Vec<_> = flows.into_iter().map(|flow| scope.spawn(|| flow.finish())).collect();
+                threads
+                    .into_iter()
+                    .map(|thread| thread.join().expect("a flow ends"))
+                    .collect::<Result<Vec<_>>>()
+            })?;
+            ensure!(reports.iter().all(|report| report.lost() < report.sent()), "a container never answered");
+            let is_open = |after: &Duration| {
+                reports.iter().any(|report| report.first_answer_after(began + *after).is_some())
+            };
+            times.push((0..).map(|step| SECOND / 200 * step).find(|after| !is_open(after)).context("never")?);
+        }
+        println!("in force everywhere after {times:?}");
+        ensure!(times.iter().any(|time| *time <= SECOND / 5), "{times:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_host_that_was_away_has_the_policies_for_its_first_container_and_brings_back_nothing() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(3)?;
+        host::mesh(&mut hosts, &[])?;
+        let other = named(fabric, &hosts[0], "other")?;
+        apply_set(fabric, &hosts[1], "old", "db", &[])?.success("apply")?;
+        hosts[1].expect(&["publish", "10.99.0.50:80", "db:80"])?;
+        hosts[1].expect(&["egress", "db", "10.99.0.51"])?;
+        wait_policies(&hosts[2], &["old:web"])?;
+        hosts[2].terminate()?;
+        apply_set(fabric, &hosts[1], "new", "web", &[])?.success("apply")?;
+        hosts[1].expect(&["policy", "remove", "old"])?;
+        hosts[1].expect(&["publish", "--remove", "10.99.0.50:80"])?;
+        hosts[1].expect(&["reset"])?;
+        hosts[0].kill()?;
+        hosts[0].launch(&[])?;
+
+        hosts[2].launch(&[])?;
+        let web = named(fabric, &hosts[2], "web")?;
+        ensure!(
+            hosts[2].netns().filters()?.contains("isolated by new:web"),
+            "its first container is not isolated"
+        );
+        wait_reaches(web.netns(), other.address(), SOON)?;
+        ensure!(!reaches(other.netns(), web.address())?);
+        for host in [&hosts[0], &hosts[2]] {
+            wait_policies(host, &["new:web"])?;
+            host.wait_status("only the way out is left", SOON, |status| {
+                status["published"][0].is_null() && status["egress"][0]["host"].is_string()
+            })?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn the_halves_of_a_broken_network_keep_their_policies_and_agree_afterwards() -> Result<()> {
+    scenario(|fabric| {
+        let (hosts, [web, front, other]) = two_hosts(fabric)?;
+        apply_set(fabric, &hosts[0], "both", "db", &[])?.success("apply")?;
+        wait_policies(&hosts[1], &["both:web"])?;
+        fabric.cut(&hosts[0], &hosts[1])?;
+        apply_set(fabric, &hosts[0], "left", "db", &[])?.success("apply")?;
+        apply_set(fabric, &hosts[0], "both", "other", &[])?.success("apply")?;
+        apply_set(fabric, &hosts[1], "both", "web", &[])?.success("apply")?;
+        fabric.heal()?;
+        hosts.iter().try_for_each(|host| wait_policies(host, &["both:web", "left:web"]))?;
+        wait_reaches(web.netns(), other.address(), SOON)?;
+        deadline::until_true("the later change counts", SOON, || {
+            Ok(!reaches(other.netns(), web.address())?)
+        })?;
+        for host in &hosts {
+            ensure!(
+                host.weft(&["policy", "test", "other", "web", "80"])?.stdout
+                    == "denied by both:web (ingress)\n"
+            );
+            ensure!(host.weft(&["policy", "test", &front.address().to_string(), "web", "80"])?.code == 0);
+            let shown = host.expect(&["policy", "show"])?;
+            ensure!(
+                shown.lines().any(|line| line.starts_with("both:web") && line.contains(" web ")),
+                "{shown}"
+            );
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn with_an_operator_only_what_he_has_signed_counts() -> Result<()> {
+    scenario(|fabric| {
+        let (mut hosts, laptop) = (fabric.hosts(1)?, fabric.host("laptop")?);
+        let [key, wrong, signed] =
+            ["key", "wrong", "signed"].map(|name| fabric.home().join(name).display().to_string());
+        for file in [&key, &wrong] {
+            std::fs::write(file, laptop.expect(&["operator", "generate"])?)?;
+        }
+        hosts[0].set_secret("words");
+        hosts[0].launch(&["--operator", laptop.expect(&["operator", "public", &key])?.trim()])?;
+        let host = &hosts[0];
+        for refused in [
+            apply_set(fabric, host, "a", "web", &[])?,
+            apply_set(fabric, host, "a", "web", &["--key-file", &wrong])?,
+            host.weft(&["egress", "web", "10.99.0.51"])?,
+        ] {
+            ensure!(refused.code == 1 && refused.stderr.contains("--key-file"), "{refused:?}");
+        }
+        std::fs::write(
+            &signed,
+            apply_set(fabric, &laptop, "a", "web", &["--key-file", &key, "--print"])?.success("sign")?,
+        )?;
+        host.expect(&["operator", "submit", &signed])?;
+        wait_policies(host, &["a:web"])?;
+        host.expect(&["policy", "remove", "a", "--key-file", &key])?;
+        let replayed = host.weft(&["operator", "submit", &signed])?;
+        ensure!(replayed.code == 1 && replayed.stderr.contains("newer"), "{replayed:?}");
+        wait_policies(host, &[])
+    })
+}
+
+#[test]
+fn each_refused_connection_is_shown_once_on_every_host_and_a_flood_only_in_part() -> Result<()> {
+    scenario(|fabric| {
+        let (hosts, [web, front, other]) = two_hosts(fabric)?;
+        wait_reaches(other.netns(), web.address(), SOON)?;
+        apply(fabric, &hosts[0], WEB)?;
+        let (mut events, log) = (Command::new(host::binary()?), fabric.home().join("events"));
+        events.arg("--socket").arg(hosts[1].socket()).arg("events");
+        let _events = Process::start(hosts[1].netns(), events, &log)?;
+        deadline::until_true("events begin", SOON, || Ok(std::fs::read_to_string(&log)?.contains("ready")))?;
+        // TCP tries twice within this time.
+        ensure!(
+            other
+                .netns()
+                .run(|| Ok(TcpStream::connect_timeout(&(web.address(), 80).into(), 3 * SECOND / 2)))?
+                .is_err()
+        );
+        ensure!(!reaches(front.netns(), web.address())?);
+        let drops = |host: &Host| {
+            Ok::<Vec<Value>, anyhow::Error>(serde_json::from_str(
+                &host.expect(&["policy", "drops", "-o", "json"])?,
+            )?)
+        };
+        deadline::until_true("the other host hears of both", SOON, || {
+            Ok(drops(&hosts[1])?.len() >= 2 && std::fs::read_to_string(&log)?.contains("icmp"))
+        })?;
+        let words = |one: &Value| {
+            ["from", "to", "port", "policy", "direction", "host"]
+                .map(|key| one[key].as_str().unwrap_or("?"))
+                .join(" ")
+        };
+        let shown: Vec<String> = drops(&hosts[1])?.iter().map(words).collect();
+        ensure!(shown == ["other web 80 web ingress host1", "front web icmp web ingress host1"], "{shown:?}");
+        let told = std::fs::read_to_string(&log)?;
+        ensure!(told.matches("other  → web 80 denied by web (ingress)").count() == 1, "{told}");
+
+        let began = deadline::now();
+        other.netns().run(|| {
+            let socket = std::net::UdpSocket::bind("0.0.0.0:0")?;
+            (1..=20_000)
+                .try_for_each(|port| socket.send_to(&[0], (web.address(), port)).map(drop))
+                .map_err(Into::into)
+        })?;
+        ensure!(
+            front
+                .netns()
+                .run(|| Ok(TcpStream::connect_timeout(&(web.address(), ECHO_PORT).into(), SECOND)))?
+                .is_err()
+        );
+        let is_named = || Ok(drops(&hosts[0])?.iter().any(|one| words(one).starts_with("front web 7007")));
+        deadline::until_true("the flood hides nobody else", SOON, is_named)?;
+        let (count, allowed) =
+            (drops(&hosts[0])?.len(), 25 + 10 * usize::try_from(began.elapsed().as_secs() + 1)?);
+        ensure!(count <= allowed, "{count} connections were noted");
+        let mut wget = Command::new("busybox");
+        let metrics = hosts[0]
+            .netns()
+            .execute(wget.args(["wget", "-qO-", "http://127.0.0.1:6782/metrics"]), "", SOON)?
+            .success("wget")?;
+        ensure!(
+            metrics.contains("weft_refused_connections_total{direction=\"ingress\",policy=\"web\"}"),
+            "{metrics}"
+        );
+        Ok(())
+    })
+}
