@@ -34,6 +34,10 @@ rules:
   # The addresses of services, which pods must not get. Before Kubernetes 1.33, only the first one can be known.
   - {apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list]}
   - {apiGroups: [""], resources: [services], resourceNames: [kubernetes], verbs: [get]}
+  # Services of the type LoadBalancer. The last admission policy lets weft-kube write only addresses of WEFT_SERVICE_POOL.
+  - {apiGroups: [""], resources: [services], verbs: [list, watch]}
+  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [services/status], verbs: [patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -71,6 +75,8 @@ metadata:
   namespace: weft
 data:
   WEFT_SECRET_FILE: "/etc/weft/secret"
+  # Free addresses of the nodes' LAN for services of the type LoadBalancer:
+  # WEFT_SERVICE_POOL: "192.0.2.50-192.0.2.59"
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -229,7 +235,7 @@ spec:
               - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
               - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
 ---
-# The rest needs Kubernetes 1.30. An older cluster refuses these two objects, and Weft works without them.
+# The rest needs Kubernetes 1.30. An older cluster refuses these objects, and Weft works without them.
 # A role cannot say "only its own node", and the right to change a node's status also covers its labels and addresses. With this
 # policy, a token that was stolen from one node changes only what weft-kube writes, and only on that node.
 apiVersion: admissionregistration.k8s.io/v1
@@ -273,3 +279,51 @@ metadata:
 spec:
   policyName: weft
   validationActions: [Deny]
+---
+# This needs Kubernetes 1.31. kube-proxy leads all that pods send to the address of a service to that service. So a stolen token must not
+# be able to give a service just any address.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: weft-services
+spec:
+  failurePolicy: Fail
+  paramKind: {apiVersion: v1, kind: ConfigMap}
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [services/status]}
+  matchConditions:
+    - name: weft-kube
+      expression: request.userInfo.username == 'system:serviceaccount:weft:weft'
+  variables:
+    - name: pool
+      expression: params.?data.?WEFT_SERVICE_POOL.orValue('').split(',').map(part, part.trim()).filter(part, part != '')
+    - name: pairs
+      expression: "[[dyn(object), dyn(oldObject)], [dyn(oldObject), dyn(object)]]"
+  validations:
+    - message: weft-kube may change only services without a class or of the class weft.dev/lan, and only if there is a pool
+      expression: variables.pool.size() > 0 && object.spec.?loadBalancerClass.orValue('weft.dev/lan') == 'weft.dev/lan'
+    - message: weft-kube may change only the status of a service
+      expression: |-
+        variables.pairs.all(pair,
+          pair[0].metadata.all(key, key == 'managedFields' || pair[0].metadata[?key] == pair[1].metadata[?key]))
+    # In a range, the first and the last address and the one between are each turned into a number.
+    - message: weft-kube may change only to addresses of WEFT_SERVICE_POOL
+      expression: |-
+        object.status.?loadBalancer.?ingress.orValue([]).all(one, has(one.ip) && !has(one.hostname) &&
+          variables.pool.exists(part,
+            part.contains('/') ? cidr(part).containsIP(one.ip) :
+            !part.contains('-') ? ip(part) == ip(one.ip) :
+            one.ip.contains('.') && [
+              (part.split('-') + [one.ip]).map(text, text.split('.').map(byte, int(byte)))
+                .map(bytes, ((bytes[0] * 256 + bytes[1]) * 256 + bytes[2]) * 256 + bytes[3])
+            ].all(numbers, numbers[0] <= numbers[2] && numbers[2] <= numbers[1])))
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: weft-services
+spec:
+  policyName: weft-services
+  validationActions: [Deny]
+  paramRef: {name: weft, namespace: weft, parameterNotFoundAction: Allow}

@@ -1,11 +1,12 @@
 //! The kinds of fact that routers tell each other. A new feature adds its kind here, calls `Mesh::set`, and reads `Mesh::facts`.
 //!
-//! Three kinds are statements about the whole cluster, which are made by `Mesh::state`: [`PolicySet`], [`Published`] and [`Egress`].
+//! Four kinds are statements about the whole cluster, which are made by `Mesh::state`: [`PolicySet`], [`Published`], [`Egress`] and
+//! [`Reservation`].
 //!
 //! The shape of a kind never changes, and its number is never used again. The kinds from 0x100 on are only saved on disk (`node/state.rs`).
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -191,4 +192,19 @@ impl Fact for Refused {
     const KIND: u16 = 19;
     /// Counts them.
     type Id = u64;
+}
+
+/// An address is kept for the next pod with the same name, and given to no other container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reservation {
+    /// See [`weft_api::PodAddresses::cluster`].
+    pub cluster: String,
+    /// See [`weft_api::FixedAddress::name`].
+    pub name: String,
+}
+
+impl Fact for Reservation {
+    const KIND: u16 = 20;
+    /// Not the name: a deleted statement is remembered for ever, and new names never run out.
+    type Id = Ipv4Addr;
 }

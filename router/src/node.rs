@@ -35,6 +35,7 @@ mod overview;
 mod ping;
 mod policies;
 mod removals;
+mod reservations;
 mod state;
 mod turn;
 mod waiting;
@@ -75,6 +76,7 @@ use overview::Overview;
 use ping::Pings;
 use policies::{Everybody, PolicyKeeper, Refusals};
 use removals::Removals;
+use reservations::Reservations;
 use waiting::Waiting;
 use wishes::{Pending, Wishes};
 
@@ -92,6 +94,7 @@ pub struct Node {
     settings: Arc<Settings>,
     network: Network,
     addresses: Addresses,
+    reservations: Reservations,
     removals: Removals,
     containers: Containers,
     names: names::Directory,
@@ -153,6 +156,7 @@ impl Node {
             policies: PolicyKeeper::new(state.policies, statements, config.leaves_out_policies, config.seed),
             refusals: Refusals::default(),
             lan: LanAccess::new(shared(), state.floating, &network.mesh),
+            reservations: Reservations::new(settings.range, &network.mesh, &mut addresses, now),
             network,
             containers: Containers::new(
                 shared(),

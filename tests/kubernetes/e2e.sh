@@ -88,6 +88,9 @@ basics() {
   holds "weft doctor finds nothing on any node" soon doctors
   holds "weft connectivity-test finds nothing wrong" own_test
   holds "network policies hold, also through services" policies
+  holds "services of the type LoadBalancer get addresses of the pool, and answer there" balancers
+  holds "the pods of a StatefulSet keep their addresses while each node is drained" stateful_set
+  holds "pods appear outside as the address that their namespace names" way_out
   holds "a pod waits for a policy that its node has not heard of" unheard_policy
   holds "a pod on a new node waits while the API server refuses the list of policies" refused_list
   if encrypts; then
@@ -108,6 +111,8 @@ faults() {
     holds "the same for a change to the build before" exchanged "$BEFORE" 1 200
     holds "and for the update from it" exchanged "$image_file" 1 200
   fi
+  holds "a pod with the annotation waits for the address of its predecessor, and gets it" annotated_pod
+  holds "the node that holds the address of a service loses its power: answers within 1 s" holder_dies
   holds "pods start as fast as with the reference bridge plugin" started
   holds "pods go on without the API server, and a static pod starts" alone
   holds "a node is deleted and its machine is gone: within 10 s others have its addresses" deleted

@@ -19,17 +19,31 @@ pub struct LocalPod {
     pub started: bool,
 }
 
-/// All that decides which policies select the pods of one namespace.
+/// What matters of a Namespace object.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Namespace {
+    /// Its UID.
+    pub uid: String,
+    /// Its labels.
+    pub labels: Labels,
+    /// Its annotation [`crate::exits::ANNOTATION`].
+    pub exits: Option<String>,
+}
+
+/// All that decides which policies select the pods of one namespace, and as what they appear outside.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    labels: Option<Labels>,
+    namespace: Option<Namespace>,
     policies: BTreeMap<String, Object>,
 }
 
 impl Snapshot {
-    /// Takes the labels of the namespace if it exists, and its own policies with those of the whole cluster, in any order.
-    pub fn new(labels: Option<Labels>, policies: impl IntoIterator<Item = Object>) -> Self {
-        Self { labels, policies: policies.into_iter().map(|policy| (policy.full_name(), policy)).collect() }
+    /// Takes the namespace if it exists, and its own policies with those of the whole cluster, in any order.
+    pub fn new(namespace: Option<Namespace>, policies: impl IntoIterator<Item = Object>) -> Self {
+        Self {
+            namespace,
+            policies: policies.into_iter().map(|policy| (policy.full_name(), policy)).collect(),
+        }
     }
 }
 
@@ -92,7 +106,7 @@ mod tests {
             name: (*name).to_owned(),
             spec: serde_json::Value::Null,
         };
-        Snapshot::new(Some(Labels::new()), policies.iter().map(policy))
+        Snapshot::new(Some(Namespace::default()), policies.iter().map(policy))
     }
 
     #[test]

@@ -6,4 +6,5 @@ pub(crate) mod files;
 pub(crate) mod policies;
 pub(crate) mod range;
 pub(crate) mod router;
+pub(crate) mod services;
 pub(crate) mod watched;

@@ -2,6 +2,8 @@
 
 pub mod companion;
 pub mod confirmation;
+pub mod exits;
 pub mod node;
 pub mod pods;
 pub mod range;
+pub mod services;

@@ -5,7 +5,9 @@
 //!                              ▲    └──► our Node object: the router's peer name; NetworkUnavailable=False
 //!        the router's status ──┘
 //!
-//!  NetworkPolicy, Pod, Namespace objects ──watch──► the router's socket: who may talk to whom
+//!  NetworkPolicy, Pod, Namespace objects ──watch──► the router's socket: who may talk to whom, and with which addresses
+//!
+//!  Service, EndpointSlice objects ──watch──► their status: an address of the pool ──► the router's socket: hold it
 //!
 //!  services, kube-proxy, routes ──► the range of a new cluster; later: the router's socket, if they collide with it
 //! ```
@@ -30,6 +32,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing_subscriber::{filter::Targets, fmt, prelude::*};
 use weft_kube::companion::{Action, Companion};
 use weft_kube::node::{Nodes, Settings};
+use weft_kube::services::{Assigner, Pool};
 
 use io::api_server::{self, ApiServer};
 use io::complaint::Complaint;
@@ -72,6 +75,13 @@ struct Args {
     /// The addresses of pods [default: chosen for a new cluster so that they collide with nothing]
     #[arg(long, env = "WEFT_RANGE")]
     range: Option<String>,
+    /// Free addresses of the nodes' LAN for services of the type LoadBalancer: FIRST-LAST, networks or single ones, with commas between
+    #[arg(long, env = "WEFT_SERVICE_POOL", default_value = "")]
+    #[expect(clippy::doc_markdown, reason = "this is the text of --help")]
+    service_pool: Pool,
+    /// Serve only services of the class weft.dev/lan, and leave those without a class to another load balancer
+    #[arg(long, env = "WEFT_SERVICE_CLASS_ONLY")]
+    service_class_only: bool,
     /// The bridge of the router
     #[arg(long, env = "WEFT_BRIDGE", default_value = "weft")]
     bridge: String,
@@ -147,11 +157,14 @@ async fn run(args: Args) -> Result<()> {
             let router = Router::new(args.socket);
             let policies = io::policies::serve(api.client(), node.clone(), router.clone());
             let range = range.serve(router.clone());
+            let assigner = Assigner { pool: args.service_pool, needs_class: args.service_class_only };
+            let services = io::services::serve(api.client(), node.clone(), assigner, router.clone());
             let shell = Shell { node, api, router, files, companion, complaint: Complaint::default() };
             tokio::select! {
                 done = shell.serve() => done,
                 never = policies => match never {},
                 never = range => match never {},
+                never = services => match never {},
             }
         }
         Command::Leave { remove } => {

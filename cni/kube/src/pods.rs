@@ -1,9 +1,13 @@
-//! What is read of Pod objects, as far as network policies need it.
+//! What is read of Pod objects, as far as network policies and fixed addresses need it.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use weft_api::FixedAddress;
 use weft_policy::{NamedPort, Objects, Pod, Policies, Protocol, labels};
+
+/// The annotation with which a pod asks for a fixed address.
+pub const FIXED_ANNOTATION: &str = "weft.dev/fixed-address";
 
 /// The part of a Pod that its author writes.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -76,6 +80,17 @@ pub fn pod(
     })
 }
 
+/// Says whether a pod keeps its address. Its `annotation` is `true`, `false`, or a name that it shares with its successors.
+pub fn fixed_address(pod: &Pod, annotation: Option<&str>, is_of_stateful_set: bool) -> Option<FixedAddress> {
+    let name = match annotation {
+        Some("false") => return None,
+        None if !is_of_stateful_set => return None,
+        None | Some("true" | "") => &pod.name,
+        Some(name) => name,
+    };
+    Some(FixedAddress { name: format!("{}/{name:.253}", pod.namespace), insists: annotation.is_some() })
+}
+
 /// The part of a Node that says how it is reached.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
@@ -125,6 +140,17 @@ mod tests {
         assert_eq!(found.addresses.len(), 2);
         assert_eq!(found.ports, [NamedPort { name: "http".into(), protocol: Protocol::Tcp, port: 80 }]);
         assert!(read(spec, json!({"phase": "Pending"})).unwrap().addresses.is_empty());
+    }
+
+    #[test]
+    fn a_pod_keeps_its_address_if_it_says_so_or_belongs_to_a_stateful_set() {
+        let pod = read(json!({}), json!({})).unwrap();
+        let fixed =
+            |annotation, stateful| fixed_address(&pod, annotation, stateful).map(|it| (it.name, it.insists));
+        assert_eq!((fixed(None, false), fixed(Some("false"), true)), (None, None));
+        assert_eq!(fixed(None, true), Some(("default/web".into(), false)));
+        assert_eq!(fixed(Some("true"), false), Some(("default/web".into(), true)));
+        assert_eq!(fixed(Some("cache"), false), Some(("default/cache".into(), true)));
     }
 
     #[test]

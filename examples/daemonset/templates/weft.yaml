@@ -4,7 +4,7 @@
   {{- if kindIs "float64" $value -}}{{- $value = int64 $value -}}{{- end -}}
   {{- if not (kindIs "invalid" $value) -}}{{- $_ := set $settings $name (toString $value) -}}{{- end -}}
 {{- end -}}
-{{- $hasAdmissionPolicies := semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version -}}
+{{- $admissionPolicyNeeds := dict "weft" ">=1.30.0-0" "weft-services" ">=1.31.0-0" -}}
 
 {{- range $text := splitList "\n---\n" (.Files.Get "weft.yaml") -}}
   {{- if and $.Values.uninstall (eq (fromYaml $text).kind "DaemonSet") -}}
@@ -18,7 +18,8 @@
   {{- else if eq $object.kind "DaemonSet" -}}
     {{- include "weft.pod" (dict "template" $object.spec.template "values" $.Values "settings" $settings) -}}
   {{- end -}}
-  {{- if and (ne $object.kind "Namespace") (or $hasAdmissionPolicies (not (hasPrefix "ValidatingAdmissionPolicy" $object.kind))) }}
+  {{- $needs := ternary (get $admissionPolicyNeeds $object.metadata.name) ">=1.0.0-0" (hasPrefix "ValidatingAdmissionPolicy" $object.kind) -}}
+  {{- if and (ne $object.kind "Namespace") (semverCompare $needs $.Capabilities.KubeVersion.Version) }}
 ---
 {{ toYaml $object }}
   {{- end -}}

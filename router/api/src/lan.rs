@@ -1,6 +1,6 @@
 //! Addresses of the LAN that live on one of the hosts, and network cards that are part of the containers' Ethernet.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
@@ -79,6 +79,28 @@ pub struct ServiceAddress {
     pub is_local: bool,
     /// Whether this node has a pod of the service that is ready. It matters only with `is_local`.
     pub has_pods: bool,
+}
+
+/// What Kubernetes says about the addresses of pods, as one node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodAddresses {
+    /// Tells this cluster from others in the same network, whose pods may have the same names.
+    pub cluster: String,
+    /// All pods of the cluster that keep their address, by `NAMESPACE/NAME`.
+    pub fixed: BTreeMap<String, FixedAddress>,
+    /// The addresses as which pods appear outside.
+    pub exits: Vec<PodExit>,
+    /// The annotations that cannot be read, for people.
+    pub mistakes: Vec<String>,
+}
+
+/// A pod is to get the address that its predecessor had.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FixedAddress {
+    /// `NAMESPACE/NAME`, under which the address is reserved.
+    pub name: String,
+    /// Whether the pod waits for ever while the address is not free. Otherwise it gets a new one after some time.
+    pub insists: bool,
 }
 
 /// An address as which some pods appear outside.

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use weft_policy::Policies;
 
 use crate::{
-    ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DoctorLine, FloatingAddresses, Namespace,
+    ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DoctorLine, Namespace, PodAddresses,
+    ServiceAddress,
 };
 
 /// Longest timeout of any request, in milliseconds: one hour.
@@ -194,8 +195,13 @@ pub enum Request {
         /// What `weft status` and `weft doctor` show.
         problems: Vec<DoctorLine>,
     },
-    /// Have these floating addresses for Kubernetes, in place of those that were told before. Answered with `Response::Done`.
-    SetFloatingAddresses(FloatingAddresses),
+    /// Hold the addresses of these services of Kubernetes, in place of those that were told before. Answered with `Response::Done`.
+    SetServices {
+        /// One entry for each address.
+        services: Vec<ServiceAddress>,
+    },
+    /// Which pods keep their address, and as what pods appear outside. Answered with `Response::Done`.
+    SetPodAddresses(PodAddresses),
     /// The last connections that policies have refused on any host; answered with `Response::Refused`.
     PolicyDrops,
     /// All network policies; answered with `Response::Policies`.

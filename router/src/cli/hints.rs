@@ -69,7 +69,7 @@ const HABITS: &[(&str, &str, &str)] = &[
     (
         "weft",
         "ingress service vip funnel",
-        "`weft publish ADDRESS:PORT NAME:PORT` leads an address of the LAN to containers",
+        "`weft publish 192.0.2.50:443 web:8443` leads an address of the LAN to containers",
     ),
     ("weft", "unpublish", "use `weft publish --remove ADDRESS:PORT`"),
     ("weft", "exec", "`ip netns exec NAME COMMAND` runs a command in a container"),

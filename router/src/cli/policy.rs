@@ -220,7 +220,7 @@ spec: {podSelector: {matchLabels: {name: web}}}
         };
         let shown = text(&[view.clone(), PolicyView { ingress: Some(Vec::new()), here: Vec::new(), ..view }]);
         assert!(
-            shown.contains("TCP 80")
+            shown.contains("name=front: TCP")
                 && shown.contains("10.0.0.0/8")
                 && shown.contains("nobody")
                 && shown.contains("2×web"),

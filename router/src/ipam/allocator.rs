@@ -248,7 +248,7 @@ impl Allocator {
                 None if range.contains(&address) => self.prime(now)?,
                 Some(_) | None => continue,
             }
-            if !self.pool.free.contains(address.into()) {
+            if !self.pool.can_give(address.into()) {
                 return Err(self.ask(Goal::Exactly(address.into()), now));
             }
         }
@@ -266,6 +266,13 @@ impl Allocator {
             ownership.cluster.used |= self.pool.is_used();
         }
         self.changed(now);
+    }
+
+    /// Sets the addresses that [`Self::allocate`] never chooses. They can still be claimed.
+    pub fn set_reserved(&mut self, addresses: impl Iterator<Item = Ipv4Addr>, now: Instant) {
+        self.pool.reserved = addresses.map(u32::from).collect();
+        self.refresh_pool(now);
+        self.due = now;
     }
 
     /// Releases one or all addresses of an id, if it has any.
@@ -529,7 +536,7 @@ impl Allocator {
         };
         if let Some((span, to)) = share {
             ownership.grant(span, self.me, to);
-            self.pool.free.remove(span);
+            self.pool.give_away(span);
         }
         if ownership.update_reminders(&self.members, now) || share.is_some() || !gives_blocks {
             self.next_look = now + SHORT_INTERVAL;

@@ -17,24 +17,34 @@ pub(super) struct Pool {
     owned: Space,
     /// The addresses in use on this host.
     pub(super) leases: Leases,
-    /// Owned, not in use, and not in quarantine.
+    /// Owned, and neither in use, reserved nor in quarantine.
     pub(super) free: Space,
+    /// These are given only to those who ask for exactly them.
+    pub(super) reserved: BTreeSet<u32>,
     released: Released,
     quarantine: Vec<(Span, Instant)>,
 }
 
 impl Pool {
     pub(super) fn new(range: Span) -> Self {
-        let (owned, free, quarantine) = (Space::default(), Space::default(), Vec::new());
-        Self { range, owned, leases: Leases::default(), free, released: Released::default(), quarantine }
+        Self {
+            range,
+            owned: Space::default(),
+            leases: Leases::default(),
+            free: Space::default(),
+            reserved: BTreeSet::new(),
+            released: Released::default(),
+            quarantine: Vec::new(),
+        }
     }
 
     /// Takes what this router owns now, and ends the quarantines that are over. Returns whether other addresses are free than before.
     pub(super) fn refresh(&mut self, owned: &[Span], now: Instant) -> bool {
         self.owned = Space::new(owned, [].into_iter());
         self.quarantine.retain(|(_, end)| *end > now);
-        let leased = self.leases.addresses_in(self.range).map(Span::single);
-        let free = Space::new(owned, self.quarantine.iter().map(|(span, _)| *span).chain(leased));
+        let taken = self.leases.addresses_in(self.range).chain(self.reserved.iter().copied());
+        let quarantined = self.quarantine.iter().map(|(span, _)| *span);
+        let free = Space::new(owned, quarantined.chain(taken.map(Span::single)));
         std::mem::replace(&mut self.free, free) != self.free
     }
 
@@ -50,6 +60,18 @@ impl Pool {
 
     pub(super) fn owns(&self, address: u32) -> bool {
         self.owned.contains(address)
+    }
+
+    /// Whether somebody who asks for exactly this address can have it.
+    pub(super) fn can_give(&self, address: u32) -> bool {
+        let is_unused = self.leases.holder(address.into()).is_none();
+        self.owns(address) && is_unused && !self.is_quarantined(Span::single(address))
+    }
+
+    /// Notes that addresses belong to another router now.
+    pub(super) fn give_away(&mut self, span: Span) {
+        self.owned.remove(span);
+        self.free.remove(span);
     }
 
     /// Whether any address of the range is in use here.

@@ -162,7 +162,7 @@ impl Answers {
                 if let Some(span) = choose(goal, asker, ownership, pool) {
                     ownership.grant(span, me, asker);
                     ownership.cluster.used = true;
-                    pool.free.remove(span);
+                    pool.give_away(span);
                     self.granted.insert((asker, number));
                 } else if is_final(goal, pool) {
                     self.refused.insert((asker, number));
@@ -181,7 +181,7 @@ fn queries_for(me: PeerName, asker: &Member) -> impl Iterator<Item = (u64, Goal)
 /// The addresses to give to a router for a goal.
 fn choose(goal: Goal, asker: PeerName, ownership: &Ownership, pool: &Pool) -> Option<Span> {
     match goal {
-        Goal::Exactly(address) => pool.free.contains(address).then_some(Span::single(address)),
+        Goal::Exactly(address) => pool.can_give(address).then_some(Span::single(address)),
         Goal::Within(subnet) => {
             let owned: u64 = ownership.ring().owned(asker).into_iter().map(Span::size).sum();
             pool.free.donation(subnet.into(), owned.max(FIRST_GRANT))

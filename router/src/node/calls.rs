@@ -6,8 +6,8 @@ mod statements;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use ipnet::Ipv4Net;
-use weft_api::{ApiError, CniName, Request, Response};
+use ipnet::{IpNet, Ipv4Net};
+use weft_api::{ApiError, CniName, FloatingAddresses, Request, Response};
 use weft_policy::Policies;
 
 use super::arguments::{assignable, optional, with_length_of};
@@ -106,8 +106,8 @@ impl Node {
             Request::PeerKey { name } => self.peer_key(name.as_deref())?,
             Request::State { statement } => self.make_statement(call, statement, now)?,
 
-            Request::Attach(attach) => self.attach(call, &Wanted::container(attach, &settings)?, now)?,
-            Request::CniAdd(add) => self.attach(call, &Wanted::pod(add, &settings)?, now)?,
+            Request::Attach(attach) => self.attach(call, Wanted::container(attach, &settings)?, now)?,
+            Request::CniAdd(add) => self.attach(call, Wanted::pod(add, &settings)?, now)?,
             Request::Detach { id, netns, netns_inode } => {
                 self.detach(id.clone().or(netns_inode.map(weft_api::attachment_id)), netns, now)?
             }
@@ -198,12 +198,15 @@ impl Node {
                 self.observed.told_problems.clone_from(problems);
                 Answer::Now(done())
             }
-            Request::SetFloatingAddresses(addresses) => {
-                if self.lan.kubernetes() != addresses {
-                    self.lan.set_wanted(addresses.clone(), &self.network.mesh);
-                    self.durability.change();
-                }
-                Answer::Saved(done())
+            Request::SetServices { services } => {
+                let exits = self.lan.kubernetes().exits.clone();
+                self.set_floating(FloatingAddresses { services: services.clone(), exits })
+            }
+            Request::SetPodAddresses(told) => {
+                self.reservations.set_pods(told, &mut self.network.mesh, now);
+                self.observed.told_mistakes.clone_from(&told.mistakes);
+                let services = self.lan.kubernetes().services.clone();
+                self.set_floating(FloatingAddresses { services, exits: told.exits.clone() })
             }
             Request::PolicyDrops => Answer::Now(Response::Refused(self.refusals.all(&self.network))),
             Request::PolicyShow => Answer::Now(Response::Policies(self.policies.views(&self.everybody()))),
@@ -231,7 +234,7 @@ impl Node {
     }
 
     /// Has the kernel task connect a container. A pod waits for its policies, and is refused if they do not come.
-    fn attach(&mut self, call: &Call, wanted: &Wanted, now: Instant) -> Result<Answer, Failure> {
+    fn attach(&mut self, call: &Call, mut wanted: Wanted, now: Instant) -> Result<Answer, Failure> {
         if let Some(pod) = wanted.attachment.pod_name()
             && !self.policies.lets_start(pod, wanted.pod_uid.as_deref())
         {
@@ -248,11 +251,36 @@ impl Node {
         if self.lan.has_exit_for(&wanted.attachment) {
             self.become_gateway(now)?;
         }
-        let link = self.containers.attach(call.id, wanted, &mut self.addresses, now)?;
+        let pod = self.choose_fixed_address(&mut wanted, now)?;
+        let link = self.containers.attach(call.id, &wanted, &mut self.addresses, now)?;
+        if let Some((pod, IpNet::V4(net))) = pod.zip(link.addresses.first()) {
+            self.reservations.reserve(&pod, net.addr(), &mut self.network.mesh, now);
+        }
         // The kernel locks and isolates a container before it is connected.
         self.follow_changes(now);
         self.wish();
         Ok(self.pass_on(Output::Connect(call.id, Box::new(link))))
+    }
+
+    /// Gives a pod the address that is reserved for it. Returns its name if it is new and has left the choice to us.
+    fn choose_fixed_address(&mut self, wanted: &mut Wanted, now: Instant) -> Result<Option<String>, Failure> {
+        let key = &wanted.attachment.key;
+        let is_open = wanted.takes_any_address() && self.containers.iter().all(|known| known.key != *key);
+        let Some(pod) = wanted.attachment.pod_name().filter(|_| is_open).map(ToString::to_string) else {
+            return Ok(None);
+        };
+        let fixed = self.reservations.claim(&pod, &key.allocation_id(), &mut self.addresses, now)?;
+        wanted.attachment.addresses = self.settings.with_length(fixed.as_slice());
+        Ok(Some(pod))
+    }
+
+    /// Takes the floating addresses that Kubernetes wants.
+    fn set_floating(&mut self, addresses: FloatingAddresses) -> Answer {
+        if *self.lan.kubernetes() != addresses {
+            self.lan.set_wanted(addresses, &self.network.mesh);
+            self.durability.change();
+        }
+        Answer::Saved(done())
     }
 
     /// Names the user of an address by its namespace, by which people know a container.

@@ -39,6 +39,9 @@ pub(super) struct Observed {
     /// The problems that `weft-kube` has found.
     #[serde(skip)]
     pub(super) told_problems: Vec<DoctorLine>,
+    /// The annotations that `weft-kube` cannot read.
+    #[serde(skip)]
+    pub(super) told_mistakes: Vec<String>,
     /// Whether the log already says "ready". It says so only once.
     #[serde(skip)]
     pub(super) logged_ready: bool,

@@ -63,6 +63,7 @@ impl Node {
         }
         self.lan.peers_changed(news.peers.iter().copied(), &self.network.mesh);
         if news.statements {
+            self.reservations.read(&self.network.mesh, &mut self.addresses, now);
             self.lan.set_wanted(self.lan.kubernetes().clone(), &self.network.mesh);
             if self.policies.statements_changed(self.network.mesh.statements()) {
                 self.wishes.change_host();

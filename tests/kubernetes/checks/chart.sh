@@ -5,13 +5,13 @@ chart=$root/examples/daemonset
 
 objects() { # prints the objects on stdin in one form, without what only the chart or only the manifest has
   kubectl create --dry-run=client -o json -f - |
-    jq -sS 'map(select(.kind != "Namespace") | del(.spec.template.metadata.annotations)) | sort_by(.kind) | if length < 8 then error else . end'
+    jq -sS 'map(select(.kind != "Namespace") | del(.spec.template.metadata.annotations)) | sort_by(.kind, .metadata.name) | if length < 8 then error else . end'
 }
 
 renders_the_manifest() {
   local namespace=weft manifest
   manifest=$(objects <"$chart/weft.yaml") && helm lint --strict "$chart" &&
-    diff <(echo "$manifest") <(helm template weft "$chart" --kube-version=1.30.0 | objects) &&
+    diff <(echo "$manifest") <(helm template weft "$chart" --kube-version=1.31.0 | objects) &&
     diff <(echo "$manifest") <(kubectl kustomize "$chart" | objects) &&
     helm template weft "$chart" --kube-version=1.29.0 >"$K/now/old" && ! grep ValidatingAdmissionPolicy "$K/now/old" &&
     says "'imagePullSecret' not allowed" helm template weft "$chart" --set imagePullSecret=typo

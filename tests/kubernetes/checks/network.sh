@@ -5,7 +5,7 @@ with_folders() { # FILE: as examples/daemonset/README.md says for a distribution
 }
 
 manifest() { # without the setting that names the secret's file, nothing is encrypted. There, all routers also have a list of peers
-  with_folders weft.yaml | case $mode in
+  with_folders weft.yaml | sed "s|^  # WEFT_SERVICE_POOL: .*|  WEFT_SERVICE_POOL: \"$LAN.50-$LAN.53, $LAN6:50/127\"|" | case $mode in
     encrypted) sed 's|^  WEFT_SECRET_FILE: .*|&\n  WEFT_THREADS: "4"|' ;; # as on a node with four processors
     clear) sed 's|^  WEFT_SECRET_FILE: .*|  WEFT_PEERS: "172.31.7.11"|' ;; # this is the first node itself
     direct) sed 's|^  WEFT_SECRET_FILE: .*|  WEFT_PEERS: "172.31.7.11"\n  WEFT_DIRECT: "eth0"|' ;;

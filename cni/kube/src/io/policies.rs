@@ -1,7 +1,7 @@
 //! Network policies of the cluster: watched together with the pods and namespaces that they select, and told to the router.
 //!
 //! The router gets everything whenever something has changed. So nothing can be missed, and its last word is the right one.
-//! With the policies, it learns which new pods may start ([`weft_kube::confirmation`]).
+//! With the policies, it learns which new pods may start ([`weft_kube::confirmation`]), and just before, what addresses they are to have.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::Result;
 use futures_util::future::try_join3;
 use futures_util::stream::{Stream, StreamExt as _, select};
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::core::v1::{self, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{ApiResource, ListParams, Object as ApiObject};
 use kube::runtime::watcher::{Error, Event};
@@ -20,9 +20,11 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use weft_kube::confirmation::{Confirmations, LocalPod, Snapshot};
+use weft_api::{FixedAddress, PodAddresses};
+use weft_kube::confirmation::{Confirmations, LocalPod, Namespace, Snapshot};
+use weft_kube::exits;
 use weft_kube::pods::{self, NodeStatus, PodSpec, PodStatus};
-use weft_policy::{Kind, Labels, Object, Objects, Policies, labels};
+use weft_policy::{Kind, Object, Objects, Policies, labels};
 
 use super::api_server::within;
 use super::complaint::Complaint;
@@ -54,14 +56,22 @@ enum News {
     ClusterPolicy(Result<Event<PolicyObject>, Error>),
 }
 
+/// A pod with an address of its own.
+#[derive(Debug, PartialEq)]
+struct KnownPod {
+    pod: weft_policy::Pod,
+    /// Its UID, if it belongs to our node.
+    local_uid: Option<String>,
+    fixed: Option<FixedAddress>,
+}
+
 /// All objects that matter.
 #[derive(Debug, Default)]
 struct Known {
     /// The name of our node.
     node: String,
-    /// Each pod with an address of its own, and for those of our node their UID.
-    pods: Watched<Option<(weft_policy::Pod, Option<String>)>>,
-    namespaces: Watched<Labels>,
+    pods: Watched<Option<KnownPod>>,
+    namespaces: Watched<Namespace>,
     nodes: Watched<weft_policy::Pod>,
     policies: Watched<Object>,
     cluster_policies: Watched<Object>,
@@ -95,12 +105,12 @@ pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infal
                     let client = client.clone();
                     reads.spawn(async move { (namespace.clone(), read_snapshot(client, &namespace).await) });
                 }
-                let new = (policies, confirmations.confirmed().clone());
+                let new = (known.addresses(), policies, confirmations.confirmed().clone());
                 // What was told a minute ago is told again.
                 if told.as_ref().is_some_and(|(at, before)| *before == new && begin < *at + REPEAT) {
                     continue;
                 }
-                match router.set_policies(new.0.clone(), new.1.clone()).await {
+                match router.set_pods(new.0.clone(), new.1.clone(), new.2.clone()).await {
                     Ok(()) => {
                         told = Some((begin, new));
                         complaint.clear();
@@ -119,7 +129,7 @@ pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infal
 /// Reports every change of the five kinds of objects.
 fn watch_all(client: &Client) -> impl Stream<Item = News> + use<> {
     let pods = watch(all(client, &ApiResource::erase::<Pod>(&()))).map(News::Pod);
-    let namespaces = watch(all(client, &ApiResource::erase::<Namespace>(&()))).map(News::Namespace);
+    let namespaces = watch(all(client, &ApiResource::erase::<v1::Namespace>(&()))).map(News::Namespace);
     let nodes = watch(all(client, &ApiResource::erase::<Node>(&()))).map(News::Node);
     let policies = watch(all(client, &ApiResource::erase::<NetworkPolicy>(&()))).map(News::Policy);
     let cluster_policies = watch(all(client, &cluster_network_policy())).map(News::ClusterPolicy);
@@ -150,9 +160,16 @@ impl Known {
                 let namespace = object.namespace().unwrap_or_default();
                 let status = object.status.clone().unwrap_or_default();
                 let pod = pods::pod(&namespace, &object.name_any(), object.labels(), &object.spec, &status)?;
-                Some((pod, object.uid().filter(|_| object.spec.node_name == self.node)))
+                let annotation = object.annotations().get(pods::FIXED_ANNOTATION).map(String::as_str);
+                let is_stateful = object.owner_references().iter().any(|owner| owner.kind == "StatefulSet");
+                let fixed = pods::fixed_address(&pod, annotation, is_stateful);
+                Some(KnownPod {
+                    pod,
+                    local_uid: object.uid().filter(|_| object.spec.node_name == self.node),
+                    fixed,
+                })
             }),
-            News::Namespace(event) => self.namespaces.handle(event?, namespace_labels),
+            News::Namespace(event) => self.namespaces.handle(event?, read_namespace),
             News::Node(event) => self.nodes.handle(event?, |object| {
                 pods::node(&object.name_any(), object.labels(), &object.status.clone().unwrap_or_default())
             }),
@@ -169,19 +186,40 @@ impl Known {
     /// What the router is told; `None` until every list is complete.
     fn policies(&self) -> Option<Policies> {
         let (policies, cluster) = (self.policies.all.as_ref()?, self.cluster_policies.all.as_ref()?);
+        let namespaces = self.namespaces.all.as_ref()?;
         Some(pods::policies(&Objects {
-            pods: self.pods.all.as_ref()?.values().flatten().map(|(pod, _)| pod.clone()).collect(),
+            pods: self.pods.all.as_ref()?.values().flatten().map(|known| known.pod.clone()).collect(),
             nodes: self.nodes.all.as_ref()?.values().cloned().collect(),
-            namespaces: self.namespaces.all.clone()?,
+            namespaces: namespaces.iter().map(|(name, one)| (name.clone(), one.labels.clone())).collect(),
             policies: policies.values().chain(cluster.values()).cloned().collect(),
         }))
     }
 
+    /// Which pods keep their address, and as what those of our node appear outside.
+    fn addresses(&self) -> PodAddresses {
+        let pods = || self.pods.values().flatten();
+        let fixed = pods().filter_map(|known| Some((known.pod.full_name(), known.fixed.clone()?))).collect();
+        let local: Vec<_> =
+            pods().filter(|known| known.local_uid.is_some()).map(|known| &known.pod).collect();
+        let mut addresses = PodAddresses { fixed, ..PodAddresses::default() };
+        for (name, namespace) in self.namespaces.all.iter().flatten() {
+            // This namespace is as old as the cluster, and cannot be deleted.
+            if name == "kube-system" {
+                addresses.cluster.clone_from(&namespace.uid);
+            }
+            match exits::of_namespace(name, namespace.exits.as_deref().unwrap_or_default(), &local) {
+                Ok(exits) => addresses.exits.extend(exits),
+                Err(mistake) => addresses.mistakes.push(mistake),
+            }
+        }
+        addresses
+    }
+
     /// The pods of our node.
     fn local_pods(&self) -> Vec<LocalPod> {
-        let local = |(pod, uid): &(weft_policy::Pod, Option<String>)| {
+        let local = |KnownPod { pod, local_uid, .. }: &KnownPod| {
             Some(LocalPod {
-                uid: uid.clone()?,
+                uid: local_uid.clone()?,
                 namespace: pod.namespace.clone(),
                 started: !pod.addresses.is_empty(),
             })
@@ -192,14 +230,14 @@ impl Known {
     /// A namespace as the watches have reported it.
     fn snapshot(&self, namespace: &str) -> Snapshot {
         let own = self.policies.values().filter(|policy| policy.namespace == namespace);
-        let labels = self.namespaces.all.as_ref().and_then(|all| all.get(namespace));
-        Snapshot::new(labels.cloned(), own.chain(self.cluster_policies.values()).cloned())
+        let object = self.namespaces.all.as_ref().and_then(|all| all.get(namespace));
+        Snapshot::new(object.cloned(), own.chain(self.cluster_policies.values()).cloned())
     }
 }
 
 /// Reads a namespace as it is now. A list without a resource version is never answered from a cache that lags behind.
 async fn read_snapshot(client: Client, namespace: &str) -> Result<Snapshot> {
-    let namespaces = all::<NamespaceObject>(&client, &ApiResource::erase::<Namespace>(&()));
+    let namespaces = all::<NamespaceObject>(&client, &ApiResource::erase::<v1::Namespace>(&()));
     let policies = Api::<PolicyObject>::namespaced_with(
         client.clone(),
         namespace,
@@ -217,14 +255,15 @@ async fn read_snapshot(client: Client, namespace: &str) -> Result<Snapshot> {
         within(try_join3(namespaces.list(&named), policies.list(&every), cluster_policies)).await?;
     let own = own.iter().map(|object| policy(Kind::NetworkPolicy, object));
     let cluster = cluster.iter().map(|object| policy(Kind::ClusterNetworkPolicy, object));
-    Ok(Snapshot::new(namespaces.items.first().map(namespace_labels), own.chain(cluster)))
+    Ok(Snapshot::new(namespaces.items.first().map(read_namespace), own.chain(cluster)))
 }
 
-fn namespace_labels(object: &NamespaceObject) -> Labels {
+fn read_namespace(object: &NamespaceObject) -> Namespace {
     let mut all = object.labels().clone();
     // Kubernetes sets this label itself since 1.21.
     all.insert("kubernetes.io/metadata.name".to_owned(), object.name_any());
-    labels(all)
+    let exits = object.annotations().get(exits::ANNOTATION).cloned();
+    Namespace { uid: object.uid().unwrap_or_default(), labels: labels(all), exits }
 }
 
 fn policy(kind: Kind, object: &PolicyObject) -> Object {

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
-use weft_api::{ApiError, Client, DoctorLine, ErrorCode, Request, Response, Status};
+use weft_api::{
+    ApiError, Client, DoctorLine, ErrorCode, PodAddresses, Request, Response, ServiceAddress, Status,
+};
 use weft_policy::Policies;
 
 /// The router behind a socket.
@@ -42,8 +44,19 @@ impl Router {
     }
 
     /// Returns when the policies are in force. `confirmed` are the UIDs of the pods that may start.
-    pub(crate) async fn set_policies(&self, policies: Policies, confirmed: BTreeSet<String>) -> Result<()> {
+    pub(crate) async fn set_pods(
+        &self,
+        addresses: PodAddresses,
+        policies: Policies,
+        confirmed: BTreeSet<String>,
+    ) -> Result<()> {
+        self.call(Request::SetPodAddresses(addresses)).await?;
         self.call(Request::SetPolicies { policies: Box::new(policies), confirmed }).await?;
+        Ok(())
+    }
+
+    pub(crate) async fn set_services(&self, services: Vec<ServiceAddress>) -> Result<()> {
+        self.call(Request::SetServices { services }).await?;
         Ok(())
     }
 

@@ -5,9 +5,8 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use futures_util::stream::{Stream, StreamExt as _, unfold};
-use kube::api::Object;
 use kube::runtime::watcher::{self, Event};
-use kube::{Api, ResourceExt as _};
+use kube::{Api, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 
 /// How long one watch lasts. A connection that died in silence is noticed a little later.
@@ -38,11 +37,7 @@ impl<T: PartialEq> Watched<T> {
     }
 
     /// Takes an event; `read` takes from an object what matters here. Returns whether anything of that has changed.
-    pub(crate) fn handle<P: Clone + Debug, U: Clone + Debug>(
-        &mut self,
-        event: Event<Object<P, U>>,
-        read: impl Fn(&Object<P, U>) -> T,
-    ) -> bool {
+    pub(crate) fn handle<K: Resource>(&mut self, event: Event<K>, read: impl Fn(&K) -> T) -> bool {
         match event {
             Event::Init => self.listed.clear(),
             Event::InitApply(object) => drop(self.listed.insert(full_name(&object), read(&object))),
@@ -63,7 +58,7 @@ impl<T: PartialEq> Watched<T> {
     }
 }
 
-fn full_name<P: Clone + Debug, U: Clone + Debug>(object: &Object<P, U>) -> String {
+fn full_name(object: &impl Resource) -> String {
     match object.namespace() {
         Some(namespace) => format!("{namespace}/{}", object.name_any()),
         None => object.name_any(),
@@ -76,12 +71,9 @@ pub(crate) fn is_missing(error: &kube::Error) -> bool {
 }
 
 /// Reports every change of the objects of one kind, over expired watches and restarts of the API server.
-pub(crate) fn watch<P, U>(
-    api: Api<Object<P, U>>,
-) -> impl Stream<Item = Result<Event<Object<P, U>>, watcher::Error>>
+pub(crate) fn watch<K>(api: Api<K>) -> impl Stream<Item = Result<Event<K>, watcher::Error>>
 where
-    P: Clone + Debug + DeserializeOwned + Send + 'static,
-    U: Clone + Debug + Default + DeserializeOwned + Send + 'static,
+    K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
 {
     let events = watcher::watcher(api, watcher::Config::default().timeout(WATCH_SECONDS)).boxed();
     unfold((events, None), async |(mut events, pause)| {

@@ -104,6 +104,11 @@ impl Wanted {
         })
     }
 
+    /// Whether the call names neither an address nor a subnet.
+    pub(in crate::node) fn takes_any_address(&self) -> bool {
+        self.attachment.addresses.is_empty() && self.within.is_none()
+    }
+
     /// Whether the host needs an address on the bridge: for published ports, or for a route without a gateway.
     pub(super) fn needs_gateway(&self) -> bool {
         !self.attachment.ports().is_empty()

@@ -47,6 +47,13 @@ impl Overview<'_> {
             )
         }));
         lines.extend(self.observed.told_problems.iter().cloned());
+        lines.extend(self.observed.told_mistakes.iter().map(|text| {
+            DoctorLine::error(
+                "lan",
+                text.clone(),
+                "write it like this: 192.0.2.52 for app=billing; 192.0.2.51",
+            )
+        }));
         lines.extend(self.name_server_line());
         lines.extend(self.wishes.outcome().into_iter().flat_map(Outcome::lines));
         lines.extend(self.policies.doctor(self.wishes.check(Part::Policies)));

@@ -1,6 +1,8 @@
 //! Tests of the calls of the CNI plugin.
 
-use weft_api::{CniAdd, CniAttached, CniLease, CniName, CniRoute, PodName, Response};
+use weft_api::{
+    CniAdd, CniAttached, CniLease, CniName, CniRoute, FixedAddress, PodAddresses, PodName, Response,
+};
 use weft_fastpath::{ContainerLink, DefaultRoute};
 
 use super::*;
@@ -358,4 +360,80 @@ fn a_check_fails_for_a_pod_that_is_not_attached() {
     bench.call(Request::CniCheck(name("c1")));
     assert_eq!(words(&bench.quiet()), ["no"], "its namespace has vanished");
     assert!(bench.node.state().attachments.is_empty());
+}
+
+impl Bench {
+    /// Says that these pods keep their address under the name `shop/db`.
+    fn set_fixed(&mut self, cluster: &str, pods: &[&str], insists: bool) {
+        let fixed = |pod: &&str| (format!("shop/{pod}"), FixedAddress { name: "shop/db".into(), insists });
+        let fixed = pods.iter().map(fixed).collect();
+        self.call(Request::SetPodAddresses(PodAddresses {
+            cluster: cluster.into(),
+            fixed,
+            ..PodAddresses::default()
+        }));
+        self.quiet();
+    }
+
+    /// Starts a pod of the namespace `shop`, and returns its address.
+    fn start_pod(&mut self, name: &str) -> Option<String> {
+        let pod = Some(PodName { namespace: "shop".into(), name: name.into() });
+        let (call, link) = self.pod(CniAdd { pod, timeout_ms: 0, ..add(name) });
+        let address = link?.addresses[0].to_string();
+        self.node.handle_kernel(KernelReport::Attached(call, Ok(())), self.now);
+        self.quiet();
+        Some(address)
+    }
+
+    fn end_pod(&mut self, container: &str) {
+        self.call(Request::CniDel(name(container)));
+        self.quiet();
+    }
+}
+
+#[test]
+fn a_fixed_address_goes_to_the_next_pod_of_its_name_and_to_nobody_else() {
+    let mut bench = Bench::new();
+    bench.set_fixed("ours", &["db"], false);
+    let first = bench.start_pod("db").unwrap();
+    bench.end_pod("db");
+    // More than the allocator remembers as just released.
+    for _ in 0..300 {
+        assert_ne!(bench.start_pod("other").unwrap(), first);
+        bench.end_pod("other");
+    }
+    bench.set_fixed("another cluster", &["db"], false);
+    assert_ne!(bench.start_pod("db").unwrap(), first);
+    bench.end_pod("db");
+    bench.set_fixed("ours", &["db"], false);
+    assert_eq!(bench.start_pod("db").unwrap(), first);
+}
+
+#[test]
+fn while_its_address_is_in_use_a_pod_waits_and_only_one_that_insists_does_so_for_ever() {
+    for insists in [false, true] {
+        let mut bench = Bench::new();
+        bench.set_fixed("ours", &["old", "new"], insists);
+        let old = bench.start_pod("old");
+        assert_eq!(bench.start_pod("new"), None);
+        bench.now += Duration::from_secs(31);
+        let new = bench.start_pod("new");
+        assert!(new != old && new.is_none() == insists, "{new:?}");
+        bench.end_pod("old");
+        bench.end_pod("new");
+        assert_eq!(bench.start_pod("new"), new.or(old));
+    }
+}
+
+#[test]
+fn a_reservation_ends_after_a_day_without_a_pod() {
+    let mut bench = Bench::new();
+    bench.set_fixed("ours", &["db"], false);
+    bench.start_pod("db");
+    bench.end_pod("db");
+    for (hours, left) in [(0, 1), (23, 1), (1, 0)] {
+        bench.now += Duration::from_hours(hours);
+        bench.set_fixed("ours", &[], false);
+        assert_eq!(bench.node.network.mesh.statements().all::<crate::facts::Reservation>().count(), left);
+    }
 }

@@ -231,7 +231,7 @@ fn the_document_has_the_keys_of_the_contract() {
     // `serde_json::Value` sorts its keys; the text of the document keeps the order of the structs.
     assert_eq!(
         keys(&document),
-        "attachments bad_links bridge connections dns drops encryption exposed ipam peer peers problems ready targets version \
+        "attachments bad_links bridge cards connections dns drops egress encryption exposed ipam peer peers problems published ready targets version \
          warnings"
     );
     assert_eq!(keys(&document["peer"]), "gateway incarnation name nickname site");

@@ -1,0 +1,97 @@
+//! The addresses as which pods appear outside.
+//!
+//! They stand in an annotation of the namespace, and not of the pod: whoever may only create pods must not pass for another team.
+
+use std::net::IpAddr;
+
+use weft_api::PodExit;
+use weft_policy::Pod;
+
+/// The annotation of a namespace. It is a list such as `192.0.2.52 for app=billing,tier=db; 192.0.2.51`.
+pub const ANNOTATION: &str = "weft.dev/egress";
+
+/// One entry of the list: an address for the pods that have all of these labels.
+struct Entry<'a> {
+    address: IpAddr,
+    labels: Vec<(&'a str, &'a str)>,
+}
+
+impl<'a> Entry<'a> {
+    fn parse(text: &'a str) -> Result<Self, String> {
+        let (address, labels) = text.split_once(" for ").unwrap_or((text, ""));
+        let address =
+            address.trim().parse().map_err(|_| format!("'{:.60}' is no address", address.trim()))?;
+        let label = |text: &'a str| {
+            let (key, value) =
+                text.split_once('=').ok_or_else(|| format!("'{text:.60}' is not LABEL=VALUE"))?;
+            Ok((key.trim(), value.trim()))
+        };
+        Ok(Self { address, labels: labels.split_terminator(',').map(label).collect::<Result<_, String>>()? })
+    }
+
+    fn fits(&self, pod: &Pod) -> bool {
+        self.labels.iter().all(|(key, value)| pod.labels.get(*key).is_some_and(|its| its.contains(*value)))
+    }
+}
+
+/// Returns the exits that the annotation of a namespace asks for, each with those `pods` that take it. A pod takes the first that fits,
+/// of IPv4 and of IPv6.
+///
+/// # Errors
+/// What is wrong with the annotation, for people.
+pub fn of_namespace(namespace: &str, annotation: &str, pods: &[&Pod]) -> Result<Vec<PodExit>, String> {
+    let texts = annotation.split(';').map(str::trim).filter(|text| !text.is_empty());
+    let entries: Vec<Entry<'_>> = texts.map(Entry::parse).collect::<Result<_, _>>().map_err(|reason| {
+        format!("the annotation {ANNOTATION} of the namespace {namespace} is ignored: {reason}")
+    })?;
+    let exit = |(index, entry): (usize, &Entry<'_>)| {
+        let earlier =
+            || entries[..index].iter().filter(|other| other.address.is_ipv4() == entry.address.is_ipv4());
+        let takes = |pod: &&&Pod| {
+            pod.namespace == namespace && entry.fits(pod) && !earlier().any(|other| other.fits(pod))
+        };
+        let labels: Vec<String> = entry.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let which = if labels.is_empty() { "*".to_owned() } else { labels.join(",") };
+        let pods = pods.iter().filter(takes).map(|pod| pod.full_name()).collect();
+        PodExit { address: entry.address, name: format!("{namespace}/{which}"), pods }
+    };
+    Ok(entries.iter().enumerate().map(exit).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_policy::labels;
+
+    use super::*;
+
+    #[test]
+    fn a_pod_takes_the_first_address_of_each_version_that_fits() {
+        let pod = |namespace: &str, app: &str| Pod {
+            namespace: namespace.into(),
+            name: app.into(),
+            labels: labels([("app", app)]),
+            ..Pod::default()
+        };
+        let pods = [&pod("shop", "billing"), &pod("shop", "web"), &pod("other", "billing")];
+        let exits =
+            of_namespace("shop", "192.0.2.52 for app=billing; 192.0.2.51;2001:db8::1;", &pods).unwrap();
+        let line = |exit: &PodExit| format!("{} {} {:?}", exit.address, exit.name, exit.pods);
+        assert_eq!(
+            exits.iter().map(line).collect::<Vec<_>>(),
+            [
+                r#"192.0.2.52 shop/app=billing {"shop/billing"}"#,
+                r#"192.0.2.51 shop/* {"shop/web"}"#,
+                r#"2001:db8::1 shop/* {"shop/billing", "shop/web"}"#,
+            ]
+        );
+    }
+
+    #[test]
+    fn a_mistake_is_named() {
+        for (text, mistake) in
+            [("192.0.2", "'192.0.2' is no address"), ("192.0.2.1 for app", "'app' is not LABEL=VALUE")]
+        {
+            assert!(of_namespace("shop", text, &[]).unwrap_err().ends_with(mistake));
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Services of the type `LoadBalancer`: writes their addresses into their status, and has the router hold those that stand there.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::stream::{Stream, StreamExt as _, empty};
+use k8s_openapi::api::core::v1::{self, ServiceSpec, ServiceStatus};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ApiResource, Object, Patch, PatchParams};
+use kube::runtime::watcher::{self, Event};
+use kube::{Api, Client, ResourceExt as _};
+use serde_json::json;
+use tokio::time::{Instant, sleep_until};
+use weft_api::ServiceAddress;
+use weft_kube::services::{ANNOTATION, Assigner, Assignment, Service};
+
+use super::api_server::within;
+use super::complaint::Complaint;
+use super::router::Router;
+use super::watched::{Watched, watch};
+
+/// The condition by which a service shows that it is Weft's, and what it lacks.
+const CONDITION: &str = "weft.dev/Address";
+/// Each node waits for a random part of this time before it writes. So most find that another one has done it.
+const WRITE_SPREAD: Duration = Duration::from_secs(1);
+/// The time between a failed call and the next.
+const RETRY: Duration = Duration::from_secs(2);
+/// How often the router is told again, in case that it has lost its state.
+const REPEAT: Duration = Duration::from_secs(60);
+
+type ServiceObject = Object<ServiceSpec, ServiceStatus>;
+
+/// A service of the type `LoadBalancer`.
+#[derive(Debug, PartialEq)]
+struct Known {
+    service: Service,
+    /// A write fails if the object has another version by then.
+    version: Option<String>,
+    ports: Vec<(u16, String)>,
+    is_local: bool,
+}
+
+/// All objects that matter.
+#[derive(Default)]
+struct Objects {
+    services: Watched<Option<Known>>,
+    /// For each slice with a ready pod of our node: `NAMESPACE/NAME` of its service.
+    slices: Watched<Option<String>>,
+}
+
+/// Serves the services for as long as this runs. Without a pool it only tells the router that there are none.
+pub(crate) async fn serve(client: Client, node: String, assigner: Assigner, router: Router) -> Infallible {
+    let mut objects = Objects::default();
+    let is_off = assigner.pool.is_empty();
+    if is_off {
+        (objects.services.all, objects.slices.all) = (Some([].into()), Some([].into()));
+    }
+    let mut services = pin!(unless(is_off, watch(Api::<ServiceObject>::all_with(client.clone(), &kind()))));
+    let mut slices = pin!(unless(is_off, watch(Api::<EndpointSlice>::all(client.clone()))));
+    let (mut tell_at, mut write_at, mut complaint) = (Instant::now(), Instant::now(), Complaint::default());
+    loop {
+        let changed = tokio::select! {
+            Some(event) = services.next() => event.map(|event| objects.services.handle(event, read_service)),
+            Some(event) = slices.next() => event.map(|event| objects.slices.handle(event, |slice| served_here(slice, &node))),
+            () = sleep_until(tell_at) => {
+                let told = match objects.held(&assigner) {
+                    Some(held) => router.set_services(held).await,
+                    None => Ok(()),
+                };
+                tell_at = next_time(told, &mut complaint);
+                continue;
+            }
+            () = sleep_until(write_at) => {
+                write_at = next_time(objects.write(&assigner, &client).await, &mut complaint);
+                continue;
+            }
+        };
+        match changed {
+            Ok(false) => {}
+            Ok(true) => {
+                tell_at = Instant::now();
+                write_at = write_at.min(Instant::now() + WRITE_SPREAD.mul_f64(rand::random()));
+            }
+            Err(error) => complaint.log(format!("services: the API server: {error}")),
+        }
+    }
+}
+
+fn kind() -> ApiResource {
+    ApiResource::erase::<v1::Service>(&())
+}
+
+/// Returns the events of a watch, or none at all. A watch that is not read asks nothing of the API server.
+fn unless<K>(
+    is_off: bool,
+    events: impl Stream<Item = Result<Event<K>, watcher::Error>>,
+) -> impl Stream<Item = Result<Event<K>, watcher::Error>> {
+    if is_off { empty().left_stream() } else { events.right_stream() }
+}
+
+/// Returns when to do something again, which has just had this result.
+fn next_time(result: Result<()>, complaint: &mut Complaint) -> Instant {
+    let Err(error) = result else { return Instant::now() + REPEAT };
+    complaint.log(format!("services: {error:#}"));
+    Instant::now() + RETRY
+}
+
+impl Objects {
+    /// Weft's services, each with what it should have.
+    fn assigned(&self, assigner: &Assigner) -> Vec<(&str, &Known, Assignment)> {
+        let all = || {
+            self.services
+                .all
+                .iter()
+                .flatten()
+                .filter_map(|(name, known)| Some((name.as_str(), known.as_ref()?)))
+        };
+        let mut assigned = assigner.assign(all().map(|(name, known)| (name, &known.service)));
+        all().filter_map(|(name, known)| Some((name, known, assigned.remove(name)?))).collect()
+    }
+
+    /// The addresses that services have and will keep; `None` until both lists are complete.
+    fn held(&self, assigner: &Assigner) -> Option<Vec<ServiceAddress>> {
+        self.services.all.as_ref()?;
+        let served: BTreeSet<&str> =
+            self.slices.all.as_ref()?.values().flatten().map(String::as_str).collect();
+        let mut held = Vec::new();
+        for (name, known, assignment) in self.assigned(assigner) {
+            let kept = assignment
+                .addresses
+                .into_iter()
+                .filter(|address| known.service.has.addresses.contains(address));
+            held.extend(kept.map(|address| ServiceAddress {
+                address,
+                name: name.to_owned(),
+                ports: known.ports.clone(),
+                is_local: known.is_local,
+                has_pods: known.is_local && served.contains(name),
+            }));
+        }
+        Some(held)
+    }
+
+    /// Corrects the status of each service that has something else than it should. One that is refused does not hold up the others.
+    async fn write(&self, assigner: &Assigner, client: &Client) -> Result<()> {
+        let mut result = Ok(());
+        for (name, known, assignment) in self.assigned(assigner) {
+            if assignment == known.service.has {
+                continue;
+            }
+            match within(write_status(client, name, known, assignment)).await {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) => result = Err(error.context(name.to_owned())),
+            }
+        }
+        result
+    }
+}
+
+/// Returns `false` if somebody else has changed the service meanwhile. The watch will report that.
+async fn write_status(
+    client: &Client,
+    name: &str,
+    known: &Known,
+    assignment: Assignment,
+) -> kube::Result<bool> {
+    let (namespace, name) = name.split_once('/').unwrap_or_default();
+    let obstacle = assignment.obstacle.unwrap_or_default();
+    let (status, reason) = if obstacle.is_empty() { ("True", "Assigned") } else { ("False", "NoAddress") };
+    let condition = json!({
+        "type": CONDITION, "status": status, "reason": reason, "message": obstacle,
+        "lastTransitionTime": Timestamp::now().to_string(),
+    });
+    let ingress: Vec<_> = assignment.addresses.iter().map(|address| json!({"ip": address})).collect();
+    let patch = json!({
+        "metadata": {"resourceVersion": known.version},
+        "status": {"loadBalancer": {"ingress": ingress}, "conditions": [condition]},
+    });
+    let api = Api::<ServiceObject>::namespaced_with(client.clone(), namespace, &kind());
+    match api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await {
+        Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(false),
+        written => written.map(|_| true),
+    }
+}
+
+fn read_service(object: &ServiceObject) -> Option<Known> {
+    let spec = Some(&object.spec).filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
+    let status = object.status.clone().unwrap_or_default();
+    let ingress = status.load_balancer.and_then(|balancer| balancer.ingress).unwrap_or_default();
+    let condition = status.conditions.into_iter().flatten().find(|condition| condition.type_ == CONDITION);
+    let port = |port: &v1::ServicePort| {
+        Some((u16::try_from(port.port).ok()?, port.protocol.as_deref().unwrap_or("TCP").to_lowercase()))
+    };
+    let service = Service {
+        created: object.creation_timestamp().map_or(0, |time| time.0.as_second()),
+        class: spec.load_balancer_class.clone(),
+        families: spec.ip_families.iter().flatten().map(|family| family == "IPv6").collect(),
+        requested: object
+            .annotations()
+            .get(ANNOTATION)
+            .or(spec.load_balancer_ip.as_ref())
+            .cloned()
+            .unwrap_or_default(),
+        has: Assignment {
+            addresses: ingress.into_iter().filter_map(|one| one.ip?.parse().ok()).collect(),
+            obstacle: condition.map(|condition| condition.message),
+        },
+    };
+    Some(Known {
+        service,
+        version: object.resource_version(),
+        ports: spec.ports.iter().flatten().filter_map(port).collect(),
+        is_local: spec.external_traffic_policy.as_deref() == Some("Local"),
+    })
+}
+
+/// Returns the name of the service of a slice, if the slice has a ready pod on this node.
+fn served_here(slice: &EndpointSlice, node: &str) -> Option<String> {
+    let mut here = slice.endpoints.iter().filter(|endpoint| endpoint.node_name.as_deref() == Some(node));
+    here.find(|endpoint| {
+        endpoint.conditions.as_ref().is_none_or(|conditions| conditions.ready != Some(false))
+    })?;
+    Some(format!("{}/{}", slice.namespace()?, slice.labels().get("kubernetes.io/service-name")?))
+}

@@ -1,0 +1,239 @@
+//! Gives services of the type `LoadBalancer` their addresses.
+//!
+//! There is no leader. Every node computes the same addresses from the same objects, and whichever is first writes them into the status of
+//! a service. If two services get one address all the same, the older one keeps it.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
+
+/// The `loadBalancerClass` of Weft.
+pub const CLASS: &str = "weft.dev/lan";
+/// The annotation with which a service asks for particular addresses, with commas between.
+pub const ANNOTATION: &str = "weft.dev/addresses";
+/// The most addresses in a pool, for each version of IP.
+const POOL_LIMIT: usize = 256;
+
+/// The addresses that services can have, in the order in which they are given out.
+#[derive(Clone, Debug, Default)]
+pub struct Pool(Vec<IpAddr>);
+
+impl FromStr for Pool {
+    type Err = String;
+
+    /// Reads networks, single addresses and `FIRST-LAST` of IPv4, with commas between. The admission policy must understand the same.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut pool = Vec::new();
+        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+            let ends = match part.split_once('-') {
+                Some((first, last)) => first.parse().ok().map(IpAddr::V4).zip(last.parse().ok()),
+                None => {
+                    let net = part.parse::<IpNet>().or_else(|_| part.parse::<IpAddr>().map(IpNet::from));
+                    net.ok().map(|net| (net.network(), net.broadcast()))
+                }
+            };
+            let range: IpAddrRange = match ends.filter(|(first, last)| first <= last) {
+                Some((IpAddr::V4(first), IpAddr::V4(last))) => Ipv4AddrRange::new(first, last).into(),
+                Some((IpAddr::V6(first), IpAddr::V6(last))) => Ipv6AddrRange::new(first, last).into(),
+                _ => {
+                    return Err(format!(
+                        "'{part}' is not like 192.0.2.50-192.0.2.59, 2001:db8::50/124 or 192.0.2.50"
+                    ));
+                }
+            };
+            pool.extend(range.take(POOL_LIMIT + 1));
+        }
+        let ipv4 = pool.iter().filter(|address| address.is_ipv4()).count();
+        if ipv4.max(pool.len() - ipv4) > POOL_LIMIT {
+            return Err(format!("a pool has at most {POOL_LIMIT} addresses of IPv4, and as many of IPv6"));
+        }
+        Ok(Self(pool))
+    }
+}
+
+impl Pool {
+    /// Whether it has no address. Then Weft leaves all services alone.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// What the status of a service says.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Assignment {
+    /// Its addresses.
+    pub addresses: Vec<IpAddr>,
+    /// What it lacks and why; empty if it lacks nothing. `None` if Weft has never served it.
+    pub obstacle: Option<String>,
+}
+
+/// A service of the type `LoadBalancer`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Service {
+    /// When it was created, in seconds.
+    pub created: i64,
+    /// Its `loadBalancerClass`.
+    pub class: Option<String>,
+    /// For each of its `ipFamilies`, whether that is IPv6.
+    pub families: Vec<bool>,
+    /// The addresses that it asks for, with commas between.
+    pub requested: String,
+    /// What it has now.
+    pub has: Assignment,
+}
+
+/// Decides which service has which addresses.
+#[derive(Debug)]
+pub struct Assigner {
+    /// The addresses.
+    pub pool: Pool,
+    /// Whether services without a class are left to another load balancer.
+    pub needs_class: bool,
+}
+
+impl Assigner {
+    /// Whether a service is Weft's. One that has its address from another load balancer stays with that.
+    fn serves(&self, service: &Service) -> bool {
+        let is_foreign = service.has.obstacle.is_none() && !service.has.addresses.is_empty();
+        service.class.as_ref().map_or(!self.needs_class && !is_foreign, |class| class == CLASS)
+    }
+
+    /// Takes all services by their names. Returns what each of Weft's should have.
+    pub fn assign<'a>(
+        &self,
+        services: impl Iterator<Item = (&'a str, &'a Service)>,
+    ) -> BTreeMap<&'a str, Assignment> {
+        let (mut ours, others): (Vec<_>, Vec<_>) = services.partition(|(_, service)| self.serves(service));
+        ours.sort_by_key(|(name, service)| (service.created, *name));
+        let mut holders = BTreeMap::new();
+        for (name, service) in others.iter().chain(&ours) {
+            for address in &service.has.addresses {
+                holders.entry(*address).or_insert(*name);
+            }
+        }
+        let mut assigned = BTreeMap::new();
+        for (name, service) in ours {
+            let (mut addresses, mut obstacles) = (Vec::new(), Vec::new());
+            for is_ipv6 in &service.families {
+                match self.choose(name, service, *is_ipv6, &holders) {
+                    Ok(address) => addresses.push(address),
+                    Err(obstacle) => obstacles.push(obstacle),
+                }
+            }
+            holders.extend(addresses.iter().map(|address| (*address, name)));
+            obstacles.dedup();
+            assigned.insert(name, Assignment { addresses, obstacle: Some(obstacles.join("; ")) });
+        }
+        assigned
+    }
+
+    /// Chooses the address that a service asks for, or else the one that it has, or else the first free one.
+    fn choose(
+        &self,
+        name: &str,
+        service: &Service,
+        is_ipv6: bool,
+        holders: &BTreeMap<IpAddr, &str>,
+    ) -> Result<IpAddr, String> {
+        let is_free = |address: &IpAddr| holders.get(address).is_none_or(|holder| *holder == name);
+        for text in service.requested.split(',').map(str::trim).filter(|text| !text.is_empty()) {
+            let address: IpAddr = text.parse().map_err(|_| format!("'{text:.60}' is no address"))?;
+            if address.is_ipv6() != is_ipv6 {
+                continue;
+            }
+            if !self.pool.0.contains(&address) {
+                return Err(format!("{address} is not in WEFT_SERVICE_POOL of the ConfigMap weft"));
+            }
+            return if is_free(&address) {
+                Ok(address)
+            } else {
+                Err(format!("another service has {address}"))
+            };
+        }
+        let kept = service.has.addresses.iter().filter(|address| self.pool.0.contains(address));
+        let found = kept.chain(&self.pool.0).find(|address| address.is_ipv6() == is_ipv6 && is_free(address));
+        let version = if is_ipv6 { "IPv6" } else { "IPv4" };
+        found
+            .copied()
+            .ok_or_else(|| format!("WEFT_SERVICE_POOL of the ConfigMap weft has no free {version} address"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn service(created: i64, requested: &str, has: &[&str]) -> Service {
+        let addresses: Vec<IpAddr> = has.iter().map(|text| text.parse().unwrap()).collect();
+        let has = Assignment { addresses, obstacle: Some(String::new()) };
+        Service { created, class: None, families: vec![false], requested: requested.into(), has }
+    }
+
+    /// Returns a line for each service that is served. They are called a, b, c and so on.
+    fn assign(needs_class: bool, services: &[Service]) -> Vec<String> {
+        let pool = "192.0.2.1-192.0.2.2, 192.0.2.7, 2001:db8::/127".parse().unwrap();
+        let named = ["a", "b", "c", "d", "e"].into_iter().zip(services);
+        let line =
+            |(name, it): (&str, Assignment)| format!("{name} {:?}{}", it.addresses, it.obstacle.unwrap());
+        Assigner { pool, needs_class }.assign(named).into_iter().map(line).collect()
+    }
+
+    #[test]
+    fn a_service_keeps_its_address_and_new_ones_get_the_rest_by_age() {
+        let services =
+            [service(3, "", &[]), service(2, "", &[]), service(9, "", &["192.0.2.1"]), service(4, "", &[])];
+        let none = "d []WEFT_SERVICE_POOL of the ConfigMap weft has no free IPv4 address";
+        assert_eq!(assign(false, &services), ["a [192.0.2.7]", "b [192.0.2.2]", "c [192.0.2.1]", none]);
+    }
+
+    #[test]
+    fn an_address_that_is_given_twice_or_has_left_the_pool_is_replaced() {
+        let services =
+            [service(2, "", &["192.0.2.2"]), service(1, "", &["192.0.2.2"]), service(3, "", &["192.0.2.9"])];
+        assert_eq!(assign(false, &services), ["a [192.0.2.1]", "b [192.0.2.2]", "c [192.0.2.7]"]);
+    }
+
+    #[test]
+    fn a_request_is_met_or_answered_with_the_reason() {
+        let dual = Service { families: vec![true, false], ..service(2, "192.0.2.7", &["192.0.2.2"]) };
+        let services = [
+            service(1, "192.0.2.1", &[]),
+            dual,
+            service(3, "", &["192.0.2.1"]),
+            service(4, "10.0.0.1", &[]),
+            service(5, "x", &[]),
+        ];
+        let outside = "d []10.0.0.1 is not in WEFT_SERVICE_POOL of the ConfigMap weft";
+        assert_eq!(
+            assign(false, &services),
+            [
+                "a []another service has 192.0.2.1",
+                "b [2001:db8::, 192.0.2.7]",
+                "c [192.0.2.1]",
+                outside,
+                "e []'x' is no address"
+            ]
+        );
+    }
+
+    #[test]
+    fn services_of_another_load_balancer_are_left_alone_and_so_are_their_addresses() {
+        let of_class = |class: &str| Service { class: Some(class.into()), ..service(1, "", &[]) };
+        let mut foreign = service(1, "", &["192.0.2.1"]);
+        foreign.has.obstacle = None;
+        let services = [foreign, of_class("metallb"), of_class(CLASS), service(2, "", &[])];
+        assert_eq!(assign(false, &services), ["c [192.0.2.2]", "d [192.0.2.7]"]);
+        assert_eq!(assign(true, &services), ["c [192.0.2.2]"]);
+    }
+
+    #[test]
+    fn a_pool_that_cannot_be_meant_is_refused() {
+        for text in
+            ["192.0.2.9-192.0.2.1", "192.0.2.1-2001:db8::1", "192.0.2.1-9", "2001:db8::/64", "10.0.0.0/23"]
+        {
+            assert!(text.parse::<Pool>().is_err(), "{text}");
+        }
+    }
+}
