@@ -35,6 +35,8 @@ pub struct Lan {
     pub held: BTreeMap<IpAddr, Held>,
     /// The floating addresses at which the programs of this host are not reached.
     pub closed: BTreeSet<IpAddr>,
+    /// The exceptions from that: the ports of services, which kube-proxy in IPVS mode takes like a program of this host.
+    pub open: BTreeSet<(SocketAddr, Protocol)>,
     /// Where connections to each port of a floating address lead.
     pub entrances: BTreeMap<(SocketAddr, Protocol), Vec<Backend>>,
     /// Who appears outside as each floating address.

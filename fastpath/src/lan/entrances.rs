@@ -12,7 +12,8 @@
 //!     ct label set 126 dnat to 10.40.0.7:8443                         on another host
 //!   }
 //!   chain postrouting { oifgroup <ours> ct label 126 masquerade fully-random }
-//!   chain input { ip daddr @closed4 meta l4proto != icmp drop }
+//!   chain input { ip daddr @closed4 meta l4proto != icmp goto closed }
+//!   chain closed { ct direction reply accept; drop }
 //! }
 //! ```
 //!
@@ -24,9 +25,11 @@
 use std::net::{IpAddr, SocketAddr};
 
 use weft_nftables::words::{
-    Hook, IpVersion, destination_port, drop, goto, is, is_protocol, octets, rule, within,
+    Hook, IpVersion, accept, destination_port, drop, goto, is, is_protocol, octets, rule, within,
 };
-use weft_nftables::{Chain, Element, Expression, Family, Key, Meta, Place, Rule, Set, Table, TableChange};
+use weft_nftables::{
+    Chain, Element, Expression, Family, Key, Meta, Place, Rule, Set, Table, TableChange, Tracked,
+};
 
 use super::{Backend, Lan};
 use crate::filter::table_name;
@@ -84,9 +87,15 @@ fn lasting(lan: &Lan) -> Table {
             within(set),
             Expression::Meta(Meta::Protocol),
             Expression::IsNot(vec![icmp]),
+            goto("closed"),
         ];
-        input.push(drop("nothing is published at this port", [version.only(), closed].concat()));
+        input.push(rule("to a floating address", [version.only(), closed].concat()));
     }
+    // The holder's own connections to the address come from it, too.
+    let mut closed = vec![accept("an answer", vec![Expression::Tracked(Tracked::Direction), is(&[1])])];
+    closed.extend(lan.open.iter().map(|(port, protocol)| accept("a service", is_for(*port, *protocol))));
+    closed.push(drop("nothing is published at this port", Vec::new()));
+    table.chains.insert("closed".to_owned(), Chain { base: None, rules: closed });
     table.chains.insert("input".to_owned(), Hook::Input.filter(0, input));
     table.chains.insert("postrouting".to_owned(), postrouting());
     table

@@ -47,7 +47,6 @@ fn wait_policies(host: &Host, names: &[&str]) -> Result<()> {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "the figure is worth knowing")]
 fn a_policy_is_in_force_on_thirty_other_hosts_within_200_ms() -> Result<()> {
     scenario_alone(|fabric| {
         let mut hosts = fabric.hosts(31)?;
@@ -148,7 +147,7 @@ fn the_halves_of_a_broken_network_keep_their_policies_and_agree_afterwards() -> 
             ensure!(host.weft(&["policy", "test", &front.address().to_string(), "web", "80"])?.code == 0);
             let shown = host.expect(&["policy", "show"])?;
             ensure!(
-                shown.lines().any(|line| line.starts_with("both:web") && line.contains(" web ")),
+                shown.lines().any(|line| line.trim().starts_with("both:web") && line.contains(" web ")),
                 "{shown}"
             );
         }

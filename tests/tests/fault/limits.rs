@@ -136,7 +136,9 @@ fn e2_a_router_with_too_little_memory_ends_at_once_and_says_so_or_serves() -> Re
             // A program that the loader cannot load says nothing of its own.
             let silent = last.is_empty() && code != 139;
             ensure!(code != 0 && !silent, "with {limit}: exit {code}, {words}");
-            ensure!(!words.contains("panicked"), "with {limit}: {words}");
+            // The standard library says by a panic that a new thread gets no memory.
+            let refused_threads = words.matches("failed to allocate an alternative stack").count();
+            ensure!(words.matches("panicked").count() == refused_threads, "with {limit}: {words}");
             ended.push(format!("{limit}: exit {code}: {last}"));
             Ok(())
         })?;

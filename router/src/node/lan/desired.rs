@@ -76,7 +76,8 @@ impl LanAccess {
         let entrances = self.wanted.entrances.iter().filter(|((address, _), _)| is_candidate(&address.ip()));
         let mut lan = Lan {
             is_watched: true,
-            closed: self.wanted.published().chain(self.wanted.outward()).filter(is_candidate).collect(),
+            closed: self.wanted.addresses().filter(is_candidate).collect(),
+            open: self.wanted.service_ports().filter(|(port, _)| is_candidate(&port.ip())).collect(),
             entrances: entrances.map(|(port, to)| (*port, self.backends(port.0.ip(), to, around))).collect(),
             exits: self.exits(around),
             ends_tables: self.cards.as_ref().is_some_and(|cards| cards.ends_tables),

@@ -41,7 +41,7 @@ impl Wanted {
     }
 
     /// The addresses whose ports lead to containers with a name.
-    pub(super) fn published(&self) -> impl Iterator<Item = IpAddr> {
+    fn published(&self) -> impl Iterator<Item = IpAddr> {
         self.entrances.keys().map(|(address, _)| address.ip())
     }
 
@@ -49,6 +49,18 @@ impl Wanted {
     pub(super) fn outward(&self) -> impl Iterator<Item = IpAddr> {
         let of_pods = self.kubernetes.exits.iter().map(|exit| exit.address);
         self.exits.iter().map(|(_, address)| *address).chain(of_pods)
+    }
+
+    /// The ports of all services.
+    pub(super) fn service_ports(&self) -> impl Iterator<Item = (SocketAddr, Protocol)> {
+        self.kubernetes.services.iter().flat_map(|service| {
+            let read = |(port, protocol): &(u16, String)| {
+                let protocol =
+                    Protocol::ALL.into_iter().find(|known| known.name().eq_ignore_ascii_case(protocol))?;
+                Some((SocketAddr::new(service.address, *port), protocol))
+            };
+            service.ports.iter().filter_map(read)
+        })
     }
 
     /// Whether the address is that of a service which this node could not answer.

@@ -27,7 +27,6 @@ fn with_robot(fabric: &Fabric, secret: Option<&str>) -> Result<Site> {
     site.hosts[2].expect(&["ipam", "claim", "--id", "robot", &ROBOT.to_string()])?;
     site.outside.netns().ip(&format!("addr add {ROBOT}/12 dev eth1"))?;
     site.outside.netns().ip("route add 224.0.0.0/4 dev eth1")?;
-    site.container(2).netns().ip("route add 224.0.0.0/4 dev eth0")?;
     Ok(site)
 }
 

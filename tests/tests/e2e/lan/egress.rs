@@ -82,7 +82,6 @@ fn the_containers_of_a_name_appear_outside_as_one_address_and_others_as_their_ho
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "the figure is worth knowing")]
 fn the_way_out_is_open_again_within_two_seconds_and_never_has_another_address() -> Result<()> {
     for secret in [None, Some("words")] {
         scenario_alone(|fabric| {

@@ -94,7 +94,6 @@ fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_ve
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "the figure is worth knowing")]
 fn a_client_gets_answers_again_within_a_second_after_the_holder_has_lost_its_power() -> Result<()> {
     for (size, secret) in [(3, None), (3, Some("words")), (2, None)] {
         scenario_alone(|fabric| {
