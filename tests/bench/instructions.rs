@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 
 use weft_tests::{Host, deadline};
 
-use crate::stage::Stage;
+use crate::stage::{self, Stage};
 use crate::system::System;
 use crate::traffic::{self, Measure};
 use crate::{Settings, say};
@@ -30,7 +30,8 @@ const PINGS: u16 = 200;
 /// After this time, the routers have told each other and their kernels about the new containers.
 const SETTLE: Duration = Duration::from_secs(3);
 
-const OTHERS: [System; 4] = [System::Vxlan, System::Routed, System::Wireguard, System::WireguardGo];
+const OTHERS: [System; 5] =
+    [System::Vxlan, System::Routed, System::NoRules, System::Wireguard, System::WireguardGo];
 const OURS: [System; 5] = [System::Fastpath, System::Direct, System::Policies, System::Sleeve, System::Pcap];
 /// The row of sleeve on a processor without AES, where it has the cipher of WireGuard.
 const CHACHA: &str = "sleeve-chacha";
@@ -117,6 +118,9 @@ pub(crate) fn count(settings: &Settings) -> Result<()> {
             deadline::pause(SETTLE);
             system.verify(&stage)?;
             stage.hosts.iter_mut().try_for_each(Host::freeze)?;
+        }
+        if system == System::NoRules {
+            stage.hosts.iter().try_for_each(|host| stage::run(host, "nft flush ruleset", "").map(drop))?;
         }
         let mut line = system.name().to_owned();
         for measure in Measure::ALL {

@@ -22,7 +22,9 @@ pub(crate) enum System {
     Vxlan,
     /// Weft in clear.
     Fastpath,
-    /// The same on hosts that track connections, as all hosts with Docker or Kubernetes do.
+    /// The same, but whoever measures it stops the routers and removes their rules.
+    NoRules,
+    /// Fastpath on hosts that track connections, as all hosts with Docker or Kubernetes do.
     Tracked,
     /// The same with 1,000 network policies for 5,000 containers.
     Policies,
@@ -47,6 +49,7 @@ impl System {
             Self::Routed => "routed",
             Self::Vxlan => "vxlan",
             Self::Fastpath => "fastpath",
+            Self::NoRules => "no-rules",
             Self::Tracked => "tracked",
             Self::Policies => "policies",
             Self::Direct => "direct",
@@ -69,7 +72,7 @@ impl System {
         match self {
             Self::Routed => routed(stage),
             Self::Vxlan => vxlan(stage),
-            Self::Fastpath => weft::clear(stage, &[], "fastpath"),
+            Self::Fastpath | Self::NoRules => weft::clear(stage, &[], "fastpath"),
             Self::Tracked => weft::clear(stage, &[], "fastpath").and_then(|()| track_connections(stage)),
             Self::Policies => {
                 weft::clear(stage, &[], "fastpath").and_then(|()| policies::enforce(stage, 1000))
@@ -85,14 +88,14 @@ impl System {
 
     /// Whether it is Weft, but its routers touch no packet.
     pub(crate) fn is_carried_by_kernel(self) -> bool {
-        matches!(self, Self::Fastpath | Self::Tracked | Self::Policies | Self::Direct)
+        matches!(self, Self::Fastpath | Self::NoRules | Self::Tracked | Self::Policies | Self::Direct)
     }
 
     /// Fails if Weft has changed its carrier while it was measured.
     pub(crate) fn verify(self, stage: &Stage) -> Result<()> {
         match self {
             Self::Routed | Self::Vxlan | Self::Wireguard | Self::WireguardGo => Ok(()),
-            Self::Fastpath | Self::Tracked | Self::Policies => weft::is_on(stage, "fastpath"),
+            Self::Fastpath | Self::NoRules | Self::Tracked | Self::Policies => weft::is_on(stage, "fastpath"),
             Self::Direct => weft::is_on(stage, "direct"),
             Self::Sleeve | Self::Pcap | Self::Sites => weft::is_on(stage, "sleeve"),
         }

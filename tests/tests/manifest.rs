@@ -34,7 +34,7 @@ fn pod(file: &str) -> Result<(Value, Vec<Value>)> {
 }
 
 #[test]
-fn the_api_server_is_asked_for_nodes_and_for_what_policies_need() -> Result<()> {
+fn the_api_server_is_asked_only_for_what_nodes_policies_and_services_need() -> Result<()> {
     let documents = documents(&text("weft.yaml")?)?;
     let rules = json!([
         {"apiGroups": [""], "resources": ["nodes", "pods", "namespaces"], "verbs": ["list", "watch"]},
@@ -43,6 +43,9 @@ fn the_api_server_is_asked_for_nodes_and_for_what_policies_need() -> Result<()> 
         {"apiGroups": [""], "resources": ["nodes/status"], "verbs": ["patch"]},
         {"apiGroups": ["networking.k8s.io"], "resources": ["servicecidrs"], "verbs": ["list"]},
         {"apiGroups": [""], "resources": ["services"], "resourceNames": ["kubernetes"], "verbs": ["get"]},
+        {"apiGroups": [""], "resources": ["services"], "verbs": ["list", "watch"]},
+        {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch"]},
+        {"apiGroups": [""], "resources": ["services/status"], "verbs": ["patch"]},
     ]);
     ensure!(find(&documents, "ClusterRole")?["rules"] == rules);
     let rules = json!([

@@ -71,7 +71,7 @@ const HABITS: &[(&str, &str, &str)] = &[
         "ingress service vip funnel",
         "`weft publish 192.0.2.50:443 web:8443` leads an address of the LAN to containers",
     ),
-    ("weft", "unpublish", "use `weft publish --remove ADDRESS:PORT`"),
+    ("weft", "unpublish", "use `weft publish --remove 192.0.2.50:443`"),
     ("weft", "exec", "`ip netns exec NAME COMMAND` runs a command in a container"),
     (
         "weft",

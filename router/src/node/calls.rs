@@ -245,7 +245,7 @@ impl Node {
             let waits = now < call.since + POLICIES_TIMEOUT;
             return Err(if waits { Failure::NotYet(text) } else { ApiError::not_now(text).into() });
         }
-        if wanted.pod_uid.is_none() && self.network.may_miss_news(now) {
+        if wanted.pod_uid.is_none() && self.network.may_miss_news() {
             return Err(Failure::NotYet("the policies of the cluster are not known yet".to_owned()));
         }
         if self.lan.has_exit_for(&wanted.attachment) {

@@ -162,11 +162,12 @@ impl Network {
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let parts = [self.mesh.poll_timeout(), self.carriers.poll_timeout(), self.handshakes.poll_timeout()];
-        parts.into_iter().flatten().min()
+        parts.into_iter().chain([self.catches_up_until]).flatten().min()
     }
 
     /// Passes on what the parts have to say to each other, and adds what the daemon has to do to `outputs`.
     pub(super) fn advance(&mut self, outputs: &mut VecDeque<Output>, now: Instant) -> News {
+        self.catches_up_until.take_if(|until| *until <= now);
         loop {
             if let Some(output) = self.mesh.poll_output() {
                 self.handle_mesh_output(output, now);
@@ -396,8 +397,8 @@ impl Network {
     }
 
     /// Whether this router has just started, and may soon hear what its peers have stated meanwhile.
-    pub(super) fn may_miss_news(&self, now: Instant) -> bool {
-        self.catches_up_until.is_some_and(|until| now < until)
+    pub(super) fn may_miss_news(&self) -> bool {
+        self.catches_up_until.is_some()
     }
 
     /// Whether frames get to a peer without any router.

@@ -52,6 +52,8 @@ pub(super) struct PolicyKeeper {
     /// All policies with the addresses of all containers, and what the kernel must enforce of them.
     policies: Arc<Policies>,
     isolation: Arc<Isolation>,
+    /// Whether the router has just started with sets of policies, and may not know yet all containers that they name.
+    lacks_names: bool,
     /// Pods of this host that are isolated because their policies are not known.
     unknown: Vec<String>,
     /// The other interfaces of containers, and those of them on which policies do not hold.
@@ -103,6 +105,7 @@ impl PolicyKeeper {
         let isolation = Arc::new(if given.left_out { Isolation::as_found() } else { Isolation::default() });
         let mut keeper = Self { version, given, isolation, ..Self::default() };
         keeper.sets.read(statements);
+        keeper.lacks_names = !keeper.sets.is_empty() && keeper.given.cluster.is_none();
         keeper.containers_changed();
         keeper
     }
@@ -224,9 +227,15 @@ impl PolicyKeeper {
         &self.dropped
     }
 
-    /// Returns what the kernel must enforce.
+    /// Notes that the router has heard what has happened while it was away. Returns whether the kernel must hear of that.
+    pub(super) fn caught_up(&mut self) -> bool {
+        std::mem::take(&mut self.lacks_names)
+    }
+
+    /// Returns what the kernel must enforce. While names are missing, the rules of the last run are better than new ones.
     pub(super) fn isolation(&self) -> Arc<Isolation> {
-        self.isolation.clone()
+        let keeps_rules = self.lacks_names && !self.isolation.is_empty();
+        if keeps_rules { Arc::new(Isolation::as_found()) } else { self.isolation.clone() }
     }
 
     /// Whether [`Self::update`] may find that the kernel must enforce something else.

@@ -14,13 +14,23 @@ use weft_gossip::{Mesh, Statement};
 use super::addresses::Addresses;
 use super::waiting::Failure;
 use crate::facts::Reservation;
+use crate::ipam::IpamError;
 
 /// How long a pod that does not insist waits for its address. The node of its predecessor may never come back.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// How long an owner that has refused the address is not asked again. All routers hear of each question.
+const PAUSE: Duration = Duration::from_secs(1);
 /// A reservation ends when there was no pod for it for this long.
 const LIFETIME: Duration = Duration::from_hours(24);
 /// The most reservations. They may also take no more than a quarter of the range.
 const LIMIT: usize = 10_000;
+
+/// A pod waits for its address.
+struct Wait {
+    since: Instant,
+    /// When the owner has last refused it, and why.
+    refused: Option<(Instant, IpamError)>,
+}
 
 /// The reserved addresses, and the pods that they are for.
 pub(super) struct Reservations {
@@ -29,8 +39,8 @@ pub(super) struct Reservations {
     /// What `weft-kube` has told last.
     cluster: String,
     pods: BTreeMap<String, FixedAddress>,
-    /// By the name of the reservation: since when a pod has waited for it here, and since when there has been no pod for it.
-    awaited: BTreeMap<String, Instant>,
+    /// By the name of the reservation: the pod that waits for it here, and since when there has been no pod for it.
+    waits: BTreeMap<String, Wait>,
     unused: BTreeMap<String, Instant>,
 }
 
@@ -41,7 +51,7 @@ impl Reservations {
             all: BTreeMap::new(),
             cluster: String::new(),
             pods: BTreeMap::new(),
-            awaited: BTreeMap::new(),
+            waits: BTreeMap::new(),
             unused: BTreeMap::new(),
         };
         reservations.read(mesh, addresses, now);
@@ -59,7 +69,7 @@ impl Reservations {
     pub(super) fn set_pods(&mut self, told: &PodAddresses, mesh: &mut Mesh, now: Instant) {
         (self.cluster, self.pods) = (told.cluster.clone(), told.fixed.clone());
         let used: BTreeSet<&String> = told.fixed.values().map(|fixed| &fixed.name).collect();
-        self.awaited.retain(|name, _| used.contains(name));
+        self.waits.retain(|name, _| used.contains(name));
         let before = std::mem::take(&mut self.unused);
         for (address, Reservation { cluster, name }) in &self.all {
             if *cluster != self.cluster || used.contains(name) {
@@ -90,9 +100,18 @@ impl Reservations {
     ) -> Result<Option<Ipv4Addr>, Failure> {
         let Some(fixed) = self.pods.get(pod) else { return Ok(None) };
         let Some(address) = self.named(&fixed.name).next() else { return Ok(None) };
-        let Err(error) = addresses.allocator()?.claim(id, &[address], now) else { return Ok(Some(address)) };
-        let since = *self.awaited.entry(fixed.name.clone()).or_insert(now);
-        if fixed.insists || now < since + PATIENCE {
+        let wait = self.waits.entry(fixed.name.clone()).or_insert(Wait { since: now, refused: None });
+        let error = match wait.refused.clone().filter(|(at, _)| now < *at + PAUSE) {
+            Some((_, error)) => error,
+            None => {
+                let Err(error) = addresses.allocator()?.claim(id, &[address], now) else {
+                    return Ok(Some(address));
+                };
+                wait.refused = matches!(error, IpamError::Refused(_)).then(|| (now, error.clone()));
+                error
+            }
+        };
+        if fixed.insists || now < wait.since + PATIENCE {
             return Err(Failure::NotYet(format!(
                 "the fixed address {address} of pod {pod} is not free: {error}"
             )));
@@ -104,7 +123,7 @@ impl Reservations {
     /// Reserves the address that a pod has got, if it is to keep one. No other is reserved for it afterwards.
     pub(super) fn reserve(&mut self, pod: &str, address: Ipv4Addr, mesh: &mut Mesh, now: Instant) {
         let Some((range, FixedAddress { name, .. })) = self.range.zip(self.pods.get(pod)) else { return };
-        self.awaited.remove(name);
+        self.waits.remove(name);
         for other in self.named(name).filter(|other| *other != address) {
             state(other, None, mesh, now);
         }

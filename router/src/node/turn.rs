@@ -46,6 +46,9 @@ impl Node {
                 self.wishes.change_host();
             }
         }
+        if !self.network.may_miss_news() && self.policies.caught_up() {
+            self.wishes.change_host();
+        }
         self.wish();
         self.outputs
             .extend(self.names.changed_clients(&self.containers, &self.policies).map(Output::DnsClients));

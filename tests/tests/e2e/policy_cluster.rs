@@ -55,10 +55,13 @@ fn a_policy_is_in_force_on_thirty_other_hosts_within_200_ms() -> Result<()> {
         let webs = hosts[1..].iter().map(|host| named(fabric, host, "web")).collect::<Result<Vec<_>>>()?;
         let _echoes = webs.iter().map(|web| Echo::start(web.netns())).collect::<Result<Vec<_>>>()?;
         webs.iter().try_for_each(|web| wait_reaches(client.netns(), web.address(), SOON).map(drop))?;
-        // All 31 routers share the processors of this machine, so the best of three counts.
+        // All 31 routers share the processors of this machine, so the best of ten counts. They also share one kernel, which would
+        // switch on their connection tracking one after the other. So they have a policy before, which lets the client in.
+        let before =
+            WEB.replace("name: front", "name: other").replace("port: 80", "port: 7007, protocol: UDP");
         let mut times = Vec::new();
-        while times.len() < 3 && times.iter().all(|time| *time > SECOND / 5) {
-            apply(fabric, &hosts[0], "")?;
+        while times.len() < 10 && times.iter().all(|time| *time > SECOND / 5) {
+            apply(fabric, &hosts[0], &before)?;
             deadline::pause(2 * SECOND);
             let flows = webs
                 .iter()

@@ -32,6 +32,9 @@ impl Node {
         if let Some((key, Some(membership))) = statement.read() {
             return Ok(self.decide_membership(statement, &key, membership, now)?);
         }
+        if self.network.may_miss_news() {
+            return Err(Failure::NotYet("the router has not heard yet what the cluster has now".to_owned()));
+        }
         let answer = if let Some((name, set)) = statement.read::<PolicySet>() {
             let lines = self.policies.check_set(&name, set.as_ref(), &self.everybody())?;
             self.policies.note_given(false);

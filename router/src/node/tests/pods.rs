@@ -378,7 +378,7 @@ impl Bench {
     /// Starts a pod of the namespace `shop`, and returns its address.
     fn start_pod(&mut self, name: &str) -> Option<String> {
         let pod = Some(PodName { namespace: "shop".into(), name: name.into() });
-        let (call, link) = self.pod(CniAdd { pod, timeout_ms: 0, ..add(name) });
+        let (call, link) = self.pod(CniAdd { pod, timeout_ms: 3_000, ..add(name) });
         let address = link?.addresses[0].to_string();
         self.node.handle_kernel(KernelReport::Attached(call, Ok(())), self.now);
         self.quiet();

@@ -67,7 +67,7 @@ fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_ve
         let status = site.hosts[0].expect(&["status"])?;
         ensure!(
             status.contains(&format!("10.99.1.50:443 → web:8443, on {}", holder.name()))
-                && status.contains("host1 works:"),
+                && status.starts_with("host1 works"),
             "{status}"
         );
 
