@@ -46,6 +46,8 @@ use super::{arp, delivery, lock, questions};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, GROUP, HOST_END_PREFIX};
 
+/// How many broadcasts and multicasts a second come in by a card. A frame that runs in a loop exceeds this, and so ends.
+const CARD_BROADCASTS: u32 = 10_000;
 /// `NF_BR_PRI_NAT_DST_BRIDGED`, which comes before all other priorities.
 const PRIORITY: i32 = -300;
 
@@ -71,6 +73,7 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     let mut input = Vec::new();
     sets.extend(delivery::sets(&wanted.unlocked));
     if let Some(limits) = limits {
+        rules.splice(..0, wanted.lan.bridged.keys().flat_map(|name| card(name)));
         rules.extend(senders(limits));
         let ports = |timeout| Set::dynamic(Key::Interface, timeout, Set::GROWING);
         sets.insert(FLOODING.to_owned(), ports(FLOODING_TIMEOUT));
@@ -90,6 +93,21 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     chains.insert("input".to_owned(), Hook::Input.filter(PRIORITY, input));
     chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, leaving));
     Table { flags: 0, chains, sets }
+}
+
+/// What holds for an attached card. Two cards in one LAN make a loop until their routers notice, and frames come back by it.
+fn card(name: &str) -> [Rule; 2] {
+    let is_it =
+        || vec![Expression::Meta(Meta::InterfaceIn), Expression::Is(format!("{name}\0").into_bytes())];
+    // The bridge would learn that the container is in the LAN, and nothing that arrives from another host corrects that.
+    let of_container = vec![link(6, 2), Expression::Is(MacAddr::CONTAINER_PREFIX.to_vec())];
+    let multicast = vec![link(0, 1), Expression::Masked(vec![1]), Expression::Is(vec![1])];
+    let limit = Limit { packets: CARD_BROADCASTS.into(), seconds: 1, burst: CARD_BROADCASTS / 20 };
+    let above = vec![Expression::Meta(Meta::InterfaceIn), Expression::Above(FLOODING.to_owned(), limit)];
+    [
+        drop("a container's frame from the LAN", [is_it(), of_container].concat()),
+        drop("too many broadcasts", [is_it(), multicast, above].concat()),
+    ]
 }
 
 /// What holds for every local port, locked or not.

@@ -126,6 +126,9 @@ fn a_container_without_a_lock_gets_the_frames_for_addresses_that_it_takes_over()
     scenario(|fabric| {
         let mut stage = Stage::new(fabric, "fastpath", &["--no-lock"])?;
         stage.target.netns().ip(&format!("link set eth0 address {OF_WEFT}"))?;
+        // The bridges answer ARP with the address that the container had when it was attached.
+        let target = stage.target.address();
+        stage.sender.netns().ip(&format!("neigh replace {target} lladdr {OF_WEFT} dev eth0"))?;
         wait_reaches(stage.target.netns(), stage.sender.address(), LIMIT)?;
         stage.forget_all_addresses()?;
         stage.in_private(|| stage.deliver(frames::mac(OF_WEFT)?, &stage.target, SECRET))?;

@@ -80,7 +80,7 @@ fn two_hosts_attach_one_lan_without_a_loop_and_stand_in_for_each_other() -> Resu
                     })
                     .count())
             };
-            deadline::until_true("one card leaves the bridge", 2 * SECOND, || {
+            deadline::until_true("one card leaves the bridge", 3 * SOON, || {
                 ports().map(|count: usize| count == 1)
             })?;
             wait_one_copy(&site)?;
