@@ -47,7 +47,7 @@ const HERE: &str = "here";
 pub struct Masquerade {
     /// The range of the containers' addresses. It decides whether the table is for IPv4 or for IPv6.
     pub range: IpNet,
-    /// Ranges from before a change in which containers of this host still are. These get the first rule, too.
+    /// Former address ranges that containers of this host still use. The first rule holds for them, too.
     pub earlier: BTreeSet<IpNet>,
     /// Whether containers get the host's address towards the outside.
     pub outward: bool,

@@ -342,7 +342,7 @@ impl Allocator {
         }
     }
 
-    /// Names some routers for people.
+    /// Returns the nicknames of these routers as one text, for a message.
     fn names(&self, routers: &[PeerName]) -> String {
         let name = |router: &PeerName| {
             let seed = self.election.seeds().iter().find(|seed| placeholder(seed) == *router);
