@@ -49,6 +49,8 @@ pub struct Lan {
     pub forwarding6: BTreeSet<String>,
     /// The cards that the router looks after, and whether each is a port of the bridge now.
     pub bridged: BTreeMap<String, bool>,
+    /// The MAC addresses of the containers and bridges of all hosts, if there is such a card. They cannot be in its LAN.
+    pub inside: BTreeSet<MacAddr>,
 }
 
 /// A floating address on this host.

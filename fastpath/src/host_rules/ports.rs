@@ -39,7 +39,7 @@
 //! five minutes, which is also how long an address is remembered. So at no time are there more than twice as many.
 
 use weft_nftables::words::{Hook, accept, drop, link, rule};
-use weft_nftables::{Expression, Header, Key, Limit, Meta, Rule, Set, Table};
+use weft_nftables::{Element, Expression, Header, Key, Limit, Meta, Rule, Set, Table};
 
 use super::{HostRules, LocalPorts};
 use super::{arp, delivery, lock, questions};
@@ -52,6 +52,7 @@ const CARD_BROADCASTS: u32 = 10_000;
 const PRIORITY: i32 = -300;
 
 const FLOODING: &str = "flooding";
+const INSIDE: &str = "inside";
 const NEWCOMERS: &str = "newcomers";
 const SENDERS: &str = "senders";
 
@@ -73,7 +74,11 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     let mut input = Vec::new();
     sets.extend(delivery::sets(&wanted.unlocked));
     if let Some(limits) = limits {
-        rules.splice(..0, wanted.lan.bridged.keys().flat_map(|name| card(name)));
+        if !wanted.lan.bridged.is_empty() {
+            let inside = wanted.lan.inside.iter().map(|mac| Element::Mac(mac.octets()));
+            sets.insert(INSIDE.to_owned(), Set::new(Key::Mac, inside.collect()));
+            rules.splice(..0, wanted.lan.bridged.keys().flat_map(|name| card(name)));
+        }
         rules.extend(senders(limits));
         let ports = |timeout| Set::dynamic(Key::Interface, timeout, Set::GROWING);
         sets.insert(FLOODING.to_owned(), ports(FLOODING_TIMEOUT));
@@ -95,12 +100,12 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     Table { flags: 0, chains, sets }
 }
 
-/// What holds for an attached card. Two cards in one LAN make a loop until their routers notice, and frames come back by it.
+/// What holds for an attached card. When a cable joins two attached LANs, frames come back by it until the routers notice.
 fn card(name: &str) -> [Rule; 2] {
     let is_it =
         || vec![Expression::Meta(Meta::InterfaceIn), Expression::Is(format!("{name}\0").into_bytes())];
     // The bridge would learn that the container is in the LAN, and nothing that arrives from another host corrects that.
-    let of_container = vec![link(6, 2), Expression::Is(MacAddr::CONTAINER_PREFIX.to_vec())];
+    let of_container = vec![link(6, 6), Expression::In(INSIDE.to_owned())];
     let multicast = vec![link(0, 1), Expression::Masked(vec![1]), Expression::Is(vec![1])];
     let limit = Limit { packets: CARD_BROADCASTS.into(), seconds: 1, burst: CARD_BROADCASTS / 20 };
     let above = vec![Expression::Meta(Meta::InterfaceIn), Expression::Above(FLOODING.to_owned(), limit)];

@@ -77,6 +77,8 @@ struct Holding {
     /// Whether a rival was heard since the last claim, and after how many claims in a row before that.
     has_rival: bool,
     rivalry: u32,
+    /// Whether a claim has stayed without an answer.
+    is_confirmed: bool,
 }
 
 impl Role {
@@ -91,6 +93,7 @@ impl Role {
             announces_until: now + ANNOUNCE_TIME,
             has_rival: false,
             rivalry: 0,
+            is_confirmed: term == FOUND,
         })
     }
 }
@@ -136,6 +139,12 @@ impl Watch {
     #[must_use]
     pub fn holds(&self) -> bool {
         matches!(self.role, Role::Holds(_))
+    }
+
+    /// Whether it holds the address and no rival has answered a claim. Of two that take it at the same moment, only one gets this far.
+    #[must_use]
+    pub fn is_confirmed(&self) -> bool {
+        matches!(&self.role, Role::Holds(holding) if holding.is_confirmed)
     }
 
     /// Takes what the other candidates say, and whether this one may hold the address.
@@ -263,6 +272,7 @@ impl Watch {
     fn claim(&mut self, now: Instant) -> Vec<Action> {
         let Role::Holds(holding) = &mut self.role else { return Vec::new() };
         holding.rivalry = if std::mem::take(&mut holding.has_rival) { holding.rivalry + 1 } else { 0 };
+        holding.is_confirmed |= holding.claimed.is_some() && holding.rivalry == 0;
         holding.claimed = Some(now);
         if holding.rivalry >= RIVALRY_LIMIT {
             self.role = Role::waits();

@@ -2,6 +2,7 @@
 //!
 //! Two cards in the same LAN would make a loop, so only one of them is a port of a bridge. It is chosen like the holder of a floating
 //! address: every bridge answers for [`PROBE_ADDRESS`], so a card that gets an answer knows that its LAN is attached already.
+//! A card claims the LAN before it joins the bridge, so there is no loop when two cards get their link at the same moment either.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -96,11 +97,11 @@ impl Attached {
         let mut routers = mesh.records().chain([mesh.own_record()]);
         let is_ours =
             sign.term.is_some() || routers.any(|router| MacAddr::from_peer(router.name.as_u64()) == sign.mac);
-        let held = watch.holds();
+        let was_port = watch.is_confirmed();
         if sign.address == ADDRESS && sign.mac != card.mac && is_ours {
             watch.handle_sign(sign.mac, sign.term, now);
         }
-        watch.holds() != held
+        watch.is_confirmed() != was_port
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
@@ -111,14 +112,14 @@ impl Attached {
     pub(super) fn advance(&mut self, outputs: &mut VecDeque<Output>, now: Instant) -> bool {
         let mut is_changed = false;
         for (card, watch) in self.usable.values_mut() {
-            let held = watch.holds();
+            let was_port = watch.is_confirmed();
             for action in watch.advance(now) {
                 if let Action::Send(message @ (Message::Question(_) | Message::Claim(_))) = action {
                     let listener = Listener { card: card.index, address: ADDRESS };
                     outputs.push_back(Output::Frame(listener, message.frame(ADDRESS, card.mac, None)));
                 }
             }
-            is_changed |= watch.holds() != held;
+            is_changed |= watch.is_confirmed() != was_port;
         }
         is_changed
     }
@@ -126,7 +127,7 @@ impl Attached {
     /// Returns the cards that the kernel task looks after, and whether each is a port of the bridge.
     pub(super) fn ports(&self) -> BTreeMap<String, bool> {
         let unlinked = self.unusable.iter().filter(|(_, obstacle)| matches!(obstacle, Obstacle::NoLink));
-        let usable = self.usable.iter().map(|(name, (_, watch))| (name.clone(), watch.holds()));
+        let usable = self.usable.iter().map(|(name, (_, watch))| (name.clone(), watch.is_confirmed()));
         usable.chain(unlinked.map(|(name, _)| (name.clone(), false))).collect()
     }
 

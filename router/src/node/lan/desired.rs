@@ -97,6 +97,10 @@ impl LanAccess {
             }
             lan.forwarding6.extend(address.is_ipv6().then(|| place.name.clone()));
         }
+        if !lan.bridged.is_empty() {
+            let attached = around.network.all_endpoints().filter(|(_, _, endpoint)| endpoint.attached);
+            lan.inside = attached.map(|(_, mac, _)| mac).collect();
+        }
         if !lan.forwarding6.is_empty() || lan.exits.keys().any(IpAddr::is_ipv6) {
             lan.forwarding6.insert(self.settings.kernel.bridge.to_string());
         }
