@@ -6,9 +6,9 @@ AS_ROOT := $(CARGO) --config 'target."cfg(unix)".runner = "$(CURDIR)/tests/as-ro
 # What tests run is built once, because crates, features and profile are always the same. `faults` lets a test kill the CNI
 # plugin at a step of its choice.
 TESTED := --workspace --features weft-cni/faults
-# The build for people. It shares its dependencies with the tests: `--workspace` gives them the same features, and they are kept
-# in the same folder. Only the programs go to a folder of their own.
-BUILD := CARGO_BUILD_BUILD_DIR=$(TARGET) $(CARGO) build --workspace --config .cargo/quick.toml --target-dir $(TARGET)/quick
+# The build for people. It shares its libraries with the tests: `--workspace` gives them the same features, and they are kept
+# in the same folder. Only the programs go to a folder of their own, because the plugin must be without `faults`.
+BUILD := CARGO_BUILD_BUILD_DIR=$(TARGET) $(CARGO) build --workspace --target-dir $(TARGET)/quick
 BUILT := $(TARGET)/quick/debug
 # Tests on real hosts mostly wait, so more of them run at once than there are processors.
 THREADS ?= 10
