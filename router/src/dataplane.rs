@@ -4,11 +4,11 @@
 //!  this host                                                 the other host
 //!  ─────────                                                 ──────────────
 //!  1 handle_captured    frame from the bridge                5 Opener::open       decrypt
-//!  2 Switch::peer_of    for which peer?                      6 handle_datagram    seen before?
-//!  3 Session::send      cut, pack                            7 Joiner::add        join what was cut
+//!  2 Switch::peer_of    for which peer?                      6 Session::accept    seen before?
+//!  3 Session::send      cut, pack                            7 Session::unpack    join what was cut
 //!  4 Batch::seal        encrypt                              8 deliver            frame for the bridge
 //!        │                                                         │
-//!        ╰─▶ network, perhaps relays ─▶                            ╰─▶ Output::Inject ─▶ bridge
+//!        ╰─▶ Outputs::batches ─▶ network, perhaps relays ─▶        ╰─▶ Outputs::frames ─▶ bridge
 //! ```
 //!
 //! There is one [`Dataplane`] in each router. It knows nothing of the mesh: the control half sends it [`Command`]s and
@@ -21,7 +21,6 @@
 pub mod command;
 pub mod counters;
 pub mod event;
-mod sessions;
 #[cfg(test)]
 mod tests;
 
@@ -31,25 +30,24 @@ pub use event::Event;
 
 use crate::{
     sleeve::{
-        Refusal,
+        Refusal, Report, Session, Settings, Turn,
         handshake::FirstCheck,
-        join::Incomplete,
-        keys::KeyLimits,
-        open::{Data, Opened, Opener},
-        pack::Batch,
-        packet::Destination,
-        piece::{FrameHead, Part, Piece, Pieces},
-        route::{Route, Source},
+        keys::{Cipher, KeyLimits, SessionKeys},
+        packet::{Batch, Data, Destination, Opened, Opener},
+        piece::VnetHeader,
+        relay::RelayHeader,
+        route::{Addresses, Route, udp_overhead},
     },
-    switch::{
-        Switch, busiest::Busiest, distance::prepare, drop_reason::DropReason, frame::Frame, limit::CopyLimit,
-        offload::VnetHeader, segment::rescue,
-    },
+    switch::{Switch, busiest::Busiest, drop_reason::DropReason, limit::CopyLimit},
 };
-use sessions::Sessions;
-use std::{collections::VecDeque, net::SocketAddr, sync::Arc, time::Instant};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::SocketAddr,
+    sync::Arc,
+    time::Instant,
+};
 use weft_fastpath::MacAddr;
-use weft_gossip::PeerName;
+use weft_gossip::{Alarms, PeerName};
 
 /// What the data half is told when it begins.
 #[derive(Debug, Clone)]
@@ -62,17 +60,13 @@ pub struct Setup {
     pub limits: KeyLimits,
 }
 
-/// What the data half wants done.
-pub enum Output {
-    /// Encrypt these datagrams and send them, from this source if one is given.
-    Transmit(Batch, Option<Source>),
-    /// Hand this frame to the bridge.
-    Inject {
-        /// The frame.
-        frame: Vec<u8>,
-        /// What its kernel left undone.
-        vnet: Option<VnetHeader>,
-    },
+/// What the data half wants done after a turn.
+#[derive(Default)]
+pub struct Outputs {
+    /// Hand these frames to the bridge, each with what its kernel left undone.
+    pub frames: Vec<(Vec<u8>, Option<VnetHeader>)>,
+    /// Encrypt these datagrams and send them.
+    pub batches: Vec<Batch>,
 }
 
 /// Who has read the input of a turn.
@@ -86,138 +80,164 @@ pub struct Reader {
 
 /// The data half of one router.
 pub struct Dataplane {
-    first_check: FirstCheck,
+    settings: Settings,
     switch: Switch,
-    sessions: Sessions,
+    sessions: BTreeMap<PeerName, Session>,
+    /// Threads keep a copy while they decrypt what they have just read.
+    opener: Arc<Opener>,
+    first_check: FirstCheck,
+    /// Where datagrams go.
+    addresses: Addresses,
+    alarms: Alarms<PeerName>,
     /// Copies of flooded frames for other sites.
     copies: CopyLimit,
     /// Who sends the most flooded frames.
     flooding: Busiest,
-    reader: Reader,
-    /// Who sends the most frames to crowded queues.
-    crowding: Busiest,
+    turn: Turn,
     events: VecDeque<Event>,
-    /// Where frames for other sites are made.
-    scratch: Vec<u8>,
     counters: Counters,
-    /// The last instant seen.
-    now: Instant,
 }
 
 impl Dataplane {
     /// A data half that knows nobody.
     pub fn new(setup: &Setup, now: Instant) -> Self {
         Self {
+            settings: Settings { me: setup.me, limits: setup.limits, lanes: 1, epoch: now },
+            switch: Switch::new(now),
+            sessions: BTreeMap::new(),
+            opener: Arc::new(Opener::new(setup.me)),
             first_check: FirstCheck::new(&setup.noise_key),
-            switch: Switch::default(),
-            sessions: Sessions::new(setup.me, setup.limits, now),
+            addresses: Addresses::new(setup.me),
+            alarms: Alarms::default(),
             copies: CopyLimit::new(now),
             flooding: Busiest::new(now),
-            reader: Reader::default(),
-            crowding: Busiest::new(now),
+            turn: Turn::new(now),
             events: VecDeque::new(),
-            scratch: Vec::new(),
             counters: Counters::default(),
-            now,
         }
     }
 
     /// Gives each session this many lanes instead of one; at most [`crate::sleeve::packet::LANES`].
     #[must_use]
     pub fn with_lanes(mut self, lanes: u8) -> Self {
-        self.sessions.lanes = lanes;
+        self.settings.lanes = lanes;
         self
     }
 
     /// Says who has read the input that follows.
     pub fn set_reader(&mut self, reader: Reader) {
-        self.reader = reader;
-    }
-
-    /// The containers that send most to crowded queues.
-    pub fn busiest_senders(&self) -> impl Iterator<Item = MacAddr> {
-        self.crowding.senders()
-    }
-
-    /// Reads the addresses of a frame, unless it is not carried, or has to be dropped to make room for others.
-    fn admit(&mut self, frame: &[u8]) -> Result<Frame, DropReason> {
-        let addresses = Frame::check(frame)?;
-        if self.reader.is_crowded && self.crowding.count(addresses.source, frame.len(), 1, self.now) {
-            return Err(DropReason::BusiestSender);
-        }
-        Ok(addresses)
+        self.turn.thread = reader.thread;
+        self.switch.is_crowded = reader.is_crowded;
     }
 
     /// A frame left this host's bridge on the sleeve port.
     pub fn handle_captured(&mut self, frame: &[u8], vnet: Option<VnetHeader>, now: Instant) {
-        self.now = now;
+        self.turn.now = now;
         self.counters.captured.add(frame.len());
         if let Err(reason) = self.forward(frame, vnet.filter(|vnet| !vnet.is_plain())) {
             self.counters.drop(reason);
         }
     }
 
-    /// Sends a frame to the peer that it is for. For other sites it is prepared first, because a long way loses more.
+    /// Sends a frame to the peer that it is for.
     fn forward(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> Result<(), DropReason> {
-        let addresses = self.admit(frame)?;
+        let addresses = self.switch.admit(frame, self.turn.now)?;
         let Some(peer) = self.switch.peer_of(addresses.destination) else {
             self.flood(addresses.source, frame, vnet);
             return Ok(());
         };
-        let (session, out) = self.sessions.for_frames(peer)?;
-        match session.distance() {
-            None => session.send(frame, vnet, out)?,
-            Some(distance) => {
-                prepare(frame, vnet, distance, &mut self.scratch, &mut |frame, vnet| {
-                    session.send(frame, vnet, out)
-                })?;
-            }
+        let session = self.sessions.get_mut(&peer).ok_or(DropReason::NoPath)?;
+        if session.paths.leads_to_other_site() {
+            session.send_to_other_site(frame, vnet, &mut self.turn)?;
+        } else {
+            session.send(frame, vnet, &mut self.turn)?;
         }
         self.counters.forwarded.add(frame.len());
         Ok(())
     }
 
-    /// Sends a copy to each peer of the flood set.
-    fn flood(&mut self, sender: MacAddr, frame: &[u8], vnet: Option<VnetHeader>) {
-        self.counters.flooded.add(frame.len());
-        let by_busiest = self.flooding.count(sender, frame.len(), self.switch.flood().len(), self.now);
-        let limited = self.copies.is_reached(by_busiest, self.now);
-        for peer in self.switch.flood() {
-            let sent = self.sessions.for_frames(*peer).and_then(|(session, out)| {
-                let distant = session.leads_to_other_site();
-                if distant && limited {
-                    return Err(DropReason::SiteLimit);
-                }
-                session.send(frame, vnet, out).map(|()| distant)
-            });
-            match sent {
-                Ok(true) => self.copies.count(self.now),
-                Ok(false) => {}
-                Err(reason) => self.counters.drop(reason),
-            }
-        }
-    }
-
     /// The keys for what has just arrived. They must not be kept, or they would outlive their time.
     pub fn opener(&self) -> Arc<Opener> {
-        Arc::clone(&self.sessions.opener)
+        Arc::clone(&self.opener)
     }
 
     /// Takes what [`Opener::open`] has made of a datagram.
     pub fn handle_datagram(&mut self, opened: &Result<Opened<'_>, Refusal>, now: Instant) {
-        self.now = now;
+        self.turn.now = now;
         self.counters.datagrams += 1;
         let taken = match opened {
-            Ok(Opened::Data(data)) => self.unpack(data),
+            Ok(Opened::Data(data)) => self.receive(data),
             Ok(Opened::Handshake(reply_to, message)) => self.handshake(*reply_to, message),
-            Ok(Opened::ForOthers(from, header, datagram)) => self
-                .sessions
-                .pass_on(*from, header, datagram, now)
-                .map(|()| self.counters.relayed.add(datagram.len())),
+            Ok(Opened::ForOthers(from, header, datagram)) => self.pass_on(*from, header, datagram),
             Err(refusal) => Err(*refusal),
         };
         if let Err(refusal) = taken {
             self.counters.refuse(refusal);
+        }
+    }
+
+    /// Gives a decrypted datagram to the session with its sender.
+    fn receive(&mut self, data: &Data<'_>) -> Result<(), Refusal> {
+        let mut session = self.sessions.get_mut(&data.peer).ok_or(Refusal::UnknownIndex)?;
+        let newest = session.accept(data, &mut self.turn)?;
+        // Only the newest datagram moves the address: an older one may have been held back and sent from elsewhere.
+        if newest && data.arrival.back.is_straight() && self.addresses.follow(data.peer, data.arrival.from) {
+            self.readdress();
+            session = self.sessions.get_mut(&data.peer).ok_or(Refusal::UnknownIndex)?;
+        }
+        session.unpack(data, &mut self.turn)
+    }
+
+    /// Ends a turn: finishes the datagrams, and adds all that has to be done to `outputs`.
+    pub fn end_turn(&mut self, outputs: &mut Outputs) {
+        while let Some(peer) = self.turn.packing.pop_front() {
+            if let Some(session) = self.sessions.get_mut(&peer) {
+                session.flush(&mut self.turn);
+            }
+        }
+        self.report_changes();
+        self.set_sources_for_gateways();
+        outputs.batches.append(&mut self.turn.batches);
+        self.deliver(outputs);
+    }
+
+    /// Lets the frames that have arrived in this turn go to the bridge, if the switch admits them.
+    fn deliver(&mut self, outputs: &mut Outputs) {
+        for (frame, vnet) in self.turn.frames.drain(..) {
+            if let Err(reason) = self.switch.admit(&frame, self.turn.now) {
+                self.counters.drop(reason);
+                self.turn.for_frames.recycle(frame);
+            } else {
+                self.counters.injected.add(frame.len());
+                outputs.frames.push((frame, vnet));
+            }
+        }
+    }
+
+    /// Takes back the memory of outputs that were carried out.
+    pub fn recycle(&mut self, done: &mut Outputs) {
+        done.frames.drain(..).for_each(|(frame, _)| self.turn.for_frames.recycle(frame));
+        done.batches.drain(..).for_each(|batch| self.turn.for_batches.recycle(batch.into_buffer()));
+    }
+
+    /// Sends a copy to each peer of the flood set.
+    fn flood(&mut self, sender: MacAddr, frame: &[u8], vnet: Option<VnetHeader>) {
+        self.counters.flooded.add(frame.len());
+        let by_busiest = self.flooding.count(sender, frame.len(), self.switch.flood().len(), self.turn.now);
+        let limited = self.copies.is_reached(by_busiest, self.turn.now);
+        for peer in self.switch.flood() {
+            let sent = self.sessions.get_mut(peer).ok_or(DropReason::NoPath).and_then(|session| {
+                let distant = session.paths.leads_to_other_site();
+                if distant && limited {
+                    return Err(DropReason::SiteLimit);
+                }
+                session.send(frame, vnet, &mut self.turn).map(|()| distant)
+            });
+            match sent {
+                Ok(true) => self.copies.count(self.turn.now),
+                Ok(false) => {}
+                Err(reason) => self.counters.drop(reason),
+            }
         }
     }
 
@@ -230,84 +250,39 @@ impl Dataplane {
         Ok(())
     }
 
-    /// Takes what a decrypted datagram holds.
-    fn unpack(&mut self, data: &Data<'_>) -> Result<(), Refusal> {
-        self.sessions.accept(data, self.now)?;
-        for piece in Pieces::new(data.pieces) {
-            match piece.map_err(|_| Refusal::Malformed)? {
-                Piece::Frame(FrameHead { part: None, vnet }, bytes) => {
-                    let frame = self.sessions.outbox.for_frames.copy(bytes);
-                    self.deliver(frame, vnet);
-                }
-                Piece::Frame(FrameHead { part: Some(part), vnet }, bytes) => {
-                    self.join(data, (part, vnet, bytes))?
-                }
-                Piece::Control(control) => {
-                    let (session, out) = self.sessions.touch(data.peer).ok_or(Refusal::UnknownIndex)?;
-                    session.control(control, &data.arrival, out, self.now);
+    /// Passes a datagram on to its next hop, exactly as it is.
+    fn pass_on(&mut self, from: SocketAddr, header: &RelayHeader, datagram: &[u8]) -> Result<(), Refusal> {
+        let (next, to) = self.addresses.next_hop(header, from)?;
+        self.change_session(next, |session, _, now| session.paths.passed_on(now));
+        self.turn.send_datagram(Route { to, relays: Vec::new() }, datagram);
+        self.counters.relayed.add(datagram.len());
+        Ok(())
+    }
+
+    /// Datagrams for the gateway of another site must leave where its NATs and firewalls expect them.
+    fn set_sources_for_gateways(&mut self) {
+        for batch in self.turn.batches.iter_mut().filter(|batch| batch.source.is_none()) {
+            batch.source = self.addresses.source(batch.to());
+        }
+    }
+
+    /// Reports the paths and keys that have changed in this turn, and sets the timers of their sessions anew.
+    fn report_changes(&mut self) {
+        self.turn.changed.sort_unstable();
+        self.turn.changed.dedup();
+        for peer in self.turn.changed.drain(..) {
+            let Some(session) = self.sessions.get_mut(&peer) else { continue };
+            for report in session.reports(self.turn.now) {
+                match report {
+                    Report::Path(path, state) => self.events.push_back(Event::Path { peer, path, state }),
+                    Report::Answered(round_trip) => {
+                        self.events.push_back(Event::Answered { peer, round_trip })
+                    }
+                    Report::KeysWanted => self.events.push_back(Event::KeysWanted { peer }),
+                    Report::IndexFree(index) => drop(Arc::make_mut(&mut self.opener).keys.remove(&index)),
                 }
             }
-        }
-        Ok(())
-    }
-
-    /// Takes a part of a frame, and delivers the frame if that was its last.
-    fn join(&mut self, data: &Data<'_>, part: (Part, Option<VnetHeader>, &[u8])) -> Result<(), Refusal> {
-        let (session, out) = self.sessions.get(data.peer).ok_or(Refusal::UnknownIndex)?;
-        if let Some((frame, vnet)) =
-            session.joiner.add(data.header.lane(), part, &mut out.for_frames, self.now)?
-        {
-            session.joiner.take_incomplete().iter().for_each(|incomplete| self.rescue(incomplete));
-            self.deliver(frame, vnet);
-        }
-        Ok(())
-    }
-
-    /// Hands over what arrived of a frame that lost a part: segments of a TCP stream are worth something without the others.
-    fn rescue(&mut self, incomplete: &Incomplete) {
-        let Incomplete { bytes, vnet, have } = incomplete;
-        let mut scratch = std::mem::take(&mut self.scratch);
-        if let Some(vnet) = vnet {
-            // A frame that contradicts its header is lost like one without.
-            let _ = rescue(bytes, vnet, have, &mut scratch, &mut |segment| {
-                let segment = self.sessions.outbox.for_frames.copy(segment);
-                self.deliver(segment, None);
-            });
-        }
-        self.scratch = scratch;
-    }
-
-    /// Hands a frame to this host's bridge.
-    fn deliver(&mut self, frame: Vec<u8>, vnet: Option<VnetHeader>) {
-        if let Err(reason) = self.admit(&frame) {
-            self.sessions.outbox.for_frames.recycle(frame);
-            return self.counters.drop(reason);
-        }
-        self.counters.injected.add(frame.len());
-        self.sessions.outbox.frames.push_back((frame, vnet));
-    }
-
-    /// Ends a turn: finishes the datagrams, and adds all that has to be done to `outputs`.
-    pub fn end_turn(&mut self, outputs: &mut Vec<Output>) {
-        self.sessions.flush(self.reader.thread, self.now);
-        self.sessions.review(&mut self.events, self.now);
-        let Sessions { outbox, addresses, .. } = &mut self.sessions;
-        outputs.extend(outbox.frames.drain(..).map(|(frame, vnet)| Output::Inject { frame, vnet }));
-        for batch in outbox.batches.drain(..) {
-            let source = if batch.lane() == 0 {
-                addresses.source(batch.to())
-            } else {
-                Some(Source::Lane(batch.lane()))
-            };
-            outputs.push(Output::Transmit(batch, source));
-        }
-    }
-
-    /// Takes the memory of an output back.
-    pub fn recycle(&mut self, done: Output) {
-        match done {
-            Output::Transmit(batch, _) => self.sessions.outbox.for_batches.recycle(batch.into_buffer()),
-            Output::Inject { frame, .. } => self.sessions.outbox.for_frames.recycle(frame),
+            self.alarms.set(peer, session.deadline());
         }
     }
 
@@ -323,20 +298,34 @@ impl Dataplane {
 
     /// Takes an instruction of the control half.
     pub fn handle_command(&mut self, command: Command, now: Instant) {
-        self.now = now;
+        self.turn.now = now;
         match command {
-            Command::Address { peer, address } => self.sessions.set_address(peer, address, now),
-            Command::Source { peer, source } => self.sessions.addresses.set_source(peer, source),
-            Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
-            Command::Install { peer, keys } => self.sessions.install(peer, &keys, now),
-            Command::EndSession { peer } => self.sessions.end(peer),
-            Command::Measure { peer, paths, other_site } => {
-                self.sessions.measure(peer, paths, other_site, now)
+            Command::Address { peer, address } => {
+                if self.addresses.configure(peer, address) {
+                    self.readdress();
+                }
             }
-            Command::Use { peer, path } => self.sessions.use_path(peer, path, now),
+            Command::Source { peer, source } => self.addresses.set_source(peer, source),
+            Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
+            Command::Install { peer, keys } => self.install(peer, &keys),
+            Command::EndSession { peer } => self.end_session(peer),
+            Command::Measure { peer, paths, other_site } => {
+                self.begin_session(peer);
+                self.change_session(peer, |session, addresses, now| {
+                    session.paths.measure(paths, other_site, addresses, now)
+                });
+            }
+            Command::Use { peer, path } => {
+                if path.is_some() {
+                    self.begin_session(peer);
+                }
+                self.change_session(peer, |session, addresses, now| {
+                    session.paths.use_path(path, addresses, now)
+                });
+            }
             Command::Endpoints { peer, macs } => self.switch.set_endpoints(peer, macs),
             Command::Flood { peers } => self.switch.set_flood(peers),
-            Command::Ask { peer } => self.sessions.ask(peer, now),
+            Command::Ask { peer } => self.change_session(peer, |session, _, now| session.paths.ask(now)),
             Command::Counters => {
                 let counters = Box::new(self.counters());
                 self.events.push_back(Event::Counters(counters));
@@ -347,28 +336,79 @@ impl Dataplane {
     fn send_handshake(&mut self, to: Destination, message: &[u8]) {
         let route = match to {
             Destination::Address(to) => Some(Route { to, relays: Vec::new() }),
-            Destination::Peer(peer, path) => self.sessions.addresses.route(path, peer),
+            Destination::Peer(peer, path) => self.addresses.route(path, peer),
         };
         if let Some(route) = route {
             self.first_check.expect_answer(message);
-            self.sessions.outbox.send_datagram(route, message);
+            self.turn.send_datagram(route, message);
+        }
+    }
+
+    /// Takes the keys of a handshake.
+    fn install(&mut self, peer: PeerName, keys: &SessionKeys) {
+        self.begin_session(peer);
+        if let Some(session) = self.sessions.get_mut(&peer) {
+            session.install(keys, self.turn.now);
+            self.turn.note_change(peer);
+            let cipher = Cipher::new(keys.suite, &keys.receive);
+            Arc::make_mut(&mut self.opener).keys.insert(keys.receive_index, (peer, cipher));
+        }
+    }
+
+    fn begin_session(&mut self, peer: PeerName) {
+        if peer != self.settings.me {
+            self.sessions.entry(peer).or_insert_with(|| Session::new(peer, &self.settings, self.turn.now));
+        }
+    }
+
+    /// Changes the paths or timers of the session with a peer, if there is one.
+    fn change_session(&mut self, peer: PeerName, change: impl FnOnce(&mut Session, &Addresses, Instant)) {
+        if let Some(session) = self.sessions.get_mut(&peer) {
+            change(session, &self.addresses, self.turn.now);
+            self.turn.note_change(peer);
+        }
+    }
+
+    fn end_session(&mut self, peer: PeerName) {
+        if self.sessions.remove(&peer).is_some() {
+            Arc::make_mut(&mut self.opener).keys.retain(|_, (owner, _)| *owner != peer);
+            self.alarms.set(peer, None);
+        }
+    }
+
+    /// Some peer has another address, which matters to all paths that begin with it.
+    fn readdress(&mut self) {
+        for (peer, session) in &mut self.sessions {
+            if session.paths.readdress(&self.addresses, self.turn.now) {
+                self.turn.note_change(*peer);
+            }
         }
     }
 
     /// When the data half next wants [`Dataplane::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.sessions.deadline()
+        self.alarms.next()
     }
 
     /// Time passed: heartbeats and probes are due.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.now = now;
-        self.sessions.timeout(now);
+        self.turn.now = now;
+        for peer in self.alarms.due(now) {
+            self.turn.note_change(peer);
+            match self.sessions.get_mut(&peer) {
+                Some(session) => session.timeout(&mut self.turn),
+                None => self.alarms.set(peer, None),
+            }
+        }
     }
 
     /// The interface does not take datagrams of `length` bytes.
     pub fn handle_too_large(&mut self, to: SocketAddr, length: usize, now: Instant) {
-        self.sessions.refused(to, length, now);
+        let size = u16::try_from(length).unwrap_or(u16::MAX).saturating_add(udp_overhead(to));
+        for (peer, session) in &mut self.sessions {
+            session.paths.refused(to, size, now);
+            self.alarms.set(*peer, session.deadline());
+        }
     }
 
     /// A frame could not be handed to the bridge.
@@ -383,12 +423,17 @@ impl Dataplane {
 
     /// Whether frames for any peer go by sleeve. While none do, nothing needs to be captured.
     pub fn wants_frames(&self) -> bool {
-        self.sessions.are_used()
+        self.sessions.values().any(|session| session.paths.used().is_some())
+    }
+
+    /// The containers that send most to crowded queues.
+    pub fn busiest_senders(&self) -> impl Iterator<Item = MacAddr> {
+        self.switch.crowding.senders()
     }
 
     /// Everything counted so far.
     pub fn counters(&self) -> Counters {
-        let (macs, sessions) = (self.switch.known(), self.sessions.counters());
-        Counters { macs, sessions, ..self.counters.clone() }
+        let sessions = self.sessions.iter().map(|(peer, session)| (*peer, session.counters())).collect();
+        Counters { macs: self.switch.known(), sessions, ..self.counters.clone() }
     }
 }

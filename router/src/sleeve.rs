@@ -4,19 +4,22 @@
 //!
 //! ```text
 //!  Session::send    frame ─▶ cut it if the path takes less, fill datagrams, encrypt ─▶ to the first hop
-//!                            (pack.rs)
+//!                            (packet.rs)
 //!
-//!  relay            reads the names in front, passes the datagram on as it is (packet.rs)
+//!  relay            reads the names in front, passes the datagram on as it is (relay.rs)
 //!
-//!  Session::accept  datagram ─▶ decrypt ─▶ seen before? ─▶ pieces ──▶ join what was cut ─▶ frame
-//!                               (open.rs)  (keys.rs)       (piece.rs) (join.rs)
+//!  Session::accept  datagram ─▶ decrypt ───▶ seen before?
+//!                               (packet.rs)  (keys.rs)
+//!
+//!  Session::unpack  pieces ───▶ join what was cut ─▶ frame
+//!                   (piece.rs)  (join.rs)
 //!
 //!  datagram:  [relay header] · kind, key index, counter · encrypted: piece, piece, … · tag
 //!  piece:     a frame, a part of one, a heartbeat, an MTU probe, or an answer to these
 //! ```
 //!
 //! The keys come from a handshake (`handshake.rs`), which the control half makes. Heartbeats (`liveness.rs`) and MTU
-//! probes (`pmtu.rs`) measure every path of a session separately (`paths.rs`). On the straight path, each thread has a lane (`lanes.rs`).
+//! probes (`pmtu.rs`) measure every path of a session separately (`paths.rs`). On the straight path, each thread has a lane.
 //!
 //! A container's MTU never depends on the path, because every frame can be cut to what the path takes.
 
@@ -26,64 +29,63 @@ pub mod handshake;
 pub mod history;
 pub mod join;
 pub mod keys;
-pub mod lanes;
 pub mod liveness;
-pub mod open;
-pub mod outbox;
-pub mod pack;
 pub mod packet;
 pub mod path;
 pub mod paths;
 pub mod piece;
 pub mod pmtu;
 pub mod refusal;
-pub mod replay;
+pub mod relay;
 pub mod route;
-pub mod seal;
+pub mod suite;
 
 pub use counters::{PathCounters, SessionCounters};
-pub use echo::Arrival;
 pub use refusal::Refusal;
 
-use crate::switch::{
-    distance::Distance,
-    drop_reason::DropReason,
-    offload::{VNET_HEADER, VnetHeader},
-};
-use echo::LastHeartbeat;
+use crate::switch::{distance::prepare, drop_reason::DropReason};
+use echo::Arrival;
 use join::Joiner;
-use keys::{Accepted, KeyLimits, Keys, SessionKeys};
-use lanes::Lanes;
-use open::Data;
-use outbox::Outbox;
-use pack::Batch;
+use keys::{KeyLimits, Keys, SessionKeys};
+use packet::{Batch, Data};
 use path::{Path, PathState};
 use paths::{MeasuredPath, MeasuredPaths};
-use piece::{Control, Heartbeat};
-use route::{Addresses, Route, udp_overhead};
+use piece::{Control, Piece, Pieces, VnetHeader};
+use route::Route;
 use std::{
-    net::SocketAddr,
+    collections::VecDeque,
     time::{Duration, Instant},
 };
 use weft_gossip::PeerName;
 
-/// From this round trip on, a lost datagram between sites costs a stream more than it costs to send its segments alone.
-const LONG_WAY: Duration = Duration::from_millis(10);
-/// What stands at most before a frame that is not cut.
-const WHOLE_HEAD: usize = 3 + VNET_HEADER;
 /// Between two requests for new keys.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long after a handshake its initiator has time to use the keys.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// When all paths are down and the keys are older than this, the peer may have lost them.
 const DOUBT_KEYS_AFTER: Duration = Duration::from_secs(30);
+/// The spare buffers of one kind may have this many bytes together.
+const SPARE: usize = 4 << 20;
+
+/// What all sessions of a router have in common.
+#[derive(Debug, Clone, Copy)]
+pub struct Settings {
+    /// This router.
+    pub me: PeerName,
+    /// When keys are replaced.
+    pub limits: KeyLimits,
+    /// How many lanes this router has.
+    pub lanes: u8,
+    /// When the data half began.
+    pub epoch: Instant,
+}
 
 /// What the owner of a session has to know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Report {
     /// A path changed.
     Path(Path, PathState),
-    /// The peer has answered a heartbeat on the path in use, for the first time since [`Session::ask`].
+    /// The peer has answered a heartbeat on the path in use, for the first time since [`MeasuredPaths::ask`].
     Answered(Duration),
     /// The session needs new keys.
     KeysWanted,
@@ -93,98 +95,36 @@ pub enum Report {
 
 /// The encrypted session with one peer.
 pub struct Session {
-    me: PeerName,
     peer: PeerName,
-    other_site: bool,
     keys: Keys,
-    paths: MeasuredPaths,
-    lanes: Lanes,
+    /// The ways to the peer.
+    pub paths: MeasuredPaths,
     /// The frames of this turn.
     batch: Option<Batch>,
     /// The frames of the peer that still lack parts.
-    pub(crate) joiner: Joiner,
+    joiner: Joiner,
     /// The number of the last frame that was sent.
     frame_id: u32,
-    last_heartbeat: Option<LastHeartbeat>,
     /// New keys are not asked for before.
     ask_at: Instant,
-    /// The next answer on the path in use is to be reported.
-    asked: bool,
     reports: Vec<Report>,
     counters: SessionCounters,
 }
 
 impl Session {
-    /// A session without keys. `epoch` must be the same for all sessions of a router.
-    pub fn new(
-        me: PeerName,
-        peer: PeerName,
-        limits: KeyLimits,
-        lanes: u8,
-        epoch: Instant,
-        now: Instant,
-    ) -> Self {
+    /// A session without keys.
+    pub fn new(peer: PeerName, settings: &Settings, now: Instant) -> Self {
         Self {
-            me,
             peer,
-            other_site: false,
-            keys: Keys::new(limits),
-            paths: MeasuredPaths::new(peer, epoch),
-            lanes: Lanes::new(lanes, now),
+            keys: Keys::new(settings.limits),
+            paths: MeasuredPaths::new(peer, settings, now),
             batch: None,
             joiner: Joiner::default(),
             frame_id: 0,
-            last_heartbeat: None,
             ask_at: now,
-            asked: false,
             reports: Vec::new(),
             counters: SessionCounters::default(),
         }
-    }
-
-    /// Measures exactly these paths, and the one in use.
-    pub fn measure(&mut self, paths: Vec<Path>, other_site: bool, addresses: &Addresses, now: Instant) {
-        self.other_site = other_site;
-        self.paths.measure(paths, addresses, now);
-        if let Some(straight) = self.paths.straight() {
-            straight.live.is_site_link = other_site;
-        }
-    }
-
-    /// Frames take this path from now on; `None`: they are dropped.
-    pub fn use_path(&mut self, path: Option<Path>, addresses: &Addresses, now: Instant) {
-        self.paths.use_path(path, addresses, now);
-    }
-
-    /// Sends a heartbeat on the path in use, and reports its answer.
-    pub fn ask(&mut self, now: Instant) {
-        if let Some(path) = self.paths.in_use() {
-            path.live.ask(now);
-            self.asked = true;
-        }
-    }
-
-    /// Whether frames take any path.
-    pub fn is_used(&self) -> bool {
-        self.paths.used().is_some()
-    }
-
-    /// Whether the peer is in another site.
-    pub fn leads_to_other_site(&self) -> bool {
-        self.other_site
-    }
-
-    /// The way to another site. `None` within a site, and while it is unknown.
-    pub fn distance(&mut self) -> Option<Distance> {
-        let path = self.paths.in_use().filter(|path| self.other_site && path.mtu.is_settled())?;
-        let room = path.mtu.room(path.mtu.usable()).saturating_sub(WHOLE_HEAD);
-        let is_long = path.live.rtt().is_some_and(|rtt| rtt >= LONG_WAY);
-        Some(Distance { room, is_long })
-    }
-
-    /// Some peer has another address. Returns whether that matters to this session.
-    pub fn readdress(&mut self, addresses: &Addresses, now: Instant) -> bool {
-        self.paths.readdress(addresses, now)
     }
 
     /// Packs a frame for the path in use. It leaves with [`Session::flush`].
@@ -195,39 +135,82 @@ impl Session {
         &mut self,
         frame: &[u8],
         vnet: Option<VnetHeader>,
-        out: &mut Outbox,
+        turn: &mut Turn,
     ) -> Result<(), DropReason> {
         let path = self.paths.in_use().ok_or(DropReason::NoPath)?;
         let route = path.route.as_ref().ok_or(DropReason::NoPath)?;
-        self.keys.suite().ok_or(DropReason::NoKey)?;
+        self.keys.sending().ok_or(DropReason::NoKey)?;
         self.frame_id = self.frame_id.wrapping_add(1);
         self.counters.sent_frames += 1;
-        let batch = self.batch.get_or_insert_with(|| Batch::new(route.clone(), out.for_batches.take()));
-        batch.add_frame(frame, vnet, self.frame_id, path.mtu.room(path.mtu.usable()));
+        let batch = self.batch.get_or_insert_with(|| turn.begin_batch(self.peer, route));
+        batch.add_frame(frame, vnet, self.frame_id, path.mtu.room());
         Ok(())
     }
 
-    /// Hands over the frames that a thread has packed in its turn. Returns whether that may have changed [`Session::deadline`].
-    pub fn flush(&mut self, thread: u8, out: &mut Outbox, now: Instant) -> bool {
-        let (Some(batch), Some(path)) = (self.batch.take(), self.paths.in_use()) else { return false };
-        let has_lanes = path.path.is_straight() && !self.other_site;
-        let lane = if has_lanes { self.lanes.choose(thread, now) } else { 0 };
-        let Some(batch) = batch.number(&mut self.keys, lane) else { return false };
-        self.counters.sent_datagrams += batch.lengths().len() as u64;
-        self.counters.sent_bytes += batch.lengths().iter().sum::<usize>() as u64;
-        let largest = batch.lengths().iter().max().unwrap_or(&0) + usize::from(udp_overhead(batch.to()));
-        out.batches.push_back(batch);
-        path.live.frame_sent(now) | path.mtu.sent(largest, now)
+    /// Sends a frame to another site. It is prepared first, because a long way loses more.
+    ///
+    /// # Errors
+    /// Why it cannot be sent.
+    pub fn send_to_other_site(
+        &mut self,
+        frame: &[u8],
+        vnet: Option<VnetHeader>,
+        turn: &mut Turn,
+    ) -> Result<(), DropReason> {
+        let Some(distance) = self.paths.distance() else { return self.send(frame, vnet, turn) };
+        let mut scratch = std::mem::take(&mut turn.scratch);
+        let sent =
+            prepare(frame, vnet, distance, &mut scratch, &mut |frame, vnet| self.send(frame, vnet, turn));
+        turn.scratch = scratch;
+        sent
     }
 
-    /// Datagrams of others are sent to this peer. If a NAT gives us a new address, a gateway of another site refuses them until
-    /// one of our own heartbeats has shown that address. So the path counts as busy, which makes heartbeats frequent.
-    pub fn passed_on(&mut self, now: Instant) {
-        if self.leads_to_other_site()
-            && let Some(path) = self.paths.straight()
-        {
-            path.live.frame_sent(now);
+    /// Hands over the frames that a thread has packed in its turn.
+    pub fn flush(&mut self, turn: &mut Turn) {
+        let Some(batch) = self.batch.take() else { return };
+        let lane = self.paths.choose_lane(turn.thread, turn.now);
+        let Some(batch) = batch.number(&mut self.keys, lane) else { return };
+        self.counters.sent_datagrams += batch.lengths().len() as u64;
+        self.counters.sent_bytes += batch.lengths().iter().sum::<usize>() as u64;
+        self.paths.note_sent(&batch, turn);
+        turn.batches.push(batch);
+    }
+
+    /// Takes a decrypted datagram, unless it has come before. Returns whether it is the newest from the peer's own port.
+    ///
+    /// # Errors
+    /// Why it is not taken.
+    pub fn accept(&mut self, data: &Data<'_>, turn: &mut Turn) -> Result<bool, Refusal> {
+        let accepted = self.keys.accept(data.header, turn.now)?;
+        self.counters.received_datagrams += 1;
+        self.counters.received_bytes += data.length as u64;
+        if accepted.confirms {
+            self.paths.ask_all(turn.now);
+            turn.note_change(self.peer);
         }
+        self.paths.repeat_echo(&data.arrival, &mut self.keys, turn);
+        Ok(accepted.newest)
+    }
+
+    /// Takes what an accepted datagram holds. The frames that are complete go to [`Turn::frames`].
+    ///
+    /// # Errors
+    /// Why the rest of the datagram is not taken.
+    pub fn unpack(&mut self, data: &Data<'_>, turn: &mut Turn) -> Result<(), Refusal> {
+        for piece in Pieces::new(data.pieces) {
+            match piece? {
+                Piece::Frame(head, bytes) => self.joiner.add(data.header.lane(), head, bytes, turn)?,
+                Piece::Control(control) => self.control(control, &data.arrival, turn),
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes a heartbeat, a probe or an answer to one.
+    fn control(&mut self, control: Control, arrival: &Arrival, turn: &mut Turn) {
+        let round_trip = self.paths.control(control, arrival, &mut self.keys, turn);
+        self.reports.extend(round_trip.map(Report::Answered));
+        turn.note_change(self.peer);
     }
 
     /// Takes the keys of a handshake. Its initiator uses them at once, so that the responder can do so, too.
@@ -240,74 +223,7 @@ impl Session {
             self.frame_id = keys.receive_index;
         }
         if keys.initiator {
-            self.paths.ask(now);
-        }
-    }
-
-    /// Takes a decrypted datagram.
-    ///
-    /// # Errors
-    /// Why it is not taken.
-    pub fn accept(&mut self, data: &Data<'_>, out: &mut Outbox, now: Instant) -> Result<Accepted, Refusal> {
-        let accepted = self.keys.accept(data.header, now)?;
-        self.counters.received_datagrams += 1;
-        self.counters.received_bytes += data.length as u64;
-        if accepted.confirms {
-            self.paths.ask(now);
-        }
-        if let Some(again) = self.last_heartbeat.as_mut().and_then(|last| last.repeat(&data.arrival, now)) {
-            self.answer(Control::Echo(again), &data.arrival, out);
-        }
-        Ok(accepted)
-    }
-
-    /// Takes a heartbeat, a probe or an answer to one.
-    pub fn control(&mut self, control: Control, arrival: &Arrival, out: &mut Outbox, now: Instant) {
-        match control {
-            Control::Heartbeat(heartbeat) => {
-                self.last_heartbeat = Some(LastHeartbeat::new(heartbeat, *arrival, now));
-                self.answer(Control::Echo(heartbeat), arrival, out);
-            }
-            Control::Probe(probe) => self.answer(Control::ProbeEcho(probe), arrival, out),
-            Control::LaneProbe(lane) => {
-                // Nobody listens at the port of a lane. Its probe follows a heartbeat, and the answer goes where that came from.
-                if let Some(heartbeat) = self.last_heartbeat.as_ref().map(LastHeartbeat::arrival) {
-                    self.answer(Control::LaneEcho(lane), &heartbeat, out);
-                }
-            }
-            Control::Echo(heartbeat) => {
-                let round_trip = self.paths.answered(control, now);
-                self.reports
-                    .extend(round_trip.filter(|_| std::mem::take(&mut self.asked)).map(Report::Answered));
-                self.probe_lanes(heartbeat, out, now);
-            }
-            Control::ProbeEcho(_) => drop(self.paths.answered(control, now)),
-            Control::LaneEcho(lane) => self.lanes.answered(lane),
-        }
-    }
-
-    /// Probes the lanes if it is the straight path that has answered this heartbeat.
-    fn probe_lanes(&mut self, answered: Heartbeat, out: &mut Outbox, now: Instant) {
-        let straight = self.paths.straight().filter(|path| path.number == answered.path && !self.other_site);
-        let Some(MeasuredPath { route: Some(route), live, mtu, .. }) = straight else { return };
-        let length = mtu.usable().saturating_sub(udp_overhead(route.to)).into();
-        for lane in self.lanes.probe(live.is_busy(now), now) {
-            out.send_control(&mut self.keys, route, lane, Control::LaneProbe(lane), length);
-        }
-    }
-
-    /// Answers on the way the question came, and by the path in use if that is another one. One of them may be broken
-    /// in this direction, which says nothing about the direction that was asked about. But a link between sites is judged by its
-    /// answers, so they take no other way.
-    fn answer(&mut self, answer: Control, arrival: &Arrival, out: &mut Outbox) {
-        let back = Route::new(self.me, arrival.back, self.peer, arrival.from);
-        let is_site_link = self.other_site && arrival.back.is_straight();
-        let used = self.paths.in_use().filter(|path| path.route.is_some() && !is_site_link);
-        if used.as_ref().is_none_or(|used| used.path != arrival.back) {
-            out.send_control(&mut self.keys, &back, 0, answer, 0);
-        }
-        if let Some(route) = used.and_then(|used| used.route.as_ref()) {
-            out.send_control(&mut self.keys, route, 0, answer, 0);
+            self.paths.ask_all(now);
         }
     }
 
@@ -321,7 +237,8 @@ impl Session {
     }
 
     /// Sends the heartbeats and probes that are due, and asks for keys when they are needed.
-    pub fn timeout(&mut self, out: &mut Outbox, now: Instant) {
+    pub fn timeout(&mut self, turn: &mut Turn) {
+        let now = turn.now;
         self.joiner.expire(now);
         self.reports.extend(self.keys.expire(now).into_iter().map(Report::IndexFree));
         if now >= self.ask_at && self.needs_keys(now) {
@@ -329,7 +246,7 @@ impl Session {
             self.reports.push(Report::KeysWanted);
         }
         if self.keys.suite().is_some() {
-            self.paths.timeout(&mut self.keys, out, now);
+            self.paths.timeout(&mut self.keys, turn);
         }
     }
 
@@ -345,20 +262,127 @@ impl Session {
         self.reports.drain(..)
     }
 
-    /// An IP packet of this size to this hop was refused as too large.
-    pub fn refused(&mut self, to: SocketAddr, size: u16, now: Instant) {
-        self.paths.refused(to, size, now);
-    }
-
     /// What the session did, and what is known of its paths.
     pub fn counters(&self) -> SessionCounters {
         SessionCounters {
             suite: self.keys.suite(),
             used: self.paths.used(),
             paths: self.paths.iter().map(MeasuredPath::counters).collect(),
-            lanes: self.lanes.open(),
+            lanes: self.paths.open_lanes(),
             frames_lost: self.joiner.lost(),
             ..self.counters.clone()
+        }
+    }
+}
+
+/// One turn of a thread with the data half: what the sessions leave for its end, and the buffers that this is made in.
+pub struct Turn {
+    /// The number of the thread.
+    pub thread: u8,
+    /// The last instant seen.
+    pub now: Instant,
+    /// The peers whose sessions have packed frames, and wait for [`Session::flush`].
+    pub packing: VecDeque<PeerName>,
+    /// What is ready to be encrypted and sent.
+    pub batches: Vec<Batch>,
+    /// Frames that have arrived, with what their kernel left undone.
+    pub frames: Vec<(Vec<u8>, Option<VnetHeader>)>,
+    /// The peers whose sessions may have [`Session::reports`] or another deadline. Frames seldom cause that.
+    pub changed: Vec<PeerName>,
+    /// Memory for batches, which grows larger than that for frames.
+    pub for_batches: Buffers,
+    /// Memory for frames.
+    pub for_frames: Buffers,
+    /// Where a frame is cut into its segments.
+    scratch: Vec<u8>,
+}
+
+/// Spare buffers, so that no frame needs new memory.
+#[derive(Default)]
+pub struct Buffers {
+    spare: Vec<Vec<u8>>,
+    spare_bytes: usize,
+}
+
+impl Turn {
+    /// Nothing has happened yet.
+    pub fn new(now: Instant) -> Self {
+        Self {
+            thread: 0,
+            now,
+            packing: VecDeque::new(),
+            batches: Vec::new(),
+            frames: Vec::new(),
+            changed: Vec::new(),
+            for_batches: Buffers::default(),
+            for_frames: Buffers::default(),
+            scratch: Vec::new(),
+        }
+    }
+
+    /// Begins the batch for the frames of this turn to a peer.
+    fn begin_batch(&mut self, peer: PeerName, route: &Route) -> Batch {
+        self.packing.push_back(peer);
+        Batch::new(route.clone(), self.for_batches.take())
+    }
+
+    /// The session with this peer may have reports or another deadline.
+    pub fn note_change(&mut self, peer: PeerName) {
+        if self.changed.last() != Some(&peer) {
+            self.changed.push(peer);
+        }
+    }
+
+    /// Sends a question or an answer on a lane, in a datagram of its own that is padded to `length` bytes.
+    pub fn send_control(
+        &mut self,
+        keys: &mut Keys,
+        route: &Route,
+        lane: u8,
+        control: Control,
+        length: usize,
+    ) {
+        let mut batch = Batch::new(route.clone(), self.for_batches.take());
+        batch.add_control(control, length);
+        self.batches.extend(batch.number(keys, lane));
+    }
+
+    /// Sends a datagram as it is. Those for one hop that follow each other leave together.
+    pub fn send_datagram(&mut self, route: Route, datagram: &[u8]) {
+        match self.batches.last_mut() {
+            Some(last) if route.relays.is_empty() && last.passes_on_to(route.to) => {
+                last.add_datagram(datagram)
+            }
+            _ => {
+                let mut batch = Batch::new(route, self.for_batches.take());
+                batch.add_datagram(datagram);
+                self.batches.push(batch);
+            }
+        }
+    }
+}
+
+impl Buffers {
+    /// An empty buffer.
+    pub fn take(&mut self) -> Vec<u8> {
+        let buffer = self.spare.pop().unwrap_or_default();
+        self.spare_bytes -= buffer.capacity();
+        buffer
+    }
+
+    /// A buffer that holds these bytes.
+    pub fn copy(&mut self, bytes: &[u8]) -> Vec<u8> {
+        let mut buffer = self.take();
+        buffer.extend_from_slice(bytes);
+        buffer
+    }
+
+    /// Takes a buffer back.
+    pub fn recycle(&mut self, mut buffer: Vec<u8>) {
+        if self.spare_bytes + buffer.capacity() <= SPARE {
+            buffer.clear();
+            self.spare_bytes += buffer.capacity();
+            self.spare.push(buffer);
         }
     }
 }

@@ -11,7 +11,7 @@ use super::{
     sys,
     vnet::VnetCapture,
 };
-use crate::switch::offload::VnetHeader;
+use crate::sleeve::piece::VnetHeader;
 use std::{fmt, io, os::fd::BorrowedFd, str::FromStr};
 use weft_fastpath::MacAddr;
 

@@ -8,7 +8,7 @@
 //!
 //! Each worker (`worker.rs`) has sockets and a capture of its own. The kernel always gives it the same flows and the same lanes
 //! of a peer, and it does itself what follows from its input, so the frames of a flow keep their order. There is one data half,
-//! and the threads take turns with it (`turns.rs`). Reading, encrypting and writing take longer, and these they do side by side.
+//! and the threads take turns with it. Reading, encrypting and writing take longer, and these they do side by side.
 //!
 //! One more thread (`coordinator.rs`) takes the commands of the control half, watches the clock, and reports. Reports go into a
 //! bounded channel; what does not fit waits here, in a bounded queue. Handshake messages get only half of the channel, so that a
@@ -17,7 +17,6 @@
 //! The capture interface may vanish and come back. It is opened again, and the sessions live on meanwhile.
 
 mod coordinator;
-mod turns;
 mod worker;
 
 use super::{
@@ -26,7 +25,7 @@ use super::{
 };
 use crate::{
     dataplane::{Command, Dataplane, Event, Setup, ShellCounters},
-    sleeve::{keys::KeyLimits, seal::Suites},
+    sleeve::{keys::KeyLimits, suite::Suites},
 };
 use coordinator::Coordinator;
 use nix::sys::eventfd::{EfdFlags, EventFd};
@@ -42,9 +41,8 @@ use std::{
     time::Instant,
 };
 use tokio::sync::mpsc;
-use turns::Turns;
 use weft_gossip::PeerName;
-use worker::Worker;
+use worker::{Turns, Worker};
 
 /// Commands that may wait: several for each of ten thousand peers.
 const COMMANDS: usize = 100_000;

@@ -9,7 +9,7 @@ use super::{
     capture::{Capture, Take, filter, ignore_own},
     sys::Instruction,
 };
-use crate::switch::{offload::VnetHeader, segment};
+use crate::{sleeve::piece::VnetHeader, switch::segment};
 use pcap::{Active, BpfProgram, Direction, Linktype};
 use std::{
     io,
@@ -119,7 +119,7 @@ impl Capture for PcapCapture {
     fn inject(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> io::Result<()> {
         let Some(vnet) = vnet else { return self.handle.sendpacket(frame).map_err(failed) };
         let (handle, mut sent) = (&mut self.handle, Ok(()));
-        let finished = segment::finish(frame, &vnet, &mut self.scratch, &mut |segment| {
+        let finished = segment::finish(frame, &vnet.into(), &mut self.scratch, &mut |segment| {
             if sent.is_ok() {
                 sent = handle.sendpacket(segment).map_err(failed);
             }

@@ -1,6 +1,6 @@
 //! What has no safe wrapper: packet sockets, reading many messages at once, and memory that is wiped. Everything `unsafe` of this crate is here.
 
-use crate::{sleeve::piece::MAX_FRAME, switch::offload::VNET_HEADER};
+use crate::sleeve::piece::{MAX_FRAME, VNET_HEADER};
 use std::{
     alloc::{GlobalAlloc, Layout, System},
     io,
@@ -231,26 +231,20 @@ impl Inbox {
     pub(super) fn read(&mut self, socket: impl AsFd, only_one: bool) -> io::Result<bool> {
         self.messages.clear();
         let (fd, most) = (socket.as_fd().as_raw_fd(), if only_one { 1 } else { MESSAGES });
-        let mut headers = self.headers(most.into());
-        // SAFETY: the first `most` headers point into `self`, which is borrowed, with the right lengths.
-        let count = unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), most.into(), 0, ptr::null_mut()) };
-        let read = &headers[..usize::try_from(count).map_err(|_| io::Error::last_os_error())?];
-        self.messages.extend(read.iter().map(|one| (one.msg_len as usize, Notes::of(&one.msg_hdr))));
-        Ok(read.len() == usize::from(MESSAGES))
-    }
-
-    /// Headers that tell the kernel where to write this many messages.
-    fn headers(&mut self, count: usize) -> [libc::mmsghdr; MESSAGES as usize] {
         // SAFETY: all bytes zero are a valid value of these plain C structures.
         let mut headers: [libc::mmsghdr; MESSAGES as usize] = unsafe { std::mem::zeroed() };
-        for (header, slot) in headers.iter_mut().zip(&mut self.slots[..count]) {
+        for (header, slot) in headers.iter_mut().zip(&mut self.slots[..most.into()]) {
             slot.vector = [slot.bytes.as_mut_ptr().expose_provenance(), slot.bytes.len()];
             let header = &mut header.msg_hdr;
             (header.msg_iov, header.msg_iovlen) = ((&raw mut slot.vector).cast(), 1);
             (header.msg_name, header.msg_namelen) = ((&raw mut slot.sender).cast(), SENDER);
             (header.msg_control, header.msg_controllen) = ((&raw mut slot.control).cast(), CONTROL as _);
         }
-        headers
+        // SAFETY: the first `most` headers point into `self`, which is borrowed, with the right lengths.
+        let count = unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), most.into(), 0, ptr::null_mut()) };
+        let read = &headers[..usize::try_from(count).map_err(|_| io::Error::last_os_error())?];
+        self.messages.extend(read.iter().map(|one| (one.msg_len as usize, Notes::of(&one.msg_hdr))));
+        Ok(read.len() == usize::from(MESSAGES))
     }
 
     /// The messages that were just read.
@@ -261,47 +255,37 @@ impl Inbox {
 }
 
 impl Notes {
-    /// Reads a header that [`Inbox::headers`] and then the kernel have filled in.
+    /// Reads a header that [`Inbox::read`] and then the kernel have filled in.
     fn of(header: &libc::msghdr) -> Self {
-        // SAFETY: each level and type is asked for with the structure that the kernel documents for it; the name is a slot's.
+        let mut notes = Self::default();
+        // SAFETY: the name is a slot's. The macros stay within the length that the kernel has set, and a slot has room for all that
+        // our sockets ask for. Each level and type is read as the structure that the kernel documents for it. These need an
+        // alignment of four bytes, which the slot and the macros give them.
         unsafe {
-            Self {
-                from: address(&header.msg_name.cast::<libc::sockaddr_in6>().read()),
-                to: destination(header),
-                segment: control::<u32>(header, libc::SOL_UDP, libc::UDP_GRO).map(|size| size as usize),
-                vlan: control(header, libc::SOL_PACKET, libc::PACKET_AUXDATA).and_then(vlan),
+            notes.from = address(&header.msg_name.cast::<libc::sockaddr_in6>().read());
+            let mut next = libc::CMSG_FIRSTHDR(header);
+            while let Some(control) = next.as_ref() {
+                let data = libc::CMSG_DATA(next);
+                match (control.cmsg_level, control.cmsg_type) {
+                    (libc::SOL_UDP, libc::UDP_GRO) => notes.segment = Some(*data.cast::<u32>() as usize),
+                    (libc::SOL_PACKET, libc::PACKET_AUXDATA) => notes.vlan = vlan(*data.cast()),
+                    (libc::SOL_IP, libc::IP_PKTINFO) => notes.to = Some(ipv4_of(*data.cast())),
+                    (libc::SOL_IPV6, libc::IPV6_PKTINFO) => notes.to = Some(ipv6_of(*data.cast())),
+                    _ => {}
+                }
+                next = libc::CMSG_NXTHDR(header, next);
             }
         }
+        notes
     }
 }
 
-/// Finds a control message.
-///
-/// # Safety
-/// The kernel must have filled in the header, and `T` must be what it writes for this level and type.
-unsafe fn control<T>(header: &libc::msghdr, level: libc::c_int, kind: libc::c_int) -> Option<T> {
-    // SAFETY: the macros stay within the length that the kernel has set, and a slot has room for all that our sockets ask for.
-    unsafe {
-        let mut next = libc::CMSG_FIRSTHDR(header);
-        while next.as_ref().map(|found| (found.cmsg_level, found.cmsg_type))? != (level, kind) {
-            next = libc::CMSG_NXTHDR(header, next);
-        }
-        Some(libc::CMSG_DATA(next).cast::<T>().read_unaligned())
-    }
+fn ipv4_of(info: libc::in_pktinfo) -> IpAddr {
+    info.ipi_addr.s_addr.to_ne_bytes().into()
 }
 
-/// The address that a datagram was sent to.
-///
-/// # Safety
-/// The kernel must have filled in the header.
-unsafe fn destination(header: &libc::msghdr) -> Option<IpAddr> {
-    // SAFETY: these are the structures that the kernel documents.
-    unsafe {
-        let four = control::<libc::in_pktinfo>(header, libc::SOL_IP, libc::IP_PKTINFO);
-        let six = control::<libc::in6_pktinfo>(header, libc::SOL_IPV6, libc::IPV6_PKTINFO);
-        let four = four.map(|info| info.ipi_addr.s_addr.to_ne_bytes().into());
-        four.or(six.map(|info| info.ipi6_addr.s6_addr.into()))
-    }
+fn ipv6_of(info: libc::in6_pktinfo) -> IpAddr {
+    info.ipi6_addr.s6_addr.into()
 }
 
 /// Reads an address of either IP version. That of IPv4 stands where IPv6 has its flow label.

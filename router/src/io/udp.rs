@@ -1,15 +1,15 @@
 //! The sleeve's UDP sockets: batches out by `UDP_SEGMENT`, batches in by `UDP_GRO`, never fragmented by the kernel.
 //!
 //! There are two sockets when every address is listened on (one for each family), else one. Each thread has such sockets on the
-//! router's port. All threads but the first also send from a port of their own, where nothing is read (`sleeve/lanes.rs`).
+//! router's port. All threads but the first also send from a port of their own, where nothing is read (the lanes of `sleeve/paths.rs`).
 //!
 //! On a gateway, QUIC uses the same sockets. Its datagrams are sorted out here, when they are read.
 
 mod spare;
 
-use super::sys::{self, Inbox, Instruction};
+use super::sys::{self, Inbox, Instruction, Notes};
 use crate::sleeve::{
-    packet::{Kind, LANES},
+    packet::{Kind, LANES, Run},
     route::Source,
 };
 use nix::errno::Errno;
@@ -27,6 +27,9 @@ use weft_gossip::io::{QuicInbox, Transport, is_quic};
 
 const RECEIVE_BUFFER: usize = 16 << 20;
 const SEND_BUFFER: usize = 4 << 20;
+
+/// A datagram that has arrived, and its sender.
+type Datagram<'a> = (SocketAddr, &'a mut [u8]);
 
 /// One socket of one address family.
 pub(super) struct Socket {
@@ -125,33 +128,30 @@ impl Sockets {
         self.spare.iter().flat_map(|ports| ports.readable())
     }
 
-    /// Sends datagrams of `segment` bytes each; the last may be shorter.
+    /// Sends a run of datagrams, from this source if one is given.
     ///
     /// # Errors
     /// What the kernel says; `EMSGSIZE` if the interface does not take datagrams of this size.
-    pub(super) fn send(
-        &self,
-        source: Option<Source>,
-        to: SocketAddr,
-        segment: usize,
-        run: &[u8],
-    ) -> io::Result<()> {
-        let (sockets, address) = match source {
-            None => (&self.listening[0], None),
-            Some(Source::Lane(lane)) => (&self.lanes[usize::from(lane) - 1], None),
-            Some(Source::Address(address)) => (&self.listening[0], Some(address)),
-            Some(Source::Port(port)) => return self.send_from_spare(port, to, segment, run),
-        };
-        let socket = sockets.iter().find(|socket| socket.ipv4 == to.is_ipv4());
-        socket.ok_or(io::ErrorKind::AddrNotAvailable)?.send(address, to, segment, run)
-    }
-
-    fn send_from_spare(&self, port: u16, to: SocketAddr, segment: usize, run: &[u8]) -> io::Result<()> {
-        match self.spare.as_ref().and_then(|ports| ports.get(port)) {
-            Some(spare) if spare.ipv4 == to.is_ipv4() => spare.send(None, to, segment, run),
-            _ => self.send(None, to, segment, run),
+    pub(super) fn send(&self, source: Option<Source>, run: Run<'_>) -> io::Result<()> {
+        match source {
+            None => socket_for(run.to, &self.listening[0])?.send(run),
+            Some(Source::Lane(lane)) => socket_for(run.to, &self.lanes[usize::from(lane) - 1])?.send(run),
+            Some(Source::Address(address)) => socket_for(run.to, &self.listening[0])?.send_from(address, run),
+            Some(Source::Port(port)) => self.send_from_spare(port, run),
         }
     }
+
+    fn send_from_spare(&self, port: u16, run: Run<'_>) -> io::Result<()> {
+        match self.spare.as_ref().and_then(|ports| ports.get(port)) {
+            Some(spare) if spare.ipv4 == run.to.is_ipv4() => spare.send(run),
+            _ => self.send(None, run),
+        }
+    }
+}
+
+/// The socket that has the family of this address.
+fn socket_for(to: SocketAddr, sockets: &[Socket]) -> io::Result<&Socket> {
+    Ok(sockets.iter().find(|socket| socket.ipv4 == to.is_ipv4()).ok_or(io::ErrorKind::AddrNotAvailable)?)
 }
 
 /// The program by which the kernel chooses the thread for a datagram: a hash of the sender's address, plus the lane. So the lanes of
@@ -233,34 +233,22 @@ impl Socket {
         Ok(socket)
     }
 
-    fn send(&self, source: Option<IpAddr>, to: SocketAddr, segment: usize, run: &[u8]) -> io::Result<()> {
-        if run.len() <= segment && source.is_none() {
-            return self.socket.send_to(run, to).map(drop);
+    fn send(&self, run: Run<'_>) -> io::Result<()> {
+        if run.bytes.len() <= run.segment {
+            return self.socket.send_to(run.bytes, run.to).map(drop);
         }
-        let size = u16::try_from(segment).map_err(io::Error::other)?;
-        let segments = (run.len() > segment).then_some(ControlMessage::UdpGsoSegments(&size));
-        let sent = match source {
-            None => self.send_with(segments.as_slice(), to, run),
-            Some(source) => self.send_from(source, segments, to, run),
-        };
-        match sent {
+        let size = u16::try_from(run.segment).map_err(io::Error::other)?;
+        match self.send_with(&[ControlMessage::UdpGsoSegments(&size)], run) {
             // The interface cannot send a run, or not one of such datagrams.
-            Err(Errno::EIO | Errno::EINVAL) if run.len() > segment => {
-                run.chunks(segment).try_for_each(|datagram| self.send(source, to, segment, datagram))
-            }
+            Err(Errno::EIO | Errno::EINVAL) => run.one_by_one().try_for_each(|one| self.send(one)),
             sent => Ok(sent?),
         }
     }
 
-    fn send_from(
-        &self,
-        source: IpAddr,
-        other: Option<ControlMessage<'_>>,
-        to: SocketAddr,
-        run: &[u8],
-    ) -> nix::Result<()> {
+    /// Sends from a certain address of this host.
+    fn send_from(&self, address: IpAddr, run: Run<'_>) -> io::Result<()> {
         let (four, six);
-        let source = match source {
+        let source = match address {
             IpAddr::V4(address) => {
                 let address = libc::in_addr { s_addr: address.to_bits().to_be() };
                 four = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: address, ipi_addr: address };
@@ -274,38 +262,50 @@ impl Socket {
                 ControlMessage::Ipv6PacketInfo(&six)
             }
         };
-        self.send_with(&[&[source], other.as_slice()].concat(), to, run)
+        let size = u16::try_from(run.segment).map_err(io::Error::other)?;
+        if run.bytes.len() <= run.segment {
+            return Ok(self.send_with(&[source], run)?);
+        }
+        match self.send_with(&[source, ControlMessage::UdpGsoSegments(&size)], run) {
+            Err(Errno::EIO | Errno::EINVAL) => {
+                run.one_by_one().try_for_each(|one| self.send_from(address, one))
+            }
+            sent => Ok(sent?),
+        }
     }
 
-    fn send_with(&self, control: &[ControlMessage<'_>], to: SocketAddr, run: &[u8]) -> nix::Result<()> {
-        let (fd, to) = (self.socket.as_raw_fd(), SockaddrStorage::from(to));
-        socket::sendmsg(fd, &[IoSlice::new(run)], control, MsgFlags::empty(), Some(&to)).map(drop)
+    fn send_with(&self, control: &[ControlMessage<'_>], run: Run<'_>) -> nix::Result<()> {
+        let (fd, to) = (self.socket.as_raw_fd(), SockaddrStorage::from(run.to));
+        socket::sendmsg(fd, &[IoSlice::new(run.bytes)], control, MsgFlags::empty(), Some(&to)).map(drop)
     }
 
     /// The datagrams that were just read from this socket, each with its sender. Those of QUIC are handed to it instead.
-    pub(super) fn datagrams<'a>(
-        &'a self,
-        inbox: &'a mut Inbox,
-    ) -> impl Iterator<Item = (SocketAddr, &'a mut [u8])> {
-        let all = inbox.messages().flat_map(|(run, notes)| {
-            let segment = notes.segment.unwrap_or(usize::MAX).max(1);
-            // An empty datagram is one, too: whoever refuses it counts it.
-            let (first, others) = run.split_at_mut(segment.min(run.len()));
-            std::iter::once(first).chain(others.chunks_mut(segment)).map(move |datagram| (datagram, notes))
-        });
-        all.filter_map(|(datagram, notes)| match &self.quic {
-            Some(quic) if is_quic(datagram) => {
-                quic.deliver(notes.from?, notes.to, datagram);
-                None
-            }
-            _ => Some((notes.from?, datagram)),
-        })
+    pub(super) fn datagrams<'a>(&'a self, inbox: &'a mut Inbox) -> impl Iterator<Item = Datagram<'a>> {
+        let all = inbox.messages().flat_map(|(run, notes)| split(run, notes));
+        let of_sleeve = all.filter(|(datagram, notes)| !self.hand_to_quic(datagram, notes));
+        of_sleeve.filter_map(|(datagram, notes)| Some((notes.from?, datagram)))
+    }
+
+    /// On a gateway, hands a datagram to QUIC if it belongs there. Returns whether it does.
+    fn hand_to_quic(&self, datagram: &[u8], notes: &Notes) -> bool {
+        let Some(quic) = self.quic.as_ref().filter(|_| is_quic(datagram)) else { return false };
+        if let Some(from) = notes.from {
+            quic.deliver(from, notes.to, datagram);
+        }
+        true
     }
 
     /// Whether the datagrams that wait fill more than half of the room for them.
     pub(super) fn is_crowded(&self) -> bool {
         sys::is_half_full(self)
     }
+}
+
+/// Divides what the kernel has joined into its datagrams. An empty datagram is one, too: whoever refuses it counts it.
+fn split(run: &mut [u8], notes: Notes) -> impl Iterator<Item = (&mut [u8], Notes)> {
+    let segment = notes.segment.unwrap_or(usize::MAX).max(1);
+    let (first, others) = run.split_at_mut(segment.min(run.len()));
+    std::iter::once(first).chain(others.chunks_mut(segment)).map(move |datagram| (datagram, notes))
 }
 
 #[cfg(test)]
@@ -350,7 +350,7 @@ mod tests {
         let (mut sockets, to) = bind();
         let mut transport = Transport::bind(SocketAddr::new(to.ip(), 0)).await.unwrap();
         sockets.start_quic(&mut transport).unwrap();
-        sockets.send(None, to, 2, &[0x24, 1, 0x41, 2, 0x25, 3, 0xc0]).unwrap();
+        sockets.send(None, Run { to, segment: 2, bytes: &[0x24, 1, 0x41, 2, 0x25, 3, 0xc0] }).unwrap();
         assert_eq!(received(&sockets, 0), [(to, vec![0x24, 1]), (to, vec![0x25, 3])]);
     }
 
@@ -383,7 +383,8 @@ mod tests {
         assert_eq!((near.share(4).unwrap(), far.share(4).unwrap()), (4, 4));
         for lane in 0..4 {
             let header = Header { index: 1, counter: Header::first_counter(lane) }.bytes();
-            near.send((lane > 0).then_some(Source::Lane(lane)), to, header.len(), &header.repeat(3)).unwrap();
+            let run = Run { to, segment: header.len(), bytes: &header.repeat(3) };
+            near.send((lane > 0).then_some(Source::Lane(lane)), run).unwrap();
         }
         let mut ports = BTreeSet::new();
         for thread in 0..4 {

@@ -8,7 +8,10 @@ use super::{
     capture::{Capture, Take, filter, ignore_own},
     sys::{self, Inbox, PacketOption},
 };
-use crate::switch::offload::{NEEDS_CHECKSUM, VNET_HEADER, VnetHeader};
+use crate::{
+    sleeve::piece::{NEEDS_CHECKSUM, VnetHeader},
+    switch::offload::Offload,
+};
 use nix::sys::{
     socket::{setsockopt, sockopt},
     uio::writev,
@@ -48,16 +51,17 @@ impl VnetCapture {
     }
 }
 
-/// Returns a frame with the VLAN tag that the kernel took out of it, and corrects its header.
-fn with_tag(frame: &[u8], tag: [u8; 4], vnet: &mut VnetHeader) -> Vec<u8> {
-    if vnet.flags & NEEDS_CHECKSUM != 0 {
-        vnet.checksum_start = vnet.checksum_start.saturating_add(4);
+/// Hands over a frame with the VLAN tag that the kernel took out of it, and with a header that allows for the tag.
+fn take_with_tag(take: Take<'_>, frame: &[u8], vnet: VnetHeader, tag: [u8; 4]) {
+    let mut offload = Offload::from(vnet);
+    if offload.flags & NEEDS_CHECKSUM != 0 {
+        offload.checksum_start = offload.checksum_start.saturating_add(4);
     }
-    if vnet.segmentation != 0 {
-        vnet.header_length = vnet.header_length.saturating_add(4);
+    if offload.segmentation != 0 {
+        offload.header_length = offload.header_length.saturating_add(4);
     }
     let (addresses, rest) = frame.split_at(VLAN_AT.min(frame.len()));
-    [addresses, &tag, rest].concat()
+    take(&[addresses, &tag, rest].concat(), Some(offload.into()));
 }
 
 fn socket() -> io::Result<OwnedFd> {
@@ -79,17 +83,16 @@ impl Capture for VnetCapture {
 
     fn hand_over(&mut self, take: Take<'_>) {
         for (bytes, notes) in self.inbox.messages() {
-            let Some((header, frame)) = bytes.split_first_chunk::<VNET_HEADER>() else { continue };
-            let mut vnet = VnetHeader::from_kernel(*header);
+            let Some((header, frame)) = bytes.split_first_chunk() else { continue };
             match notes.vlan {
-                None => take(frame, Some(vnet)),
-                Some(tag) => take(&with_tag(frame, tag, &mut vnet), Some(vnet)),
+                None => take(frame, Some(VnetHeader(*header))),
+                Some(tag) => take_with_tag(take, frame, VnetHeader(*header), tag),
             }
         }
     }
 
     fn inject(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> io::Result<()> {
-        let header = vnet.unwrap_or_default().to_kernel();
+        let VnetHeader(header) = vnet.unwrap_or_default();
         writev(&self.socket, &[IoSlice::new(&header), IoSlice::new(frame)])?;
         Ok(())
     }

@@ -14,7 +14,7 @@ use super::attachments::LinkKey;
 use crate::carrier;
 use crate::config::Ipv6Addresses;
 use crate::ipam::AllocatorConfig;
-use crate::sleeve::seal::Suites;
+use crate::sleeve::suite::Suites;
 
 /// The configuration of the control half.
 #[derive(Debug)]

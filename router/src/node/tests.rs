@@ -11,7 +11,7 @@ use super::*;
 use crate::carrier;
 use crate::config::Ipv6Addresses;
 use crate::ipam::{self, AllocatorConfig};
-use crate::sleeve::seal::Suites;
+use crate::sleeve::suite::Suites;
 
 struct Bench {
     node: Node,

@@ -2,7 +2,7 @@
 
 use super::{
     path::{Path, PathState},
-    seal::Suite,
+    suite::Suite,
 };
 use std::net::SocketAddr;
 

@@ -27,7 +27,7 @@ use super::{
     keys::SessionKeys,
     packet::Destination,
     path::Path,
-    seal::{Suite, Suites},
+    suite::{Suite, Suites},
 };
 use crate::dataplane::Command;
 use flood::{Admission, COOKIE_LIFE, FloodGuard};

@@ -2,11 +2,14 @@
 //!
 //! There is one joiner for each peer, so that one peer cannot use up another's room. Parts may come in any order; parts
 //! that overlap are refused. The frames of a lane are sent one after the other, so when one is complete, what is still missing of
-//! those that began [`OVERTAKING`] before was lost: they are [`Incomplete`], and some of what they hold can still be used. A
+//! those that began [`OVERTAKING`] before was lost: they are given up, and what can be used of them is delivered. A
 //! frame that nothing follows is given up after [`TIMEOUT`].
 
-use super::{Refusal, outbox::Buffers, piece::Part};
-use crate::switch::offload::VnetHeader;
+use super::{
+    Refusal, Turn,
+    piece::{FrameHead, Part, VnetHeader},
+};
+use crate::switch::segment::rescue;
 use std::time::{Duration, Instant};
 
 /// How long a frame may wait for its missing parts.
@@ -18,25 +21,10 @@ pub const FRAMES: usize = 64;
 /// How many separate stretches of one frame are remembered.
 const STRETCHES: usize = 32;
 
-/// A frame with all its parts, and what its kernel left undone.
-pub type Whole = (Vec<u8>, Option<VnetHeader>);
-
-/// A frame that lost a part on its way.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Incomplete {
-    /// The frame, with zeros where something is missing.
-    pub bytes: Vec<u8>,
-    /// What its kernel left undone.
-    pub vnet: Option<VnetHeader>,
-    /// The stretches that have arrived, in order.
-    pub have: Vec<(u32, u32)>,
-}
-
 /// The incomplete frames of one peer.
 #[derive(Default)]
 pub struct Joiner {
     frames: Vec<Frame>,
-    incomplete: Vec<Incomplete>,
     lost: u64,
 }
 
@@ -62,46 +50,43 @@ impl Joiner {
         self.frames.is_empty()
     }
 
-    /// Adds a part that came on this lane. Returns the frame if that was its last.
+    /// Takes a frame, or a part of one, that came on this lane. A frame that is complete goes to [`Turn::frames`].
     ///
     /// # Errors
-    /// When it contradicts the parts that came before.
-    pub fn add(
-        &mut self,
-        lane: u8,
-        (part, vnet, bytes): (Part, Option<VnetHeader>, &[u8]),
-        buffers: &mut Buffers,
-        now: Instant,
-    ) -> Result<Option<Whole>, Refusal> {
+    /// When a part contradicts those that came before.
+    pub fn add(&mut self, lane: u8, head: FrameHead, bytes: &[u8], turn: &mut Turn) -> Result<(), Refusal> {
+        let Some(part) = head.part else {
+            turn.frames.push((turn.for_frames.copy(bytes), head.vnet));
+            return Ok(());
+        };
         let found = self.frames.iter().rposition(|frame| frame.id == part.id);
-        let at = found.unwrap_or_else(|| self.begin(lane, part, buffers.take(), now));
+        let at = found.unwrap_or_else(|| self.begin(lane, part, turn.for_frames.take(), turn.now));
         let frame = &mut self.frames[at];
         if frame.total != part.total || !frame.add(part.offset, bytes) {
             return Err(Refusal::PartRefused);
         }
-        frame.vnet = frame.vnet.or(vnet);
-        if frame.have != [(0, frame.total)] {
-            return Ok(None);
+        frame.vnet = frame.vnet.or(head.vnet);
+        if frame.have == [(0, frame.total)] {
+            let whole = self.frames.remove(at);
+            self.rescue_overtaken(at, lane, turn);
+            turn.frames.push((whole.bytes, whole.vnet));
         }
-        let frame = self.frames.remove(at);
-        self.give_up_before(at, lane, now);
-        Ok(Some((frame.bytes, frame.vnet)))
+        Ok(())
     }
 
-    /// Gives up the frames of a lane that stand before this place and have had time to arrive.
-    fn give_up_before(&mut self, place: usize, lane: u8, now: Instant) {
-        for mut lost in
-            self.frames.extract_if(..place, |older| older.lane == lane && now >= older.began + OVERTAKING)
-        {
-            lost.bytes.resize(lost.total as usize, 0);
-            self.incomplete.push(Incomplete { bytes: lost.bytes, vnet: lost.vnet, have: lost.have });
+    /// Gives up the frames of a lane that stand before this place and have had time to arrive. Segments of a TCP stream are
+    /// worth something without the others, so those that have arrived are delivered.
+    fn rescue_overtaken(&mut self, place: usize, lane: u8, turn: &mut Turn) {
+        let is_overtaken = |older: &mut Frame| older.lane == lane && turn.now >= older.began + OVERTAKING;
+        for mut lost in self.frames.extract_if(..place, is_overtaken) {
             self.lost += 1;
+            let Some(vnet) = lost.vnet else { continue };
+            lost.bytes.resize(lost.total as usize, 0);
+            // A frame that contradicts its header is lost like one without.
+            let _ = rescue(&lost.bytes, &vnet.into(), &lost.have, &mut turn.scratch, &mut |segment| {
+                turn.frames.push((turn.for_frames.copy(segment), None));
+            });
         }
-    }
-
-    /// The frames before the last whole one that lost a part.
-    pub fn take_incomplete(&mut self) -> Vec<Incomplete> {
-        std::mem::take(&mut self.incomplete)
     }
 
     /// Gives up frames that have waited too long.
@@ -178,7 +163,21 @@ fn length(bytes: &[u8]) -> u32 {
 #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
 mod tests {
     use super::*;
+    use crate::switch::segment::tests::packet;
     use proptest::prelude::*;
+
+    /// Adds a part, and returns the frames that this has completed.
+    fn join(
+        joiner: &mut Joiner,
+        lane: u8,
+        part: Part,
+        bytes: &[u8],
+        now: Instant,
+    ) -> Result<Vec<Vec<u8>>, Refusal> {
+        let mut turn = Turn::new(now);
+        joiner.add(lane, FrameHead { part: Some(part), vnet: None }, bytes, &mut turn)?;
+        Ok(turn.frames.into_iter().map(|(frame, _)| frame).collect())
+    }
 
     fn parts(frame: &[u8], cuts: &[usize]) -> Vec<(u32, Vec<u8>)> {
         let mut edges: Vec<usize> = cuts.iter().map(|cut| cut % frame.len()).collect();
@@ -198,29 +197,29 @@ mod tests {
             cuts in proptest::collection::vec(any::<usize>(), 0..20),
             order in any::<u64>(),
         ) {
-            let (mut joiner, mut buffers, now) = (Joiner::default(), Buffers::default(), Instant::now());
+            let (mut joiner, now) = (Joiner::default(), Instant::now());
             let total = u32::try_from(frame.len()).unwrap();
             let mut parts = parts(&frame, &cuts);
             parts.sort_by_key(|(offset, _)| (u64::from(*offset) + 1).wrapping_mul(order | 1));
             let last = parts.pop().unwrap();
             for (offset, bytes) in &parts {
                 let part = Part { id: 1, total, offset: *offset };
-                prop_assert_eq!(joiner.add(0, (part, None, bytes), &mut buffers, now), Ok(None));
-                prop_assert_eq!(joiner.add(0, (part, None, bytes), &mut buffers, now), Err(Refusal::PartRefused));
+                prop_assert_eq!(join(&mut joiner, 0, part, bytes, now), Ok(vec![]));
+                prop_assert_eq!(join(&mut joiner, 0, part, bytes, now), Err(Refusal::PartRefused));
             }
             let part = Part { id: 1, total, offset: last.0 };
-            let whole = joiner.add(0, (part, None, &last.1), &mut buffers, now);
-            prop_assert_eq!(whole, Ok(Some((frame, None))));
+            let whole = join(&mut joiner, 0, part, &last.1, now);
+            prop_assert_eq!(whole, Ok(vec![frame]));
             prop_assert!(joiner.is_empty());
         }
     }
 
     #[test]
     fn incomplete_frames_are_bounded_in_number_and_in_time() {
-        let (mut joiner, mut buffers, now) = (Joiner::default(), Buffers::default(), Instant::now());
+        let (mut joiner, now) = (Joiner::default(), Instant::now());
         for id in 0..1000 {
             let part = Part { id, total: 60_000, offset: 1000 };
-            assert_eq!(joiner.add(0, (part, None, &[1; 100]), &mut buffers, now), Ok(None));
+            assert_eq!(join(&mut joiner, 0, part, &[1; 100], now), Ok(vec![]));
         }
         assert_eq!((joiner.frames.len(), joiner.lost()), (FRAMES, 1000 - FRAMES as u64));
         joiner.expire(now + TIMEOUT);
@@ -228,40 +227,49 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_lost_a_part_is_given_out_as_it_is_when_a_newer_one_is_complete() {
-        let (mut joiner, mut buffers, now) = (Joiner::default(), Buffers::default(), Instant::now());
+    fn a_frame_that_lost_a_part_is_given_up_when_a_newer_one_is_complete() {
+        let (mut joiner, now) = (Joiner::default(), Instant::now());
         let later = now + OVERTAKING;
-        let mut add = |id, offset, bytes: &[u8], at| {
-            joiner.add(0, (Part { id, total: 6, offset }, None, bytes), &mut buffers, at)
-        };
-        assert_eq!(add(1, 0, b"ab", now), Ok(None));
-        assert_eq!(add(1, 4, b"ef", now), Ok(None));
-        assert_eq!(add(2, 0, b"123", now), Ok(None));
-        assert_eq!(add(3, 0, b"abcdef", now), Ok(Some((b"abcdef".to_vec(), None))));
-        assert_eq!(add(2, 3, b"456", later), Ok(Some((b"123456".to_vec(), None))), "it was only overtaken");
-        let expected = Incomplete { bytes: b"ab\0\0ef".to_vec(), vnet: None, have: vec![(0, 2), (4, 6)] };
-        assert_eq!(joiner.take_incomplete(), [expected]);
-        assert!(joiner.take_incomplete().is_empty() && joiner.is_empty() && joiner.lost() == 1);
+        let mut add =
+            |id, offset, bytes: &[u8], at| join(&mut joiner, 0, Part { id, total: 6, offset }, bytes, at);
+        assert_eq!(add(1, 0, b"ab", now), Ok(vec![]));
+        assert_eq!(add(1, 4, b"ef", now), Ok(vec![]));
+        assert_eq!(add(2, 0, b"123", now), Ok(vec![]));
+        assert_eq!(add(3, 0, b"abcdef", now), Ok(vec![b"abcdef".to_vec()]));
+        assert_eq!(add(2, 3, b"456", later), Ok(vec![b"123456".to_vec()]), "it was only overtaken");
+        assert!(joiner.is_empty() && joiner.lost() == 1);
+    }
+
+    #[test]
+    fn the_segments_that_have_arrived_are_delivered_before_the_frame_that_overtook_them() {
+        let (mut joiner, mut turn) = (Joiner::default(), Turn::new(Instant::now()));
+        let (frame, offload) = packet(false, false, false, &[7; 2500]);
+        let first = &frame[..usize::from(offload.header_length + offload.segment_size)];
+        let part = Part { id: 1, total: length(&frame), offset: 0 };
+        joiner.add(0, FrameHead { part: Some(part), vnet: Some(offload.into()) }, first, &mut turn).unwrap();
+        let next = FrameHead { part: Some(Part { id: 2, total: 4, offset: 0 }), vnet: None };
+        turn.now += OVERTAKING;
+        joiner.add(0, next, b"next", &mut turn).unwrap();
+        let lengths: Vec<usize> = turn.frames.iter().map(|(frame, _)| frame.len()).collect();
+        assert_eq!(lengths, [first.len(), 4]);
     }
 
     #[test]
     fn a_frame_waits_for_its_lane_however_many_others_have_passed() {
-        let (mut joiner, mut buffers, now) = (Joiner::default(), Buffers::default(), Instant::now());
-        let mut add = |lane, id, offset, at| {
-            joiner.add(lane, (Part { id, total: 2, offset }, None, b"a"), &mut buffers, at)
-        };
-        assert_eq!((add(1, 1, 0, now), add(2, 2, 0, now)), (Ok(None), Ok(None)));
+        let (mut joiner, now) = (Joiner::default(), Instant::now());
+        let mut add = |lane, id, offset, at| join(&mut joiner, lane, Part { id, total: 2, offset }, b"a", at);
+        assert_eq!((add(1, 1, 0, now), add(2, 2, 0, now)), (Ok(vec![]), Ok(vec![])));
         for lane in [2, 1] {
-            assert_eq!(add(lane, lane.into(), 1, now + OVERTAKING * 9), Ok(Some((b"aa".to_vec(), None))));
+            assert_eq!(add(lane, lane.into(), 1, now + OVERTAKING * 9), Ok(vec![b"aa".to_vec()]));
         }
     }
 
     #[test]
     fn a_frame_in_too_many_pieces_is_refused() {
-        let (mut joiner, mut buffers, now) = (Joiner::default(), Buffers::default(), Instant::now());
+        let (mut joiner, now) = (Joiner::default(), Instant::now());
         let refused = (0..100).filter(|at| {
             let part = Part { id: 1, total: 1000, offset: at * 4 };
-            joiner.add(0, (part, None, &[0]), &mut buffers, now) == Err(Refusal::PartRefused)
+            join(&mut joiner, 0, part, &[0], now) == Err(Refusal::PartRefused)
         });
         assert_eq!(refused.count(), 100 - STRETCHES);
     }

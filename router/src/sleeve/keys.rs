@@ -1,4 +1,4 @@
-//! The keys of one session, how long they live, and why no counter is ever used twice.
+//! The keys of one session, how long they live, and why no counter is ever used or accepted twice.
 //!
 //! Every handshake makes a new pair: one key for each direction. Both are drawn for this pair of peers and
 //! this handshake alone, and the counter of the sending key lives in the one pair that [`Keys::install`] made, which
@@ -20,14 +20,17 @@
 use super::{
     Refusal,
     packet::{Header, LANES},
-    replay::ReplayWindow,
-    seal::{Cipher, Key, Suite},
+    suite::Suite,
 };
+use ring::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use std::{
     fmt,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+/// Bytes of the authentication tag.
+pub const TAG: usize = 16;
 /// How long a pair that is no longer sent with is kept after the last datagram under it. Longer than the pause between
 /// the heartbeats of an idle session.
 pub const GRACE: Duration = Duration::from_secs(90);
@@ -37,6 +40,15 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(120);
 const PAIRS: usize = 4;
 /// The initiator asks for new keys first; the responder only if nothing has come of that.
 const RESPONDER_WAITS: Duration = Duration::from_secs(20);
+/// The size of a replay window: its words, and the bits of each.
+const WORDS: usize = 256;
+const BITS: u64 = 64;
+/// How far behind the highest counter a datagram may arrive and still be accepted.
+const WINDOW: u64 = (WORDS as u64 - 1) * BITS;
+
+/// The key of one direction: 256 bits for every suite. It has a place of its own in memory, so that moving what contains it
+/// leaves no copy behind; what is released is wiped (`io::WipedMemory`).
+pub type Key = Box<[u8; 32]>;
 
 /// What a handshake results in: the keys of one session, as one end sees them.
 #[derive(Clone, PartialEq, Eq)]
@@ -87,7 +99,7 @@ impl KeyLimits {
     }
 }
 
-/// The two keys of one handshake. The one that decrypts is kept by [`super::open::Opener`].
+/// The two keys of one handshake. The one that decrypts is kept by [`super::packet::Opener`].
 struct KeyPair {
     receive_index: u32,
     send_index: u32,
@@ -192,7 +204,7 @@ impl Keys {
         let newest = self.sending().is_none_or(|sending| at >= sending);
         let pair = &mut self.pairs[at];
         let window = pair.replay[usize::from(header.lane())].get_or_insert_default();
-        let newest = newest && header.lane() == 0 && header.counter >= window.next();
+        let newest = newest && header.lane() == 0 && header.counter >= window.next;
         if !window.accept(header.counter) {
             return Err(Refusal::Replayed);
         }
@@ -216,149 +228,89 @@ impl Keys {
         self.pairs.iter().map(|pair| pair.installed + self.limits.life()).min()
     }
 
-    /// The newest pair that the peer is known to have.
-    fn sending(&self) -> Option<usize> {
+    /// The place of the pair that is sent with, which is the newest that the peer is known to have.
+    pub fn sending(&self) -> Option<usize> {
         self.pairs.iter().rposition(|pair| pair.confirmed)
     }
 }
 
-#[cfg(test)]
-#[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
-mod tests {
-    use super::*;
-    use crate::sleeve::{packet::HEADER, seal::TAG};
+/// Encrypts or decrypts the datagrams of one direction, in place. It has a place of its own, too; copies share it.
+#[derive(Clone)]
+pub struct Cipher(Arc<LessSafeKey>);
 
-    const LIMITS: KeyLimits = KeyLimits { age: Duration::from_secs(120), datagrams: 100 };
-
-    /// Both ends of a handshake; `number` tells it from others.
-    fn handshake(number: u8) -> (SessionKeys, SessionKeys) {
-        let (send, receive, suite) = (Box::new([number; 32]), Box::new([number + 100; 32]), Suite::Aes);
-        let [one, two] = [u32::from(number), u32::from(number) + 100];
-        let responder = SessionKeys {
-            receive_index: two,
-            send_index: one,
-            suite,
-            send: receive.clone(),
-            receive: send.clone(),
-            initiator: false,
+impl Cipher {
+    /// Takes the key.
+    pub fn new(suite: Suite, key: &[u8; 32]) -> Self {
+        let algorithm = match suite {
+            Suite::Aes => &AES_256_GCM,
+            Suite::ChaCha => &CHACHA20_POLY1305,
         };
-        (
-            SessionKeys { receive_index: one, send_index: two, suite, send, receive, initiator: true },
-            responder,
-        )
+        let key = UnboundKey::new(algorithm, key).expect("both algorithms take 32 bytes");
+        Self(Arc::new(LessSafeKey::new(key)))
     }
 
-    fn seal(keys: &mut Keys, body: &[u8]) -> Option<Vec<u8>> {
-        let (header, cipher) = keys.reserve(0, 1)?;
-        let mut sealed = [body, &[0; TAG]].concat();
-        cipher.seal(header.counter, &header.bytes(), &mut sealed);
-        Some([&header.bytes()[..], &sealed].concat())
+    /// Encrypts `body`, whose last [`TAG`] bytes get the tag over the others and `header`.
+    pub fn seal(&self, counter: u64, header: &[u8], body: &mut [u8]) {
+        let (plain, room) = body.split_at_mut(body.len() - TAG);
+        let tag = self.0.seal_in_place_separate_tag(nonce(counter), Aad::from(header), plain);
+        room.copy_from_slice(tag.expect("a datagram is far below the limit of either cipher").as_ref());
     }
 
-    /// In [`handshake`], each byte of the key for an index is the index of the other end.
-    fn open(keys: &mut Keys, datagram: &[u8], now: Instant) -> Result<Vec<u8>, Refusal> {
-        let (header, mut sealed) = (Header::parse(datagram)?, datagram[HEADER..].to_vec());
-        let key = [u8::try_from((header.index + 100) % 200).unwrap(); 32];
-        let body = Cipher::new(Suite::Aes, &key).open(header.counter, &datagram[..HEADER], &mut sealed)?;
-        keys.accept(header, now)?;
-        Ok(body.to_vec())
-    }
-
-    fn pair(now: Instant) -> (Keys, Keys) {
-        let (mut one, mut two, (initiator, responder)) = (Keys::new(LIMITS), Keys::new(LIMITS), handshake(1));
-        two.install(&responder, now);
-        one.install(&initiator, now);
-        (one, two)
-    }
-
-    #[test]
-    fn a_datagram_opens_once_and_only_unchanged() {
-        let now = Instant::now();
-        let (mut one, mut two) = pair(now);
-        let datagram = seal(&mut one, b"frame").unwrap();
-        let mut changed = datagram.clone();
-        changed[HEADER + 2] ^= 1;
-        assert_eq!(open(&mut two, &changed, now), Err(Refusal::Forged));
-        assert_eq!(open(&mut two, &datagram, now).unwrap(), b"frame");
-        assert_eq!(open(&mut two, &datagram, now), Err(Refusal::Replayed));
-        assert_eq!(open(&mut one, &datagram, now), Err(Refusal::UnknownIndex), "it cannot be sent back");
-    }
-
-    #[test]
-    fn a_lane_that_is_held_up_does_not_fall_out_of_the_replay_window() {
-        let now = Instant::now();
-        let (mut one, mut two) = pair(now);
-        let (late, _) = one.reserve(3, 1).unwrap();
-        for lane in [0, 5] {
-            two.accept(Header { counter: Header::first_counter(lane) + 1_000_000, ..late }, now).unwrap();
-        }
-        assert!(two.accept(late, now).is_ok());
-        assert_eq!(two.accept(late, now), Err(Refusal::Replayed));
-    }
-
-    #[test]
-    fn a_responder_sends_only_when_the_new_keys_have_been_used() {
-        let now = Instant::now();
-        let (mut one, mut two) = pair(now);
-        assert_eq!((seal(&mut two, b"too early"), two.suite()), (None, None));
-        let first = seal(&mut one, b"first").unwrap();
-        open(&mut two, &first, now).unwrap();
-        let back = seal(&mut two, b"back").unwrap();
-        assert_eq!(open(&mut one, &back, now).unwrap(), b"back");
-    }
-
-    #[test]
-    fn both_pairs_open_until_nothing_has_come_under_the_old_one_for_a_while() {
-        let now = Instant::now();
-        let (mut one, mut two) = pair(now);
-        open(&mut two, &seal(&mut one, b"a").unwrap(), now).unwrap();
-        let late = seal(&mut one, b"late").unwrap();
-        let (initiator, responder) = handshake(2);
-        two.install(&responder, now);
-        assert_eq!(seal(&mut two, b"b").unwrap()[1..5], [0, 0, 0, 1], "still under the old pair");
-        one.install(&initiator, now);
-        open(&mut two, &seal(&mut one, b"c").unwrap(), now).unwrap();
-        assert_eq!(seal(&mut two, b"d").unwrap()[1..5], [0, 0, 0, 2]);
-        let then = now + GRACE / 2;
-        open(&mut two, &late, then).unwrap();
-        assert!(two.expire(now + GRACE).is_empty());
-        assert_eq!(two.expire(then + GRACE), [101]);
-        assert_eq!(two.pairs.len(), 1);
-    }
-
-    #[test]
-    fn no_pair_outlives_its_time_even_if_there_is_no_other() {
-        let now = Instant::now();
-        let (mut one, mut two) = pair(now);
-        open(&mut two, &seal(&mut one, b"a").unwrap(), now).unwrap();
-        let end = now + LIMITS.life();
-        assert_eq!((one.end(), two.end()), (Some(end), Some(end)));
-        assert!(end <= now + Duration::from_secs(300));
-        assert!(one.expire(end - Duration::from_secs(1)).is_empty());
-        assert_eq!((one.expire(end), two.expire(end)), (vec![1], vec![101]));
-        assert_eq!((seal(&mut one, b"b"), one.suite(), one.end()), (None, None, None));
-    }
-
-    #[test]
-    fn many_handshakes_never_push_out_the_pair_in_use() {
-        let now = Instant::now();
-        let (mut one, mut two) = pair(now);
-        open(&mut two, &seal(&mut one, b"a").unwrap(), now).unwrap();
-        let dropped: Vec<_> = (2..20).flat_map(|number| two.install(&handshake(number).1, now)).collect();
-        assert_eq!((dropped.len(), dropped.contains(&101)), (15, false));
-        open(&mut two, &seal(&mut one, b"b").unwrap(), now).unwrap();
-    }
-
-    #[test]
-    fn the_initiator_asks_for_new_keys_first_and_a_used_up_key_sends_nothing() {
-        let now = Instant::now();
-        let (mut one, mut two) = pair(now);
-        open(&mut two, &seal(&mut one, b"a").unwrap(), now).unwrap();
-        let later = now + LIMITS.age;
-        assert!(!one.are_worn(now) && one.are_worn(later));
-        assert!(!two.are_worn(later) && two.are_worn(later + RESPONDER_WAITS));
-        let sent = (1..1000).filter(|_| seal(&mut one, b"").is_some()).count();
-        assert_eq!(sent, 799);
-        assert!(one.are_worn(now));
+    /// Checks and decrypts `body`, whose last bytes are the tag. Returns the others.
+    ///
+    /// # Errors
+    /// When it is too short or not authentic; what `body` holds then means nothing.
+    pub fn open<'a>(&self, counter: u64, header: &[u8], body: &'a mut [u8]) -> Result<&'a [u8], Refusal> {
+        let refusal = if body.len() < TAG { Refusal::Truncated } else { Refusal::Forged };
+        Ok(self.0.open_in_place(nonce(counter), Aad::from(header), body).map_err(|_| refusal)?)
     }
 }
+
+/// The nonce is the datagram's counter, big-endian, behind four zero bytes. A key is used in one direction by one sender, so a
+/// counter that never repeats is a nonce that never repeats.
+fn nonce(counter: u64) -> Nonce {
+    let mut nonce = [0; 12];
+    nonce[4..].copy_from_slice(&counter.to_be_bytes());
+    Nonce::assume_unique_for_key(nonce)
+}
+
+/// Which counters of one key were seen: each is accepted once, in any order, unless it is too old.
+///
+/// The window is a ring of bits that slides with the highest counter seen (RFC 6479). It holds 16,320 counters in 2 KiB, because
+/// threads that share a lane reorder by thousands.
+struct ReplayWindow {
+    /// One more than the highest counter seen; 0 before the first.
+    next: u64,
+    seen: Box<[u64; WORDS]>,
+}
+
+impl Default for ReplayWindow {
+    fn default() -> Self {
+        Self { next: 0, seen: Box::new([0; WORDS]) }
+    }
+}
+
+impl ReplayWindow {
+    /// Marks the counter of an authentic packet as seen; false if it was seen before, or is too old to tell.
+    fn accept(&mut self, counter: u64) -> bool {
+        let highest = self.next.saturating_sub(1);
+        if counter == u64::MAX || highest.saturating_sub(counter) >= WINDOW {
+            return false;
+        }
+        for passed in (highest / BITS + 1..=counter / BITS).take(WORDS) {
+            self.seen[word(passed * BITS)] = 0;
+        }
+        self.next = self.next.max(counter + 1);
+        let (seen, bit) = (&mut self.seen[word(counter)], 1 << (counter % BITS));
+        let is_new = *seen & bit == 0;
+        *seen |= bit;
+        is_new
+    }
+}
+
+fn word(counter: u64) -> usize {
+    usize::try_from((counter / BITS) % WORDS as u64).expect("below WORDS")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,4 +1,4 @@
-//! The bytes in front of a sleeve datagram: what kind it is, whose key opens it, and through whom it travels.
+//! The datagrams of sleeve: a [`Batch`] fills and encrypts them, and the [`Opener`] of the receiver decrypts them.
 //!
 //! ```text
 //!  0        1           5                   13
@@ -7,24 +7,28 @@
 //! │        │ index  u32│ u64               │ (piece.rs)                   │ 16 bytes    │
 //! └────────┴───────────┴───────────────────┴──────────────────────────────┴─────────────┘
 //!
-//!  0        1        2        10                          18 + 8n
-//! ┌────────┬────────┬────────┬─────── … ──────┬──────────┬──────────────────────────────┐
-//! │ 2│ 5   │ number │ sender │ relays         │ receiver │ any datagram that is not     │   relayed
-//! │        │ n: 1–4 │ u64    │ u64 each       │ u64      │ relayed itself               │
-//! └────────┴────────┴────────┴─────── … ──────┴──────────┴──────────────────────────────┘
+//!  during the turn       at its end                      after it, while other threads have their turns
+//!  Batch::add_frame ───▶ Batch::number takes counters ─▶ Batch::seal encrypts, Batch::runs are sent
 //! ```
 //!
 //! High half of the first byte: 2, the version of this format. Low half: the kind. Kinds 1 to 4 are those of
 //! WireGuard: initiation, response, cookie (`handshake/message.rs`) and data. The bit 0x40 must never be set: it marks the
 //! datagrams of QUIC, which arrive at the same port.
 //!
-//! The highest four bits of the counter are the lane (`lanes.rs`); each lane counts for itself.
+//! The highest four bits of the counter are the lane (`paths.rs`); each lane counts for itself.
 //!
-//! Everything in front of the encrypted pieces is authenticated, the names of the relays included. A relay changes
-//! nothing, not even a hop count: it finds its own name, and the names beside it are the hops before and after it.
+//! On a way through relays, their names come first (`relay.rs`). Everything in front of the encrypted pieces is authenticated.
 
-use super::path::{MAX_RELAYS, Path};
-use std::net::SocketAddr;
+use super::{
+    Refusal,
+    echo::Arrival,
+    keys::{Cipher, Keys, TAG},
+    path::Path,
+    piece::{Control, FrameHead, Part, VnetHeader},
+    relay::RelayHeader,
+    route::{Route, Source},
+};
+use std::{collections::BTreeMap, net::SocketAddr};
 use weft_gossip::PeerName;
 
 /// Bytes of the header of a data datagram.
@@ -34,7 +38,12 @@ pub const LANES: u8 = 16;
 /// The bits of a counter below those of its lane.
 const COUNT_BITS: u32 = 60;
 const VERSION: u8 = 2;
-const NAME: usize = 8;
+/// Fewer bytes of a frame than this are not worth a part of their own at the end of a datagram.
+const SMALLEST_PART: usize = 64;
+/// Bytes of one run; the kernel's limit is 65,507.
+const RUN_BYTES: usize = 65_000;
+/// Datagrams of one run, which is the kernel's limit.
+const RUN_DATAGRAMS: usize = 64;
 
 /// What a datagram is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,35 +79,15 @@ pub struct Header {
     pub counter: u64,
 }
 
-/// The header of a relayed datagram: the whole way, written by the sender.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RelayHeader {
-    /// Who made the datagram.
-    pub sender: PeerName,
-    /// Who passes it on; never straight.
-    pub path: Path,
-    /// Who can open it.
-    pub receiver: PeerName,
-}
-
-/// Why a datagram has no readable header.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HeaderError {
-    /// Shorter than its header.
-    Truncated,
-    /// A version or kind that this router does not know, or an impossible path.
-    Unknown,
-}
-
 impl Kind {
     /// Reads the kind of a datagram.
     ///
     /// # Errors
     /// When the datagram is empty, or of an unknown version or kind.
-    pub fn of(datagram: &[u8]) -> Result<Self, HeaderError> {
-        let first = datagram.first().ok_or(HeaderError::Truncated)?;
+    pub fn of(datagram: &[u8]) -> Result<Self, Refusal> {
+        let first = datagram.first().ok_or(Refusal::Truncated)?;
         let kinds = [Self::Initiation, Self::Response, Self::Cookie, Self::Data, Self::Relayed];
-        kinds.into_iter().find(|kind| kind.byte() == *first).ok_or(HeaderError::Unknown)
+        kinds.into_iter().find(|kind| kind.byte() == *first).ok_or(Refusal::UnknownKind)
     }
 
     /// The first byte of a datagram of this kind.
@@ -112,8 +101,8 @@ impl Header {
     ///
     /// # Errors
     /// When the datagram is shorter than the header.
-    pub fn parse(datagram: &[u8]) -> Result<Self, HeaderError> {
-        let header: &[u8; HEADER] = datagram.first_chunk().ok_or(HeaderError::Truncated)?;
+    pub fn parse(datagram: &[u8]) -> Result<Self, Refusal> {
+        let header: &[u8; HEADER] = datagram.first_chunk().ok_or(Refusal::Truncated)?;
         let [_, a, b, c, d, counter @ ..] = *header;
         Ok(Self { index: u32::from_be_bytes([a, b, c, d]), counter: u64::from_be_bytes(counter) })
     }
@@ -137,103 +126,248 @@ impl Header {
     }
 }
 
-impl RelayHeader {
-    /// Reads the header of a relayed datagram.
+/// Datagrams for one hop, one behind the other.
+///
+/// Within one turn of the data half, small frames share a datagram, and parts of large ones fill it up. A stream of 1,464-byte
+/// frames over a path that takes 1,443 bytes then costs hardly more datagrams than frames.
+pub struct Batch {
+    /// Where they must leave this host; `None`: from the router's own port.
+    pub source: Option<Source>,
+    route: Route,
+    bytes: Vec<u8>,
+    /// The lengths of the finished datagrams.
+    lengths: Vec<usize>,
+    /// Where the datagram begins that still takes pieces. If there is none, that is the end of `bytes`.
+    open: usize,
+    /// The header of the first datagram, and the key for all. `None`: they are sent as they are.
+    key: Option<(Header, Cipher)>,
+}
+
+/// Datagrams that one system call can send (`UDP_SEGMENT`).
+#[derive(Debug, Clone, Copy)]
+pub struct Run<'a> {
+    /// Where they go.
+    pub to: SocketAddr,
+    /// The length of each; the last may be shorter.
+    pub segment: usize,
+    /// The datagrams, one behind the other.
+    pub bytes: &'a [u8],
+}
+
+impl Run<'_> {
+    /// Each datagram as a run of its own.
+    pub fn one_by_one(self) -> impl Iterator<Item = Self> {
+        self.bytes.chunks(self.segment).map(move |bytes| Self { bytes, ..self })
+    }
+}
+
+impl Batch {
+    /// No datagrams yet. They will be made in this empty buffer.
+    pub fn new(route: Route, buffer: Vec<u8>) -> Self {
+        Self { source: None, route, bytes: buffer, lengths: Vec::new(), open: 0, key: None }
+    }
+
+    /// Adds a frame to datagrams that hold `limit` bytes of pieces. If it is too large for one, it is cut into parts with this id.
+    pub fn add_frame(&mut self, frame: &[u8], vnet: Option<VnetHeader>, id: u32, limit: usize) {
+        let whole = FrameHead { part: None, vnet };
+        if whole.length() + frame.len() <= limit {
+            self.make_room(whole.length() + frame.len(), limit);
+            return whole.write(frame, &mut self.bytes);
+        }
+        let mut done = 0;
+        while done < frame.len() {
+            let part = Part { id, total: number(frame.len()), offset: number(done) };
+            let head = FrameHead { part: Some(part), vnet: vnet.filter(|_| done == 0) };
+            let room = self.make_room(head.length() + SMALLEST_PART.min(frame.len() - done), limit);
+            let end = frame.len().min(done + room - head.length());
+            head.write(&frame[done..end], &mut self.bytes);
+            done = end;
+        }
+    }
+
+    /// Adds a question or an answer in a datagram of its own, padded to `length` bytes.
+    pub fn add_control(&mut self, control: Control, length: usize) {
+        self.begin();
+        control.write(&mut self.bytes);
+        self.bytes.resize(self.bytes.len().max(self.open + length.saturating_sub(TAG)), 0);
+        self.close();
+    }
+
+    /// Adds a datagram that is sent as it is: a handshake message, or one that this router passes on for others.
+    pub fn add_datagram(&mut self, datagram: &[u8]) {
+        self.bytes.extend_from_slice(&self.route.relays);
+        self.bytes.extend_from_slice(datagram);
+        self.lengths.push(self.bytes.len() - self.open);
+        self.open = self.bytes.len();
+    }
+
+    /// Begins a datagram unless the open one has room for `needed` bytes. Returns the room that there is.
+    fn make_room(&mut self, needed: usize, limit: usize) -> usize {
+        let full = self.open + self.route.relays.len() + HEADER + limit;
+        if self.bytes.len() > self.open && self.bytes.len() + needed <= full {
+            return full - self.bytes.len();
+        }
+        self.begin();
+        limit
+    }
+
+    fn begin(&mut self) {
+        self.close();
+        self.bytes.extend_from_slice(&self.route.relays);
+        self.bytes.extend_from_slice(&[0; HEADER]);
+    }
+
+    fn close(&mut self) {
+        if self.bytes.len() > self.open {
+            self.bytes.extend_from_slice(&[0; TAG]);
+            self.lengths.push(self.bytes.len() - self.open);
+            self.open = self.bytes.len();
+        }
+    }
+
+    /// Takes a counter of this lane for each datagram. `None`: there is no key, and nothing may be sent.
+    pub fn number(mut self, keys: &mut Keys, lane: u8) -> Option<Self> {
+        self.close();
+        self.key = Some(keys.reserve(lane, self.lengths.len() as u64)?);
+        self.source = (lane != 0).then_some(Source::Lane(lane));
+        Some(self)
+    }
+
+    /// Writes the headers, and encrypts the datagrams.
+    pub fn seal(&mut self) {
+        let Some((mut header, cipher)) = self.key.take() else { return };
+        let (mut start, relays) = (0, self.route.relays.len());
+        for length in &self.lengths {
+            let (front, body) = self.bytes[start..start + length].split_at_mut(relays + HEADER);
+            front[relays..].copy_from_slice(&header.bytes());
+            cipher.seal(header.counter, front, body);
+            header.counter += 1;
+            start += length;
+        }
+    }
+
+    /// Divides the datagrams into runs.
+    pub fn runs(&self) -> impl Iterator<Item = Run<'_>> {
+        let (mut lengths, mut bytes) = (&self.lengths[..], &self.bytes[..]);
+        std::iter::from_fn(move || {
+            let segment = *lengths.first()?;
+            let most = lengths.len().min(RUN_DATAGRAMS).min(RUN_BYTES / segment).max(1);
+            let equal = lengths[..most].iter().take_while(|length| **length == segment).count();
+            let count = if equal < most && lengths[equal] < segment { equal + 1 } else { equal };
+            let run = bytes.split_off(..lengths.split_off(..count)?.iter().sum())?;
+            Some(Run { to: self.route.to, segment, bytes: run })
+        })
+    }
+
+    /// Each datagram by itself.
+    pub fn datagrams(&self) -> impl Iterator<Item = &[u8]> {
+        self.runs().flat_map(|run| run.bytes.chunks(run.segment))
+    }
+
+    /// The lengths of the datagrams, in bytes.
+    pub fn lengths(&self) -> &[usize] {
+        &self.lengths
+    }
+
+    /// Where the datagrams go.
+    pub fn to(&self) -> SocketAddr {
+        self.route.to
+    }
+
+    /// Whether more datagrams of others for this hop may be added.
+    pub fn passes_on_to(&self, to: SocketAddr) -> bool {
+        self.key.is_none() && self.route.to == to && self.route.relays.is_empty()
+    }
+
+    /// Gives the memory back.
+    pub fn into_buffer(self) -> Vec<u8> {
+        self.bytes
+    }
+}
+
+fn number(length: usize) -> u32 {
+    u32::try_from(length).unwrap_or(u32::MAX)
+}
+
+/// The keys that decrypt what peers send to this router.
+///
+/// Decrypting takes longer than all the rest and needs nothing but keys. So threads do it side by side, before their turns with
+/// the data half.
+#[derive(Clone)]
+pub struct Opener {
+    me: PeerName,
+    /// For each receive index: whose key it names, and the key.
+    pub(crate) keys: BTreeMap<u32, (PeerName, Cipher)>,
+}
+
+/// What a datagram has turned out to be.
+pub enum Opened<'a> {
+    /// Data for this router. It is authentic, but may have come before.
+    Data(Data<'a>),
+    /// A handshake message, and where an answer to it goes.
+    Handshake(Destination, &'a [u8]),
+    /// A datagram for another router, with the hop that it came from.
+    ForOthers(SocketAddr, RelayHeader, &'a [u8]),
+}
+
+/// A decrypted datagram.
+pub struct Data<'a> {
+    /// Who has sent it.
+    pub peer: PeerName,
+    /// How it came.
+    pub arrival: Arrival,
+    /// Its key and its counter.
+    pub header: Header,
+    /// What it holds.
+    pub pieces: &'a [u8],
+    /// Its length with headers and tag, in bytes.
+    pub length: usize,
+}
+
+impl Opener {
+    /// No keys yet.
+    pub fn new(me: PeerName) -> Self {
+        Self { me, keys: BTreeMap::new() }
+    }
+
+    /// Opens a datagram that came from this hop, in place.
     ///
     /// # Errors
-    /// When the datagram is shorter than the header, or the path is impossible.
-    pub fn parse(datagram: &[u8]) -> Result<Self, HeaderError> {
-        let count = usize::from(*datagram.get(1).ok_or(HeaderError::Truncated)?);
-        if count == 0 || count > MAX_RELAYS {
-            return Err(HeaderError::Unknown);
-        }
-        let mut names = [PeerName::from_u64(0); MAX_RELAYS + 2];
-        let names = &mut names[..count + 2];
-        let bytes = datagram.get(2..2 + names.len() * NAME).ok_or(HeaderError::Truncated)?;
-        for (name, bytes) in names.iter_mut().zip(bytes.as_chunks::<NAME>().0) {
-            *name = PeerName::from_u64(u64::from_be_bytes(*bytes));
-        }
-        let path = Path::through(&names[1..=count]).map_err(|_| HeaderError::Unknown)?;
-        Ok(Self { sender: names[0], path, receiver: names[count + 1] })
-    }
-
-    /// Bytes that this header takes.
-    pub fn length(&self) -> usize {
-        2 + (self.path.relays().len() + 2) * NAME
-    }
-
-    /// Appends the header to a datagram under construction.
-    pub fn write(&self, out: &mut Vec<u8>) {
-        out.push(Kind::Relayed.byte());
-        out.extend(u8::try_from(self.path.relays().len()));
-        for name in self.hops() {
-            out.extend(name.as_u64().to_be_bytes());
+    /// Why it is of no use; its bytes mean nothing then.
+    pub fn open<'a>(&self, from: SocketAddr, datagram: &'a mut [u8]) -> Result<Opened<'a>, Refusal> {
+        match Kind::of(datagram)? {
+            Kind::Data => self.decrypt(Arrival { from, back: Path::STRAIGHT }, datagram, 0).map(Opened::Data),
+            Kind::Relayed => self.open_relayed(from, datagram),
+            Kind::Initiation | Kind::Response | Kind::Cookie => {
+                Ok(Opened::Handshake(Destination::Address(from), datagram))
+            }
         }
     }
 
-    /// Who stands before and who after this relay; `None` when it is no relay of this datagram.
-    pub fn beside(&self, relay: PeerName) -> Option<(PeerName, PeerName)> {
-        let at = self.path.relays().iter().position(|hop| *hop == relay)?;
-        Some((self.hops().nth(at)?, self.hops().nth(at + 2)?))
+    fn open_relayed<'a>(&self, from: SocketAddr, datagram: &'a mut [u8]) -> Result<Opened<'a>, Refusal> {
+        let relay = RelayHeader::parse(datagram)?;
+        if relay.receiver != self.me {
+            return Ok(Opened::ForOthers(from, relay, datagram));
+        }
+        let (back, start) = (relay.path.reversed(), relay.length());
+        match Kind::of(&datagram[start..])? {
+            Kind::Data => self.decrypt(Arrival { from, back }, datagram, start).map(Opened::Data),
+            Kind::Relayed => Err(Refusal::UnknownKind),
+            Kind::Initiation | Kind::Response | Kind::Cookie => {
+                Ok(Opened::Handshake(Destination::Peer(relay.sender, back), &datagram[start..]))
+            }
+        }
     }
 
-    fn hops(&self) -> impl Iterator<Item = PeerName> {
-        let relays = self.path.relays().iter().copied();
-        std::iter::once(self.sender).chain(relays).chain([self.receiver])
+    /// Decrypts a datagram whose header begins at `start`.
+    fn decrypt<'a>(&self, arrival: Arrival, bytes: &'a mut [u8], start: usize) -> Result<Data<'a>, Refusal> {
+        let (header, length) = (Header::parse(&bytes[start..])?, bytes.len());
+        let (peer, cipher) = self.keys.get(&header.index).ok_or(Refusal::UnknownIndex)?;
+        let (front, body) = bytes.split_at_mut(start + HEADER);
+        let pieces = cipher.open(header.counter, front, body)?;
+        Ok(Data { peer: *peer, arrival, header, pieces, length })
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    fn name(number: u64) -> PeerName {
-        PeerName::from_u64(number)
-    }
-
-    proptest! {
-        #[test]
-        fn headers_survive_the_wire(
-            index: u32, counter: u64, sender: u64, relays in proptest::collection::btree_set(any::<u64>(), 1..=4), receiver: u64,
-        ) {
-            let header = Header { index, counter };
-            prop_assert_eq!(Header::parse(&header.bytes()), Ok(header));
-            let relays: Vec<_> = relays.into_iter().map(name).collect();
-            let header = RelayHeader { sender: name(sender), path: Path::through(&relays).unwrap(), receiver: name(receiver) };
-            let mut bytes = Vec::new();
-            header.write(&mut bytes);
-            prop_assert_eq!(bytes.len(), header.length());
-            prop_assert_eq!(RelayHeader::parse(&bytes), Ok(header));
-            prop_assert!((2..bytes.len()).all(|length| RelayHeader::parse(&bytes[..length]) == Err(HeaderError::Truncated)));
-        }
-
-        #[test]
-        fn no_bytes_panic_the_parsers(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
-            let _ = (Kind::of(&bytes), Header::parse(&bytes), RelayHeader::parse(&bytes));
-        }
-    }
-
-    #[test]
-    fn the_headers_are_laid_out_as_drawn() {
-        let header = Header { index: 0x0102_0304, counter: 5 };
-        assert_eq!(header.bytes(), [0x24, 1, 2, 3, 4, 0, 0, 0, 0, 0, 0, 0, 5]);
-        let path = Path::through(&[name(2)]).unwrap();
-        let mut bytes = Vec::new();
-        RelayHeader { sender: name(1), path, receiver: name(3) }.write(&mut bytes);
-        let names = [[0, 0, 0, 0, 0, 0, 0, 1], [0, 0, 0, 0, 0, 0, 0, 2], [0, 0, 0, 0, 0, 0, 0, 3]];
-        assert_eq!(bytes, [&[0x25, 1][..], names.as_flattened()].concat());
-        assert_eq!(Kind::of(&[0x24]), Ok(Kind::Data));
-        assert_eq!(Kind::of(&[]), Err(HeaderError::Truncated));
-        assert_eq!([0x14, 0x20, 0x26, 0x34].map(|byte| Kind::of(&[byte])), [Err(HeaderError::Unknown); 4]);
-    }
-
-    #[test]
-    fn a_relay_finds_the_hops_beside_it() {
-        let path = Path::through(&[name(2), name(3)]).unwrap();
-        let header = RelayHeader { sender: name(1), path, receiver: name(4) };
-        assert_eq!(header.beside(name(2)), Some((name(1), name(3))));
-        assert_eq!(header.beside(name(3)), Some((name(2), name(4))));
-        assert_eq!([1, 4, 5].map(|other| header.beside(name(other))), [None; 3]);
-    }
-}
+mod tests;

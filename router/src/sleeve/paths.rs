@@ -1,26 +1,42 @@
-//! The paths to one peer: each is measured separately, and one of them is in use.
+//! The ways to one peer: each path is measured separately, one of them is in use, and the straight one has lanes.
 
 mod measured;
 
 pub use measured::MeasuredPath;
 
 use super::{
+    Settings, Turn,
+    echo::{Arrival, LastHeartbeat},
     keys::Keys,
     liveness::Stage,
-    outbox::Outbox,
+    packet::Batch,
     path::Path,
-    piece::{Control, Heartbeat, Probe},
-    route::{Addresses, Route},
+    piece::{Control, Heartbeat, Probe, VNET_HEADER},
+    route::{Addresses, Route, udp_overhead},
 };
+use crate::switch::distance::Distance;
 use std::{
     net::SocketAddr,
     time::{Duration, Instant},
 };
 use weft_gossip::PeerName;
 
+/// From this round trip on, a lost datagram between sites costs a stream more than it costs to send its segments alone.
+const LONG_WAY: Duration = Duration::from_millis(10);
+/// What stands at most before a frame that is not cut.
+const WHOLE_HEAD: usize = 3 + VNET_HEADER;
+/// A lane is closed when this many probes have gone out since its last answer. With a heartbeat every 250 ms, that takes a second.
+const UNANSWERED: u8 = 4;
+/// The shortest time between two probes of a lane. Heartbeats that were held up are answered all at once.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// After this time without a frame, those that were sent before have left the other host's queues.
+const PAUSE: Duration = Duration::from_millis(100);
+
 /// All measured paths to one peer.
 pub struct MeasuredPaths {
+    me: PeerName,
     peer: PeerName,
+    other_site: bool,
     /// When the data half began: idle heartbeats of all peers are counted from here.
     epoch: Instant,
     all: Vec<MeasuredPath>,
@@ -29,18 +45,83 @@ pub struct MeasuredPaths {
     /// The place of the path in use.
     used_at: Option<usize>,
     next_number: u8,
+    lanes: Lanes,
+    last_heartbeat: Option<LastHeartbeat>,
+    /// The next answer on the path in use is to be reported.
+    asked: bool,
 }
 
 impl MeasuredPaths {
     /// No paths yet.
-    pub fn new(peer: PeerName, epoch: Instant) -> Self {
-        Self { peer, epoch, all: Vec::new(), measured: Vec::new(), used: None, used_at: None, next_number: 0 }
+    pub fn new(peer: PeerName, settings: &Settings, now: Instant) -> Self {
+        Self {
+            me: settings.me,
+            peer,
+            other_site: false,
+            epoch: settings.epoch,
+            all: Vec::new(),
+            measured: Vec::new(),
+            used: None,
+            used_at: None,
+            next_number: 0,
+            lanes: Lanes::new(settings.lanes, now),
+            last_heartbeat: None,
+            asked: false,
+        }
+    }
+
+    /// The path in use, with everything known of it.
+    pub fn in_use(&mut self) -> Option<&mut MeasuredPath> {
+        self.all.get_mut(self.used_at?)
+    }
+
+    /// The lane for the frames that this thread sends now.
+    pub fn choose_lane(&mut self, thread: u8, now: Instant) -> u8 {
+        let has_lanes = !self.other_site && self.used.as_ref().is_some_and(Path::is_straight);
+        if has_lanes { self.lanes.choose(thread, now) } else { 0 }
+    }
+
+    /// Frames leave on the path in use. The first after a pause make a heartbeat due, and large ones a check of the MTU.
+    pub fn note_sent(&mut self, batch: &Batch, turn: &mut Turn) {
+        let Some(path) = self.in_use() else { return };
+        let largest = batch.lengths().iter().max().unwrap_or(&0) + usize::from(udp_overhead(batch.to()));
+        if path.live.frame_sent(turn.now) | path.mtu.sent(largest, turn.now) {
+            turn.note_change(self.peer);
+        }
+    }
+
+    /// Datagrams of others are sent to this peer. If a NAT gives us a new address, a gateway of another site refuses them until
+    /// one of our own heartbeats has shown that address. So the path counts as busy, which makes heartbeats frequent.
+    pub fn passed_on(&mut self, now: Instant) {
+        if self.other_site
+            && let Some(path) = self.straight()
+        {
+            path.live.frame_sent(now);
+        }
+    }
+
+    /// Whether the peer is in another site.
+    pub fn leads_to_other_site(&self) -> bool {
+        self.other_site
+    }
+
+    /// The way to another site. `None` within a site, and while it is unknown.
+    pub fn distance(&mut self) -> Option<Distance> {
+        let other_site = self.other_site;
+        let path = self.in_use().filter(|path| other_site && path.mtu.is_settled())?;
+        let room = path.mtu.room().saturating_sub(WHOLE_HEAD);
+        let is_long = path.live.rtt().is_some_and(|rtt| rtt >= LONG_WAY);
+        Some(Distance { room, is_long })
     }
 
     /// Measures exactly these paths and the one in use.
-    pub fn measure(&mut self, paths: Vec<Path>, addresses: &Addresses, now: Instant) {
+    pub fn measure(&mut self, paths: Vec<Path>, other_site: bool, addresses: &Addresses, now: Instant) {
+        self.other_site = other_site;
         self.measured = paths;
         self.arrange(addresses, now);
+        if let Some(straight) = self.straight() {
+            straight.live.is_site_link = other_site;
+        }
     }
 
     /// Frames take this path from now on. It may have shrunk while it carried nothing large, so they go in small datagrams
@@ -85,13 +166,8 @@ impl MeasuredPaths {
         self.used
     }
 
-    /// The path in use, with everything known of it.
-    pub fn in_use(&mut self) -> Option<&mut MeasuredPath> {
-        self.all.get_mut(self.used_at?)
-    }
-
     /// The path without relays, if there is one.
-    pub fn straight(&mut self) -> Option<&mut MeasuredPath> {
+    fn straight(&mut self) -> Option<&mut MeasuredPath> {
         self.all.iter_mut().find(|known| known.path.is_straight())
     }
 
@@ -105,29 +181,98 @@ impl MeasuredPaths {
         self.all.iter_mut()
     }
 
+    /// How many lanes are open, with lane 0.
+    pub fn open_lanes(&self) -> usize {
+        self.lanes.open()
+    }
+
     /// Whether there are paths and none of them works.
     pub fn are_down(&self) -> bool {
         !self.all.is_empty() && self.all.iter().all(|known| known.live.stage() == Stage::Down)
     }
 
     /// Sends a heartbeat on every path at once.
-    pub fn ask(&mut self, now: Instant) {
+    pub fn ask_all(&mut self, now: Instant) {
         self.all.iter_mut().for_each(|known| known.live.ask(now));
     }
 
-    /// The peer answered a heartbeat or a probe. Returns the round trip of a heartbeat on the path in use.
-    pub fn answered(&mut self, answer: Control, now: Instant) -> Option<Duration> {
-        let used = self.used;
-        match answer {
-            Control::Echo(Heartbeat { path, sequence }) => {
-                let known = self.numbered(path)?;
-                known.live.echoed(sequence, now).filter(|_| Some(known.path) == used)
+    /// Sends a heartbeat on the path in use. [`MeasuredPaths::control`] returns the round trip of its answer.
+    pub fn ask(&mut self, now: Instant) {
+        if let Some(path) = self.in_use() {
+            path.live.ask(now);
+            self.asked = true;
+        }
+    }
+
+    /// Answers the last heartbeat again from time to time, while many datagrams come on its path (`echo.rs`).
+    pub fn repeat_echo(&mut self, arrival: &Arrival, keys: &mut Keys, turn: &mut Turn) {
+        if let Some(again) = self.last_heartbeat.as_mut().and_then(|last| last.repeat(arrival, turn.now)) {
+            self.answer(Control::Echo(again), arrival, keys, turn);
+        }
+    }
+
+    /// Takes a heartbeat, a probe or an answer to one. Returns the round trip that [`MeasuredPaths::ask`] has asked for.
+    pub fn control(
+        &mut self,
+        control: Control,
+        arrival: &Arrival,
+        keys: &mut Keys,
+        turn: &mut Turn,
+    ) -> Option<Duration> {
+        match control {
+            Control::Heartbeat(heartbeat) => {
+                self.last_heartbeat = Some(LastHeartbeat::new(heartbeat, *arrival, turn.now));
+                self.answer(Control::Echo(heartbeat), arrival, keys, turn);
+            }
+            Control::Probe(probe) => self.answer(Control::ProbeEcho(probe), arrival, keys, turn),
+            Control::LaneProbe(lane) => {
+                // Nobody listens at the port of a lane. Its probe follows a heartbeat, and the answer goes where that came from.
+                let heartbeat = self.last_heartbeat.as_ref()?.arrival();
+                self.answer(Control::LaneEcho(lane), &heartbeat, keys, turn);
+            }
+            Control::Echo(heartbeat) => {
+                let round_trip = self.echoed(heartbeat, turn.now);
+                self.probe_lanes(heartbeat, keys, turn);
+                return round_trip.filter(|_| std::mem::take(&mut self.asked));
             }
             Control::ProbeEcho(Probe { path, round, size }) => {
-                self.numbered(path)?.mtu.answered(round, size, now);
-                None
+                self.numbered(path)?.mtu.answered(round, size, turn.now)
             }
-            Control::Heartbeat(_) | Control::Probe(_) | Control::LaneProbe(_) | Control::LaneEcho(_) => None,
+            Control::LaneEcho(lane) => self.lanes.answered(lane),
+        }
+        None
+    }
+
+    /// The peer has answered a heartbeat. Returns the round trip if that was on the path in use.
+    fn echoed(&mut self, heartbeat: Heartbeat, now: Instant) -> Option<Duration> {
+        let used = self.used;
+        let known = self.numbered(heartbeat.path)?;
+        known.live.echoed(heartbeat.sequence, now).filter(|_| Some(known.path) == used)
+    }
+
+    /// Probes the lanes if it is the straight path that has answered this heartbeat.
+    fn probe_lanes(&mut self, answered: Heartbeat, keys: &mut Keys, turn: &mut Turn) {
+        let straight = self.all.iter().find(|known| known.path.is_straight());
+        let straight = straight.filter(|path| path.number == answered.path && !self.other_site);
+        let Some(MeasuredPath { route: Some(route), live, mtu, .. }) = straight else { return };
+        let length = mtu.usable().saturating_sub(udp_overhead(route.to)).into();
+        for lane in self.lanes.probe(live.is_busy(turn.now), turn.now) {
+            turn.send_control(keys, route, lane, Control::LaneProbe(lane), length);
+        }
+    }
+
+    /// Answers on the way the question came, and by the path in use if that is another one. One of them may be broken
+    /// in this direction, which says nothing about the direction that was asked about. But a link between sites is judged by its
+    /// answers, so they take no other way.
+    fn answer(&mut self, answer: Control, arrival: &Arrival, keys: &mut Keys, turn: &mut Turn) {
+        let back = Route::new(self.me, arrival.back, self.peer, arrival.from);
+        let is_site_link = self.other_site && arrival.back.is_straight();
+        let used = self.in_use().filter(|path| path.route.is_some() && !is_site_link);
+        if used.as_ref().is_none_or(|used| used.path != arrival.back) {
+            turn.send_control(keys, &back, 0, answer, 0);
+        }
+        if let Some(route) = used.and_then(|used| used.route.as_ref()) {
+            turn.send_control(keys, route, 0, answer, 0);
         }
     }
 
@@ -148,20 +293,89 @@ impl MeasuredPaths {
     }
 
     /// Sends the heartbeats and probes that are due.
-    pub fn timeout(&mut self, keys: &mut Keys, out: &mut Outbox, now: Instant) {
+    pub fn timeout(&mut self, keys: &mut Keys, turn: &mut Turn) {
         let mut failing = false;
         if let Some(known) = self.in_use() {
             let before = known.live.stage();
-            known.timeout(keys, out, now);
+            known.timeout(keys, turn);
             failing = before == Stage::Up && known.live.stage() == Stage::Suspect;
         }
         let used = self.used;
         for known in self.all.iter_mut().filter(|known| Some(known.path) != used) {
             if failing {
                 // By the time the path in use is down, it is known which of the others work.
-                known.live.ask(now);
+                known.live.ask(turn.now);
             }
-            known.timeout(keys, out, now);
+            known.timeout(keys, turn);
         }
+    }
+}
+
+/// Lanes let two hosts use all their processors: each thread sends from a UDP port of its own.
+///
+/// Network cards and kernels spread what arrives by its ports, as they do for VXLAN. A lane also has its own counters, so one
+/// that is held up does not fall out of the replay window. Lane 0 is the router's own port, which always works.
+///
+/// A firewall or a NAT may not let another port through. So each time the straight path answers a heartbeat, the lanes are
+/// probed at full size, and the frames of a thread whose lane is silent take lane 0. They return only after a pause, because they
+/// could overtake those that still wait at the other host. Relays and links between sites have no lanes.
+struct Lanes {
+    /// They begin with lane 1.
+    all: Vec<Lane>,
+    next_probes: Instant,
+}
+
+#[derive(Clone)]
+struct Lane {
+    unanswered: u8,
+    /// Whether the last frame of its thread took it.
+    is_used: bool,
+    /// From then on, the thread has paused.
+    paused_at: Instant,
+}
+
+impl Lanes {
+    /// Lanes for this many threads. All but the first are closed.
+    fn new(threads: u8, now: Instant) -> Self {
+        let closed = Lane { unanswered: UNANSWERED, is_used: false, paused_at: now };
+        Self { all: vec![closed; threads.saturating_sub(1).into()], next_probes: now }
+    }
+
+    /// The lane for the frames that this thread sends now.
+    fn choose(&mut self, thread: u8, now: Instant) -> u8 {
+        let Some(lane) = self.lane(thread) else { return 0 };
+        lane.is_used = lane.unanswered < UNANSWERED && (lane.is_used || now >= lane.paused_at);
+        lane.paused_at = now + PAUSE;
+        if lane.is_used { thread } else { 0 }
+    }
+
+    /// The straight path has answered. Returns the lanes to probe: while it carries no frames, only those in doubt.
+    fn probe(&mut self, is_busy: bool, now: Instant) -> Vec<u8> {
+        let mut probed = Vec::new();
+        if now >= self.next_probes {
+            self.next_probes = now + PROBE_INTERVAL;
+            for (number, lane) in (1..).zip(&mut self.all).filter(|(_, lane)| is_busy || lane.unanswered > 0)
+            {
+                lane.unanswered = lane.unanswered.saturating_add(1);
+                probed.push(number);
+            }
+        }
+        probed
+    }
+
+    /// The probe of a lane was answered.
+    fn answered(&mut self, number: u8) {
+        if let Some(lane) = self.lane(number) {
+            lane.unanswered = 0;
+        }
+    }
+
+    /// How many lanes are open, with lane 0.
+    fn open(&self) -> usize {
+        1 + self.all.iter().filter(|lane| lane.unanswered < UNANSWERED).count()
+    }
+
+    fn lane(&mut self, number: u8) -> Option<&mut Lane> {
+        self.all.get_mut(usize::from(number.checked_sub(1)?))
     }
 }

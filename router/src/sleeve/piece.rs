@@ -18,10 +18,14 @@
 //! The high half of the first byte is the kind. Heartbeats and probes carry the number that their sender has given to
 //! the path they take, and echoes return it. So an echo says which path works, whichever way it comes back.
 
-use crate::switch::offload::{VNET_HEADER, VnetHeader};
+use super::Refusal;
 
 /// The largest frame that is carried: a 64 KiB segment with Ethernet and VLAN headers.
 pub const MAX_FRAME: usize = 65_600;
+/// Bytes of a virtio-net header, in the kernel's form and on the wire.
+pub const VNET_HEADER: usize = 10;
+/// A flag of that header: the checksum is still to be finished.
+pub const NEEDS_CHECKSUM: u8 = 1;
 
 const PART: u8 = 1;
 const VNET: u8 = 2;
@@ -92,9 +96,26 @@ pub struct Part {
     pub offset: u32,
 }
 
-/// The rest of the datagram is not readable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Malformed;
+/// What a kernel left undone in a frame, as its packet sockets read and write it: the virtio-net header. With it, 64 KiB of TCP
+/// cross user space whole. It is carried unread to the other kernel; `switch/offload.rs` is for those who must look inside.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct VnetHeader(pub [u8; VNET_HEADER]);
+
+impl VnetHeader {
+    /// Whether there is nothing left to do to the frame.
+    pub fn is_plain(&self) -> bool {
+        let [flags, segmentation, ..] = self.0;
+        flags & NEEDS_CHECKSUM == 0 && segmentation == 0
+    }
+}
+
+/// Turns a virtio-net header from the kernel's byte order into that of the wire, or back. Four numbers follow its first two bytes.
+fn reorder(mut header: [u8; VNET_HEADER]) -> [u8; VNET_HEADER] {
+    for number in header[2..].as_chunks_mut().0 {
+        *number = u16::from_ne_bytes(*number).to_be_bytes();
+    }
+    header
+}
 
 impl FrameHead {
     /// Bytes that stand before the frame's own.
@@ -115,7 +136,7 @@ impl FrameHead {
             out.extend_from_slice(&part.offset.to_be_bytes()[1..]);
         }
         if let Some(vnet) = self.vnet {
-            out.extend(vnet.to_wire());
+            out.extend(reorder(vnet.0));
         }
         out.extend_from_slice(bytes);
     }
@@ -169,26 +190,18 @@ impl<'a> Pieces<'a> {
         Self(bytes)
     }
 
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let (bytes, rest) = self.0.split_first_chunk().ok_or(Malformed)?;
+    fn take<const N: usize>(&mut self) -> Result<[u8; N], Refusal> {
+        let (bytes, rest) = self.0.split_first_chunk().ok_or(Refusal::Malformed)?;
         self.0 = rest;
         Ok(*bytes)
     }
 
-    fn u32(&mut self) -> Result<u32, Malformed> {
-        Ok(u32::from_be_bytes(self.take()?))
+    /// Reads a big-endian number of up to four bytes.
+    fn number<const N: usize>(&mut self) -> Result<u32, Refusal> {
+        Ok(self.take::<N>()?.into_iter().fold(0, |number, byte| number << 8 | u32::from(byte)))
     }
 
-    fn u24(&mut self) -> Result<u32, Malformed> {
-        let [a, b, c] = self.take()?;
-        Ok(u32::from_be_bytes([0, a, b, c]))
-    }
-
-    fn u16(&mut self) -> Result<u16, Malformed> {
-        Ok(u16::from_be_bytes(self.take()?))
-    }
-
-    fn control(&mut self, kind: u8) -> Result<Control, Malformed> {
+    fn control(&mut self, kind: u8) -> Result<Control, Refusal> {
         Ok(match kind {
             1 => Control::Heartbeat(self.heartbeat()?),
             2 => Control::Echo(self.heartbeat()?),
@@ -196,41 +209,40 @@ impl<'a> Pieces<'a> {
             4 => Control::ProbeEcho(self.probe()?),
             6 => Control::LaneProbe(u8::from_be_bytes(self.take()?)),
             7 => Control::LaneEcho(u8::from_be_bytes(self.take()?)),
-            _ => return Err(Malformed),
+            _ => return Err(Refusal::Malformed),
         })
     }
 
-    fn heartbeat(&mut self) -> Result<Heartbeat, Malformed> {
+    fn heartbeat(&mut self) -> Result<Heartbeat, Refusal> {
         let [path] = self.take()?;
-        Ok(Heartbeat { path, sequence: self.u32()? })
+        Ok(Heartbeat { path, sequence: self.number::<4>()? })
     }
 
-    fn probe(&mut self) -> Result<Probe, Malformed> {
+    fn probe(&mut self) -> Result<Probe, Refusal> {
         let [path] = self.take()?;
-        Ok(Probe { path, round: self.u32()?, size: self.u16()? })
+        Ok(Probe { path, round: self.number::<4>()?, size: u16::from_be_bytes(self.take()?) })
     }
 
-    fn frame(&mut self, flags: u8) -> Result<Piece<'a>, Malformed> {
-        let length = usize::from(self.u16()?);
+    fn frame(&mut self, flags: u8) -> Result<Piece<'a>, Refusal> {
+        let length = self.number::<2>()? as usize;
         let part = if flags & PART != 0 { Some(self.part(length)?) } else { None };
-        let vnet = if flags & VNET != 0 { Some(VnetHeader::from_wire(self.take()?)) } else { None };
-        let (bytes, rest) = self.0.split_at_checked(length).ok_or(Malformed)?;
-        self.0 = rest;
+        let vnet = if flags & VNET != 0 { Some(VnetHeader(reorder(self.take()?))) } else { None };
+        let bytes = self.0.split_off(..length).ok_or(Refusal::Malformed)?;
         Ok(Piece::Frame(FrameHead { part, vnet }, bytes))
     }
 
-    fn part(&mut self, length: usize) -> Result<Part, Malformed> {
-        let part = Part { id: self.u32()?, total: self.u24()?, offset: self.u24()? };
+    fn part(&mut self, length: usize) -> Result<Part, Refusal> {
+        let part = Part { id: self.number::<4>()?, total: self.number::<3>()?, offset: self.number::<3>()? };
         let end = part.offset as usize + length;
         if length == 0 || end > part.total as usize || part.total as usize > MAX_FRAME {
-            return Err(Malformed);
+            return Err(Refusal::Malformed);
         }
         Ok(part)
     }
 }
 
 impl<'a> Iterator for Pieces<'a> {
-    type Item = Result<Piece<'a>, Malformed>;
+    type Item = Result<Piece<'a>, Refusal>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let [first] = self.take().ok()?;
@@ -239,16 +251,14 @@ impl<'a> Iterator for Pieces<'a> {
             5 => self.frame(first & 0x0f),
             kind => self.control(kind).map(Piece::Control),
         };
-        if piece.is_err() {
-            self.0 = &[];
-        }
-        Some(piece)
+        Some(piece.inspect_err(|_| self.0 = &[]))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::switch::offload::Offload;
     use proptest::prelude::*;
 
     proptest! {
@@ -258,7 +268,7 @@ mod tests {
             bytes in proptest::collection::vec(any::<u8>(), 1..100), path: u8, number: u32, size: u16,
         ) {
             let part = part.map(|(id, offset)| Part { id, offset, total: 65_000 });
-            let head = FrameHead { part, vnet: vnet.map(VnetHeader::from_wire) };
+            let head = FrameHead { part, vnet: vnet.map(VnetHeader) };
             let (beat, probe) = (Heartbeat { path, sequence: number }, Probe { path, round: number, size });
             let pieces = [
                 Piece::Frame(head, &bytes),
@@ -288,7 +298,7 @@ mod tests {
 
     #[test]
     fn the_pieces_are_laid_out_as_drawn() {
-        let vnet = VnetHeader { flags: 1, segmentation: 2, header_length: 3, ..VnetHeader::default() };
+        let vnet = Offload { flags: 1, segmentation: 2, header_length: 3, ..Offload::default() }.into();
         let head = FrameHead { part: Some(Part { id: 4, total: 0x050607, offset: 8 }), vnet: Some(vnet) };
         let mut wire = Vec::new();
         Piece::Frame(head, &[9, 10]).write(&mut wire);
@@ -304,6 +314,6 @@ mod tests {
         let head = FrameHead { part: Some(Part { id: 1, total: 10, offset: 8 }), vnet: None };
         let mut wire = Vec::new();
         Piece::Frame(head, &[0; 3]).write(&mut wire);
-        assert_eq!(Pieces::new(&wire).collect::<Vec<_>>(), [Err(Malformed)]);
+        assert_eq!(Pieces::new(&wire).collect::<Vec<_>>(), [Err(Refusal::Malformed)]);
     }
 }

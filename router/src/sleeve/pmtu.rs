@@ -95,9 +95,9 @@ impl PathMtu {
         self.usable
     }
 
-    /// How much of an IP packet of this size is left for frames.
-    pub fn room(&self, size: u16) -> usize {
-        usize::from(size.saturating_sub(self.overhead))
+    /// How much of that packet is left for frames.
+    pub fn room(&self) -> usize {
+        usize::from(self.usable.saturating_sub(self.overhead))
     }
 
     /// How often the path was found to take less than before.

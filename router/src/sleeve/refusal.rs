@@ -1,14 +1,12 @@
 //! Why a datagram was not taken: one value, and one counter for each.
 
-use super::packet::HeaderError;
-
 /// Why a datagram was not taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Refusal {
     /// Shorter than its header and tag.
     Truncated,
-    /// An unknown version or kind.
+    /// An unknown version or kind, or an impossible path.
     UnknownKind,
     /// No key has this index (any more).
     UnknownIndex,
@@ -30,13 +28,4 @@ pub enum Refusal {
     WrongHop,
     /// A relayed datagram whose next hop has no known address.
     NextHopUnknown,
-}
-
-impl From<HeaderError> for Refusal {
-    fn from(error: HeaderError) -> Self {
-        match error {
-            HeaderError::Truncated => Self::Truncated,
-            HeaderError::Unknown => Self::UnknownKind,
-        }
-    }
 }

@@ -1,11 +1,6 @@
 //! Where datagrams go: the address of each peer, and what stands in front of a datagram for the relays.
 
-use super::{
-    Refusal,
-    packet::{HEADER, RelayHeader},
-    path::Path,
-    seal::TAG,
-};
+use super::{Refusal, keys::TAG, packet::HEADER, path::Path, relay::RelayHeader};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
@@ -68,11 +63,6 @@ impl Addresses {
     /// No addresses yet.
     pub fn new(me: PeerName) -> Self {
         Self { me, configured: BTreeMap::new(), current: BTreeMap::new(), sources: BTreeMap::new() }
-    }
-
-    /// This router.
-    pub fn me(&self) -> PeerName {
-        self.me
     }
 
     /// The control half names an address, or none. Returns whether that changes anything.

@@ -7,9 +7,10 @@
 
 use super::{
     drop_reason::DropReason,
-    offload::{NEEDS_CHECKSUM, VnetHeader},
+    offload::Offload,
     segment::{Unfinishable, finish, fold, get, network_offset, put},
 };
+use crate::sleeve::piece::{NEEDS_CHECKSUM, VnetHeader};
 
 /// The way to a peer in another site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,13 +42,14 @@ pub fn prepare(
     scratch: &mut Vec<u8>,
     send: Send<'_>,
 ) -> Result<(), DropReason> {
+    let offload = vnet.map(Offload::from);
     let mut sent = Ok(());
-    if let Some(vnet) = vnet.filter(|vnet| vnet.segmentation != 0 && distance.is_long)
-        && finish(frame, &vnet, scratch, &mut |segment| sent = sent.and(send(segment, None))).is_ok()
+    if let Some(offload) = offload.filter(|offload| offload.segmentation != 0 && distance.is_long)
+        && finish(frame, &offload, scratch, &mut |segment| sent = sent.and(send(segment, None))).is_ok()
     {
         return sent;
     }
-    match limit_segments(frame, vnet, distance.room, scratch) {
+    match limit_segments(frame, offload, distance.room, scratch) {
         Ok(true) => send(scratch, vnet),
         Ok(false) | Err(Unfinishable) => send(frame, vnet),
     }
@@ -56,7 +58,7 @@ pub fn prepare(
 /// Writes the first packet of a TCP connection into `scratch`, with a segment size that fits. Returns false for all others.
 fn limit_segments(
     frame: &[u8],
-    vnet: Option<VnetHeader>,
+    offload: Option<Offload>,
     room: usize,
     scratch: &mut Vec<u8>,
 ) -> Result<bool, Unfinishable> {
@@ -75,7 +77,7 @@ fn limit_segments(
     scratch.extend_from_slice(frame);
     put(scratch, transport + at, new)?;
     // An unfinished checksum only covers the addresses so far.
-    if vnet.is_none_or(|vnet| vnet.flags & NEEDS_CHECKSUM == 0) {
+    if offload.is_none_or(|offload| offload.flags & NEEDS_CHECKSUM == 0) {
         let sum = get(header, 16)?;
         let swapped = |number: u16| if at.is_multiple_of(2) { number } else { number.swap_bytes() };
         let changed = u64::from(!sum) + u64::from(!swapped(old)) + u64::from(swapped(new));
@@ -144,7 +146,7 @@ mod tests {
         frame.drain(transport + TCP_HEADER..transport + TCP_HEADER + 4); // options of the packet that do not matter
         frame[transport + 12] = u8::try_from(((TCP_HEADER + options.len()) / 4) << 4).unwrap();
         frame[transport + 13] = SYN;
-        (frame, VnetHeader { segmentation: 0, ..vnet }, transport)
+        (frame, Offload { segmentation: 0, ..vnet }.into(), transport)
     }
 
     proptest! {
@@ -188,7 +190,7 @@ mod tests {
     fn segments_go_alone_over_a_long_way_and_together_over_a_short_one() {
         for (is_long, frames) in [(true, 3), (false, 1)] {
             let (frame, vnet) = packet(false, false, false, &[7; 2500]);
-            let sent = sent_over(Distance { room: 1400, is_long }, &frame, Some(vnet));
+            let sent = sent_over(Distance { room: 1400, is_long }, &frame, Some(vnet.into()));
             assert_eq!(sent.len(), frames);
             assert!(sent.iter().all(|(_, left)| left.is_some() == (frames == 1)));
         }

@@ -1,18 +1,11 @@
-//! What a kernel left undone in a frame it handed over: the virtio-net header.
-//!
-//! A packet socket with `PACKET_VNET_HDR` reads and writes this in front of a frame, so that 64 KiB TCP segments
-//! with unfinished checksums cross user space whole. On the wire it takes ten bytes, big-endian.
+//! What a kernel left undone in a frame, for those who have to do it themselves: the fields of the virtio-net header.
 
-/// Bytes of the header, in the kernel's form and on the wire.
-pub const VNET_HEADER: usize = 10;
+use crate::sleeve::piece::VnetHeader;
 
-/// Flag: the checksum at `checksum_start + checksum_offset` is still to be finished.
-pub const NEEDS_CHECKSUM: u8 = 1;
-
-/// The virtio-net header of one frame (virtio 1.2, section 5.1.6), in native numbers.
+/// The fields of the virtio-net header of one frame (virtio 1.2, section 5.1.6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct VnetHeader {
-    /// Bit 0: checksum unfinished; bit 1: checksum already verified.
+pub struct Offload {
+    /// Bit 0: the checksum at `checksum_start + checksum_offset` is unfinished; bit 1: it is verified.
     pub flags: u8,
     /// 0 none, 1 TCP over IPv4, 3 UDP fragments, 4 TCP over IPv6, 5 UDP segments; bit 7: ECN.
     pub segmentation: u8,
@@ -26,49 +19,26 @@ pub struct VnetHeader {
     pub checksum_offset: u16,
 }
 
-impl VnetHeader {
-    /// Whether there is nothing left to do to the frame.
-    pub fn is_plain(&self) -> bool {
-        self.flags & NEEDS_CHECKSUM == 0 && self.segmentation == 0
-    }
-
-    /// From the kernel's form (native endianness).
-    pub fn from_kernel(bytes: [u8; VNET_HEADER]) -> Self {
-        Self::from_fields(bytes, u16::from_ne_bytes)
-    }
-
-    /// The kernel's form (native endianness).
-    pub fn to_kernel(self) -> [u8; VNET_HEADER] {
-        self.to_fields(u16::to_ne_bytes)
-    }
-
-    /// From the wire (big-endian).
-    pub fn from_wire(bytes: [u8; VNET_HEADER]) -> Self {
-        Self::from_fields(bytes, u16::from_be_bytes)
-    }
-
-    /// For the wire (big-endian).
-    pub fn to_wire(self) -> [u8; VNET_HEADER] {
-        self.to_fields(u16::to_be_bytes)
-    }
-
-    fn from_fields(bytes: [u8; VNET_HEADER], number: fn([u8; 2]) -> u16) -> Self {
-        let [flags, segmentation, a, b, c, d, e, f, g, h] = bytes;
+impl From<VnetHeader> for Offload {
+    fn from(header: VnetHeader) -> Self {
+        let [flags, segmentation, a, b, c, d, e, f, g, h] = header.0;
         Self {
             flags,
             segmentation,
-            header_length: number([a, b]),
-            segment_size: number([c, d]),
-            checksum_start: number([e, f]),
-            checksum_offset: number([g, h]),
+            header_length: u16::from_ne_bytes([a, b]),
+            segment_size: u16::from_ne_bytes([c, d]),
+            checksum_start: u16::from_ne_bytes([e, f]),
+            checksum_offset: u16::from_ne_bytes([g, h]),
         }
     }
+}
 
-    fn to_fields(self, bytes: fn(u16) -> [u8; 2]) -> [u8; VNET_HEADER] {
-        let [a, b] = bytes(self.header_length);
-        let [c, d] = bytes(self.segment_size);
-        let [e, f] = bytes(self.checksum_start);
-        let [g, h] = bytes(self.checksum_offset);
-        [self.flags, self.segmentation, a, b, c, d, e, f, g, h]
+impl From<Offload> for VnetHeader {
+    fn from(offload: Offload) -> Self {
+        let [a, b] = offload.header_length.to_ne_bytes();
+        let [c, d] = offload.segment_size.to_ne_bytes();
+        let [e, f] = offload.checksum_start.to_ne_bytes();
+        let [g, h] = offload.checksum_offset.to_ne_bytes();
+        Self([offload.flags, offload.segmentation, a, b, c, d, e, f, g, h])
     }
 }

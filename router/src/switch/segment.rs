@@ -7,7 +7,8 @@
 
 use std::ops::Range;
 
-use super::offload::{NEEDS_CHECKSUM, VnetHeader};
+use super::offload::Offload;
+use crate::sleeve::piece::NEEDS_CHECKSUM;
 
 const NONE: u8 = 0;
 const TCP4: u8 = 1;
@@ -28,7 +29,7 @@ pub struct Unfinishable;
 /// When header and frame contradict each other, or for a kind of segmentation that no kernel uses any more.
 pub fn finish(
     frame: &[u8],
-    vnet: &VnetHeader,
+    vnet: &Offload,
     scratch: &mut Vec<u8>,
     take: &mut dyn FnMut(&[u8]),
 ) -> Result<(), Unfinishable> {
@@ -50,7 +51,7 @@ pub fn finish(
 /// When header and frame contradict each other.
 pub fn rescue(
     frame: &[u8],
-    vnet: &VnetHeader,
+    vnet: &Offload,
     have: &[(u32, u32)],
     scratch: &mut Vec<u8>,
     take: &mut dyn FnMut(&[u8]),
@@ -72,7 +73,7 @@ pub fn rescue(
 }
 
 /// The kernel has already put the sum of the pseudo-header where the checksum goes.
-fn summed<'a>(frame: &[u8], vnet: &VnetHeader, scratch: &'a mut Vec<u8>) -> Result<&'a [u8], Unfinishable> {
+fn summed<'a>(frame: &[u8], vnet: &Offload, scratch: &'a mut Vec<u8>) -> Result<&'a [u8], Unfinishable> {
     scratch.clear();
     scratch.extend_from_slice(frame);
     let start = usize::from(vnet.checksum_start);
@@ -94,7 +95,7 @@ struct Segments<'a> {
 }
 
 impl<'a> Segments<'a> {
-    fn new(frame: &'a [u8], vnet: &VnetHeader, kind: u8) -> Result<Self, Unfinishable> {
+    fn new(frame: &'a [u8], vnet: &Offload, kind: u8) -> Result<Self, Unfinishable> {
         let network = network_offset(frame).ok_or(Unfinishable)?;
         let transport = usize::from(vnet.checksum_start);
         let version = frame.get(network).ok_or(Unfinishable)? >> 4;
@@ -239,17 +240,13 @@ pub(super) fn fold(mut sum: u64) -> u16 {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
+    use crate::sleeve::piece::VnetHeader;
     use proptest::prelude::*;
 
     /// An Ethernet frame with a TCP or UDP packet whose checksums are not finished.
-    pub(in crate::switch) fn packet(
-        ipv6: bool,
-        udp: bool,
-        vlan: bool,
-        payload: &[u8],
-    ) -> (Vec<u8>, VnetHeader) {
+    pub(crate) fn packet(ipv6: bool, udp: bool, vlan: bool, payload: &[u8]) -> (Vec<u8>, Offload) {
         let mut frame = vec![2; 12];
         if vlan {
             frame.extend([0x81, 0, 0, 5]);
@@ -278,7 +275,7 @@ pub(super) mod tests {
             (false, true) => TCP6,
             (false, false) => TCP4,
         };
-        let vnet = VnetHeader {
+        let vnet = Offload {
             flags: 1,
             segmentation,
             header_length,
@@ -344,9 +341,9 @@ pub(super) mod tests {
             if ip && frame.len() > 14 {
                 frame[12..15].copy_from_slice(&[8, 0, 0x45]);
             }
-            let vnet = VnetHeader { segmentation: kind, ..VnetHeader::from_wire(header) };
+            let vnet = Offload { segmentation: kind, ..Offload::from(VnetHeader(header)) };
             let _ = finish(&frame, &vnet, &mut Vec::new(), &mut |_| ());
-            let near = VnetHeader { checksum_start: 34, checksum_offset: 16, ..vnet };
+            let near = Offload { checksum_start: 34, checksum_offset: 16, ..vnet };
             let _ = finish(&frame, &near, &mut Vec::new(), &mut |_| ());
         }
     }
@@ -379,7 +376,7 @@ pub(super) mod tests {
         put(&mut frame, 38, 15).unwrap();
         let pseudo = fold(add(17 + 15, &frame[26..34]));
         put(&mut frame, 40, pseudo).unwrap();
-        let vnet = VnetHeader { segmentation: 0, ..vnet };
+        let vnet = Offload { segmentation: 0, ..vnet };
         let mut taken = 0;
         finish(&frame, &vnet, &mut Vec::new(), &mut |whole| {
             taken += 1;

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use weft_fastpath::MacAddr;
 use weft_gossip::{Entropy, Identity, Incarnation, PeerName, Psk};
-use weft_router::dataplane::{Command, Dataplane, Output, Setup};
+use weft_router::dataplane::{Command, Dataplane, Outputs, Setup};
+use weft_router::sleeve::Turn;
 use weft_router::sleeve::handshake::{HandshakeConfig, Handshakes};
 use weft_router::sleeve::join::Joiner;
-use weft_router::sleeve::keys::{KeyLimits, Keys, SessionKeys};
-use weft_router::sleeve::outbox::Buffers;
+use weft_router::sleeve::keys::{KeyLimits, Keys, SessionKeys, TAG};
 use weft_router::sleeve::packet::{Destination, Header};
 use weft_router::sleeve::path::Path;
 use weft_router::sleeve::piece::{Control, FrameHead, Heartbeat, Part, Piece, Pieces, Probe};
-use weft_router::sleeve::seal::{Suite, Suites, TAG};
+use weft_router::sleeve::suite::{Suite, Suites};
 
 use super::decoders::parts;
 
@@ -26,21 +26,18 @@ pub(super) fn sleeve(bytes: &[u8]) {
     if let Ok(header) = Header::parse(bytes) {
         assert!(bytes[1..].starts_with(&header.bytes()[1..]), "a header reads otherwise");
     }
-    let (mut joiner, mut buffers) = (Joiner::default(), Buffers::default());
-    let mut now = super::start();
+    let (mut joiner, mut turn) = (Joiner::default(), Turn::new(super::start()));
     for datagram in parts(bytes) {
         for piece in Pieces::new(datagram).map_while(Result::ok) {
             let mut written = Vec::new();
             piece.write(&mut written);
             assert_eq!(Pieces::new(&written).next(), Some(Ok(piece)), "a piece reads otherwise");
-            if let Piece::Frame(head, bytes) = piece
-                && let Some(part) = head.part
-            {
-                let _ = joiner.add(0, (part, head.vnet, bytes), &mut buffers, now);
+            if let Piece::Frame(head, bytes) = piece {
+                let _ = joiner.add(0, head, bytes, &mut turn);
             }
         }
-        now += Duration::from_millis(100);
-        joiner.expire(now);
+        turn.now += Duration::from_millis(100);
+        joiner.expire(turn.now);
     }
 }
 
@@ -113,13 +110,11 @@ impl Half {
 
 /// Ends a turn, and returns the datagrams that are sent.
 fn sent(data: &mut Dataplane) -> Vec<Vec<u8>> {
-    let (mut outputs, mut sent) = (Vec::new(), Vec::new());
+    let (mut outputs, mut sent) = (Outputs::default(), Vec::new());
     data.end_turn(&mut outputs);
-    for output in outputs {
-        if let Output::Transmit(mut batch, _) = output {
-            batch.seal();
-            sent.extend(batch.datagrams().map(<[u8]>::to_vec));
-        }
+    for mut batch in outputs.batches {
+        batch.seal();
+        sent.extend(batch.datagrams().map(<[u8]>::to_vec));
     }
     sent
 }

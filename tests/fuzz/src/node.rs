@@ -18,7 +18,7 @@ use weft_router::ipam::{AllocatorConfig, InitMode};
 use weft_router::node::{CallId, KernelConfig, KernelReport, Node, NodeConfig, Outcome, Output, State};
 use weft_router::sleeve::packet::Destination;
 use weft_router::sleeve::path::{Path, PathState};
-use weft_router::sleeve::seal::Suites;
+use weft_router::sleeve::suite::Suites;
 
 use super::decoders::parts;
 

@@ -277,17 +277,11 @@ impl Host {
 
     fn drain_data(&mut self) {
         let Some(router) = &mut self.router else { return };
-        let (mut outputs, mut injected) = (Vec::new(), Vec::new());
+        let mut outputs = dataplane::Outputs::default();
         router.data.end_turn(&mut outputs);
-        for output in outputs {
-            match output {
-                dataplane::Output::Transmit(mut batch, _) => {
-                    batch.seal();
-                    self.effects
-                        .extend(batch.datagrams().map(|one| Effect::Datagram(batch.to(), one.to_vec())));
-                }
-                dataplane::Output::Inject { frame, .. } => injected.push(frame),
-            }
+        for mut batch in outputs.batches {
+            batch.seal();
+            self.effects.extend(batch.datagrams().map(|one| Effect::Datagram(batch.to(), one.to_vec())));
         }
         while let Some(event) = router.data.poll_event() {
             if self.verbose {
@@ -296,7 +290,7 @@ impl Host {
             let task = |host: &mut Self| host.control(|node, time| node.handle_data(event, time));
             self.effects.push_back(Effect::Later(QUEUE, Box::new(task)));
         }
-        injected.iter().for_each(|frame| self.forward(Port::Uplink(UplinkPort::Sleeve), frame));
+        outputs.frames.iter().for_each(|(frame, _)| self.forward(Port::Uplink(UplinkPort::Sleeve), frame));
         let (now, clock) = (self.now, self.clock);
         let Some(router) = &mut self.router else { return };
         let due = router.data.poll_timeout().map(|due| due.saturating_duration_since(clock).max(now));

@@ -12,7 +12,7 @@ use weft_router::dataplane::{Dataplane, Setup};
 use weft_router::ipam::{AllocatorConfig, InitMode};
 use weft_router::node::{DesiredKernel, KernelConfig, Node, NodeConfig, State, Tunnel};
 use weft_router::sleeve::keys::KeyLimits;
-use weft_router::sleeve::seal::Suites;
+use weft_router::sleeve::suite::Suites;
 
 use super::events::HostId;
 use super::kernel_task::Job;

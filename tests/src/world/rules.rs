@@ -17,7 +17,8 @@ use weft_router::ipam::address::Span;
 use weft_router::ipam::cluster::Charter;
 use weft_router::ipam::ring::Ring;
 use weft_router::node::State;
-use weft_router::sleeve::packet::{Header, Kind, RelayHeader};
+use weft_router::sleeve::packet::{Header, Kind};
+use weft_router::sleeve::relay::RelayHeader;
 
 use super::World;
 use super::container::id;

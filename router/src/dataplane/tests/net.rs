@@ -4,17 +4,18 @@
 //! Whatever the scenario, no (key, counter) pair may be sent twice.
 
 use crate::{
-    dataplane::{Command, Dataplane, Event, Output, Setup},
+    dataplane::{Command, Dataplane, Event, Outputs, Setup},
     sleeve::{
         SessionCounters,
         handshake::{HandshakeConfig, HandshakeError, Handshakes, PROLOGUE},
-        keys::{KeyLimits, SessionKeys},
-        packet::{HEADER, Header, Kind, RelayHeader},
+        keys::{Cipher, KeyLimits, SessionKeys},
+        packet::{HEADER, Header, Kind},
         path::{Path, PathState},
+        piece::VnetHeader,
+        relay::RelayHeader,
         route::Source,
-        seal::{Cipher, Suites},
+        suite::Suites,
     },
-    switch::offload::VnetHeader,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -221,18 +222,12 @@ impl Net {
     pub(super) fn drain(&mut self, node: usize) {
         let mut sent = Vec::new();
         loop {
-            let mut outputs = Vec::new();
+            let mut outputs = Outputs::default();
             self.nodes[node].data.end_turn(&mut outputs);
-            for output in outputs {
-                match output {
-                    Output::Transmit(mut batch, source) => {
-                        batch.seal();
-                        sent.extend(
-                            batch.datagrams().map(|datagram| (source, batch.to(), datagram.to_vec())),
-                        );
-                    }
-                    Output::Inject { frame, vnet } => self.nodes[node].injected.push((frame, vnet)),
-                }
+            self.nodes[node].injected.extend(outputs.frames);
+            for mut batch in outputs.batches {
+                batch.seal();
+                sent.extend(batch.datagrams().map(|datagram| (batch.source, batch.to(), datagram.to_vec())));
             }
             while let Some(event) = self.nodes[node].data.poll_event() {
                 self.control(node, event);

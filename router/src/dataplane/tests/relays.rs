@@ -2,12 +2,13 @@
 
 use super::net::{Fate, MILLI, Net, SECOND, frame, is_up, mac, name, path};
 use crate::{
-    dataplane::{Command, Dataplane, Output},
+    dataplane::{Command, Dataplane, Outputs},
     sleeve::{
         Refusal,
         keys::KeyLimits,
-        packet::{Kind, RelayHeader},
+        packet::Kind,
         path::{Path, PathState},
+        relay::RelayHeader,
     },
 };
 use std::{net::SocketAddr, time::Duration};
@@ -85,13 +86,11 @@ fn what_the_narrowest_hop_takes_is_found_through_the_relay() {
 
 /// What a data half sends now: for each system call the hop, the length of a datagram, and the bytes of all.
 fn all_sent(data: &mut Dataplane) -> Vec<(SocketAddr, usize, Vec<u8>)> {
-    let (mut outputs, mut runs) = (Vec::new(), Vec::new());
+    let (mut outputs, mut runs) = (Outputs::default(), Vec::new());
     data.end_turn(&mut outputs);
-    for output in outputs {
-        if let Output::Transmit(mut batch, _) = output {
-            batch.seal();
-            runs.extend(batch.runs().map(|(segment, run)| (batch.to(), segment, run.to_vec())));
-        }
+    for mut batch in outputs.batches {
+        batch.seal();
+        runs.extend(batch.runs().map(|run| (run.to, run.segment, run.bytes.to_vec())));
     }
     runs
 }

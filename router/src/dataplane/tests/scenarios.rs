@@ -7,9 +7,9 @@ use crate::{
         keys::KeyLimits,
         path::{Path, PathState},
         pmtu,
-        seal::Suite,
+        suite::Suite,
     },
-    switch::{drop_reason::DropReason, offload::VnetHeader},
+    switch::{drop_reason::DropReason, offload::Offload},
 };
 use std::{cell::Cell, collections::BTreeSet, rc::Rc, time::Duration};
 use weft_fastpath::MacAddr;
@@ -37,7 +37,7 @@ fn frames_of_every_size_cross_unchanged_in_both_directions() {
 #[test]
 fn a_super_frame_crosses_with_its_virtio_header() {
     let mut net = Net::mesh(2);
-    let vnet = VnetHeader {
+    let offload = Offload {
         flags: 1,
         segmentation: 1,
         header_length: 66,
@@ -46,10 +46,10 @@ fn a_super_frame_crosses_with_its_virtio_header() {
         checksum_offset: 16,
     };
     let sent = frame(mac(0), mac(1), 65_000, 1);
-    net.nodes[0].data.handle_captured(&sent, Some(vnet), net.now);
+    net.nodes[0].data.handle_captured(&sent, Some(offload.into()), net.now);
     net.drain(0);
     net.run(MILLI);
-    assert_eq!(net.nodes[1].injected, [(sent, Some(vnet))]);
+    assert_eq!(net.nodes[1].injected, [(sent, Some(offload.into()))]);
 }
 
 #[test]

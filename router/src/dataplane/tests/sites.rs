@@ -12,8 +12,9 @@ use crate::{
     dataplane::Command,
     sleeve::{
         keys::KeyLimits,
-        packet::{Kind, RelayHeader},
+        packet::Kind,
         path::{Path, PathState},
+        relay::RelayHeader,
     },
     switch::drop_reason::DropReason,
 };

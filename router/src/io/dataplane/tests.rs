@@ -16,8 +16,9 @@ use crate::{
     sleeve::{
         handshake::{HandshakeConfig, Handshakes},
         path::{Path, PathState},
+        piece::VnetHeader,
     },
-    switch::{drop_reason::DropReason, offload::VnetHeader},
+    switch::{drop_reason::DropReason, offload::Offload},
 };
 use nix::poll::poll;
 use std::{collections::BTreeMap, net::SocketAddr, process::Command as Process, time::Duration};
@@ -256,7 +257,7 @@ fn super_frame() -> (Vec<u8>, VnetHeader) {
     frame.extend([0, 1, 0x40, 0, 64, 6, 0, 0, 10, 9, 0, 1, 10, 9, 0, 2]);
     frame.extend([0, 80, 0, 81, 0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 1, 1, 0, 0, 0, 0]);
     frame.resize(54 + 40_000, 7);
-    let vnet = VnetHeader {
+    let offload = Offload {
         flags: 1,
         segmentation: 1,
         header_length: 54,
@@ -264,7 +265,7 @@ fn super_frame() -> (Vec<u8>, VnetHeader) {
         checksum_start: 34,
         checksum_offset: 16,
     };
-    (frame, vnet)
+    (frame, offload.into())
 }
 
 fn is_tcp(frame: &[u8]) -> bool {

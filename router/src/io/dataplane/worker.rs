@@ -1,13 +1,16 @@
 //! One thread with its share of the traffic. It sleeps until its capture or one of its sockets has something, and reads that once.
+//!
+//! Then it takes its turn with the data half ([`Turns`]), and afterwards does what the data half wants done.
 
-use super::{Message, Shared, Turns};
+use super::{Message, Shared, now};
 use crate::{
-    dataplane::Reader,
+    dataplane::{Dataplane, Outputs, Reader},
     io::{
         capture::{Capture, filter, filter_without},
         sys::Inbox,
         udp::Socket,
     },
+    sleeve::packet::{Batch, Run},
 };
 use nix::sys::{
     epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout},
@@ -16,6 +19,7 @@ use nix::sys::{
 use std::{
     io,
     sync::{Arc, atomic::Ordering, mpsc::Receiver},
+    time::Instant,
 };
 use weft_fastpath::MacAddr;
 
@@ -73,6 +77,7 @@ impl Worker {
     /// Carries traffic until the data half ends.
     pub(super) fn run(mut self) {
         let shared = Arc::clone(&self.turns.shared);
+        let sockets = shared.sockets.of(self.number);
         let (mut events, mut last_source) = ([EpollEvent::empty(); 5], COORDINATOR);
         while !shared.stop.load(Ordering::Acquire) {
             // Only a signal can make this fail.
@@ -84,13 +89,9 @@ impl Worker {
                 match event.data() {
                     CAPTURE if event.events().contains(EpollFlags::EPOLLERR) => self.take_error(),
                     CAPTURE => self.read_capture(only_one),
-                    SPARE_PORTS => {
-                        shared.sockets.readable_spares().for_each(|spare| self.read_socket(&spare, false))
-                    }
+                    SPARE_PORTS => self.read_spare_ports(),
                     COORDINATOR => self.replace_capture(),
-                    place => {
-                        self.read_socket(&shared.sockets.of(self.number)[usize::from(place == 1)], only_one)
-                    }
+                    place => self.read_socket(&sockets[usize::from(place == 1)], only_one),
                 }
             }
         }
@@ -131,6 +132,12 @@ impl Worker {
                 opened.drain(..).for_each(|datagram| data.handle_datagram(&datagram, now));
             });
         }
+    }
+
+    /// Reads the ports that a gateway has beside the router's own.
+    fn read_spare_ports(&mut self) {
+        let shared = Arc::clone(&self.turns.shared);
+        shared.sockets.readable_spares().for_each(|spare| self.read_socket(&spare, false));
     }
 
     /// Counts what the capture has lost, and has the kernel drop the frames of the busiest senders while it is crowded. With
@@ -211,4 +218,75 @@ impl Worker {
 
 fn readable(source: u64) -> EpollEvent {
     EpollEvent::new(EpollFlags::EPOLLIN, source)
+}
+
+/// The turns of one thread with the data half. The coordinator takes turns, too.
+pub(super) struct Turns {
+    pub(super) shared: Arc<Shared>,
+    /// Where frames go to the bridge. `None` while the interface is missing, and in threads that receive nothing.
+    capture: Option<Box<dyn Capture>>,
+    /// What the last turn wanted done. Its memory goes back to the data half in the next.
+    outputs: Outputs,
+}
+
+impl Turns {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        Self { shared, capture: None, outputs: Outputs::default() }
+    }
+
+    /// Waits for this thread's turn, lets the data half work, ends the turn, and carries out what follows from it.
+    pub(super) fn take(&mut self, work: impl FnOnce(&mut Dataplane, Instant)) {
+        let mut machine = self.shared.machine();
+        let now = now(); // Read within the turn, so that time never goes back for the data half.
+        machine.data.recycle(&mut self.outputs);
+        work(&mut machine.data, now);
+        machine.data.end_turn(&mut self.outputs);
+        let is_due_earlier = machine.plan_wake(now);
+        drop(machine);
+        self.inject();
+        self.outputs.batches.iter_mut().for_each(|batch| transmit(&self.shared, batch));
+        if is_due_earlier {
+            self.shared.tell(Message::Wake);
+        }
+    }
+
+    /// Hands the frames that have arrived to the bridge.
+    fn inject(&mut self) {
+        for (frame, vnet) in &self.outputs.frames {
+            if self.capture.as_mut().is_none_or(|capture| capture.inject(frame, *vnet).is_err()) {
+                self.shared.machine().data.handle_inject_failed();
+            }
+        }
+    }
+}
+
+/// Encrypts the datagrams of a batch and sends them.
+fn transmit(shared: &Shared, batch: &mut Batch) {
+    batch.seal();
+    for run in batch.runs() {
+        if let Err(error) = shared.sockets.send(batch.source, run) {
+            send_failed(shared, &error, run);
+        }
+    }
+}
+
+/// Datagrams that cannot be sent are dropped and counted, whatever the reason: whoever needs them repeats them.
+fn send_failed(shared: &Shared, error: &io::Error, run: Run<'_>) {
+    let mut machine = shared.machine();
+    match error.raw_os_error() {
+        Some(libc::EMSGSIZE) => {
+            machine.counters.send_too_large += 1;
+            machine.data.handle_too_large(run.to, run.segment, now());
+            shared.tell(Message::Wake);
+        }
+        Some(libc::ENOBUFS | libc::EAGAIN) => machine.counters.send_full += 1,
+        _ => machine.counters.send_failed += 1,
+    }
+}
+
+impl Drop for Turns {
+    /// No thread goes on without the others: each has its share of the flows.
+    fn drop(&mut self) {
+        self.shared.end();
+    }
 }

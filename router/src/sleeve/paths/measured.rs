@@ -1,10 +1,10 @@
 //! One path to a peer, and everything that is known of it.
 
 use crate::sleeve::{
+    Turn,
     counters::PathCounters,
     keys::Keys,
     liveness::{Liveness, Stage},
-    outbox::Outbox,
     path::{Path, PathState},
     piece::{Control, Heartbeat, Probe},
     pmtu::PathMtu,
@@ -48,20 +48,20 @@ impl MeasuredPath {
 
     /// Sends the probes and the heartbeat that are due. The probes go first, so that the MTU is known when the first
     /// echo comes.
-    pub fn timeout(&mut self, keys: &mut Keys, out: &mut Outbox, now: Instant) {
+    pub fn timeout(&mut self, keys: &mut Keys, turn: &mut Turn) {
         let path = self.number;
-        let probes = if self.is_probed() { self.mtu.timeout(self.live.rtt(), now) } else { None };
-        let heartbeat = self.live.timeout(now);
+        let probes = if self.is_probed() { self.mtu.timeout(self.live.rtt(), turn.now) } else { None };
+        let heartbeat = self.live.timeout(turn.now);
         let Some(route) = &self.route else { return };
         if let Some(probes) = probes {
             for size in probes.sizes {
                 let length = usize::from(size.saturating_sub(udp_overhead(route.to)));
                 let probe = Control::Probe(Probe { path, round: probes.round, size });
-                out.send_control(keys, route, 0, probe, length);
+                turn.send_control(keys, route, 0, probe, length);
             }
         }
         if let Some(sequence) = heartbeat {
-            out.send_control(keys, route, 0, Control::Heartbeat(Heartbeat { path, sequence }), 0);
+            turn.send_control(keys, route, 0, Control::Heartbeat(Heartbeat { path, sequence }), 0);
         }
     }
 
