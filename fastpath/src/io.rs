@@ -84,7 +84,7 @@ pub use direct::DirectPath;
 pub use firewall::{DropCounts, Firewall, Flows, ForwardChains, ForwardReport, check_bridge_netfilter};
 pub use lan::{LanKeeper, LanSockets, Listener};
 pub use monitor::{Monitor, News};
-pub use probe::{ProbeEvent, ProbeSocket};
+pub use probe::{ProbeCarrier, ProbeEvent, ProbeSocket, Prober};
 pub use surroundings::Surroundings;
 pub use survey::Survey;
 

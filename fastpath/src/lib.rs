@@ -62,8 +62,8 @@ pub use forwarding::{Entry, Forwarding, UplinkPort};
 pub use host_rules::{HostRules, LocalPorts, Lock, Masquerade};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
-    ForwardReport, LanKeeper, LanSockets, Listener, Monitor, News, OtherFirewalls, ProbeEvent, ProbeSocket,
-    Report, Surroundings, Survey, Teardown, check_bridge_netfilter,
+    ForwardReport, LanKeeper, LanSockets, Listener, Monitor, News, OtherFirewalls, ProbeCarrier, ProbeEvent,
+    ProbeSocket, Prober, Report, Surroundings, Survey, Teardown, check_bridge_netfilter,
 };
 pub use isolation::{Isolation, Member};
 pub use mac::MacAddr;

@@ -4,9 +4,9 @@
 //! nobody else and loses nothing.
 //!
 //! ```text
-//!  record, session ──► Profile ────┐
-//!  kernel's answers ─► probe.rs ───┼──► Peer::choose ──► Changed: the node updates the kernel and the data half
-//!  data half's events ► paths.rs ──┘       (carrier and reason)
+//!  record, session ───► profile.rs: what is allowed ──┐
+//!  kernel's answers ──► probe.rs: does VXLAN work? ───┼──► Peer::choose ──► Changed: the node updates the
+//!  data half's events ► paths.rs: does sleeve work? ──┘                     data half and the kernel
 //! ```
 //!
 //! Fastpath is preferred. It is used where both records permit clear text between the two addresses and the peer's
@@ -19,67 +19,38 @@
 mod links;
 mod offer;
 mod paths;
-mod peer;
 mod probe;
+mod profile;
 mod reason;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use weft_fastpath::{Card, MacAddr, Remote};
+use weft_fastpath::{Card, Hop, MacAddr, ProbeCarrier, ProbeEvent, Remote, Underlay, Uplink};
 use weft_gossip::{Alarms, PeerName};
 
-pub use links::{BadLinks, SteadyQuality};
+pub(crate) use links::SiteLinks;
 pub use offer::{ClearText, Fastpath, Offer};
-pub use peer::{Carrier, Choice, Peer, Profile};
 pub use probe::Size;
-pub use reason::Reason;
+pub(crate) use profile::Profiles;
+pub use profile::{Config, Profile};
+pub use reason::{Carrier, Choice, Reason};
 
-use crate::dataplane::{Command, Event};
-use crate::sleeve::path::Path;
-use paths::Paths;
-use peer::SleeveChange;
+use crate::dataplane::Command;
+use crate::sleeve::path::{Path, PathState};
+use paths::{Paths, Quality};
+use probe::{Probe, State};
+use profile::{Allowed, Here};
 
-/// How often a working VXLAN path is probed in a small mesh…
-const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// …and how much longer the pause gets with each peer, so that a large mesh sends a hundred probes a second.
-const INTERVAL_PER_PEER: Duration = Duration::from_millis(10);
 /// A peer whose own probes arrived within this time can reach us by VXLAN.
 const HEARD_LATELY: Duration = Duration::from_secs(3);
-
-/// What this router can carry.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Config {
-    /// The UDP port of our sleeve; `None` with `--no-sleeve`.
-    pub sleeve: Option<u16>,
-    /// The UDP port of our VXLAN device; `None` with `--no-fastpath`.
-    pub fastpath: Option<u16>,
-    /// The containers' MTU, bytes.
-    pub mtu: u16,
-    /// Where frames may travel unencrypted.
-    pub clear_text: ClearText,
-}
-
-/// What is true of this router for all peers.
-#[derive(Debug)]
-struct Here {
-    config: Config,
-    /// Whether the kernel can carry VXLAN, or why not; `None` before it was tried.
-    kernel: Option<Result<(), String>>,
-    /// The network card for packets without a tunnel, or why there is none; `None` without `--direct`.
-    direct: Option<Result<Card, String>>,
-}
-
-/// What carries a probe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProbeCarrier {
-    /// VXLAN.
-    Vxlan,
-    /// The network itself.
-    Direct,
-}
+/// A path that works is found within this time.
+const SEARCH_TIME: Duration = Duration::from_secs(1);
+/// How long sleeve stays ready after fastpath works again.
+const KEEP_SLEEVE: Duration = Duration::from_secs(30);
 
 /// What the machine wants done.
 #[derive(Debug)]
@@ -134,29 +105,15 @@ impl Carriers {
         }
     }
 
-    /// What this router's record says about its carriers.
-    #[must_use]
-    pub fn offer(&self) -> Offer {
-        let fastpath = match (self.here.config.fastpath, &self.here.kernel) {
-            (None, _) => Fastpath::SwitchedOff,
-            (Some(_), None) => Fastpath::Impossible("the kernel is being prepared".to_owned()),
-            (Some(_), Some(Err(why))) => Fastpath::Impossible(why.clone()),
-            (Some(port), Some(Ok(()))) => Fastpath::Port(port),
-        };
-        let clear_text = self.here.config.clear_text.clone();
-        let direct = self.here.direct.as_ref().and_then(|card| Some(card.as_ref().ok()?.mac));
-        Offer { sleeve: self.here.config.sleeve, fastpath, clear_text, direct }
-    }
-
     /// A peer became known, or something about it changed.
     pub fn set_peer(&mut self, name: PeerName, profile: Profile, now: Instant) {
         self.devices.insert(MacAddr::vxlan_of(name.as_u64()), name);
-        let peer = self.peers.entry(name).or_insert_with(|| Peer::new(profile.clone()));
-        let has_moved = peer.profile.other_site != profile.other_site;
-        peer.profile = profile;
-        if has_moved && peer.paths.is_some() {
-            self.measure(name);
+        let peer = self.peers.entry(name).or_insert_with(|| Peer::new(name, profile.clone(), &self.here));
+        let before = std::mem::replace(&mut peer.profile, profile);
+        if before.other_site != peer.profile.other_site {
+            self.outputs.extend(peer.measure());
         }
+        peer.start_allowed_probes(&self.here, now);
         self.update(name, now);
     }
 
@@ -192,18 +149,47 @@ impl Carriers {
 
     fn offer_changed(&mut self, now: Instant) {
         self.outputs.push_back(Output::OfferChanged);
+        self.peers.values_mut().for_each(|peer| peer.start_allowed_probes(&self.here, now));
         for name in self.peers.keys().copied().collect::<Vec<_>>() {
             self.update(name, now);
         }
     }
 
-    /// The kernel of the peer with this VXLAN device has answered a probe that took this way.
-    pub fn handle_answer(&mut self, device: MacAddr, way: ProbeCarrier, now: Instant) {
+    /// Time has passed: sends the probes that are due, and counts those that were not answered.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        if self.alarms.next().is_none_or(|due| now < due) {
+            return;
+        }
+        let interval = probe::interval(self.peers.len());
+        for name in self.alarms.due(now + probe::EARLY) {
+            let Some(peer) = self.peers.get_mut(&name) else { continue };
+            peer.hears_probes = peer.heard_at.is_some_and(|at| now < at + HEARD_LATELY);
+            let probes =
+                [(ProbeCarrier::Vxlan, &mut peer.probe), (ProbeCarrier::Direct, &mut peer.direct_probe)];
+            for (way, probe) in probes {
+                if let Some(size) = probe.as_mut().and_then(|probe| probe.handle_timeout(interval, now)) {
+                    self.outputs.push_back(Output::Probe { peer: name, size, way });
+                }
+            }
+            if peer.paths.as_mut().is_some_and(|paths| paths.handle_timeout(now)) {
+                self.outputs.push_back(Output::FindRelays { peer: name });
+            }
+            self.update(name, now);
+        }
+    }
+
+    /// The kernel of a peer has answered a probe, or a probe of the peer's own has arrived.
+    pub fn handle_probe(&mut self, event: ProbeEvent, now: Instant) {
+        let (ProbeEvent::Answer(device) | ProbeEvent::Returned(device) | ProbeEvent::Request(device)) = event;
         let Some(name) = self.devices.get(&device).copied() else { return };
         let Some(peer) = self.peers.get_mut(&name) else { return };
-        let probe = match way {
-            ProbeCarrier::Vxlan => &mut peer.probe,
-            ProbeCarrier::Direct => &mut peer.direct_probe,
+        let probe = match event {
+            ProbeEvent::Answer(_) => &mut peer.probe,
+            ProbeEvent::Returned(_) => &mut peer.direct_probe,
+            ProbeEvent::Request(_) => {
+                peer.heard_at = Some(now);
+                return;
+            }
         };
         if let Some(probe) = probe {
             probe.handle_answer(now);
@@ -211,21 +197,30 @@ impl Carriers {
         }
     }
 
-    /// A probe that the peer with this VXLAN device sent to our kernel has arrived.
-    pub fn handle_heard(&mut self, device: MacAddr, now: Instant) {
-        let name = self.devices.get(&device);
-        if let Some(peer) = name.and_then(|name| self.peers.get_mut(name)) {
-            peer.heard_at = Some(now);
+    /// The data half has measured a path.
+    pub fn handle_path(&mut self, name: PeerName, path: Path, state: PathState, now: Instant) {
+        if let Some(paths) = self.peers.get_mut(&name).and_then(|peer| peer.paths.as_mut()) {
+            paths.handle_path(path, state, now);
+            self.update(name, now);
         }
     }
 
-    /// The data half has measured a path.
-    pub fn handle_data(&mut self, event: &Event, now: Instant) {
-        let Event::Path { peer: name, path, state } = event else { return };
-        if let Some(paths) = self.peers.get_mut(name).and_then(|peer| peer.paths.as_mut()) {
-            paths.handle_path(*path, *state, now);
-            self.update(*name, now);
+    /// Something about a peer has changed: starts or ends sleeve, and chooses the carrier again.
+    fn update(&mut self, name: PeerName, now: Instant) {
+        let Some(peer) = self.peers.get_mut(&name) else { return };
+        peer.start_or_end_sleeve(&mut self.outputs, now);
+        // The data half needs a path even while fastpath is in use: for the frames that were captured just before the change.
+        let path = peer.paths.as_ref().and_then(Paths::used);
+        if path != peer.path_in_use {
+            peer.path_in_use = path;
+            self.outputs.push_back(Output::Data(Command::Use { peer: name, path }));
         }
+        let choice = peer.choose(&self.here);
+        if choice != peer.choice {
+            peer.choice = choice;
+            self.outputs.push_back(Output::Changed { peer: name });
+        }
+        self.alarms.set(name, peer.deadline());
     }
 
     /// The answer to [`Output::FindRelays`]. `find` returns paths through relays, the best first, and is told which relays to
@@ -238,11 +233,12 @@ impl Carriers {
     ) {
         let unreached = self.peers.iter().filter(|(_, peer)| peer.is_unreached());
         let unreached = unreached.map(|(name, _)| *name).collect();
-        let Some(paths) = self.peers.get_mut(&name).and_then(|peer| peer.paths.as_mut()) else { return };
+        let Some(peer) = self.peers.get_mut(&name) else { return };
+        let Some(paths) = &mut peer.paths else { return };
         let before = paths.all();
         paths.find_relays(&unreached, find);
         if paths.all() != before {
-            self.measure(name);
+            self.outputs.extend(peer.measure());
             self.update(name, now);
         }
     }
@@ -259,31 +255,6 @@ impl Carriers {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.alarms.next()
-    }
-
-    /// Time has passed.
-    pub fn handle_timeout(&mut self, now: Instant) {
-        if self.alarms.next().is_none_or(|due| now < due) {
-            return;
-        }
-        let interval = self.probe_interval();
-        for name in self.alarms.due(now + probe::EARLY) {
-            let Some(peer) = self.peers.get_mut(&name) else { continue };
-            peer.hears_probes = peer.heard_at.is_some_and(|at| now < at + HEARD_LATELY);
-            for (way, probe) in
-                [(ProbeCarrier::Vxlan, &mut peer.probe), (ProbeCarrier::Direct, &mut peer.direct_probe)]
-            {
-                let Some(probe) = probe else { continue };
-                probe.advance(now);
-                if let Some(size) = probe.handle_timeout(interval, now) {
-                    self.outputs.push_back(Output::Probe { peer: name, size, way });
-                }
-            }
-            if peer.paths.as_mut().is_some_and(|paths| paths.handle_timeout(now)) {
-                self.outputs.push_back(Output::FindRelays { peer: name });
-            }
-            self.update(name, now);
-        }
     }
 
     /// The next thing the machine wants done.
@@ -303,6 +274,12 @@ impl Carriers {
         &self.here.config
     }
 
+    /// What this router's record says about its carriers.
+    #[must_use]
+    pub fn offer(&self) -> Offer {
+        self.here.offer()
+    }
+
     /// The peers that should be reached straight and are reached only through relays.
     #[must_use]
     pub fn relayed(&self) -> BTreeSet<PeerName> {
@@ -313,51 +290,287 @@ impl Carriers {
         self.peers.iter().filter(|(_, peer)| relayed(peer)).map(|(name, _)| *name).collect()
     }
 
-    /// What the kernel must know of a peer, without the addresses behind it; `None` if no frames are exchanged with it.
-    #[must_use]
-    pub fn remote(&self, name: PeerName) -> Option<Remote> {
-        self.peers.get(&name).filter(|peer| !peer.profile.other_cluster).map(|peer| peer.remote(&self.here))
-    }
-
-    fn probe_interval(&self) -> Duration {
-        let peers = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
-        PROBE_INTERVAL.max(INTERVAL_PER_PEER.saturating_mul(peers))
-    }
-
-    /// Something about a peer has changed: starts and ends what measures its carriers, and chooses again.
-    fn update(&mut self, name: PeerName, now: Instant) {
-        let Some(peer) = self.peers.get_mut(&name) else { return };
-        peer.update_probes(&self.here, now);
-        let sleeve = peer.update_sleeve(&self.here, now);
-        if sleeve == SleeveChange::Ended {
-            self.outputs.push_back(Output::Data(Command::EndSession { peer: name }));
-        }
-        // The data half needs a path even while fastpath is in use: for the frames that were captured just before the change.
-        let path = peer.paths.as_ref().and_then(Paths::used);
-        if std::mem::replace(&mut peer.path_in_use, path) != path {
-            self.outputs.push_back(Output::Data(Command::Use { peer: name, path }));
-        }
-        let choice = peer.choose(&self.here);
-        if choice != peer.choice || sleeve == SleeveChange::Ended {
-            peer.choice = choice;
-            self.outputs.push_back(Output::Changed { peer: name });
-        }
-        self.alarms.set(name, peer.deadline());
-        if sleeve == SleeveChange::Started {
-            self.measure(name);
-        }
-    }
-
-    /// Has heartbeats sent on all paths to a peer.
-    fn measure(&mut self, name: PeerName) {
-        let paths = self.paths(name);
-        let other_site = self.peer(name).is_some_and(|peer| peer.profile.other_site);
-        self.outputs.push_back(Output::Data(Command::Measure { peer: name, paths, other_site }));
-    }
-
     /// The paths by which sleeve tries to reach a peer, the best first; none while it is not needed.
     #[must_use]
     pub fn paths(&self, name: PeerName) -> Vec<Path> {
         self.peers.get(&name).and_then(|peer| peer.paths.as_ref()).map(Paths::all).unwrap_or_default()
+    }
+}
+
+/// Everything known of one peer.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    name: PeerName,
+    profile: Profile,
+    allowed: Allowed,
+    /// Probes of the VXLAN path, while fastpath is allowed.
+    probe: Option<Probe>,
+    /// Probes without a tunnel, while that way is allowed.
+    direct_probe: Option<Probe>,
+    /// When the last probe of the peer's own arrived here, and whether that was lately.
+    heard_at: Option<Instant>,
+    hears_probes: bool,
+    /// The paths of sleeve, while it is needed.
+    paths: Option<Paths>,
+    /// The path that the data half was last told to use.
+    path_in_use: Option<Path>,
+    /// Until when sleeve is kept ready although it is not needed.
+    keep_until: Option<Instant>,
+    choice: Choice,
+}
+
+impl Peer {
+    fn new(name: PeerName, profile: Profile, here: &Here) -> Self {
+        Self {
+            name,
+            allowed: here.allows(&profile),
+            profile,
+            probe: None,
+            direct_probe: None,
+            heard_at: None,
+            hears_probes: false,
+            paths: None,
+            path_in_use: None,
+            keep_until: None,
+            choice: Choice { carrier: None, reason: Reason::NoOffer },
+        }
+    }
+
+    /// Finds out which carriers are allowed now. Probes those of the kernel among them, and no others.
+    fn start_allowed_probes(&mut self, here: &Here, now: Instant) {
+        self.allowed = here.allows(&self.profile);
+        let keep_or_start = |probe: Option<Probe>| probe.unwrap_or_else(|| Probe::new(now));
+        self.probe = self.allowed.fastpath.is_ok().then_some(keep_or_start(self.probe.take()));
+        self.direct_probe = self.allowed.direct.is_ok().then_some(keep_or_start(self.direct_probe.take()));
+    }
+
+    /// Starts sleeve when VXLAN is not allowed or begins to fail, and ends it when it has not been needed for a while.
+    fn start_or_end_sleeve(&mut self, outputs: &mut VecDeque<Output>, now: Instant) {
+        let is_needed = match &self.probe {
+            Some(probe) => probe.is_failing(),
+            None => self.allowed.fastpath != Err(Reason::KernelNotReady),
+        };
+        if is_needed && self.allowed.sleeve.is_ok() {
+            self.keep_until = None;
+            let straight = self.profile.address.is_some();
+            if self.paths.as_ref().is_none_or(|paths| paths.has_straight() != straight) {
+                self.paths = Some(Paths::new(straight, now));
+                outputs.extend(self.measure());
+            }
+        } else if self.paths.is_some() && now >= *self.keep_until.get_or_insert(now + KEEP_SLEEVE) {
+            (self.paths, self.keep_until) = (None, None);
+            outputs.push_back(Output::Data(Command::EndSession { peer: self.name }));
+            outputs.push_back(Output::Changed { peer: self.name });
+        }
+    }
+
+    /// Returns the command to send heartbeats on all paths of sleeve; `None` while sleeve is not needed.
+    fn measure(&self) -> Option<Output> {
+        let paths = self.paths.as_ref()?.all();
+        Some(Output::Data(Command::Measure { peer: self.name, paths, other_site: self.profile.other_site }))
+    }
+
+    /// Chooses the carrier for frames from here to this peer. Nobody else takes part in the choice: a peer accepts
+    /// frames from every carrier that its own record offers.
+    fn choose(&self, here: &Here) -> Choice {
+        if self.profile.other_cluster {
+            return Choice { carrier: None, reason: Reason::OtherCluster };
+        }
+        let (carrier, reason) = match (self.fastpath(here), self.sleeve()) {
+            (Ok(reason), _) if here.direct.is_none() => (Some(Carrier::Fastpath), reason),
+            (Ok(reason), _) => match self.direct() {
+                Ok(()) => (Some(Carrier::Direct), reason),
+                Err(reason) => (Some(Carrier::Fastpath), reason),
+            },
+            (Err(reason), Ok(path)) => (Some(Carrier::Sleeve(path)), reason),
+            // A path for small packets is better than none.
+            (Err(reason @ Reason::PathTooSmall { .. }), Err(_)) => (Some(Carrier::Fastpath), reason),
+            (Err(Reason::NoOffer), Err(_)) => (None, Reason::NoOffer),
+            (Err(fastpath), Err(sleeve)) => (None, Reason::Neither(Box::new(sleeve), Box::new(fastpath))),
+        };
+        Choice { carrier, reason }
+    }
+
+    /// Whether fastpath works, or why not.
+    fn fastpath(&self, here: &Here) -> Result<Reason, Reason> {
+        let their_port = self.allowed.fastpath.clone()?;
+        let port = here.config.fastpath.unwrap_or(their_port);
+        match self.probe.as_ref().map_or(State::Untried, Probe::state) {
+            State::Works if here.config.clear_text == ClearText::Everywhere => Ok(Reason::ClearText),
+            State::Works => Ok(Reason::Trusted),
+            State::Untried => Err(Reason::FastpathUntried),
+            State::Recovering => Err(Reason::FastpathRecovering),
+            State::TooSmall => Err(Reason::PathTooSmall { needs: self.largest_packet(&here.config) }),
+            State::Silent if self.hears_probes => Err(Reason::FastpathBlockedThere { port: their_port }),
+            State::Silent => Err(Reason::FastpathBlocked { port }),
+        }
+    }
+
+    /// The path that sleeve uses, or why it does not work.
+    fn sleeve(&self) -> Result<Path, Reason> {
+        self.allowed.sleeve.clone()?;
+        let paths = self.paths.as_ref().ok_or(Reason::SleeveUntried)?;
+        match paths.used() {
+            Some(path) => Ok(path),
+            None if paths.all().is_empty() => Err(Reason::NoGateway),
+            None if paths.is_untried() => Err(Reason::SleeveUntried),
+            None => Err(Reason::SleeveSilent),
+        }
+    }
+
+    /// Whether IPv4 packets get there without a tunnel, or why not.
+    fn direct(&self) -> Result<(), Reason> {
+        self.allowed.direct.clone()?;
+        match self.direct_probe.as_ref().map_or(State::Untried, Probe::state) {
+            State::Works => Ok(()),
+            State::Untried => Err(Reason::DirectUntried),
+            State::Recovering => Err(Reason::DirectRecovering),
+            State::Silent | State::TooSmall => Err(Reason::DirectBlocked),
+        }
+    }
+
+    /// When a probe or a path needs attention next.
+    fn deadline(&self) -> Option<Instant> {
+        let probes = self.probe.iter().chain(&self.direct_probe).map(Probe::deadline);
+        probes.chain(self.paths.as_ref().and_then(Paths::deadline)).chain(self.keep_until).min()
+    }
+
+    /// What the kernel must know of this peer, with the addresses behind it; `None` if no frames are exchanged with it.
+    #[must_use]
+    pub fn remote(&self, endpoints: BTreeMap<MacAddr, BTreeSet<IpAddr>>) -> Option<Remote> {
+        if self.profile.other_cluster {
+            return None;
+        }
+        let uplink = match self.choice.carrier {
+            Some(Carrier::Direct | Carrier::Fastpath) => Some(Uplink::Fastpath),
+            Some(Carrier::Sleeve(_)) => Some(Uplink::Sleeve),
+            // VXLAN nearly always works, and without sleeve there is nothing else to try.
+            None if self.is_probed() && (self.is_untried() || self.allowed.sleeve.is_err()) => {
+                Some(Uplink::Fastpath)
+            }
+            None => None,
+        };
+        let used = self.choice.carrier == Some(Carrier::Direct);
+        Some(Remote {
+            address: self.profile.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+            port: self.allowed.fastpath.clone().unwrap_or_default(),
+            probed: self.is_probed(),
+            carrier: uplink,
+            direct: self.allowed.direct.clone().ok().map(|mac| Hop { mac, used }),
+            endpoints,
+        })
+    }
+
+    /// Whether fastpath is allowed, so that its VXLAN device is probed.
+    #[must_use]
+    pub fn is_probed(&self) -> bool {
+        self.probe.is_some()
+    }
+
+    /// Whether the first probes of VXLAN are still under way.
+    fn is_untried(&self) -> bool {
+        self.probe.as_ref().is_some_and(|probe| probe.state() == State::Untried)
+    }
+
+    /// Whether nothing gets to it, although everything was tried.
+    fn is_unreached(&self) -> bool {
+        let untried = self.is_untried() || self.paths.as_ref().is_some_and(Paths::is_untried);
+        self.choice.carrier.is_none() && !untried
+    }
+
+    /// Whether nothing gets to it, or its kernel has fallen silent. An idle sleeve notices that much later.
+    #[must_use]
+    pub fn may_be_gone(&self) -> bool {
+        self.choice.carrier.is_none() || matches!(self.choice.reason, Reason::FastpathBlocked { .. })
+    }
+
+    /// Whether frames have had no way to it for so long that something must be wrong.
+    #[must_use]
+    pub fn is_cut_off(&self, now: Instant) -> bool {
+        // Without an answer to its handshake, sleeve has nothing to send heartbeats with.
+        let tried = |paths: &Paths| !paths.is_untried() || now >= paths.silent_since() + SEARCH_TIME;
+        self.choice.carrier.is_none() && !self.is_untried() && self.paths.as_ref().is_none_or(tried)
+    }
+
+    /// Whether its straight path has been silent for so short a time that load explains it. Relays would only add to that. A path
+    /// needs two answers, one for its keys and one for a heartbeat, and each may be late by `patience`.
+    #[must_use]
+    pub fn may_be_late(&self, patience: Duration, now: Instant) -> bool {
+        self.paths
+            .as_ref()
+            .is_some_and(|paths| paths.has_straight() && now < paths.silent_since() + 2 * patience)
+    }
+
+    /// What the choice of the carrier rests on, for a bug report. The status has the choice itself.
+    #[must_use]
+    pub fn report(&self) -> serde_json::Value {
+        serde_json::json!({
+            "address": self.profile.address,
+            "address_is_confirmed": self.profile.confirmed,
+            "our_address": self.profile.our_address,
+            "offer": self.profile.offer,
+            "fastpath_probes": self.probe.as_ref().map(Probe::state),
+            "direct_probes": self.direct_probe.as_ref().map(Probe::state),
+            "its_probes_arrive": self.hears_probes,
+            "reason": self.choice().reason.to_string(),
+        })
+    }
+
+    /// Bytes of the largest IP packet that VXLAN makes of a container's.
+    fn largest_packet(&self, here: &Config) -> u16 {
+        here.mtu.saturating_add(self.profile.address.map_or(Underlay::V4, Underlay::of).overhead())
+    }
+
+    /// Where the peer is and what it offers.
+    #[must_use]
+    pub fn profile(&self) -> &Profile {
+        &self.profile
+    }
+
+    /// Whether sleeve is ready for this peer, also while frames take fastpath.
+    #[must_use]
+    pub fn has_sleeve(&self) -> bool {
+        self.paths.is_some()
+    }
+
+    /// The carrier and its reason.
+    #[must_use]
+    pub fn choice(&self) -> &Choice {
+        &self.choice
+    }
+
+    /// The round trip of the carrier in use, once known.
+    #[must_use]
+    pub fn round_trip(&self) -> Option<Duration> {
+        match &self.choice.carrier {
+            Some(Carrier::Direct) => self.direct_probe.as_ref().and_then(Probe::round_trip),
+            Some(Carrier::Fastpath) => self.probe.as_ref().and_then(Probe::round_trip),
+            Some(Carrier::Sleeve(_)) => self.quality().map(|quality| quality.round_trip),
+            None => None,
+        }
+    }
+
+    /// Bytes of the largest IP packet that is known to pass on the carrier in use.
+    #[must_use]
+    pub fn mtu(&self, here: &Config) -> Option<u16> {
+        match &self.choice.carrier {
+            Some(Carrier::Direct) => Some(here.mtu),
+            Some(Carrier::Fastpath) => Some(self.largest_packet(here)),
+            Some(Carrier::Sleeve(_)) => self.quality().map(|quality| quality.mtu),
+            None => None,
+        }
+    }
+
+    /// Per cent of the last heartbeats that were lost; `None` where the kernel carries them, which sends none.
+    #[must_use]
+    pub fn loss(&self) -> Option<u8> {
+        matches!(self.choice.carrier, Some(Carrier::Sleeve(_)))
+            .then(|| self.quality())
+            .flatten()
+            .map(|quality| quality.loss)
+    }
+
+    fn quality(&self) -> Option<Quality> {
+        self.paths.as_ref().and_then(Paths::quality)
     }
 }

@@ -24,7 +24,7 @@ use sd_notify::NotifyState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use weft_api::{ApiError, Attachment, Descriptors, Response};
-use weft_fastpath::{BridgeName, ContainerLink, Fastpath, LanSockets, Part, RemoteId};
+use weft_fastpath::{BridgeName, ContainerLink, Fastpath, LanSockets, Part, Prober, RemoteId};
 use weft_gossip::Target;
 use weft_gossip::io::{Transport, TransportEvent};
 
@@ -39,7 +39,6 @@ use crate::io::dns::NameServer;
 use crate::io::firewall_watch::FirewallWatch;
 use crate::io::host::{self, Places};
 use crate::io::kernel::{self, Answer, Job};
-use crate::io::probe::Prober;
 use crate::io::store::{self, Loaded, Store, Writer};
 use crate::io::taken_ports::TakenPorts;
 use crate::io::{clock, dataplane, firewalld, journal, signals};

@@ -20,7 +20,6 @@ pub mod journal;
 pub mod kernel;
 mod notes;
 pub mod pcap;
-pub mod probe;
 pub(crate) mod resolver;
 pub mod signals;
 pub mod socket;

@@ -49,7 +49,7 @@ use std::time::Instant;
 use weft_api::{ApiError, Response, Status};
 use weft_fastpath::lan::Cards;
 use weft_fastpath::lan::frames::Sign;
-use weft_fastpath::{Desired, MacAddr, OtherInterfaces, Part, ProbeEvent, Remote};
+use weft_fastpath::{Desired, OtherInterfaces, Part, ProbeEvent, Remote};
 use weft_gossip::{Connected, ConnectionId, Input, Mesh, MeshConfig, PeerName, Target};
 
 pub use config::{KernelConfig, NodeConfig};
@@ -59,7 +59,7 @@ pub(crate) use overview::{SPLIT_ADVICE, without_secret};
 pub use state::{Launch, State};
 pub use wishes::{Outcome, Wish};
 
-use crate::carrier::{Carriers, ProbeCarrier};
+use crate::carrier::Carriers;
 use crate::dataplane::Event;
 use crate::facts::RemoveAfter;
 use crate::ipam::Allocator;
@@ -214,14 +214,13 @@ impl Node {
 
     /// Handles an event of the data half.
     pub fn handle_data(&mut self, event: Event, now: Instant) {
-        self.network.handle_data(&event, now);
         match event {
             Event::Handshake { reply_to, bytes } => {
                 let accepted = self.network.handle_handshake(reply_to, &bytes, now);
                 self.observed.handshakes_refused += u64::from(!accepted);
             }
             Event::KeysWanted { peer } => self.network.keys_wanted(peer, now),
-            Event::Path { .. } => {}
+            Event::Path { peer, path, state } => self.network.handle_path(peer, path, state, now),
             Event::Answered { peer, round_trip } => {
                 let answers = self.pings.heartbeat_answered(peer, round_trip, &self.network);
                 self.reply_all(answers);
@@ -238,18 +237,10 @@ impl Node {
 
     /// Handles the answer to a probe of ours, or a probe of a peer.
     pub fn handle_probe(&mut self, probe: ProbeEvent, now: Instant) {
-        match probe {
-            ProbeEvent::Answer(mac) => self.probe_answered(mac, ProbeCarrier::Vxlan, now),
-            ProbeEvent::Returned(mac) => self.probe_answered(mac, ProbeCarrier::Direct, now),
-            ProbeEvent::Request(mac) => self.network.carriers.handle_heard(mac, now),
-        }
-        self.end_turn(now);
-    }
-
-    fn probe_answered(&mut self, device: MacAddr, way: ProbeCarrier, now: Instant) {
-        self.network.carriers.handle_answer(device, way, now);
-        let answers = self.pings.probe_answered(device, &self.network, now);
+        self.network.carriers.handle_probe(probe, now);
+        let answers = self.pings.handle_probe(probe, &self.network, now);
         self.reply_all(answers);
+        self.end_turn(now);
     }
 
     /// Handles signs that somebody has an address in the LAN, each with the index of the card on which it has arrived.
@@ -406,7 +397,7 @@ impl Node {
     pub fn state(&self) -> State {
         let launch = Launch {
             incarnation: self.observed.incarnation,
-            launched_with: self.network.launched_with().to_vec(),
+            launched_with: self.network.joining.launched_with.clone(),
             targets: self.targets().iter().map(ToString::to_string).collect(),
         };
         State {

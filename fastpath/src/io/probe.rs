@@ -27,7 +27,9 @@
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::time::Duration;
 
+use ipnet::Ipv4Net;
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, recv, send, socket};
@@ -36,7 +38,6 @@ use tokio::io::unix::AsyncFd;
 use super::bpf::{EQUAL, RETURN, SHORT_AT, WORD_AT, step};
 use super::sys;
 use crate::desired::PROBE_ADDRESS;
-#[cfg(doc)]
 use crate::direct::Direct;
 use crate::error::Error;
 use crate::lan::frames::checksum;
@@ -66,6 +67,18 @@ const FORM: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const REQUEST: [u8; 2] = [0, 1];
 const REPLY: [u8; 2] = [0, 2];
 
+/// How often the socket is opened again after an error. A bridge that was removed is made again in about 100 ms.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// What carries a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbeCarrier {
+    /// VXLAN.
+    Vxlan,
+    /// The network itself.
+    Direct,
+}
+
 /// What arrives by VXLAN from a peer, named by the address of its VXLAN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeEvent {
@@ -75,6 +88,83 @@ pub enum ProbeEvent {
     Returned(MacAddr),
     /// It has sent a probe of its own, which our kernel answers.
     Request(MacAddr),
+}
+
+/// Keeps a [`ProbeSocket`] open while there is a bridge, also if the bridge is replaced.
+pub struct Prober {
+    bridge: BridgeName,
+    /// The range of the containers' addresses, if packets may travel without a tunnel.
+    range: Option<Ipv4Net>,
+    socket: Option<ProbeSocket>,
+    /// The socket has failed and must be opened again.
+    broken: bool,
+    /// The missing permission was logged.
+    warned: bool,
+}
+
+impl Prober {
+    /// Remembers the bridge. [`Self::open`] opens the socket.
+    #[must_use]
+    pub fn new(bridge: BridgeName, range: Option<Ipv4Net>) -> Self {
+        Self { bridge, range, socket: None, broken: false, warned: false }
+    }
+
+    /// Opens the socket, unless it is open. The bridge and the VXLAN device must exist.
+    pub fn open(&mut self) {
+        if self.socket.is_none() {
+            match ProbeSocket::open(&self.bridge) {
+                Ok(socket) => (self.socket, self.broken, self.warned) = (Some(socket), false, false),
+                // Without probes fastpath is never used. The reason is logged once.
+                Err(error) if error.errno() == Some(libc::EPERM) && !self.warned => {
+                    self.warned = true;
+                    tracing::warn!(%error, "VXLAN paths cannot be probed, so fastpath is not used");
+                }
+                Err(error) => tracing::debug!(%error, "the probe socket cannot be opened yet"),
+            }
+        }
+    }
+
+    /// Sends a probe. If that fails, the probe counts as lost on the path.
+    pub fn send(&mut self, to: MacAddr, size: u16, way: ProbeCarrier) {
+        let sent = self.socket.as_mut().map(|socket| match (way, self.range) {
+            (ProbeCarrier::Direct, Some(range)) => {
+                socket.send_direct(to, size, Direct::probe_addresses(range))
+            }
+            (ProbeCarrier::Direct, None) | (ProbeCarrier::Vxlan, _) => socket.send(to, size),
+        });
+        if let Some(Err(error)) = sent {
+            tracing::debug!(%error, "a probe cannot be sent");
+            // The bridge is gone. Receiving may not report that, so the socket is closed here.
+            if error.is_gone() {
+                (self.socket, self.broken) = (None, true);
+            }
+        }
+    }
+
+    /// Returns an event that has already arrived.
+    pub fn try_recv(&self) -> Option<ProbeEvent> {
+        read_event(self.socket.as_ref()?.socket.get_ref()).ok()
+    }
+
+    /// Waits for the next event. It can be cancelled without losing one.
+    pub async fn recv(&mut self) -> ProbeEvent {
+        loop {
+            match &mut self.socket {
+                Some(socket) => match socket.recv().await {
+                    Ok(event) => return event,
+                    Err(error) => {
+                        tracing::debug!(%error, "the probe socket has failed and is opened again");
+                        (self.socket, self.broken) = (None, true);
+                    }
+                },
+                None if self.broken => {
+                    tokio::time::sleep(RETRY).await;
+                    self.open();
+                }
+                None => std::future::pending().await,
+            }
+        }
+    }
 }
 
 /// Sends probes and receives the answers. When its bridge is gone, open another.
@@ -164,28 +254,22 @@ impl ProbeSocket {
     /// When the bridge went down or is gone.
     pub async fn recv(&mut self) -> Result<ProbeEvent, Error> {
         let failed = |error: io::Error| Error::kernel("answer to a probe", "receive", &error);
-        let mut buffer = [0; PACKET];
         loop {
             let mut ready = self.socket.readable().await.map_err(failed)?;
-            let read = ready.try_io(|socket| {
-                recv(socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT).map_err(io::Error::from)
-            });
-            let Ok(length) = read else { continue };
-            let length = length.map_err(failed)?;
-            if let Some(event) = buffer.get(..length).and_then(event) {
-                return Ok(event);
+            if let Ok(read) = ready.try_io(|socket| read_event(socket.get_ref())) {
+                return read.map_err(failed);
             }
         }
     }
+}
 
-    /// What has arrived already, without waiting.
-    pub fn try_recv(&mut self) -> Option<ProbeEvent> {
-        let mut buffer = [0; PACKET];
-        loop {
-            let length = recv(self.socket.get_ref().as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT).ok()?;
-            if let Some(event) = buffer.get(..length).and_then(event) {
-                return Some(event);
-            }
+/// Reads frames until one belongs to a probe, without waiting.
+fn read_event(socket: &OwnedFd) -> io::Result<ProbeEvent> {
+    let mut buffer = [0; PACKET];
+    loop {
+        let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT)?;
+        if let Some(event) = buffer.get(..length).and_then(event) {
+            return Ok(event);
         }
     }
 }

@@ -29,6 +29,51 @@ const COST_OF_LOSS: u32 = 20;
 /// A link is inferior if it costs half as much again as the best one, and this many milliseconds on top.
 const MARGIN: u32 = 40;
 
+/// What this router knows of the links between sites.
+#[derive(Debug)]
+pub(crate) struct SiteLinks {
+    own_site: String,
+    /// The links of this gateway to other sites.
+    own: BTreeMap<PeerName, SteadyQuality>,
+    pub(crate) bad: BadLinks,
+}
+
+impl SiteLinks {
+    pub(crate) fn new(own_site: String) -> Self {
+        Self { own_site, own: BTreeMap::new(), bad: BadLinks::default() }
+    }
+
+    /// Publishes the quality of our link to a gateway, with the loss in per cent. Returns whether that fact has changed.
+    pub(crate) fn publish(
+        &mut self,
+        to: PeerName,
+        round_trip: Duration,
+        loss: u8,
+        mesh: &mut Mesh,
+        now: Instant,
+    ) -> bool {
+        let quality = self.own.entry(to).or_default().follow(round_trip, loss, now);
+        let is_change = mesh.own_record().facts.get(&to) != Some(quality);
+        if is_change {
+            mesh.set(&to, Some(&quality), now);
+        }
+        is_change
+    }
+
+    /// Forgets our link to a peer that was removed.
+    pub(crate) fn forget(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
+        if self.own.remove(&peer).is_some() {
+            mesh.set::<LinkQuality>(&peer, None, now);
+        }
+    }
+
+    /// Finds out which links are bad, and returns whether that has changed.
+    pub(crate) fn judge(&mut self, mesh: &Mesh) -> bool {
+        let before = std::mem::replace(&mut self.bad, BadLinks::of(mesh, &self.own_site));
+        before != self.bad
+    }
+}
+
 /// A figure that follows large changes of a measurement: upwards at once, and downwards when they have lasted.
 #[derive(Debug, Default)]
 struct Steady {
@@ -54,7 +99,7 @@ impl Steady {
 
 /// Makes the fact about one link from its measurements.
 #[derive(Debug, Default)]
-pub struct SteadyQuality {
+struct SteadyQuality {
     first_measured: Option<Instant>,
     round_trip: Steady,
     loss: Steady,
@@ -62,7 +107,7 @@ pub struct SteadyQuality {
 
 impl SteadyQuality {
     /// Takes a measurement, with the loss in per cent, and returns what is to be published.
-    pub fn follow(&mut self, round_trip: Duration, loss: u8, now: Instant) -> LinkQuality {
+    fn follow(&mut self, round_trip: Duration, loss: u8, now: Instant) -> LinkQuality {
         // The first heartbeats wait for routers that are busy starting, so a new link may get faster at once.
         let is_new = now < *self.first_measured.get_or_insert(now) + NEW_FOR;
         let milliseconds = u16::try_from(round_trip.as_millis()).unwrap_or(u16::MAX);
@@ -96,11 +141,11 @@ fn ends<T: Ord>(one: T, two: T) -> [T; 2] {
 
 /// The links that frames avoid if they can, by their two gateways.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct BadLinks(BTreeMap<[PeerName; 2], (Grade, LinkQuality)>);
+pub(crate) struct BadLinks(BTreeMap<[PeerName; 2], (Grade, LinkQuality)>);
 
 impl BadLinks {
     /// Judges what the gateways say about the links that exist now. Of the two ends of a link, the worse opinion counts.
-    pub fn of(mesh: &Mesh, own_site: &str) -> Self {
+    fn of(mesh: &Mesh, own_site: &str) -> Self {
         let gateways = mesh.records().filter(|record| record.gateway.is_some() && mesh.reaches(record.name));
         let mut sites: BTreeMap<PeerName, &str> =
             gateways.map(|record| (record.name, record.site.as_str())).collect();
@@ -133,7 +178,7 @@ impl BadLinks {
     }
 
     /// The two gateways of each bad link, and its quality.
-    pub fn iter(&self) -> impl Iterator<Item = ([PeerName; 2], LinkQuality)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = ([PeerName; 2], LinkQuality)> {
         self.0.iter().map(|(gateways, (_, quality))| (*gateways, *quality))
     }
 
@@ -143,7 +188,7 @@ impl BadLinks {
 
     /// Returns paths to a peer, the best first, none of them through a relay in `avoid`. The straight path is always among them,
     /// at the place that it deserves if it exists.
-    pub fn paths(&self, mesh: &Mesh, to: PeerName, avoid: &BTreeSet<PeerName>) -> Vec<Path> {
+    pub(crate) fn paths(&self, mesh: &Mesh, to: PeerName, avoid: &BTreeSet<PeerName>) -> Vec<Path> {
         let mut paths = Vec::new();
         let grades: BTreeSet<Grade> = self.0.values().map(|(grade, _)| *grade).chain([Grade::Good]).collect();
         for worst in grades {

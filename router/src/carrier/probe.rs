@@ -12,6 +12,10 @@
 
 use std::time::{Duration, Instant};
 
+/// How often a working path is probed in a small mesh…
+const INTERVAL: Duration = Duration::from_millis(500);
+/// …and how much longer the pause gets with each peer, so that a large mesh sends a hundred probes a second.
+const INTERVAL_PER_PEER: Duration = Duration::from_millis(10);
 /// How long an answer may take, or twice the last round trip if that is longer…
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// …but at most this long.
@@ -56,6 +60,11 @@ pub(super) enum State {
     Recovering,
 }
 
+/// Returns how often a path that works is probed in a mesh of this size.
+pub(super) fn interval(peers: usize) -> Duration {
+    INTERVAL.max(INTERVAL_PER_PEER.saturating_mul(u32::try_from(peers).unwrap_or(u32::MAX)))
+}
+
 /// The probes of one peer.
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
@@ -96,9 +105,9 @@ impl Probe {
         self.state
     }
 
-    /// How many probes in a row were not answered.
-    pub(super) fn misses(&self) -> u8 {
-        self.misses
+    /// Whether another carrier has to be ready: the path does not work, or two probes in a row were not answered.
+    pub(super) fn is_failing(&self) -> bool {
+        !matches!(self.state, State::Works | State::Untried) || self.misses > 1
     }
 
     /// How long the last probe and its answer took.
@@ -111,26 +120,17 @@ impl Probe {
         self.asked.map_or(self.next, |(_, sent)| sent + self.timeout())
     }
 
-    /// Makes the next probe due now if the path works and it would be due soon.
-    pub(super) fn advance(&mut self, now: Instant) {
-        if self.state == State::Works && self.asked.is_none() && self.next <= now + EARLY {
-            self.next = now;
-        }
-    }
-
     /// Time has passed. Returns the probe to be sent now, if there is one; a path that works is probed every
     /// `interval`.
     pub(super) fn handle_timeout(&mut self, interval: Duration, now: Instant) -> Option<Size> {
-        if now < self.deadline() {
-            return None;
-        }
-        if let Some((size, _)) = self.asked.take() {
-            self.missed(size, now);
-            if matches!(self.state, State::Untried | State::Works) {
-                self.next = now; // repeated at once until it is known whether the path works
+        if let Some((size, _)) = self.asked {
+            if now < self.deadline() {
+                return None;
             }
+            self.missed(size, now);
         }
-        if now < self.next {
+        let early = if self.state == State::Works { EARLY } else { Duration::ZERO };
+        if now + early < self.next {
             return None;
         }
         let (size, pause) = match self.state {
@@ -167,6 +167,7 @@ impl Probe {
     }
 
     fn missed(&mut self, size: Size, now: Instant) {
+        self.asked = None;
         self.misses = self.misses.saturating_add(1);
         match (size, self.state) {
             (Size::Full, State::Works) if self.misses >= MISSES => {
@@ -175,8 +176,10 @@ impl Probe {
                 self.enter(State::Silent, now);
             }
             (Size::Full, State::Untried) if self.misses >= MISSES => self.enter(State::Silent, now),
+            // The probe is repeated at once until it is known whether the path works.
+            (_, State::Untried | State::Works) => self.next = now,
             (Size::Full, State::Recovering) | (Size::Small, State::TooSmall) => {
-                self.enter(State::Silent, now);
+                self.enter(State::Silent, now)
             }
             (Size::Full | Size::Small, _) => {}
         }
@@ -198,7 +201,6 @@ mod tests {
 
     use super::*;
 
-    const INTERVAL: Duration = Duration::from_millis(500);
     const TRIP: Duration = Duration::from_micros(200);
 
     /// Lets time pass until `end`; `answers` says which probes the peer's kernel answers, after `trip`.
@@ -266,6 +268,6 @@ mod tests {
         let mut probe = Probe::new(start);
         run(&mut probe, start, start + Duration::from_secs(5), Duration::from_millis(180), |_| true);
         assert_eq!(probe.state(), State::Works);
-        assert_eq!(probe.misses(), 0);
+        assert_eq!(probe.misses, 0);
     }
 }

@@ -1,6 +1,28 @@
-//! Why a peer is reached by this carrier and not by a better one: kept as a value, shown as a sentence.
+//! By which carrier a peer is reached, and why not by a better one. The reason is kept as a value and shown as a sentence.
 
 use std::fmt;
+
+use crate::sleeve::path::Path;
+
+/// What takes frames to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Carrier {
+    /// The kernel's VXLAN device, and the network itself for IPv4 packets: they need no tunnel.
+    Direct,
+    /// The kernel's VXLAN device.
+    Fastpath,
+    /// Encrypted datagrams of the router, on this path.
+    Sleeve(Path),
+}
+
+/// The carrier for frames to a peer, and why it and no better one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Choice {
+    /// What takes the frames; `None` while nothing works.
+    pub carrier: Option<Carrier>,
+    /// Why not a better one.
+    pub reason: Reason,
+}
 
 /// The reason for a choice.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,7 +9,6 @@ use weft_fastpath::{Card, Hop, MacAddr, Uplink};
 use weft_gossip::PeerName;
 
 use super::*;
-use crate::sleeve::path::PathState;
 
 const PEER: PeerName = PeerName::from_u64(0x22_0000_0000);
 const RELAY: PeerName = PeerName::from_u64(0x33_0000_0000);
@@ -33,11 +32,11 @@ struct Scene {
 
 impl Scene {
     fn uplink(&self) -> Option<Uplink> {
-        self.carriers.remote(PEER)?.carrier
+        self.carriers.peer(PEER)?.remote(BTreeMap::new())?.carrier
     }
 
     fn hop(&self) -> Option<Hop> {
-        self.carriers.remote(PEER)?.direct
+        self.carriers.peer(PEER)?.remote(BTreeMap::new())?.direct
     }
 
     fn new(clear_text: ClearText, offer: Offer) -> Self {
@@ -84,10 +83,13 @@ impl Scene {
     fn drain(&mut self) {
         while let Some(output) = self.carriers.poll_output() {
             match output {
-                Output::Probe { peer, way, .. }
-                    if if way == ProbeCarrier::Vxlan { self.vxlan } else { self.direct } =>
-                {
-                    self.carriers.handle_answer(MacAddr::vxlan_of(peer.as_u64()), way, self.now);
+                Output::Probe { peer, way: ProbeCarrier::Vxlan, .. } if self.vxlan => {
+                    self.carriers
+                        .handle_probe(ProbeEvent::Answer(MacAddr::vxlan_of(peer.as_u64())), self.now);
+                }
+                Output::Probe { peer, way: ProbeCarrier::Direct, .. } if self.direct => {
+                    self.carriers
+                        .handle_probe(ProbeEvent::Returned(MacAddr::vxlan_of(peer.as_u64())), self.now);
                 }
                 Output::Data(Command::Measure { paths, .. }) => self.measured = paths,
                 Output::FindRelays { peer } => {
@@ -109,7 +111,7 @@ impl Scene {
             self.reported.retain(|(known, _)| *known != path);
             self.reported.push((path, works));
             let state = if works { UP } else { PathState::Down };
-            self.carriers.handle_data(&Event::Path { peer: PEER, path, state }, self.now);
+            self.carriers.handle_path(PEER, path, state, self.now);
         }
     }
 

@@ -138,7 +138,12 @@ impl Addresses {
             allocator.set_member(peer, member(&network.mesh, peer, now), now);
         }
         if allocator.cluster().is_none_or(|cluster| !cluster.used) {
-            allocator.set_expectations(network.expected_targets().len(), network.awaited_targets(), now);
+            let (joining, mesh) = (&network.joining, &network.mesh);
+            allocator.set_expectations(
+                joining.expected_targets(mesh).len(),
+                joining.awaited_targets(mesh),
+                now,
+            );
         }
         if std::mem::take(&mut self.caught_up) {
             allocator.caught_up(now);

@@ -1,42 +1,42 @@
 //! The other routers: who is there, which containers are behind each of them, and how frames get there.
 //!
 //! ```text
-//!  record ──► Carriers: how frames get there ─────────┐
-//!         └─► Locations: where each MAC address is ───┴─► Distribution ──► kernel, data half
+//!  record ─┬─► Profiles ──► Carriers: how frames get there ──┬─► distribute ──► data half, then kernel
+//!          └─► Locations: where each MAC address is ─────────┘
 //!  our containers ──► Endpoints ──► our own record
 //! ```
+//!
+//! [`Network`] passes on what these parts have to say to each other. What people are shown of them is in `status.rs` and `doctor.rs`.
 
-mod distribution;
-mod doctor;
+pub(super) mod doctor;
 mod endpoints;
-mod joining;
+pub(super) mod joining;
 mod locations;
-mod sites;
-mod status;
+pub(super) mod naming;
+pub(super) mod status;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weft_api::ApiError;
-use weft_fastpath::{MacAddr, Remote};
+use weft_fastpath::{MacAddr, Remote, Uplink};
 use weft_gossip::{Input, Mesh, PeerName, Record, TransportKind};
 
 use super::Output;
 use super::config::Settings;
 use super::wishes::Wishes;
-use crate::carrier::{self, BadLinks, Carriers, Offer, Peer, Profile, SteadyQuality};
+use crate::carrier::{self, Carriers, Peer, Profiles, SiteLinks};
 use crate::dataplane::Command;
 use crate::facts::{Endpoint, NoFrames};
 use crate::ipam::published::Standing;
 use crate::sleeve::handshake::Handshakes;
 use crate::sleeve::packet::Destination;
+use crate::sleeve::path::{Path, PathState};
 use crate::sleeve::route::Source;
-use distribution::Distribution;
 use endpoints::Endpoints;
-use locations::Locations;
-pub(super) use status::microseconds;
+use joining::Joining;
+use locations::{Claim, Locations};
 
 /// How long a router that has started waits for the news of its peers before it attaches a container without.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,28 +54,32 @@ pub(super) struct News {
     pub(super) caught_up: bool,
 }
 
+/// What the data half was last told about a peer.
+#[derive(Debug, Default)]
+struct Told {
+    address: Option<SocketAddr>,
+    has_endpoints: bool,
+}
+
 /// What is known about the other routers, and what they are told about this one.
 pub(super) struct Network {
     settings: Arc<Settings>,
     pub(super) mesh: Mesh,
+    pub(super) joining: Joining,
+    profiles: Profiles,
     pub(super) carriers: Carriers,
+    site_links: SiteLinks,
     handshakes: Handshakes,
-    /// Our own address as each peer sees it: from the last session with it, or as the routes of this host say.
-    our_addresses: BTreeMap<PeerName, IpAddr>,
-    /// The links of this gateway to other sites.
-    own_links: BTreeMap<PeerName, SteadyQuality>,
-    bad_links: BadLinks,
     locations: Locations,
     endpoints: Endpoints,
-    /// The peers that belong to another cluster.
-    other_cluster: BTreeSet<PeerName>,
-    distribution: Distribution,
-    /// The peers that were given at launch.
-    launched_with: Vec<String>,
     /// Until when this router waits for what has happened while it was away; `None` when it has heard that.
     catches_up_until: Option<Instant>,
-    outputs: VecDeque<Output>,
     news: News,
+    /// The peers that may have changed since [`Network::distribute`] was last called.
+    changed: BTreeSet<PeerName>,
+    told: BTreeMap<PeerName, Told>,
+    /// The peers to which the data half sends broadcasts.
+    flooded: BTreeSet<PeerName>,
 }
 
 impl Network {
@@ -91,20 +95,19 @@ impl Network {
         let is_alone = mesh.records().next().is_none() && mesh.targets().is_empty();
         let mut network = Self {
             catches_up_until: (!is_alone).then_some(now + CATCH_UP_TIMEOUT),
+            joining: Joining { launched_with },
+            profiles: Profiles::new(settings.site.clone(), settings.gateway),
+            site_links: SiteLinks::new(settings.site.clone()),
             settings,
             mesh,
             carriers,
             handshakes,
-            our_addresses: BTreeMap::new(),
-            own_links: BTreeMap::new(),
-            bad_links: BadLinks::default(),
             locations: Locations::default(),
             endpoints: Endpoints::default(),
-            other_cluster: BTreeSet::new(),
-            distribution: Distribution::default(),
-            launched_with,
-            outputs: VecDeque::new(),
             news: News::default(),
+            changed: BTreeSet::new(),
+            told: BTreeMap::new(),
+            flooded: BTreeSet::new(),
         };
         for peer in network.mesh.records().map(|record| record.name).collect::<Vec<_>>() {
             network.record_changed(peer, now);
@@ -118,7 +121,7 @@ impl Network {
         let peers = self.mesh.records().map(|record| record.name);
         let ours = peers.filter_map(|peer| Some((peer, towards(address(peer)?)?)));
         for (peer, own) in ours.collect::<Vec<_>>() {
-            self.our_addresses.entry(peer).or_insert(own);
+            self.profiles.our_addresses.entry(peer).or_insert(own);
             self.record_changed(peer, now);
         }
     }
@@ -151,6 +154,16 @@ impl Network {
         }
     }
 
+    /// The data half has measured a path. A gateway publishes how good its links to other sites are.
+    pub(super) fn handle_path(&mut self, peer: PeerName, path: Path, state: PathState, now: Instant) {
+        self.carriers.handle_path(peer, path, state, now);
+        let PathState::Up { rtt, loss, .. } = state else { return };
+        let is_site_link = path.is_straight() && self.is_elsewhere(peer);
+        if is_site_link && self.site_links.publish(peer, rtt, loss, &mut self.mesh, now) {
+            self.judge_links(now);
+        }
+    }
+
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         self.mesh.note_delay(self.poll_timeout().unwrap_or(now), now);
         self.mesh.handle_timeout(now);
@@ -170,43 +183,43 @@ impl Network {
         self.catches_up_until.take_if(|until| *until <= now);
         loop {
             if let Some(output) = self.mesh.poll_output() {
-                self.handle_mesh_output(output, now);
+                self.handle_mesh_output(output, outputs, now);
             } else if let Some(output) = self.carriers.poll_output() {
-                self.handle_carrier_output(output, now);
+                self.handle_carrier_output(output, outputs, now);
             } else if let Some(command) = self.handshakes.poll_output() {
-                self.outputs.push_back(Output::Data(command));
+                outputs.push_back(Output::Data(command));
             } else {
-                outputs.append(&mut self.outputs);
                 return std::mem::take(&mut self.news);
             }
         }
     }
 
-    fn handle_mesh_output(&mut self, output: weft_gossip::Output, now: Instant) {
+    fn handle_mesh_output(
+        &mut self,
+        output: weft_gossip::Output,
+        outputs: &mut VecDeque<Output>,
+        now: Instant,
+    ) {
         use weft_gossip::Output as Mesh;
         match output {
             Mesh::Dial { .. } | Mesh::Send { .. } | Mesh::Close { .. } => {
-                self.outputs.push_back(Output::Transport(output));
+                outputs.push_back(Output::Transport(output));
             }
             Mesh::Established { peer, transport, remote, local, outbound } => {
-                // Frames take the same way as QUIC, through whatever NAT is in between.
-                let is_quic = transport == TransportKind::Quic;
-                self.distribution.set_quic_port(peer, is_quic.then_some(remote.port()));
-                if self.settings.gateway {
-                    let source = local.filter(|_| is_quic).map(|local| {
-                        if outbound { Source::Port(local.port()) } else { Source::Address(local.ip()) }
-                    });
-                    self.outputs.push_back(Output::Data(Command::Source { peer, source }));
-                }
                 tracing::info!(%peer, nickname = self.nickname(peer), %remote, "session established");
-                self.our_addresses.extend(local.map(|local| (peer, local.ip())));
+                let is_quic = transport == TransportKind::Quic;
+                self.profiles.note_session(peer, local, is_quic.then_some(remote.port()));
+                if self.settings.gateway {
+                    let source = local.filter(|_| is_quic).map(|local| source(local, outbound));
+                    outputs.push_back(Output::Data(Command::Source { peer, source }));
+                }
                 self.record_changed(peer, now);
             }
             Mesh::Lost { peer, reason } => {
                 tracing::warn!(%peer, nickname = self.nickname(peer), reason, "session lost");
             }
             Mesh::RecordChanged { peer } => self.record_changed(peer, now),
-            Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, now),
+            Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, outputs, now),
             Mesh::Removed { peer } => self.removed(peer, now),
             Mesh::StatementsChanged => self.news.statements = true,
             Mesh::CaughtUp => (self.news.caught_up, self.catches_up_until) = (true, None),
@@ -217,113 +230,169 @@ impl Network {
         }
     }
 
-    fn handle_carrier_output(&mut self, output: carrier::Output, now: Instant) {
+    fn handle_carrier_output(
+        &mut self,
+        output: carrier::Output,
+        outputs: &mut VecDeque<Output>,
+        now: Instant,
+    ) {
         use carrier::Output as Carriers;
         match output {
             Carriers::Probe { peer, size, way } => {
-                let mac = MacAddr::vxlan_of(peer.as_u64());
-                self.outputs.push_back(Output::Probe { mac, size, way });
+                outputs.push_back(Output::Probe { mac: MacAddr::vxlan_of(peer.as_u64()), size, way });
             }
             Carriers::Data(command) => {
                 if let Command::EndSession { peer } = command {
                     self.handshakes.forget(peer);
                 }
-                self.outputs.push_back(Output::Data(command));
-            }
-            Carriers::FindRelays { peer } => {
-                // Frames do not arrive: perhaps the whole host is silent, which its session would notice late.
-                self.mesh.verify(peer, now);
-                let patience = self.mesh.patience(now);
-                if !self.carriers.peer(peer).is_some_and(|known| known.may_be_late(patience, now)) {
-                    self.find_paths(peer, now);
-                }
+                outputs.push_back(Output::Data(command));
             }
             Carriers::Changed { peer } => {
                 if self.carriers.peer(peer).is_some_and(Peer::may_be_gone) {
                     self.mesh.verify(peer, now);
                 }
-                self.distribution.mark_changed(peer);
+                self.changed.insert(peer);
                 self.mesh.set_all(self.carriers.relayed().into_iter().map(|peer| (peer, NoFrames)), now);
             }
+            Carriers::FindRelays { peer } => self.look_for_relays(peer, now),
             Carriers::OfferChanged => self.mesh.set(&(), Some(&self.carriers.offer()), now),
         }
-    }
-
-    fn find_paths(&mut self, peer: PeerName, now: Instant) {
-        self.carriers.find_relays(peer, |avoid| self.bad_links.paths(&self.mesh, peer, avoid), now);
-        self.handshakes.set_paths(peer, self.carriers.paths(peer), now);
     }
 
     /// Handles a new record of a peer, or a new session with it.
     fn record_changed(&mut self, name: PeerName, now: Instant) {
         let Some(record) = self.mesh.record(name) else { return };
-        let claims = record.facts.all().map(|(mac, endpoint)| (mac, endpoints::claim(&endpoint))).collect();
-        let is_gateway = record.gateway.is_some();
-        if let Some(profile) = self.profile(record) {
+        let claims = record.facts.all().map(|(mac, endpoint)| (mac, Claim::of(&endpoint))).collect();
+        let before = self.carriers.peer(name).map(Peer::profile);
+        if let Some(profile) = self.profiles.of(record, &self.mesh, before) {
             self.carriers.set_peer(name, profile, now);
         }
-        if is_gateway {
+        if record.gateway.is_some() {
             self.judge_links(now);
         }
-        self.distribution.mark_changed(name);
         self.locate(name, claims, now);
         self.news.peers.insert(name);
     }
 
-    /// Says where a peer is and what it offers; `None` for a peer of our site without any address.
-    fn profile(&self, record: &Record) -> Option<Profile> {
-        let other_site = record.site != self.settings.site;
-        let stated: Vec<IpAddr> = record.addresses().iter().map(SocketAddr::ip).collect();
-        let in_session = self.mesh.session_address(record.name).map(|address| address.ip().to_canonical());
-        let before = self.carriers.peer(record.name).map(Peer::profile);
-        let before =
-            before.filter(|before| before.other_site == other_site).and_then(|before| before.address);
-        let address = if !other_site {
-            Some(in_session.or(before.filter(|before| stated.contains(before))).or(stated.first().copied())?)
-        } else if record.gateway.is_some() && self.settings.gateway {
-            in_session.or(before) // The addresses in its record may belong to somebody else in this site.
-        } else {
-            None
-        };
-        Some(Profile {
-            address,
-            other_site,
-            other_cluster: self.other_cluster.contains(&record.name),
-            confirmed: address.is_some_and(|address| stated.contains(&address)),
-            our_address: self.our_addresses.get(&record.name).copied(),
-            offer: record.facts.get::<Offer>(&()),
-        })
+    /// Updates which peer each address is behind. Addresses that were learned here may turn out to be behind this peer.
+    fn locate(&mut self, peer: PeerName, claims: BTreeMap<MacAddr, Claim>, now: Instant) {
+        let affected = self.locations.replace(peer, claims);
+        if affected.contains(&self.settings.me) {
+            self.endpoints.drop_moved_away(&self.locations, self.settings.me);
+            self.update_endpoints(now);
+        }
+        self.changed.extend(affected);
+        self.changed.insert(peer);
+    }
+
+    /// Tells the data half and the kernel about all peers that have changed, and returns these. This router may be among them.
+    /// The data half hears first, so it is ready when the kernel begins to send it the frames for a peer.
+    pub(super) fn distribute(
+        &mut self,
+        wishes: &mut Wishes,
+        outputs: &mut VecDeque<Output>,
+    ) -> BTreeSet<PeerName> {
+        let (changed, me) = (std::mem::take(&mut self.changed), self.settings.me);
+        let by_sleeve =
+            |remote: &Remote| remote.carrier == Some(Uplink::Sleeve) && !remote.endpoints.is_empty();
+        let mut floods_others = false;
+        for peer in changed.iter().copied().filter(|peer| *peer != me) {
+            let remote = self.remote(peer);
+            let is_flooded = remote.as_ref().is_some_and(by_sleeve);
+            floods_others |= if is_flooded { self.flooded.insert(peer) } else { self.flooded.remove(&peer) };
+            self.tell_data_half(peer, remote.as_ref(), outputs);
+            wishes.change_remote(peer, remote);
+        }
+        if floods_others {
+            outputs.push_back(Output::Data(Command::Flood { peers: self.flooded.clone() }));
+        }
+        changed
+    }
+
+    /// Returns what the kernel must know of a peer; `None` if the peer is gone or belongs to another cluster.
+    fn remote(&self, peer: PeerName) -> Option<Remote> {
+        let facts = &self.mesh.record(peer)?.facts;
+        let addresses = |mac| (mac, facts.get::<Endpoint>(&mac).unwrap_or_default().addresses);
+        self.carriers.peer(peer)?.remote(self.locations.behind(peer).map(addresses).collect())
+    }
+
+    /// Returns what the kernel must know of every peer.
+    pub(super) fn remotes(&self) -> BTreeMap<PeerName, Remote> {
+        self.mesh.records().filter_map(|record| Some((record.name, self.remote(record.name)?))).collect()
+    }
+
+    /// Tells the data half the address of a peer and, while sleeve is ready for it, the MAC addresses behind it.
+    fn tell_data_half(&mut self, peer: PeerName, remote: Option<&Remote>, outputs: &mut VecDeque<Output>) {
+        let told = self.told.remove(&peer).unwrap_or_default();
+        let (mut address, mut macs) = (None, BTreeSet::new());
+        if let (Some(known), Some(remote)) = (self.carriers.peer(peer), remote) {
+            address = self.profiles.sleeve_address(peer, known.profile());
+            if known.has_sleeve() {
+                macs.extend(remote.endpoints.keys());
+            }
+            self.told.insert(peer, Told { address, has_endpoints: !macs.is_empty() });
+        }
+        if address != told.address {
+            outputs.push_back(Output::Data(Command::Address { peer, address }));
+        }
+        if told.has_endpoints || !macs.is_empty() {
+            outputs.push_back(Output::Data(Command::Endpoints { peer, macs }));
+        }
+    }
+
+    /// Frames do not arrive. Perhaps the whole host is silent, which its session would notice late.
+    fn look_for_relays(&mut self, peer: PeerName, now: Instant) {
+        self.mesh.verify(peer, now);
+        let patience = self.mesh.patience(now);
+        if !self.carriers.peer(peer).is_some_and(|known| known.may_be_late(patience, now)) {
+            self.find_paths(peer, now);
+        }
+    }
+
+    fn find_paths(&mut self, peer: PeerName, now: Instant) {
+        self.carriers.find_relays(peer, |avoid| self.site_links.bad.paths(&self.mesh, peer, avoid), now);
+        self.handshakes.set_paths(peer, self.carriers.paths(peer), now);
+    }
+
+    /// Finds out which links between sites are bad. If that has changed, the paths to all other sites are chosen anew.
+    fn judge_links(&mut self, now: Instant) {
+        if self.site_links.judge(&self.mesh) {
+            let elsewhere = self.mesh.records().filter(|record| record.site != self.settings.site);
+            for peer in elsewhere.map(|record| record.name).collect::<Vec<_>>() {
+                self.find_paths(peer, now);
+            }
+        }
+    }
+
+    /// Paths to other sites have few heartbeats, so they are tried at once when the mesh loses a peer there, or finds it again.
+    fn reachability_changed(&mut self, peer: PeerName, outputs: &mut VecDeque<Output>, now: Instant) {
+        if self.mesh.record(peer).is_some_and(|record| record.gateway.is_some()) {
+            self.judge_links(now);
+        }
+        if self.is_elsewhere(peer) && self.mesh.reaches(peer) {
+            self.carriers.handle_return(peer, now);
+            self.handshakes.hurry(peer, now);
+        } else if self.is_elsewhere(peer) {
+            outputs.push_back(Output::Data(Command::Ask { peer }));
+        }
+        self.news.peers.insert(peer);
     }
 
     /// Forgets a peer that was removed from the cluster.
     fn removed(&mut self, peer: PeerName, now: Instant) {
         tracing::info!(%peer, "peer removed");
         self.carriers.remove_peer(peer);
-        self.forget_links(peer, now);
-        self.our_addresses.remove(&peer);
-        self.distribution.set_quic_port(peer, None);
-        self.distribution.mark_changed(peer);
+        self.site_links.forget(peer, &mut self.mesh, now);
+        self.judge_links(now);
+        self.profiles.forget(peer);
         self.locate(peer, BTreeMap::new(), now);
         self.news.peers.insert(peer);
-    }
-
-    /// Updates which peer each address is behind. Addresses that were learned here may turn out to be elsewhere.
-    fn locate(&mut self, name: PeerName, claims: BTreeMap<MacAddr, locations::Claim>, now: Instant) {
-        let me = self.settings.me;
-        let affected = self.locations.replace(name, claims);
-        for peer in &affected {
-            self.distribution.mark_changed(*peer);
-        }
-        if name != me && affected.contains(&me) {
-            self.endpoints.drop_moved_away(&self.locations, me);
-            self.update_endpoints(now);
-        }
     }
 
     /// Announces the addresses of our containers and of the host itself, if they have changed.
     pub(super) fn announce(&mut self, attached: BTreeMap<MacAddr, BTreeSet<IpAddr>>, now: Instant) {
         self.endpoints.attached = attached;
-        self.distribution.mark_changed(self.settings.me);
+        self.changed.insert(self.settings.me);
         self.update_endpoints(now);
     }
 
@@ -339,23 +408,15 @@ impl Network {
     fn update_endpoints(&mut self, now: Instant) {
         let me = self.settings.me;
         let all = self.endpoints.announce(&self.mesh.own_record().facts, me, &self.locations, now);
-        self.locate(me, all.iter().map(|(mac, endpoint)| (*mac, endpoints::claim(endpoint))).collect(), now);
+        let claims = all.iter().map(|(mac, endpoint)| (*mac, Claim::of(endpoint))).collect();
+        self.changed.extend(self.locations.replace(me, claims));
         self.mesh.set_all(all, now);
-    }
-
-    /// Tells the kernel and the data half about all peers that have changed, and returns these. This router may be among them.
-    pub(super) fn distribute(
-        &mut self,
-        wishes: &mut Wishes,
-        outputs: &mut VecDeque<Output>,
-    ) -> BTreeSet<PeerName> {
-        self.distribution.flush(&self.mesh, &self.carriers, &self.locations, wishes, outputs)
     }
 
     /// These peers belong to another cluster: no frames are exchanged with them.
     pub(super) fn set_other_cluster(&mut self, peers: BTreeSet<PeerName>, now: Instant) {
-        let before = std::mem::replace(&mut self.other_cluster, peers);
-        for peer in &before ^ &self.other_cluster {
+        let before = std::mem::replace(&mut self.profiles.other_cluster, peers);
+        for peer in &before ^ &self.profiles.other_cluster {
             if !before.contains(&peer) {
                 tracing::warn!(
                     nickname = self.nickname(peer),
@@ -364,12 +425,6 @@ impl Network {
             }
             self.record_changed(peer, now);
         }
-    }
-
-    /// Returns what the kernel must know of every peer.
-    pub(super) fn remotes(&self) -> BTreeMap<PeerName, Remote> {
-        let remote = |name| Distribution::remote(name, &self.mesh, &self.carriers, &self.locations);
-        self.mesh.records().filter_map(|record| Some((record.name, remote(record.name)?))).collect()
     }
 
     /// Returns what the router that a MAC address is behind has announced about it; `None` if it is behind another one.
@@ -393,7 +448,7 @@ impl Network {
 
     /// Whether a peer belongs to another cluster, so that no frames are exchanged with it.
     pub(super) fn is_other_cluster(&self, peer: PeerName) -> bool {
-        self.other_cluster.contains(&peer)
+        self.profiles.other_cluster.contains(&peer)
     }
 
     /// Whether this router has just started, and may soon hear what its peers have stated meanwhile.
@@ -412,6 +467,21 @@ impl Network {
         self.mesh.records().map(|record| record.name).filter(|peer| self.mesh.reaches(*peer))
     }
 
+    /// Whether a peer is in another site.
+    pub(super) fn is_elsewhere(&self, peer: PeerName) -> bool {
+        self.mesh.record(peer).is_some_and(|record| record.site != self.settings.site)
+    }
+
+    /// Returns the other sites in which no router answers, with their routers. These most likely run, behind a link that is cut.
+    pub(super) fn cut_off_sites(&self) -> BTreeMap<&str, Vec<&Record>> {
+        let mut sites: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
+        for record in self.mesh.records().filter(|record| record.site != self.settings.site) {
+            sites.entry(&record.site).or_default().push(record);
+        }
+        sites.retain(|_, routers| routers.iter().all(|router| !self.mesh.reaches(router.name)));
+        sites
+    }
+
     /// Returns what people call a router.
     pub(super) fn nickname(&self, peer: PeerName) -> String {
         if peer == self.settings.me {
@@ -419,65 +489,9 @@ impl Network {
         }
         self.mesh.record(peer).map_or_else(|| peer.to_string(), |record| record.nickname.clone())
     }
+}
 
-    /// Finds a peer by name or nickname among the known peers and these others.
-    pub(super) fn resolve(
-        &self,
-        name: &str,
-        others: impl Iterator<Item = PeerName>,
-    ) -> Result<PeerName, ApiError> {
-        let known: BTreeSet<PeerName> = self.mesh.records().map(|record| record.name).chain(others).collect();
-        let called =
-            |peer: &&PeerName| self.mesh.record(**peer).is_some_and(|record| record.nickname == name);
-        let named: Vec<PeerName> = known.iter().filter(called).copied().collect();
-        match named.as_slice() {
-            [peer] => return Ok(*peer),
-            [] => {}
-            [_, _, ..] => {
-                // A host that was installed again keeps its nickname. The peer that no longer answers is meant.
-                let mut dead = named.iter().filter(|name| !self.mesh.reaches(**name));
-                if let (Some(peer), None) = (dead.next(), dead.next()) {
-                    return Ok(*peer);
-                }
-                let names = named.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-                return Err(ApiError::failed(format!(
-                    "several peers are called {name}: name one of {names}"
-                )));
-            }
-        }
-        let parsed = name.parse::<PeerName>().ok();
-        parsed
-            .filter(|wanted| known.contains(wanted))
-            .ok_or_else(|| ApiError::failed(format!("no peer is called {name}")))
-    }
-
-    /// Returns the peers that were given at launch.
-    pub(super) fn launched_with(&self) -> &[String] {
-        &self.launched_with
-    }
-
-    /// Returns the reachable peers with another IPv6 prefix, and the address that shows it. A prefix is not announced: it can be
-    /// seen from any address that is.
-    pub(super) fn other_prefixes(&self) -> Vec<String> {
-        let reachable = self.mesh.records().filter(|record| self.mesh.reaches(record.name));
-        reachable.filter_map(|record| self.other_prefix(record)).collect()
-    }
-
-    fn other_prefix(&self, record: &Record) -> Option<String> {
-        let range = self.settings.range?;
-        let given_out = |address: &IpAddr| match address {
-            IpAddr::V4(four) => Some(*four).filter(|four| range.contains(four)),
-            IpAddr::V6(_) => None,
-        };
-        let (four, there) = record.facts.all::<Endpoint>().find_map(|(_, endpoint)| {
-            let all = &endpoint.addresses;
-            Some((all.iter().find_map(given_out)?, all.iter().copied().find(IpAddr::is_ipv6)))
-        })?;
-        let here = self.settings.ipv6.and_then(|ipv6| ipv6.of(four.into())).map(|net| IpAddr::V6(net.addr()));
-        let word = |six: Option<IpAddr>| six.map_or_else(|| "none".to_owned(), |six| six.to_string());
-        (there != here).then(|| {
-            let (there, here) = (word(there), word(here));
-            format!("{}: the IPv6 address of {four} is {there} there, but {here} here", record.nickname)
-        })
-    }
+/// Returns from where datagrams must leave to take the same way as a QUIC connection with this local end.
+fn source(local: SocketAddr, outbound: bool) -> Source {
+    if outbound { Source::Port(local.port()) } else { Source::Address(local.ip()) }
 }

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 
 use weft_api::{ApiError, DoctorLine, Report, Response};
 
-use weft_fastpath::{ContainerLink, Listener, MacAddr};
+use weft_fastpath::{ContainerLink, Listener, MacAddr, ProbeCarrier};
 use weft_gossip::PeerName;
 
 use super::wishes::{Outcome, Wish};
-use crate::carrier::{ProbeCarrier, Size};
+use crate::carrier::Size;
 use crate::dataplane::Command;
 use crate::dns::{Clients, Named};
 

@@ -17,7 +17,7 @@ use super::containers::Containers;
 use super::counters::{Document, Observed};
 use super::lan::LanAccess;
 use super::names::Directory;
-use super::network::Network;
+use super::network::{Network, joining, status};
 use super::policies::{PolicyKeeper, Refusals};
 use super::wishes::Wishes;
 use super::{CallId, Inspection, Output, attachments, counters};
@@ -66,8 +66,8 @@ impl Overview<'_> {
             },
             encryption: !self.settings.psk.is_open(),
             targets: self.network.mesh.targets().iter().map(ToString::to_string).collect(),
-            connections: self.network.connections(self.now),
-            peers: self.network.peers(&self.observed.data, self.now),
+            connections: status::connections(self.network, self.now),
+            peers: status::peers(self.network, &self.observed.data, self.now),
             ipam: self.ipam_status(),
             attachments: self.attachment_list(),
             exposed: self.exposed(),
@@ -75,7 +75,7 @@ impl Overview<'_> {
             warnings: self.warnings(),
             bridge: self.settings.kernel.bridge.to_string(),
             dns: self.answers_names().then(|| weft_api::DNS_ADDRESS.to_string()),
-            bad_links: self.network.bad_links(),
+            bad_links: status::bad_links(self.network),
             published: self.lan.published(self.network),
             egress: self.lan.egress(self.network),
             cards: self.lan.attached_cards(self.containers),
@@ -111,7 +111,7 @@ impl Overview<'_> {
     pub(super) fn waiting_reason(&self, reason: String) -> String {
         let lacks_peers =
             self.allocator.is_some_and(|allocator| allocator.cluster().is_none() && !allocator.awaits_join());
-        if lacks_peers { self.network.waiting_reason(reason) } else { reason }
+        if lacks_peers { joining::waiting_reason(&self.network.mesh, reason) } else { reason }
     }
 
     /// Whether containers can ask this router for names; it begins with that when the bridge is set up.
@@ -157,7 +157,7 @@ impl Overview<'_> {
         let ranges = ranges.map(|(peer, theirs)| {
             format!("{}: uses the range {theirs}, we use {ours}", self.network.nickname(peer))
         });
-        ranges.chain(self.network.other_prefixes()).collect()
+        ranges.chain(status::other_prefixes(self.network)).collect()
     }
 
     /// Returns the addresses of the host itself on the bridge.

@@ -6,12 +6,13 @@
 use std::time::{Duration, Instant};
 
 use weft_api::{ApiError, Pong, Response};
-use weft_fastpath::MacAddr;
+use weft_fastpath::{MacAddr, ProbeCarrier, ProbeEvent};
 use weft_gossip::PeerName;
 
-use super::network::{Network, microseconds};
+use super::network::Network;
+use super::network::status::{Reach, microseconds};
 use super::{CallId, Output};
-use crate::carrier::{Carrier, ProbeCarrier, Size};
+use crate::carrier::{Carrier, Size};
 use crate::dataplane::Command;
 
 /// A call that waits for the answer of a peer.
@@ -57,8 +58,9 @@ impl Pings {
         Ok(question)
     }
 
-    /// The kernel behind this VXLAN device has answered a probe.
-    pub(super) fn probe_answered(&mut self, device: MacAddr, network: &Network, now: Instant) -> Vec<Answer> {
+    /// Ends the calls whose peer's kernel has answered a probe.
+    pub(super) fn handle_probe(&mut self, probe: ProbeEvent, network: &Network, now: Instant) -> Vec<Answer> {
+        let (ProbeEvent::Answer(device) | ProbeEvent::Returned(device)) = probe else { return Vec::new() };
         let answered = self.0.extract_if(.., |ping| MacAddr::vxlan_of(ping.peer.as_u64()) == device);
         answered.map(|ping| pong(&ping, now.saturating_duration_since(ping.sent), network)).collect()
     }
@@ -91,7 +93,7 @@ impl Pings {
 }
 
 fn pong(ping: &Ping, round_trip: Duration, network: &Network) -> Answer {
-    let reach = network.reached(ping.peer);
+    let reach = Reach::of(ping.peer, &network.carriers);
     let answer = reach.carrier.map(|carrier| Pong {
         nickname: network.nickname(ping.peer),
         carrier,

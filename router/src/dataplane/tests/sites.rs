@@ -9,7 +9,7 @@
 use super::net::{Fate, MILLI, Net, SECOND, Wire, frame, mac, name, path};
 use crate::{
     carrier::{Carrier, Carriers, ClearText, Config, Fastpath, Offer, Output, Profile},
-    dataplane::Command,
+    dataplane::{Command, Event},
     sleeve::{
         keys::KeyLimits,
         packet::{Kind, RelayHeader},
@@ -96,7 +96,9 @@ impl Sites {
         let now = self.net.now;
         let carriers = &mut self.carriers[router];
         for (_, event) in self.net.nodes[router].events.drain(..) {
-            carriers.handle_data(&event, now);
+            if let Event::Path { peer, path, state } = event {
+                carriers.handle_path(peer, path, state, now);
+            }
         }
         if carriers.poll_timeout().is_some_and(|due| due <= now) {
             carriers.handle_timeout(now);

@@ -8,6 +8,7 @@ use weft_gossip::{PeerName, Target, TransportKind};
 
 use super::Answer;
 use crate::node::Node;
+use crate::node::network::naming;
 use crate::node::output::done;
 use crate::node::removals::Gone;
 use crate::node::waiting::{Call, Failure};
@@ -56,7 +57,7 @@ impl Node {
 
     /// Finds a peer by name or nickname among the known peers and the owners of addresses.
     fn resolve(&self, name: &str) -> Result<PeerName, ApiError> {
-        self.network.resolve(name, self.addresses.owners())
+        naming::resolve(&self.network.mesh, name, self.addresses.owners())
     }
 
     pub(super) fn peer_remove(&mut self, name: &str, force: bool, now: Instant) -> Result<Answer, Failure> {

@@ -9,7 +9,9 @@ use weft_api::{DoctorLine, Severity};
 use weft_gossip::{PeerName, Record, Target, TransportKind};
 
 use super::Network;
-use super::joining::is_unanswered;
+use super::joining::{is_at, is_unanswered};
+use super::naming::resolve;
+use super::status::{Reach, bad_links_here, connections};
 use crate::carrier::{self, Reason};
 use crate::node::SPLIT_ADVICE;
 
@@ -25,114 +27,122 @@ const SAME_SECRET: &str = "launch both routers with the same secret (--secret-fi
 /// What was found about a peer: how serious it is, the finding, and what to do about it.
 type Finding = (Severity, String, String);
 
-impl Network {
-    /// Returns a line for each peer that is reached as well as can be, and one for each problem.
-    pub(in crate::node) fn doctor(&self, now: Instant) -> Vec<DoctorLine> {
-        let connections = self.connections(now);
-        let errors: BTreeMap<&str, &str> = connections
-            .iter()
-            .filter_map(|one| Some((one.peer.as_deref()?, one.error.as_deref()?)))
-            .collect();
-        let relayed = self.carriers.relayed();
-        let mut lines = Vec::new();
-        let mut problems: BTreeMap<Finding, (Vec<String>, Vec<PeerName>)> = BTreeMap::new();
-        let cut_off = self.cut_off_sites();
-        let mut peers: Vec<_> =
-            self.mesh.records().filter(|peer| !cut_off.contains_key(peer.site.as_str())).collect();
-        peers.sort_by_key(|peer| &peer.nickname);
-        for peer in peers {
-            let (id, name) = (peer.name, peer.nickname.clone());
-            let known = self.carriers.peer(id);
-            if self.is_other_cluster(id) {
-                continue; // The line about addresses names it. Nothing is wrong with the path to it.
+/// Returns a line for each peer that is reached as well as can be, and one for each problem.
+pub(in crate::node) fn lines(network: &Network, now: Instant) -> Vec<DoctorLine> {
+    let connections = connections(network, now);
+    let errors: BTreeMap<&str, &str> =
+        connections.iter().filter_map(|one| Some((one.peer.as_deref()?, one.error.as_deref()?))).collect();
+    let relayed = network.carriers.relayed();
+    let mut lines = Vec::new();
+    let mut problems: BTreeMap<Finding, (Vec<String>, Vec<PeerName>)> = BTreeMap::new();
+    let cut_off = network.cut_off_sites();
+    let mut peers: Vec<_> =
+        network.mesh.records().filter(|peer| !cut_off.contains_key(peer.site.as_str())).collect();
+    peers.sort_by_key(|peer| &peer.nickname);
+    for peer in peers {
+        let (id, name) = (peer.name, peer.nickname.clone());
+        let known = network.carriers.peer(id);
+        if network.is_other_cluster(id) {
+            continue; // The line about addresses names it. Nothing is wrong with the path to it.
+        }
+        let problem = match known.filter(|_| network.mesh.reaches(id)) {
+            // Right after the start, peers from the last run are being dialled.
+            None if network.mesh.lost_since(id).is_none()
+                && !errors.contains_key(id.to_string().as_str()) =>
+            {
+                Some(dialled())
             }
-            let problem = match known.filter(|_| self.mesh.reaches(id)) {
-                // Right after the start, peers from the last run are being dialled.
-                None if self.mesh.lost_since(id).is_none()
-                    && !errors.contains_key(id.to_string().as_str()) =>
-                {
-                    Some(dialled())
-                }
-                None => {
-                    // Only the kernel takes frames without a router.
-                    let by_kernel = |known: &carrier::Peer| {
-                        matches!(
-                            known.choice().carrier,
-                            Some(carrier::Carrier::Direct | carrier::Carrier::Fastpath)
-                        )
-                    };
-                    let held = known.is_some_and(by_kernel);
-                    let site = self.is_elsewhere(id).then_some(peer.site.as_str());
-                    Some(silent(held, site, errors.get(id.to_string().as_str()).copied()))
-                }
-                Some(known) => obstacle(known, self.carriers.config(), relayed.contains(&id), now),
-            };
-            match problem {
-                Some(problem) => {
-                    let (names, peers) = problems.entry(problem).or_default();
-                    names.push(name);
-                    peers.push(id);
-                }
-                None => lines.push(DoctorLine::fine("peer", format!("{name}: {}", self.path_text(id)))),
+            None => {
+                let held = network.is_reached_by_kernel(id);
+                let site = network.is_elsewhere(id).then_some(peer.site.as_str());
+                Some(silent(held, site, errors.get(id.to_string().as_str()).copied()))
             }
-        }
-        // A target that is this router itself is no problem: all hosts may have the same list.
-        for target in self.mesh.connections().filter(is_unanswered) {
-            let is_cut_off =
-                |target: Target| cut_off.values().flatten().any(|record| self.is_at(record, &target));
-            if target.transport == TransportKind::Quic && target.address.parse().is_ok_and(is_cut_off) {
-                continue; // The line about its site says it.
-            }
-            let error = target.error.filter(|_| target.unreachable);
-            let problem = unanswered(&target.address, error.as_deref());
-            problems.entry(problem).or_default().0.push(target.address);
-        }
-        lines.extend(problems.into_iter().rev().map(|((severity, finding, advice), (names, peers))| {
-            let text = format!("{}: {finding}", list(&names));
-            let advice = advice.replace(PEER_NAME, &self.removal_arguments(&peers));
-            let line = match severity {
-                Severity::Error => DoctorLine::error("peer", text, advice),
-                Severity::Warning | Severity::Skipped | Severity::Info => {
-                    DoctorLine::warning("peer", text, advice)
-                }
-            };
-            line.about(peers)
-        }));
-        for (site, routers) in &cut_off {
-            let error = routers.iter().find_map(|router| errors.get(router.name.to_string().as_str()));
-            lines.push(cut_off_line(site, routers, error.copied()));
-        }
-        lines.extend(self.link_lines());
-        lines
-    }
-
-    /// Returns the arguments with which `weft peer remove` removes these silent peers.
-    pub(in crate::node) fn removal_arguments(&self, peers: &[PeerName]) -> String {
-        if peers.len() > NAMED {
-            return "--silent".to_owned();
-        }
-        let word = |peer: &PeerName| {
-            let nickname = self.nickname(*peer);
-            let is_clear = nickname != self.settings.nickname
-                && self.resolve(&nickname, [].into_iter()).ok() == Some(*peer);
-            if is_clear { nickname } else { peer.to_string() }
+            Some(known) => obstacle(known, network.carriers.config(), relayed.contains(&id), now),
         };
-        peers.iter().map(word).collect::<Vec<_>>().join(" ")
+        match problem {
+            Some(problem) => {
+                let (names, peers) = problems.entry(problem).or_default();
+                names.push(name);
+                peers.push(id);
+            }
+            None => lines.push(DoctorLine::fine("peer", format!("{name}: {}", path_text(network, id)))),
+        }
     }
+    // A target that is this router itself is no problem: all hosts may have the same list.
+    for target in network.mesh.connections().filter(is_unanswered) {
+        let is_cut_off =
+            |target: Target| cut_off.values().flatten().any(|record| is_at(&network.mesh, record, &target));
+        if target.transport == TransportKind::Quic && target.address.parse().is_ok_and(is_cut_off) {
+            continue; // The line about its site says it.
+        }
+        let error = target.error.filter(|_| target.unreachable);
+        let problem = unanswered(&target.address, error.as_deref());
+        problems.entry(problem).or_default().0.push(target.address);
+    }
+    lines.extend(problems.into_iter().rev().map(|((severity, finding, advice), (names, peers))| {
+        let text = format!("{}: {finding}", list(&names));
+        let advice = advice.replace(PEER_NAME, &removal_arguments(network, &peers));
+        let line = match severity {
+            Severity::Error => DoctorLine::error("peer", text, advice),
+            Severity::Warning | Severity::Skipped | Severity::Info => {
+                DoctorLine::warning("peer", text, advice)
+            }
+        };
+        line.about(peers)
+    }));
+    for (site, routers) in &cut_off {
+        let error = routers.iter().find_map(|router| errors.get(router.name.to_string().as_str()));
+        lines.push(cut_off_line(site, routers, error.copied()));
+    }
+    lines.extend(link_lines(network));
+    lines
+}
 
-    /// Describes a path that works: its carrier, the relays on it, and its MTU.
-    fn path_text(&self, peer: PeerName) -> String {
-        let reach = self.reached(peer);
-        let mut text = reach.carrier.map_or_else(String::new, |carrier| carrier.to_string());
-        if !reach.path.is_empty() {
-            let relays: Vec<String> = reach.path.iter().map(|relay| self.nickname(*relay)).collect();
-            text.push_str(&format!(" through {}", relays.join(", ")));
-        }
-        if let Some(mtu) = reach.mtu {
-            text.push_str(&format!(", path MTU {mtu}"));
-        }
-        text
+/// Returns the arguments with which `weft peer remove` removes these silent peers.
+pub(in crate::node) fn removal_arguments(network: &Network, peers: &[PeerName]) -> String {
+    if peers.len() > NAMED {
+        return "--silent".to_owned();
     }
+    let word = |peer: &PeerName| {
+        let nickname = network.nickname(*peer);
+        let is_clear = nickname != network.settings.nickname
+            && resolve(&network.mesh, &nickname, [].into_iter()).ok() == Some(*peer);
+        if is_clear { nickname } else { peer.to_string() }
+    };
+    peers.iter().map(word).collect::<Vec<_>>().join(" ")
+}
+
+/// Describes a path that works: its carrier, the relays on it, and its MTU.
+fn path_text(network: &Network, peer: PeerName) -> String {
+    let reach = Reach::of(peer, &network.carriers);
+    let mut text = reach.carrier.map_or_else(String::new, |carrier| carrier.to_string());
+    if !reach.path.is_empty() {
+        let relays: Vec<String> = reach.path.iter().map(|relay| network.nickname(*relay)).collect();
+        text.push_str(&format!(" through {}", relays.join(", ")));
+    }
+    if let Some(mtu) = reach.mtu {
+        text.push_str(&format!(", path MTU {mtu}"));
+    }
+    text
+}
+
+/// Returns a warning for each bad link of this site.
+fn link_lines(network: &Network) -> impl Iterator<Item = DoctorLine> {
+    bad_links_here(network).map(|(here, there, quality)| {
+        let finding = match quality.loss {
+            0 => format!("is much slower than another one: a round trip takes {} ms", quality.round_trip),
+            loss => format!("loses about {loss} % of all round trips"),
+        };
+        let text = format!(
+            "the link from {} to {} in site {} {finding}",
+            network.nickname(here),
+            there.nickname,
+            there.site
+        );
+        let advice =
+            "check the uplinks of both gateways; frames take a better link meanwhile, if there is one";
+        DoctorLine::warning("link", text, advice).about([here, there.name])
+    })
 }
 
 fn finding(severity: Severity, text: impl Into<String>, advice: impl Into<String>) -> Finding {

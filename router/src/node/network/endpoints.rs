@@ -48,7 +48,7 @@ impl Endpoints {
             let known = before.get::<Endpoint>(mac).filter(|known| known.attached == attached);
             let moves = match (known, locations.strongest_other(*mac, me)) {
                 (None, other) => other.map_or(0, |other| other.moves.saturating_add(1)),
-                (Some(known), Some(other)) if attached && other > claim(&known) => {
+                (Some(known), Some(other)) if attached && other > Claim::of(&known) => {
                     let (times, _) = self.announced_again.entry(*mac).or_insert((0, now));
                     *times += 1;
                     if *times > MOVE_LIMIT { known.moves } else { other.moves.saturating_add(1) }
@@ -71,11 +71,6 @@ impl Endpoints {
     pub(super) fn flapping(&self) -> impl Iterator<Item = MacAddr> + '_ {
         self.announced_again.iter().filter(|(_, (times, _))| *times > MOVE_LIMIT).map(|(mac, _)| *mac)
     }
-}
-
-/// Returns the claim of a peer that announces this endpoint.
-pub(super) fn claim(endpoint: &Endpoint) -> Claim {
-    Claim { attached: endpoint.attached, moves: endpoint.moves }
 }
 
 #[cfg(test)]
@@ -104,7 +99,7 @@ mod tests {
         now: Instant,
     ) -> Option<Claim> {
         record.set_all(endpoints.announce(record, ME, locations, now));
-        record.get(&MAC).as_ref().map(claim)
+        record.get(&MAC).as_ref().map(Claim::of)
     }
 
     fn elsewhere(moves: u32) -> Locations {

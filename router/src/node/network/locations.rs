@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_fastpath::MacAddr;
 use weft_gossip::PeerName;
 
+use crate::facts::Endpoint;
+
 /// How strongly a peer claims an address. The greatest claim wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Claim {
@@ -15,6 +17,13 @@ pub(super) struct Claim {
     pub(super) attached: bool,
     /// How often the address has moved.
     pub(super) moves: u32,
+}
+
+impl Claim {
+    /// Returns the claim of a peer that announces this endpoint.
+    pub(super) fn of(endpoint: &Endpoint) -> Self {
+        Self { attached: endpoint.attached, moves: endpoint.moves }
+    }
 }
 
 /// All announced addresses of the mesh, including our own.
@@ -34,22 +43,17 @@ impl Locations {
     ) -> BTreeSet<PeerName> {
         let before = self.of_peer.remove(&peer).unwrap_or_default();
         let mut affected = BTreeSet::new();
-        let touched: BTreeSet<MacAddr> = before
-            .iter()
-            .filter(|(mac, claim)| announced.get(mac) != Some(claim))
-            .map(|(mac, _)| *mac)
-            .chain(announced.keys().filter(|mac| !before.contains_key(mac)).copied())
-            .collect();
-        for mac in touched {
-            let claims = self.claims.entry(mac).or_default();
-            let owner_before = claims.iter().max().map(|(_, owner)| *owner);
+        let all: BTreeSet<&MacAddr> = before.keys().chain(announced.keys()).collect();
+        for mac in all.into_iter().filter(|mac| before.get(mac) != announced.get(mac)) {
+            affected.insert(peer);
+            affected.extend(self.owner(*mac));
+            let mut claims = self.claims.remove(mac).unwrap_or_default();
             claims.retain(|(_, owner)| *owner != peer);
-            claims.extend(announced.get(&mac).map(|claim| (*claim, peer)));
-            let owner = claims.iter().max().map(|(_, owner)| *owner);
-            if claims.is_empty() {
-                self.claims.remove(&mac);
+            claims.extend(announced.get(mac).map(|claim| (*claim, peer)));
+            if !claims.is_empty() {
+                self.claims.insert(*mac, claims);
             }
-            affected.extend(owner_before.into_iter().chain(owner).chain([peer]));
+            affected.extend(self.owner(*mac));
         }
         if !announced.is_empty() {
             self.of_peer.insert(peer, announced);

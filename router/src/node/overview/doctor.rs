@@ -7,9 +7,10 @@ use weft_fastpath::Part;
 use weft_gossip::PeerName;
 
 use super::{Overview, SPLIT_ADVICE, without_secret};
+use crate::carrier::Peer;
 use crate::ipam::Allocator;
-use crate::node::Outcome;
 use crate::node::lan::Around;
+use crate::node::{Outcome, network};
 
 impl Overview<'_> {
     /// Checks the bridge, the addresses, the encryption, the attachments and the path to every peer.
@@ -64,7 +65,7 @@ impl Overview<'_> {
             names,
             others: self.policies.other_interfaces(),
         }));
-        lines.extend(self.network.doctor(self.now));
+        lines.extend(network::doctor::lines(self.network, self.now));
         lines
     }
 
@@ -147,7 +148,7 @@ impl Overview<'_> {
         // The hosts behind a link that is cut most likely run.
         silent.retain(|owner, _| !self.network.is_elsewhere(*owner));
         let peers: Vec<PeerName> = silent.keys().copied().collect();
-        let advice = match self.network.removal_arguments(&peers).as_str() {
+        let advice = match network::doctor::removal_arguments(self.network, &peers).as_str() {
             "" => "repair the link to their site".to_owned(),
             arguments => format!(
                 "start them; or run `weft peer remove {arguments}`, but only if they are gone for good"
@@ -181,10 +182,11 @@ impl Overview<'_> {
                 },
             );
         }
-        let trusted =
-            self.network.mesh.records().filter(|record| {
-                self.network.carriers.remote(record.name).is_some_and(|remote| remote.probed)
-            });
+        let trusted = self
+            .network
+            .mesh
+            .records()
+            .filter(|record| self.network.carriers.peer(record.name).is_some_and(Peer::is_probed));
         let trusted: Vec<&str> = trusted.map(|record| record.nickname.as_str()).collect();
         if trusted.is_empty() {
             return DoctorLine::fine("encryption", "a secret is set: frames to all peers are encrypted");

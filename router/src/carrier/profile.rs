@@ -1,0 +1,213 @@
+//! What is known of a peer without measuring: where it is, what it offers, and which carriers may therefore be used.
+//!
+//! ```text
+//!  record, session ──► Profiles ──► Profile ──► Allowed: for each carrier, where it leads or why it may not be used
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use weft_fastpath::{Card, MacAddr};
+use weft_gossip::{Mesh, PeerName, Record};
+
+use super::offer::{ClearText, Fastpath, Offer};
+use super::reason::Reason;
+
+/// Where a peer is and what it offers, as its record and its session say.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Profile {
+    /// The address of the peer on the underlay. `None` for a peer of another site, unless both are gateways: its address
+    /// may belong to somebody else here, so nothing is ever sent there.
+    pub address: Option<IpAddr>,
+    /// Whether the peer is in another site.
+    pub other_site: bool,
+    /// Whether its range of addresses was divided separately from ours, so that no frames are exchanged with it.
+    pub other_cluster: bool,
+    /// Whether the peer's signed record names this address. Otherwise somebody in between may have put it there, and
+    /// frames travel unencrypted only if no secret is set.
+    pub confirmed: bool,
+    /// Our own address as the peer sees it; `None` while there is no session.
+    pub our_address: Option<IpAddr>,
+    /// What the peer can carry; `None` if its record does not say so in a way that this version understands.
+    pub offer: Option<Offer>,
+}
+
+/// Makes the profiles of peers, and remembers what their records do not say.
+#[derive(Debug)]
+pub(crate) struct Profiles {
+    /// The site of this router, and whether it is a gateway.
+    site: String,
+    gateway: bool,
+    /// Our own address as each peer sees it: from the last session with it, or as the routes of this host say.
+    pub(crate) our_addresses: BTreeMap<PeerName, IpAddr>,
+    /// The ports at which QUIC reaches other gateways. Behind NAT, these are not the ports that they offer.
+    quic_ports: BTreeMap<PeerName, u16>,
+    /// The peers that belong to another cluster.
+    pub(crate) other_cluster: BTreeSet<PeerName>,
+}
+
+impl Profiles {
+    pub(crate) fn new(site: String, gateway: bool) -> Self {
+        let (our_addresses, quic_ports, other_cluster) = Default::default();
+        Self { site, gateway, our_addresses, quic_ports, other_cluster }
+    }
+
+    /// Says where a peer is and what it offers; `None` for a peer of our site without any address.
+    pub(crate) fn of(&self, record: &Record, mesh: &Mesh, before: Option<&Profile>) -> Option<Profile> {
+        let other_site = record.site != self.site;
+        let stated: Vec<IpAddr> = record.addresses().iter().map(SocketAddr::ip).collect();
+        let in_session = mesh.session_address(record.name).map(|address| address.ip().to_canonical());
+        let before =
+            before.filter(|before| before.other_site == other_site).and_then(|before| before.address);
+        let address = if !other_site {
+            Some(in_session.or(before.filter(|before| stated.contains(before))).or(stated.first().copied())?)
+        } else if record.gateway.is_some() && self.gateway {
+            in_session.or(before) // The addresses in its record may belong to somebody else in this site.
+        } else {
+            None
+        };
+        Some(Profile {
+            address,
+            other_site,
+            other_cluster: self.other_cluster.contains(&record.name),
+            confirmed: address.is_some_and(|address| stated.contains(&address)),
+            our_address: self.our_addresses.get(&record.name).copied(),
+            offer: record.facts.get::<Offer>(&()),
+        })
+    }
+
+    /// Notes what a new session shows: our own address, and the port of the peer if the session runs over QUIC.
+    pub(crate) fn note_session(&mut self, peer: PeerName, ours: Option<SocketAddr>, quic_port: Option<u16>) {
+        self.our_addresses.extend(ours.map(|ours| (peer, ours.ip())));
+        self.quic_ports.remove(&peer);
+        self.quic_ports.extend(quic_port.map(|port| (peer, port)));
+    }
+
+    /// Forgets the sessions with a peer that was removed.
+    pub(crate) fn forget(&mut self, peer: PeerName) {
+        self.our_addresses.remove(&peer);
+        self.quic_ports.remove(&peer);
+    }
+
+    /// Returns where encrypted datagrams for a peer go. They take the same way as QUIC, through whatever NAT is in between.
+    pub(crate) fn sleeve_address(&self, peer: PeerName, profile: &Profile) -> Option<SocketAddr> {
+        let offered = profile.offer.as_ref()?.sleeve?;
+        Some(SocketAddr::new(profile.address?, self.quic_ports.get(&peer).copied().unwrap_or(offered)))
+    }
+}
+
+/// What this router can carry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Config {
+    /// The UDP port of our sleeve; `None` with `--no-sleeve`.
+    pub sleeve: Option<u16>,
+    /// The UDP port of our VXLAN device; `None` with `--no-fastpath`.
+    pub fastpath: Option<u16>,
+    /// The containers' MTU, bytes.
+    pub mtu: u16,
+    /// Where frames may travel unencrypted.
+    pub clear_text: ClearText,
+}
+
+/// What is true of this router for all peers.
+#[derive(Debug)]
+pub(super) struct Here {
+    pub(super) config: Config,
+    /// Whether the kernel can carry VXLAN, or why not; `None` before it was tried.
+    pub(super) kernel: Option<Result<(), String>>,
+    /// The network card for packets without a tunnel, or why there is none; `None` without `--direct`.
+    pub(super) direct: Option<Result<Card, String>>,
+}
+
+/// The carriers that both ends permit and can do. An error says what stands in the way.
+#[derive(Clone, Debug)]
+pub(super) struct Allowed {
+    /// The UDP port of the peer's VXLAN device.
+    pub(super) fastpath: Result<u16, Reason>,
+    /// The network card of the peer, for packets without a tunnel.
+    pub(super) direct: Result<MacAddr, Reason>,
+    pub(super) sleeve: Result<(), Reason>,
+}
+
+impl Here {
+    /// What this router's record says about its carriers.
+    pub(super) fn offer(&self) -> Offer {
+        let fastpath = match (self.config.fastpath, &self.kernel) {
+            (None, _) => Fastpath::SwitchedOff,
+            (Some(_), None) => Fastpath::Impossible("the kernel is being prepared".to_owned()),
+            (Some(_), Some(Err(why))) => Fastpath::Impossible(why.clone()),
+            (Some(port), Some(Ok(()))) => Fastpath::Port(port),
+        };
+        let clear_text = self.config.clear_text.clone();
+        let direct = self.direct.as_ref().and_then(|card| Some(card.as_ref().ok()?.mac));
+        Offer { sleeve: self.config.sleeve, fastpath, clear_text, direct }
+    }
+
+    /// Returns the carriers that may be used from here to a peer.
+    pub(super) fn allows(&self, peer: &Profile) -> Allowed {
+        let fastpath = self.allows_fastpath(peer);
+        let direct = fastpath.clone().and_then(|_| self.allows_direct(peer));
+        Allowed { fastpath, direct, sleeve: self.allows_sleeve(peer) }
+    }
+
+    fn allows_fastpath(&self, peer: &Profile) -> Result<u16, Reason> {
+        if peer.other_cluster {
+            return Err(Reason::OtherCluster);
+        }
+        if peer.other_site {
+            return Err(Reason::OtherSite);
+        }
+        if self.config.fastpath.is_none() {
+            return Err(Reason::FastpathOffHere);
+        }
+        let allows = |address| self.config.clear_text.allows(address);
+        let trusted = peer.confirmed && peer.address.is_some_and(allows);
+        if self.config.clear_text != ClearText::Everywhere && !trusted {
+            return Err(Reason::NotTrustedHere);
+        }
+        match &self.kernel {
+            None => return Err(Reason::KernelNotReady),
+            Some(Err(why)) => return Err(Reason::FastpathImpossibleHere(why.clone())),
+            Some(Ok(())) => {}
+        }
+        let offer = peer.offer.as_ref().ok_or(Reason::NoOffer)?;
+        let port = match &offer.fastpath {
+            Fastpath::SwitchedOff => return Err(Reason::FastpathOffThere),
+            Fastpath::Impossible(why) => return Err(Reason::FastpathImpossibleThere(why.clone())),
+            Fastpath::Port(port) => *port,
+        };
+        let allowed = match (peer.our_address, &offer.clear_text) {
+            (_, ClearText::Everywhere) => true,
+            (Some(address), within) => within.allows(address),
+            (None, ClearText::Within(_)) => false,
+        };
+        if allowed { Ok(port) } else { Err(Reason::NotTrustedThere) }
+    }
+
+    /// Only a peer in our subnet can be reached without a tunnel.
+    fn allows_direct(&self, peer: &Profile) -> Result<MacAddr, Reason> {
+        let card = match &self.direct {
+            Some(Ok(card)) => card,
+            Some(Err(why)) => return Err(Reason::DirectImpossible(why.clone())),
+            None => return Err(Reason::DirectImpossible("--direct is not set".to_owned())),
+        };
+        let offered = peer.offer.as_ref().and_then(|offer| offer.direct);
+        let offered = offered.ok_or(Reason::DirectOffThere)?;
+        let near = match peer.address.map(|address| address.to_canonical()) {
+            Some(IpAddr::V4(address)) => card.subnets.iter().any(|subnet| subnet.contains(&address)),
+            Some(IpAddr::V6(_)) | None => false,
+        };
+        if near { Ok(offered) } else { Err(Reason::DirectElsewhere) }
+    }
+
+    fn allows_sleeve(&self, peer: &Profile) -> Result<(), Reason> {
+        if peer.other_cluster {
+            return Err(Reason::OtherCluster);
+        }
+        if self.config.sleeve.is_none() {
+            return Err(Reason::SleeveOffHere);
+        }
+        let offer = peer.offer.as_ref().ok_or(Reason::NoOffer)?;
+        if offer.sleeve.is_some() { Ok(()) } else { Err(Reason::SleeveOffThere) }
+    }
+}
