@@ -15,7 +15,7 @@ use weft_gossip::PeerName;
 
 use crate::sleeve::path::{Path, PathState};
 
-/// After so long without an answer on the straight path, relays are tried as well.
+/// After this time without an answer on the straight path, relays are tried as well.
 const RELAY_DELAY: Duration = Duration::from_millis(300);
 /// How often other relays are looked for while no path works: at first, and when that has lasted. In between it is a quarter
 /// of the time since a path last worked.

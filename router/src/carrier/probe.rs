@@ -32,7 +32,7 @@ const RECOVERY_INTERVAL: Duration = Duration::from_millis(200);
 const FIRST_RECOVERY: Duration = Duration::from_secs(1);
 /// …and at most this long: the time doubles whenever the path has failed again soon.
 const LONGEST_RECOVERY: Duration = Duration::from_secs(30);
-/// A path that has worked for so long counts as reliable again.
+/// A path that has worked for this time counts as reliable again.
 const STABLE: Duration = Duration::from_secs(60);
 
 /// The size of a probe.
