@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use weft_api::FixedAddress;
-use weft_policy::{NamedPort, Objects, Pod, Policies, Protocol, labels};
+use weft_policy::{NamedPort, Pod, Protocol, labels};
 
 /// The annotation with which a pod asks for a fixed address.
 pub const FIXED_ANNOTATION: &str = "weft.dev/fixed-address";
@@ -112,11 +112,6 @@ pub fn node(name: &str, its_labels: &BTreeMap<String, String>, status: &NodeStat
         addresses: status.addresses.iter().filter_map(|one| one.address.parse().ok()).collect(),
         ..Pod::default()
     }
-}
-
-/// Returns what the router is told. Without policies, it need not know any pod.
-pub fn policies(objects: &Objects) -> Policies {
-    if objects.policies.is_empty() { Policies::default() } else { objects.resolve() }
 }
 
 #[cfg(test)]

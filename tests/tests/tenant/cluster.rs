@@ -55,7 +55,8 @@ impl<'a> Cluster<'a> {
                 self.hosts[at].wait_status("is ready", SOON, |status| status["ready"] == true)?;
             }
         }
-        let policies = Box::new(weft_kube::pods::policies(&self.objects()));
+        let policies =
+            if self.policies.is_empty() { Box::default() } else { Box::new(self.objects().resolve()) };
         let request = weft_api::Request::SetPolicies { policies, confirmed: [].into() };
         // These must never be refused, because the policies of all other tenants come in the same call.
         let tell = |host: &Host| {

@@ -20,7 +20,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use weft_api::{FixedAddress, PodAddresses};
+use weft_api::{FixedAddress, PodAddresses, Request};
 use weft_kube::confirmation::{Confirmations, LocalPod, Namespace, Snapshot};
 use weft_kube::exits;
 use weft_kube::pods::{self, NodeStatus, PodSpec, PodStatus};
@@ -105,14 +105,17 @@ pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infal
                     let client = client.clone();
                     reads.spawn(async move { (namespace.clone(), read_snapshot(client, &namespace).await) });
                 }
-                let new = (known.addresses(), policies, confirmations.confirmed().clone());
+                let calls = [
+                    Request::SetPodAddresses(known.addresses()),
+                    Request::SetPolicies { policies: Box::new(policies), confirmed: confirmations.confirmed().clone() },
+                ];
                 // What was told a minute ago is told again.
-                if told.as_ref().is_some_and(|(at, before)| *before == new && begin < *at + REPEAT) {
+                if told.as_ref().is_some_and(|(at, before)| *before == calls && begin < *at + REPEAT) {
                     continue;
                 }
-                match router.set_pods(new.0.clone(), new.1.clone(), new.2.clone()).await {
+                match router.call_each(&calls).await {
                     Ok(()) => {
-                        told = Some((begin, new));
+                        told = Some((begin, calls));
                         complaint.clear();
                     }
                     Err(error) => {
@@ -156,23 +159,9 @@ impl Known {
     /// Takes news; returns whether anything has changed that policies depend on.
     fn handle(&mut self, news: News) -> Result<bool, Error> {
         Ok(match news {
-            News::Pod(event) => self.pods.handle(event?, |object| {
-                let namespace = object.namespace().unwrap_or_default();
-                let status = object.status.clone().unwrap_or_default();
-                let pod = pods::pod(&namespace, &object.name_any(), object.labels(), &object.spec, &status)?;
-                let annotation = object.annotations().get(pods::FIXED_ANNOTATION).map(String::as_str);
-                let is_stateful = object.owner_references().iter().any(|owner| owner.kind == "StatefulSet");
-                let fixed = pods::fixed_address(&pod, annotation, is_stateful);
-                Some(KnownPod {
-                    pod,
-                    local_uid: object.uid().filter(|_| object.spec.node_name == self.node),
-                    fixed,
-                })
-            }),
+            News::Pod(event) => self.pods.handle(event?, |object| read_pod(object, &self.node)),
             News::Namespace(event) => self.namespaces.handle(event?, read_namespace),
-            News::Node(event) => self.nodes.handle(event?, |object| {
-                pods::node(&object.name_any(), object.labels(), &object.status.clone().unwrap_or_default())
-            }),
+            News::Node(event) => self.nodes.handle(event?, read_node),
             News::Policy(event) => self.policies.handle(event?, |object| policy(Kind::NetworkPolicy, object)),
             News::ClusterPolicy(Err(Error::InitialListFailed(error))) if is_missing(&error) => {
                 self.cluster_policies.all.replace(BTreeMap::new()).is_none_or(|before| !before.is_empty())
@@ -187,12 +176,14 @@ impl Known {
     fn policies(&self) -> Option<Policies> {
         let (policies, cluster) = (self.policies.all.as_ref()?, self.cluster_policies.all.as_ref()?);
         let namespaces = self.namespaces.all.as_ref()?;
-        Some(pods::policies(&Objects {
+        let objects = Objects {
             pods: self.pods.all.as_ref()?.values().flatten().map(|known| known.pod.clone()).collect(),
             nodes: self.nodes.all.as_ref()?.values().cloned().collect(),
             namespaces: namespaces.iter().map(|(name, one)| (name.clone(), one.labels.clone())).collect(),
             policies: policies.values().chain(cluster.values()).cloned().collect(),
-        }))
+        };
+        // Without policies, the router need not know any pod.
+        Some(if objects.policies.is_empty() { Policies::default() } else { objects.resolve() })
     }
 
     /// Which pods keep their address, and as what those of our node appear outside.
@@ -256,6 +247,21 @@ async fn read_snapshot(client: Client, namespace: &str) -> Result<Snapshot> {
     let own = own.iter().map(|object| policy(Kind::NetworkPolicy, object));
     let cluster = cluster.iter().map(|object| policy(Kind::ClusterNetworkPolicy, object));
     Ok(Snapshot::new(namespaces.items.first().map(read_namespace), own.chain(cluster)))
+}
+
+/// Returns `None` for a pod without an address of its own. `node` is the name of our node.
+fn read_pod(object: &PodObject, node: &str) -> Option<KnownPod> {
+    let namespace = object.namespace().unwrap_or_default();
+    let status = object.status.clone().unwrap_or_default();
+    let pod = pods::pod(&namespace, &object.name_any(), object.labels(), &object.spec, &status)?;
+    let annotation = object.annotations().get(pods::FIXED_ANNOTATION).map(String::as_str);
+    let is_stateful = object.owner_references().iter().any(|owner| owner.kind == "StatefulSet");
+    let fixed = pods::fixed_address(&pod, annotation, is_stateful);
+    Some(KnownPod { pod, local_uid: object.uid().filter(|_| object.spec.node_name == node), fixed })
+}
+
+fn read_node(object: &NodeObject) -> weft_policy::Pod {
+    pods::node(&object.name_any(), object.labels(), &object.status.clone().unwrap_or_default())
 }
 
 fn read_namespace(object: &NamespaceObject) -> Namespace {

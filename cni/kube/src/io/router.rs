@@ -1,13 +1,9 @@
 //! Calls to the router of this host.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
-use weft_api::{
-    ApiError, Client, DoctorLine, ErrorCode, PodAddresses, Request, Response, ServiceAddress, Status,
-};
-use weft_policy::Policies;
+use weft_api::{ApiError, Client, DoctorLine, ErrorCode, Request, Response, ServiceAddress, Status};
 
 /// The router behind a socket.
 #[derive(Clone, Debug)]
@@ -43,15 +39,11 @@ impl Router {
         }
     }
 
-    /// Returns when the policies are in force. `confirmed` are the UIDs of the pods that may start.
-    pub(crate) async fn set_pods(
-        &self,
-        addresses: PodAddresses,
-        policies: Policies,
-        confirmed: BTreeSet<String>,
-    ) -> Result<()> {
-        self.call(Request::SetPodAddresses(addresses)).await?;
-        self.call(Request::SetPolicies { policies: Box::new(policies), confirmed }).await?;
+    /// Makes these calls in order, and stops at the first that fails.
+    pub(crate) async fn call_each(&self, requests: &[Request]) -> Result<()> {
+        for request in requests {
+            self.call(request.clone()).await?;
+        }
         Ok(())
     }
 
