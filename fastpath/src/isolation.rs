@@ -8,7 +8,9 @@
 //! table bridge weftpolicy-<bridge>   drops what the first one cannot judge (see `isolation/frames`)
 //! ```
 //!
-//! The first one sees packets between containers only because the bridge passes them to the host's firewall
+//! `isolation/chains` writes the rules of the policies, and `isolation/packets` leads each packet to those of its two ends.
+//!
+//! The first table sees packets between containers only because the bridge passes them to the host's firewall
 //! ([`Flag::Netfilter`](crate::link::Flag::Netfilter)). What the host itself sends to its containers, or they to it, passes
 //! neither table, so a node always reaches its own pods.
 
@@ -22,8 +24,9 @@ use crate::names::BridgeName;
 use crate::other_interfaces::BridgePort;
 
 mod chains;
-mod conditions;
+mod doubt;
 mod frames;
+mod icmp;
 mod packets;
 pub(crate) mod refused;
 mod version;
@@ -62,12 +65,19 @@ struct Isolated<'a> {
     /// Its host end; `None` for a container of another host.
     port: Option<&'a str>,
     member: &'a Member,
-    /// The chains that judge connections to it and from it; `None`: all are allowed.
-    ingress: Option<String>,
-    egress: Option<String>,
+    /// The chains that judge connections to it and from it. In a direction without one, all are allowed.
+    chains: BTreeMap<Direction, String>,
 }
 
-impl Isolated<'_> {
+impl<'a> Isolated<'a> {
+    fn new(port: Option<&'a str>, member: &'a Member) -> Self {
+        Self { port, member, chains: BTreeMap::new() }
+    }
+
+    fn is_judged(&self, direction: Direction) -> bool {
+        self.chains.contains_key(&direction)
+    }
+
     /// Its host ends on all bridges.
     fn ports(&self) -> impl Iterator<Item = String> {
         self.member.other_ports.iter().map(|port| port.host_end.clone()).chain(self.port.map(str::to_owned))
@@ -88,30 +98,24 @@ impl Isolation {
         version: u64,
     ) -> Self {
         let mut chains = chains::Chains::new(policies);
-        let all: Vec<&Member> = members.values().collect();
-        let [ingress, egress] = Direction::ALL.map(|direction| chains.of(&all, direction));
-        let mut isolated = Vec::new();
-        for ((port, member), (ingress, egress)) in members.iter().zip(ingress.into_iter().zip(egress)) {
-            isolated.push(Isolated { port: Some(port), member, ingress, egress });
-        }
-        let ingress = chains.of(&backends.iter().collect::<Vec<_>>(), Direction::Ingress);
-        for (member, ingress) in backends.iter().zip(ingress) {
-            isolated.push(Isolated { port: None, member, ingress, egress: None });
-        }
-        isolated.retain(|one| one.ingress.is_some() || one.egress.is_some());
+        let mut isolated: Vec<_> = members.iter().map(|(port, one)| Isolated::new(Some(port), one)).collect();
+        chains.assign(&mut isolated, Direction::Ingress);
+        chains.assign(&mut isolated, Direction::Egress);
+        let mut elsewhere: Vec<_> = backends.iter().map(|one| Isolated::new(None, one)).collect();
+        chains.assign(&mut elsewhere, Direction::Ingress);
+        isolated.append(&mut elsewhere);
+        isolated.retain(|one| !one.chains.is_empty());
         if isolated.is_empty() {
             return Self::default();
         }
+        let packets = packets::table(bridge, &isolated, chains.table, version);
         Self {
+            tables: Some([packets, frames::table(bridge, &isolated)]),
             isolated: isolated.iter().filter_map(|one| one.port).map(str::to_owned).collect(),
             policies: policies.policies.len(),
             bridge: bridge.clone(),
             version: version::Version::new(version),
             as_found: false,
-            tables: Some([
-                packets::table(bridge, &isolated, chains, version),
-                frames::table(bridge, &isolated),
-            ]),
         }
     }
 
@@ -129,7 +133,7 @@ impl Isolation {
     pub fn judges_like(&self, other: &Self) -> bool {
         match (&self.tables, &other.tables) {
             (Some([packets, frames]), Some([other_packets, other_frames])) => {
-                packets::judge_alike(packets, other_packets) && frames == other_frames
+                version::judge_alike(packets, other_packets) && frames == other_frames
             }
             _ => self.is_empty() && other.is_empty(),
         }
@@ -150,54 +154,41 @@ impl Isolation {
         self.isolated.len()
     }
 
-    /// The changes to one of the existing tables; empty when it is as wanted. Any change to the table for packets brings a new
-    /// version, so that all connections are judged again.
-    pub(crate) fn plan(&self, which: Which, found: Option<&Table>) -> Vec<TableChange> {
-        let Self { tables, isolated, policies, bridge, version, as_found } = self;
-        let summary = format!("{policies} policies isolate {} containers here", isolated.len());
-        let plan = |wanted: Option<&Table>| {
-            Table::plan_parts(wanted.map(|table| (table, summary.as_str())), found, which.place_name())
-        };
-        match (tables, which) {
-            (None, _) if *as_found => Vec::new(),
-            (None, _) => plan(None),
-            (Some([_, frames]), Which::Frames) => plan(Some(frames)),
-            (Some([wanted, _]), Which::Packets) => {
-                if found.is_some_and(|found| {
-                    packets::has_version(found, bridge, version.latest())
-                        && packets::judge_alike(found, wanted)
-                }) {
-                    return Vec::new();
-                }
-                plan(Some(&packets::with_version(wanted.clone(), bridge, version.advance())))
-            }
+    /// The changes to the table that judges packets; empty when it is as wanted. Any change brings a new version, so that all
+    /// connections are judged again.
+    pub(crate) fn plan_packets(&self, found: Option<&Table>) -> Vec<TableChange> {
+        let Some([wanted, _]) = &self.tables else { return self.plan(None, found, PACKETS) };
+        if found.is_some_and(|found| {
+            self.version.is_in(found, &self.bridge) && version::judge_alike(found, wanted)
+        }) {
+            return Vec::new();
         }
+        let wanted = packets::with_version(wanted.clone(), &self.bridge, self.version.advance());
+        self.plan(Some(&wanted), found, PACKETS)
+    }
+
+    /// The changes to the table that judges frames; empty when it is as wanted.
+    pub(crate) fn plan_frames(&self, found: Option<&Table>) -> Vec<TableChange> {
+        self.plan(self.tables.as_ref().map(|[_, frames]| frames), found, FRAMES)
+    }
+
+    fn plan(&self, wanted: Option<&Table>, found: Option<&Table>, what: &'static str) -> Vec<TableChange> {
+        if self.as_found {
+            return Vec::new();
+        }
+        let summary = format!("{} policies isolate {} containers here", self.policies, self.count());
+        Table::plan_parts(wanted.map(|table| (table, summary.as_str())), found, what)
     }
 }
 
-/// One of the two tables.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Which {
-    Packets,
-    Frames,
+/// Where the table that judges packets is. All our other tables have names that begin with `weft-`, so this name is free.
+pub(crate) fn packets_place(bridge: &BridgeName) -> Place {
+    Place { family: Family::Inet, name: format!("weftpolicy-{bridge}"), what: PACKETS }
 }
 
-impl Which {
-    fn place_name(self) -> &'static str {
-        match self {
-            Self::Packets => PACKETS,
-            Self::Frames => FRAMES,
-        }
-    }
-
-    /// Returns the family and the name of the table. All our other tables have names that begin with `weft-`, so this name is free.
-    pub(crate) fn place(self, bridge: &BridgeName) -> Place {
-        let family = match self {
-            Self::Packets => Family::Inet,
-            Self::Frames => Family::Bridge,
-        };
-        Place { family, name: format!("weftpolicy-{bridge}"), what: self.place_name() }
-    }
+/// Where the table that judges frames is.
+pub(crate) fn frames_place(bridge: &BridgeName) -> Place {
+    Place { family: Family::Bridge, what: FRAMES, ..packets_place(bridge) }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use weft_nftables::{Family, Place, Table, TableChange};
 
 use crate::filter::{self, Filter};
 use crate::host_rules::{self, HostRules};
-use crate::isolation::{Isolation, Which};
+use crate::isolation::{self, Isolation};
 use crate::lan::{entrances, exits};
 use crate::names::BridgeName;
 use crate::nat;
@@ -43,8 +43,8 @@ pub fn tables<'a>(
     let (lasting, with_router) = (entrances::Which::Lasting, entrances::Which::WithRouter);
     vec![
         table(Part::SourceFilter, filter::place(bridge), move |found| filter::plan_table(filter, found)),
-        table(Part::Policies, Which::Packets.place(bridge), |found| isolation.plan(Which::Packets, found)),
-        table(Part::Policies, Which::Frames.place(bridge), |found| isolation.plan(Which::Frames, found)),
+        table(Part::Policies, isolation::packets_place(bridge), |found| isolation.plan_packets(found)),
+        table(Part::Policies, isolation::frames_place(bridge), |found| isolation.plan_frames(found)),
         table(Part::Translation, host_rules::masquerade_place(bridge), |found| {
             rules.plan_masquerade(bridge, found)
         }),

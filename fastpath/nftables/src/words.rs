@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::number::{NFPROTO_IPV4, NFPROTO_IPV6};
-use crate::table::{Base, Chain, Expression, Header, Meta, Rule};
+use crate::table::{Base, Chain, Expression, Header, Key, Meta, Rule};
 
 /// Where a chain sees packets. IP and bridges use the same numbers (`enum nf_inet_hooks`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,6 +66,11 @@ impl IpVersion {
         vec![Expression::Meta(Meta::Family), is(&[self.family()])]
     }
 
+    /// Restricts a rule to packets of this version.
+    pub fn restrict(self, rule: Rule) -> Rule {
+        Rule { expressions: [self.only(), rule.expressions].concat(), ..rule }
+    }
+
     /// Takes the source address.
     pub fn source(self) -> Expression {
         network(self.destination_offset() - self.length(), self.length())
@@ -74,6 +79,27 @@ impl IpVersion {
     /// Takes the destination address.
     pub fn destination(self) -> Expression {
         network(self.destination_offset(), self.length())
+    }
+
+    /// Takes the destination address beside another address; the two are one key.
+    pub fn with_destination(self) -> Expression {
+        let (offset, length) = (self.destination_offset(), self.length());
+        Expression::Beside { at: length, header: Header::Network, offset, length }
+    }
+
+    /// Returns the key of sets of addresses.
+    pub fn key(self) -> Key {
+        if self == Self::V4 { Key::Ipv4 } else { Key::Ipv6 }
+    }
+
+    /// Returns the key of sets of two addresses.
+    pub fn pair(self) -> Key {
+        if self == Self::V4 { Key::Ipv4Pair } else { Key::Ipv6Pair }
+    }
+
+    /// Returns the name of a chain or a set for this version, such as `itself-4`.
+    pub fn name(self, stem: &str) -> String {
+        format!("{stem}-{}", if self == Self::V4 { 4 } else { 6 })
     }
 
     pub(crate) fn family(self) -> u8 {

@@ -115,8 +115,8 @@ impl Cost {
 impl Policies {
     /// Takes the rules from each `NetworkPolicy` that would cost too much on the host with these endpoints, and names it in
     /// [`Self::too_large`]. Modest namespaces are served first, and in each of them the small policies.
-    pub fn fit_into_kernel(&mut self, here: &[u32]) {
-        let here: BTreeSet<u32> = here.iter().copied().collect();
+    pub fn fit_into_kernel<'a>(&mut self, here: impl IntoIterator<Item = &'a u32>) {
+        let here: BTreeSet<u32> = here.into_iter().copied().collect();
         let mut namespaces = BTreeMap::<&str, Vec<(usize, Cost)>>::new();
         for (at, policy) in
             self.policies.iter().enumerate().filter(|(_, policy)| policy.tier == Tier::Network)

@@ -27,11 +27,7 @@ pub struct Refusal<'a> {
 
 impl fmt::Display for Refusal<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let direction = match self.direction {
-            Direction::Ingress => "ingress",
-            Direction::Egress => "egress",
-        };
-        write!(f, "denied by {} ({direction})", self.policies.join(", "))
+        write!(f, "denied by {} ({})", self.policies.join(", "), self.direction.as_str())
     }
 }
 

@@ -176,6 +176,11 @@ pub enum Direction {
 impl Direction {
     /// Both.
     pub const ALL: [Self; 2] = [Self::Ingress, Self::Egress];
+
+    /// Its name in a policy.
+    pub fn as_str(self) -> &'static str {
+        if self == Self::Ingress { "ingress" } else { "egress" }
+    }
 }
 
 impl Policy {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::effort::{self, Effort};
 use crate::model::{Endpoint, Group, Policies, Policy, Protocol, Tier};
-use crate::object::{Kind, Labels, NamedPort, Object, Objects, Pod};
+use crate::object::{Kind, NamedPort, Object, Objects, Pod};
 use crate::rules;
 use crate::selector::Selector;
 
@@ -52,16 +52,10 @@ impl Resolver<'_> {
         objects.sort_by_cached_key(|object| effort::of(&object.spec));
         let mut left = effort::NAMESPACE_LIMIT;
         for (at, object) in objects.iter().enumerate() {
-            let whole = self.read(object, left.min(effort::POLICY_LIMIT));
-            left -= whole.spent;
-            if whole.exceeded {
-                let bare = self.read(&rules::without_rules(object), left.min(effort::POLICY_LIMIT));
-                left -= bare.spent;
-                if bare.exceeded {
-                    return self.isolate_namespace(object, objects.len() - at - 1);
-                }
-                let name = object.full_name();
-                self.too_large.push(format!("policy {name} allows nothing: it is too large, alone or with the others of its namespace or file"));
+            let effort = self.read(object, left.min(effort::POLICY_LIMIT));
+            left -= effort.spent;
+            if effort.exceeded && !self.read_without_rules(object, &mut left) {
+                return self.isolate_namespace(object, objects.len() - at - 1);
             }
         }
     }
@@ -73,15 +67,24 @@ impl Resolver<'_> {
         if self.groups.effort.spend(effort::POLICY + effort::of(&object.spec)) {
             let policy = rules::read(object, &mut self.groups, &mut problems);
             if self.groups.effort.exceeded {
-                for group in self.groups.all.drain(before..) {
-                    self.groups.known.remove(&group.name);
-                }
+                self.groups.truncate(before);
             } else {
                 self.policies.push(policy);
                 self.problems.append(&mut problems);
             }
         }
         std::mem::take(&mut self.groups.effort)
+    }
+
+    /// Lets a policy that is too large only isolate what it selects. Returns whether enough effort was `left` for that.
+    fn read_without_rules(&mut self, object: &Object, left: &mut usize) -> bool {
+        let effort = self.read(&rules::without_rules(object), effort::POLICY_LIMIT.min(*left));
+        *left -= effort.spent;
+        if !effort.exceeded {
+            let name = object.full_name();
+            self.too_large.push(format!("policy {name} allows nothing: it is too large, alone or with the others of its namespace or file"));
+        }
+        !effort.exceeded
     }
 
     /// Stands in for a policy and `more` others of which not even the selector can be looked up. They may be about any pod of
@@ -155,24 +158,22 @@ impl<'a> Groups<'a> {
         }
         let namespaces: Vec<&str> = match within {
             Within::Namespace(namespace) => vec![*namespace],
-            Within::Selected(selector)
-                if !self.effort.spend(self.objects.namespaces.len() * selector.comparisons()) =>
-            {
-                Vec::new()
-            }
-            Within::Selected(selector) => {
-                let selected = |(_, labels): &(&String, &Labels)| selector.selects(labels);
-                self.objects.namespaces.iter().filter(selected).map(|(name, _)| name.as_str()).collect()
-            }
+            Within::Selected(selector) => self.namespaces(selector),
         };
         let pods = namespaces.iter().filter_map(|namespace| self.pods.get(namespace)).flatten().copied();
-        let selected = |at: &u32| {
-            let pod = usize::try_from(*at).ok().and_then(|at| self.objects.pods.get(at));
-            pod.is_some_and(|pod| selector.selects(&pod.labels))
-        };
+        let selected = |at: &u32| selector.selects(&self.objects.pods[*at as usize].labels);
         let comparisons = selector.comparisons();
         let members = pods.take_while(|_| self.effort.spend(comparisons)).filter(selected).collect();
         self.add(name, members)
+    }
+
+    /// The namespaces that a selector means.
+    fn namespaces(&mut self, selector: &Selector) -> Vec<&'a str> {
+        let all = &self.objects.namespaces;
+        if !self.effort.spend(all.len() * selector.comparisons()) {
+            return Vec::new();
+        }
+        all.iter().filter(|(_, labels)| selector.selects(labels)).map(|(name, _)| name.as_str()).collect()
     }
 
     /// Returns the group of the nodes that a selector matches. In the list of endpoints, the nodes come after all pods.
@@ -226,5 +227,12 @@ impl<'a> Groups<'a> {
         self.known.insert(name.clone(), at);
         self.all.push(Group { name, members });
         at
+    }
+
+    /// Forgets all groups but the first `count`.
+    fn truncate(&mut self, count: usize) {
+        for group in self.all.drain(count..) {
+            self.known.remove(&group.name);
+        }
     }
 }

@@ -190,15 +190,7 @@ impl Reader<'_, '_> {
             (!spec.pod_selector.is_null()).then(|| self.part("podSelector", &spec.pod_selector)).flatten();
         let selects =
             self.groups.pods(&Within::Namespace(&self.object.namespace), &selector.unwrap_or_default());
-        let named = |kind: &str| spec.policy_types.iter().any(|one| one == kind);
-        let strange = spec.policy_types.iter().find(|kind| !["Ingress", "Egress"].contains(&kind.as_str()));
-        if let Some(strange) = strange {
-            self.problem(format!("policyTypes: unknown type {strange}"));
-        }
-        let closed = !understood || strange.is_some();
-        let ingress = closed || spec.policy_types.is_empty() || named("Ingress");
-        let has_egress = spec.egress.iter().flatten().next().is_some();
-        let egress = closed || named("Egress") || spec.policy_types.is_empty() && has_egress;
+        let (ingress, egress) = self.directions(&spec, understood);
         let mut rules = |direction, rules: &Option<Vec<Value>>| -> Vec<Rule> {
             let rules = (1..).zip(rules.iter().flatten());
             rules.filter_map(|(at, rule)| self.network_rule(direction, at, rule, selects)).collect()
@@ -212,8 +204,23 @@ impl Reader<'_, '_> {
         }
     }
 
+    /// Whether a policy isolates ingress, and whether it isolates egress. One that is not understood isolates both.
+    fn directions(&mut self, spec: &NetworkPolicy, understood: bool) -> (bool, bool) {
+        let types = &spec.policy_types;
+        if let Some(strange) = types.iter().find(|kind| !["Ingress", "Egress"].contains(&kind.as_str())) {
+            self.problem(format!("policyTypes: unknown type {strange}"));
+            (true, true)
+        } else if !understood {
+            (true, true)
+        } else if types.is_empty() {
+            (true, spec.egress.as_ref().is_some_and(|rules| !rules.is_empty()))
+        } else {
+            (types.iter().any(|kind| kind == "Ingress"), types.iter().any(|kind| kind == "Egress"))
+        }
+    }
+
     fn network_rule(&mut self, direction: Direction, at: u32, value: &Value, selects: usize) -> Option<Rule> {
-        let part = &place(direction, at);
+        let part = &format!("{} rule {at}", direction.as_str());
         let rule: NetworkRule = self.part(part, value)?;
         let (others, strange) = match direction {
             Direction::Ingress => (&rule.from, &rule.to),
@@ -228,13 +235,8 @@ impl Reader<'_, '_> {
             others.iter().for_each(|peer| self.network_peer(part, peer, &mut peers));
             peers
         });
-        let servers = match (direction, &peers) {
-            (Direction::Ingress, _) => Some(selects),
-            (Direction::Egress, Some(Peers { groups, blocks })) if groups.len() == 1 && blocks.is_empty() => {
-                groups.first().copied()
-            }
-            (Direction::Egress, _) => None,
-        };
+        let servers =
+            if direction == Direction::Ingress { Some(selects) } else { peers.as_ref().and_then(only_group) };
         let ports = (!rule.ports.is_empty())
             .then(|| rule.ports.iter().flat_map(|port| self.network_port(part, port, servers)).collect());
         Some(Rule { action: Action::Accept, peers, ports })
@@ -329,7 +331,7 @@ impl Reader<'_, '_> {
     }
 
     fn cluster_rule(&mut self, direction: Direction, at: u32, value: &Value) -> Rule {
-        let part = &place(direction, at);
+        let part = &format!("{} rule {at}", direction.as_str());
         let read = self.part::<ClusterRule>(part, value).and_then(|rule| {
             let (others, strange) = match direction {
                 Direction::Ingress => (rule.from, rule.to),
@@ -383,12 +385,9 @@ impl Reader<'_, '_> {
     }
 }
 
-/// Names a rule in a message.
-fn place(direction: Direction, at: u32) -> String {
-    match direction {
-        Direction::Ingress => format!("ingress rule {at}"),
-        Direction::Egress => format!("egress rule {at}"),
-    }
+/// Returns the group of these peers, if they are nothing but one group.
+fn only_group(peers: &Peers) -> Option<usize> {
+    peers.groups.first().copied().filter(|_| peers.groups.len() == 1 && peers.blocks.is_empty())
 }
 
 fn blocks(nets: &[IpNet]) -> BTreeSet<Block> {

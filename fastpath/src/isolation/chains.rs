@@ -1,8 +1,7 @@
 //! The chains that judge the connections of containers.
 //!
 //! Containers with the same policies share their chains, so there are as many as there are different sets of policies on this
-//! host. Each set of policies needs one for every direction, address family and [`PacketDirection`], because a rule finds the two ends of a
-//! connection at other places in each of them:
+//! host. Each set of policies needs one for every direction and every [`PacketKind`]:
 //!
 //! ```text
 //! chain ingress-<hash>-4-to {                                 for packets to the server
@@ -15,6 +14,7 @@
 //!
 //! `return` leads back to where the other end of the connection is judged. A chain is named after its content, so it never
 //! changes: other rules are another chain. What changes often are the members of groups, which are elements of sets.
+//! Ports are elements, too, so the costs add up: 300 selectors with 300 ports are one rule and two sets.
 //!
 //! Containers with many rules do not get a copy for each set of policies, because that would multiply rules and containers. All
 //! such containers of a namespace share one chain, in which each rule first asks whether its policy selects the container.
@@ -23,114 +23,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 
-use weft_nftables::{Chain, Expression, Header, Key, Rule};
-use weft_policy::{Action, Direction, Policies, Policy, Tier};
+use weft_nftables::words::{IpVersion, goto, is_protocol, rule};
+use weft_nftables::{Element, Expression, Rule, Set, Table};
+use weft_policy::{Action, Block, Direction, Peers, Policies, Policy, PortSet, Tier, ranges};
 
-use super::Member;
-use super::conditions::Conditions;
-use super::packets::is_family;
-use super::refused;
+use super::packets::{End, PacketKind, add_chain};
+use super::{Isolated, Member};
 
 /// A container with more rules than this in the kernel shares a chain with the others of its namespace.
 const COPIED_RULES: usize = 8;
 /// How long the names in a comment may be together. The kernel keeps at most 256 bytes.
 const COMMENT_LIMIT: usize = 120;
-
-/// An address family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Ip {
-    V4,
-    V6,
-}
-
-/// Which way a packet goes on its connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum PacketDirection {
-    /// To the server.
-    To,
-    /// Back to the client.
-    Back,
-}
-
-/// One end of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
-    Client,
-    Server,
-}
-
-impl Ip {
-    pub(super) const ALL: [Self; 2] = [Self::V4, Self::V6];
-
-    /// The key of sets of addresses.
-    pub(super) fn key(self) -> Key {
-        match self {
-            Self::V4 => Key::Ipv4,
-            Self::V6 => Key::Ipv6,
-        }
-    }
-
-    pub(super) fn number(self) -> u8 {
-        match self {
-            Self::V4 => 4,
-            Self::V6 => 6,
-        }
-    }
-
-    pub(super) fn is_of(self, address: &IpAddr) -> bool {
-        address.is_ipv4() == (self == Self::V4)
-    }
-
-    /// Takes the address of one end from a packet that goes this way.
-    pub(super) fn address(self, end: End, way: PacketDirection) -> Expression {
-        let source = (end == End::Client) == (way == PacketDirection::To);
-        let (offset, length) = match (self, source) {
-            (Self::V4, true) => (12, 4),
-            (Self::V4, false) => (16, 4),
-            (Self::V6, true) => (8, 16),
-            (Self::V6, false) => (24, 16),
-        };
-        Expression::Payload { header: Header::Network, offset, length }
-    }
-
-    /// Takes the destination address beside another address; the two are one key.
-    pub(super) fn with_destination(self) -> Expression {
-        let header = Header::Network;
-        match self {
-            Self::V4 => Expression::Beside { at: 4, header, offset: 16, length: 4 },
-            Self::V6 => Expression::Beside { at: 16, header, offset: 24, length: 16 },
-        }
-    }
-
-    /// The key of sets of two addresses.
-    pub(super) fn pair(self) -> Key {
-        if self == Self::V4 { Key::Ipv4Pair } else { Key::Ipv6Pair }
-    }
-
-    /// The rule by which a container always reaches itself.
-    fn itself(self) -> Rule {
-        let source = self.address(End::Client, PacketDirection::To);
-        let expressions =
-            vec![source, self.with_destination(), Expression::In(self.itself_set()), Expression::Return];
-        Rule { expressions, comment: "itself".to_owned() }
-    }
-
-    /// The set of the addresses of isolated containers, each as a pair with itself.
-    pub(super) fn itself_set(self) -> String {
-        format!("itself-{}", self.number())
-    }
-}
-
-impl PacketDirection {
-    pub(super) const ALL: [Self; 2] = [Self::To, Self::Back];
-
-    pub(super) fn word(self) -> &'static str {
-        match self {
-            Self::To => "to",
-            Self::Back => "back",
-        }
-    }
-}
 
 /// The positions of some policies, in order.
 type Selection = Vec<usize>;
@@ -138,64 +41,57 @@ type Selection = Vec<usize>;
 /// The containers that share a chain: their addresses, by the policies that select them.
 type Sharing = BTreeMap<Selection, BTreeSet<IpAddr>>;
 
-/// The chains and sets that are needed.
+/// Conditions that must all hold for a packet.
+type Conditions = Vec<Expression>;
+
+/// The policies of each tier that say something about a container.
+struct Tiers {
+    admin: Selection,
+    network: Selection,
+    baseline: Selection,
+}
+
+/// Writes chains, and the sets in which their rules look up addresses and ports.
 pub(super) struct Chains<'a> {
     policies: &'a Policies,
-    /// The name of the chain for some policies of one tier and the chain after them, without family and way.
+    /// Whether any endpoint has an IPv6 address.
+    ipv6: bool,
+    /// The name of the chain for some policies of one tier and the chain after them, without the kind of packet.
     known: BTreeMap<(Direction, Selection, Option<String>), String>,
-    pub(super) chains: BTreeMap<String, Chain>,
-    pub(super) conditions: Conditions<'a>,
+    /// All chains and sets so far.
+    pub(super) table: Table,
 }
 
 impl<'a> Chains<'a> {
     pub(super) fn new(policies: &'a Policies) -> Self {
-        Self {
-            policies,
-            known: BTreeMap::new(),
-            chains: BTreeMap::new(),
-            conditions: Conditions::new(policies),
-        }
+        let ipv6 = policies.endpoints.iter().any(|endpoint| endpoint.addresses.iter().any(IpAddr::is_ipv6));
+        Self { policies, ipv6, known: BTreeMap::new(), table: Table::default() }
     }
 
-    /// For each container, the chain that judges its connections in one direction; `None`: all are allowed.
-    pub(super) fn of(&mut self, members: &[&Member], direction: Direction) -> Vec<Option<String>> {
-        let tiers: Vec<_> = members.iter().map(|member| self.tiers(member, direction)).collect();
-        let mut namespaces = BTreeMap::<BTreeSet<&str>, Sharing>::new();
-        for (member, tiers) in members.iter().zip(&tiers) {
-            let Some([_, network, _]) = tiers else { continue };
-            let rules = self.each(network).flat_map(|policy| policy.rules(direction).unwrap_or_default());
-            if rules.take(COPIED_RULES + 1).map(weft_policy::Rule::look_ups).sum::<usize>() > COPIED_RULES {
-                let sharing =
-                    namespaces.entry(self.each(network).map(Policy::namespace).collect()).or_default();
-                sharing.entry(network.clone()).or_default().extend(&member.addresses);
-            }
-        }
-        for sharing in namespaces.into_values().filter(|sharing| sharing.len() > 1) {
-            let chain = self.shared(direction, &sharing);
-            self.known.extend(sharing.into_keys().map(|network| ((direction, network, None), chain.clone())));
-        }
-        let first = |tiers: Option<[Selection; 3]>| {
-            let Some([admin, network, baseline]) = tiers else {
-                return Some(self.chain("unknown", |_, ip, way| {
-                    vec![refuse("its policies are not known yet".to_owned(), ip, way)]
-                }));
+    /// Gives each container the chain that judges its connections in one direction, unless all are allowed.
+    pub(super) fn assign(&mut self, containers: &mut [Isolated<'_>], direction: Direction) {
+        let tiers: Vec<_> = containers.iter().map(|one| self.tiers(one.member, direction)).collect();
+        self.share_large(containers, &tiers, direction);
+        for (container, tiers) in containers.iter_mut().zip(tiers) {
+            let chain = match tiers {
+                Some(Tiers { admin, network, baseline }) => {
+                    let last =
+                        self.tier(direction, if network.is_empty() { baseline } else { network }, None);
+                    self.tier(direction, admin, last)
+                }
+                None => {
+                    Some(self.add("unknown", |_, kind| vec![refuse("its policies are not known yet", kind)]))
+                }
             };
-            let last = self.tier(direction, if network.is_empty() { baseline } else { network }, None);
-            self.tier(direction, admin, last)
-        };
-        tiers.into_iter().map(first).collect()
+            container.chains.extend(chain.map(|chain| (direction, chain)));
+        }
     }
 
-    /// The policies of each tier that say something about a container; `None` if they are not known.
-    fn tiers(&self, member: &Member, direction: Direction) -> Option<[Selection; 3]> {
+    /// Finds the policies about a container; `None` if they are not known.
+    fn tiers(&self, member: &Member, direction: Direction) -> Option<Tiers> {
         let about: Vec<_> = self.policies.about(member.endpoints.as_ref()?, direction).collect();
         let of = |tier| about.iter().filter(|(_, policy)| policy.tier == tier).map(|(at, _)| *at).collect();
-        Some([Tier::Admin, Tier::Network, Tier::Baseline].map(of))
-    }
-
-    fn each<'s>(&self, selection: &'s [usize]) -> impl Iterator<Item = &'a Policy> + use<'a, 's> {
-        let policies = self.policies;
-        selection.iter().filter_map(|at| policies.policies.get(*at))
+        Some(Tiers { admin: of(Tier::Admin), network: of(Tier::Network), baseline: of(Tier::Baseline) })
     }
 
     /// The chain for some policies of one tier. What no rule decides goes on in the `next` chain; the tier `Network` drops it.
@@ -206,17 +102,16 @@ impl<'a> Chains<'a> {
             return Some(known.clone());
         }
         let (_, selection, next) = &key;
-        let chain = self.chain(word(direction), |this, ip, way| {
-            let pass =
-                next.as_ref().map_or(Expression::Return, |next| Expression::Goto(full_name(next, ip, way)));
-            let mut rules = vec![ip.itself()];
+        let chain = self.add(direction.as_str(), |this, kind| {
+            let pass = next.as_ref().map_or(Expression::Return, |next| goto(&kind.name(next)));
+            let mut rules = vec![itself(kind.ip)];
             for policy in this.each(selection) {
-                rules.extend(this.rules(policy, direction, (ip, way), &pass));
+                rules.extend(this.rules(policy, direction, kind, &pass));
             }
             if first.tier == Tier::Network {
-                rules.push(this.isolated_by(selection, ip, way));
+                rules.push(this.isolated_by(selection, kind));
             } else if next.is_some() {
-                rules.push(Rule { expressions: vec![pass], comment: "the next tier".to_owned() });
+                rules.push(rule("the next tier", vec![pass]));
             }
             rules
         });
@@ -224,138 +119,208 @@ impl<'a> Chains<'a> {
         Some(chain)
     }
 
-    /// One chain for containers with different policies of the tier `Network`. It has the rules of each policy once.
-    fn shared(&mut self, direction: Direction, sharing: &Sharing) -> String {
-        let all: BTreeSet<usize> = sharing.keys().flatten().copied().collect();
-        let own = if direction == Direction::Ingress { End::Server } else { End::Client };
-        self.chain(word(direction), |this, ip, way| {
-            let only_for = |this: &mut Self, addresses: Vec<&IpAddr>, mut rules: Vec<Rule>| {
-                let set = this.conditions.addresses(
-                    &format!("selected-{}", hash(&addresses)),
-                    ip,
-                    addresses.into_iter(),
-                );
-                for rule in &mut rules {
-                    rule.expressions =
-                        [&[ip.address(own, way), Expression::In(set.clone())], &rule.expressions[..]]
-                            .concat();
-                }
-                rules
-            };
-            let mut rules = vec![ip.itself()];
-            for at in &all {
-                let allowed =
-                    this.rules(&this.policies.policies[*at], direction, (ip, way), &Expression::Return);
-                if !allowed.is_empty() {
-                    let selected =
-                        sharing.iter().filter(|(selection, _)| selection.binary_search(at).is_ok());
-                    rules.extend(only_for(
-                        this,
-                        selected.flat_map(|(_, addresses)| addresses).collect(),
-                        allowed,
-                    ));
-                }
-            }
-            for (selection, addresses) in sharing {
-                let dropped = vec![this.isolated_by(selection, ip, way)];
-                rules.extend(only_for(this, addresses.iter().collect(), dropped));
-            }
-            rules
-        })
-    }
-
-    /// The rules of a policy for packets of one family that go one way. `pass` leads to the next tier.
+    /// The rules of a policy for one kind of packet: one for each pair of a set of peers and a set of ports. `pass` leads to the
+    /// next tier.
     fn rules(
         &mut self,
         policy: &Policy,
         direction: Direction,
-        (ip, way): (Ip, PacketDirection),
+        kind: PacketKind,
         pass: &Expression,
     ) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for rule in policy.rules(direction).unwrap_or_default() {
-            let (comment, end) = match rule.action {
-                Action::Accept => (policy.name.clone(), vec![Expression::Return]),
-                Action::Deny => (
-                    format!("denied by {}", policy.name),
-                    vec![Expression::Counter, Expression::Goto(refused::chain_name(ip, way))],
-                ),
-                Action::Pass => (policy.name.clone(), vec![pass.clone()]),
+        for one in policy.rules(direction).unwrap_or_default() {
+            let verdict = match one.action {
+                Action::Accept => rule(&shortened(&policy.name), vec![Expression::Return]),
+                Action::Deny => refuse(&format!("denied by {}", policy.name), kind),
+                Action::Pass => rule(&shortened(&policy.name), vec![pass.clone()]),
             };
-            let comment = shortened(comment);
-            rules.extend(self.conditions.of(rule, direction, ip, way).into_iter().map(|conditions| Rule {
-                expressions: [conditions, end.clone()].concat(),
-                comment: comment.clone(),
-            }));
+            let peers = self.peers(one.peers.as_ref(), End::peer(direction), kind);
+            let ports = match one.port_sets() {
+                Some(sets) => sets.iter().filter_map(|ports| self.ports(ports, kind)).collect(),
+                None => vec![Conditions::new()],
+            };
+            for peer in &peers {
+                for port in &ports {
+                    rules.push(rule(&verdict.comment, [&peer[..], port, &verdict.expressions].concat()));
+                }
+            }
         }
         rules
     }
 
     /// The rule that drops what none of these policies has accepted.
-    fn isolated_by(&self, selection: &[usize], ip: Ip, way: PacketDirection) -> Rule {
+    fn isolated_by(&self, selection: &[usize], kind: PacketKind) -> Rule {
         let names: Vec<&str> =
             self.each(selection).take(COMMENT_LIMIT).map(|policy| policy.name.as_str()).collect();
-        refuse(shortened(format!("isolated by {}", names.join(", "))), ip, way)
+        refuse(&format!("isolated by {}", names.join(", ")), kind)
     }
 
-    /// Adds a chain for each family and way, and returns the name that they have in common.
-    fn chain(&mut self, name: &str, rules: impl Fn(&mut Self, Ip, PacketDirection) -> Vec<Rule>) -> String {
-        let kinds = || Ip::ALL.into_iter().flat_map(|ip| PacketDirection::ALL.map(|way| (ip, way)));
-        // Without the family in each rule, `nft` would list addresses in a form that it cannot read again.
-        let with_family =
-            |ip, rule: Rule| Rule { expressions: [is_family(ip), rule.expressions].concat(), ..rule };
-        let of_kind =
-            |(ip, way)| rules(self, ip, way).into_iter().map(|rule| with_family(ip, rule)).collect();
-        let chains: Vec<Vec<Rule>> = kinds().map(of_kind).collect();
-        let mut name = format!("{name}-{}", hash(&chains));
-        let taken = |name: &str| {
-            let mut all = kinds().zip(&chains);
-            all.any(|((ip, way), rules)| {
-                self.chains.get(&full_name(name, ip, way)).is_some_and(|known| known.rules != *rules)
-            })
-        };
-        while taken(&name) {
-            name.push('x'); // two different contents with the same hash
+    /// The conditions for each set of these peers, who are at this end of the connection. `None` stands for anybody.
+    fn peers(&mut self, peers: Option<&Peers>, end: End, kind: PacketKind) -> Vec<Conditions> {
+        let Some(peers) = peers else { return vec![Conditions::new()] };
+        let blocks = self.blocks(&peers.blocks, kind.ip);
+        let groups = peers.group_sets().into_iter().filter_map(|groups| self.groups(&groups, kind.ip));
+        groups.chain(blocks).map(|set| vec![kind.address(end), Expression::In(set)]).collect()
+    }
+
+    /// The set with the members of these groups, named after their selectors; `None` if none can be of this family.
+    fn groups(&mut self, groups: &[usize], ip: IpVersion) -> Option<String> {
+        if ip == IpVersion::V6 && !self.ipv6 {
+            return None;
         }
-        for ((ip, way), rules) in kinds().zip(chains) {
-            self.chains.insert(full_name(&name, ip, way), Chain { base: None, rules });
+        let policies = self.policies;
+        let groups = groups.iter().filter_map(|at| policies.groups.get(*at));
+        let names: BTreeSet<&str> = groups.clone().map(|group| group.name.as_str()).collect();
+        let members =
+            groups.flat_map(|group| &group.members).filter_map(|at| policies.endpoints.get(*at as usize));
+        let addresses = members.flat_map(|endpoint| &endpoint.addresses);
+        Some(add_addresses(&mut self.table, &format!("group-{}", hash(&names)), ip, addresses))
+    }
+
+    /// The set of these address blocks; `None` if there are none of this family.
+    fn blocks(&mut self, blocks: &BTreeSet<Block>, ip: IpVersion) -> Option<String> {
+        let ranges = Some(ranges(blocks.iter(), ip == IpVersion::V4)).filter(|ranges| !ranges.is_empty())?;
+        let name = ip.name(&format!("blocks-{}", hash(&ranges)));
+        self.table.sets.entry(name.clone()).or_insert_with(|| Set::ranges(ip.key(), &ranges));
+        Some(name)
+    }
+
+    /// The conditions for these ports of the server; `None` if no server of this family has them.
+    fn ports(&mut self, ports: &PortSet, kind: PacketKind) -> Option<Conditions> {
+        let mut conditions = Vec::new();
+        if let Some(at) = ports.at {
+            conditions.extend([kind.address(End::Server), Expression::In(self.groups(&[at], kind.ip)?)]);
+        }
+        conditions.extend(is_protocol(ports.protocol.number()));
+        let (port, bytes) = (kind.way.port(End::Server), |port: u16| port.to_be_bytes().to_vec());
+        match ports.ranges[..] {
+            [(0, u16::MAX)] => {}
+            [(first, last)] if first == last => conditions.extend([port, Expression::Is(bytes(first))]),
+            [(first, last)] => {
+                conditions.extend([port, Expression::AtLeast(bytes(first)), Expression::AtMost(bytes(last))])
+            }
+            _ => {
+                let name = format!("ports-{}", hash(&ports.ranges));
+                self.table.sets.entry(name.clone()).or_insert_with(|| Set::port_ranges(&ports.ranges));
+                conditions.extend([port, Expression::In(name)]);
+            }
+        }
+        Some(conditions)
+    }
+
+    /// Adds a chain for each kind of packet, and returns the name that they have in common.
+    fn add(&mut self, stem: &str, rules: impl Fn(&mut Self, PacketKind) -> Vec<Rule>) -> String {
+        // Without the family in each rule, `nft` would list addresses in a form that it cannot read again.
+        let chains = PacketKind::ALL
+            .map(|kind| rules(self, kind).into_iter().map(|rule| kind.ip.restrict(rule)).collect());
+        let name = self.name_by_content(stem, &chains);
+        for (kind, rules) in PacketKind::ALL.into_iter().zip(chains) {
+            add_chain(&mut self.table, &kind.name(&name), rules);
         }
         name
     }
-}
 
-fn word(direction: Direction) -> &'static str {
-    match direction {
-        Direction::Ingress => "ingress",
-        Direction::Egress => "egress",
+    /// Returns a name that no chains with other rules have.
+    fn name_by_content(&self, stem: &str, chains: &[Vec<Rule>; 4]) -> String {
+        let is_taken = |name: &str| {
+            PacketKind::ALL.iter().zip(chains).any(|(kind, rules)| {
+                self.table.chains.get(&kind.name(name)).is_some_and(|known| known.rules != *rules)
+            })
+        };
+        let mut name = format!("{stem}-{}", hash(chains));
+        while is_taken(&name) {
+            name.push('x'); // two different contents with the same hash
+        }
+        name
+    }
+
+    fn each<'s>(&self, selection: &'s [usize]) -> impl Iterator<Item = &'a Policy> + use<'a, 's> {
+        let policies = self.policies;
+        selection.iter().filter_map(|at| policies.policies.get(*at))
+    }
+
+    /// Makes one chain for all containers of a namespace that have many rules. [`Self::tier`] then finds it as a known one.
+    fn share_large(&mut self, containers: &[Isolated<'_>], tiers: &[Option<Tiers>], direction: Direction) {
+        let mut namespaces = BTreeMap::<BTreeSet<&str>, Sharing>::new();
+        for (container, tiers) in containers.iter().zip(tiers) {
+            let Some(Tiers { network, .. }) = tiers else { continue };
+            let rules = self.each(network).flat_map(|policy| policy.rules(direction).unwrap_or_default());
+            if rules.take(COPIED_RULES + 1).map(weft_policy::Rule::look_ups).sum::<usize>() > COPIED_RULES {
+                let sharing =
+                    namespaces.entry(self.each(network).map(Policy::namespace).collect()).or_default();
+                sharing.entry(network.clone()).or_default().extend(&container.member.addresses);
+            }
+        }
+        for sharing in namespaces.into_values().filter(|sharing| sharing.len() > 1) {
+            let chain =
+                self.add(direction.as_str(), |this, kind| this.shared_rules(&sharing, direction, kind));
+            self.known.extend(sharing.into_keys().map(|network| ((direction, network, None), chain.clone())));
+        }
+    }
+
+    /// The rules for containers with different policies of the tier `Network`. Those of each policy are there once.
+    fn shared_rules(&mut self, sharing: &Sharing, direction: Direction, kind: PacketKind) -> Vec<Rule> {
+        let only_for = |table: &mut Table, addresses: Vec<&IpAddr>, mut rules: Vec<Rule>| {
+            let set = add_addresses(table, &format!("selected-{}", hash(&addresses)), kind.ip, addresses);
+            let is_selected = [kind.address(End::own(direction)), Expression::In(set)];
+            for rule in &mut rules {
+                rule.expressions = [&is_selected, &rule.expressions[..]].concat();
+            }
+            rules
+        };
+        let all: BTreeSet<usize> = sharing.keys().flatten().copied().collect();
+        let mut rules = vec![itself(kind.ip)];
+        for at in &all {
+            let allowed = self.rules(&self.policies.policies[*at], direction, kind, &Expression::Return);
+            if !allowed.is_empty() {
+                let selected = sharing.iter().filter(|(selection, _)| selection.binary_search(at).is_ok());
+                let addresses = selected.flat_map(|(_, addresses)| addresses).collect();
+                rules.extend(only_for(&mut self.table, addresses, allowed));
+            }
+        }
+        for (selection, addresses) in sharing {
+            let dropped = vec![self.isolated_by(selection, kind)];
+            rules.extend(only_for(&mut self.table, addresses.iter().collect(), dropped));
+        }
+        rules
     }
 }
 
-/// The name of a chain for packets of one family that go one way.
-pub(super) fn full_name(name: &str, ip: Ip, way: PacketDirection) -> String {
-    format!("{name}-{}-{}", ip.number(), way.word())
+/// A rule that counts packets, and leads them to the chain that drops them.
+fn refuse(why: &str, kind: PacketKind) -> Rule {
+    rule(&shortened(why), vec![Expression::Counter, goto(&kind.name("refuse"))])
 }
 
-pub(super) fn hash(value: &impl Hash) -> String {
+/// The rule by which a container always reaches itself.
+fn itself(ip: IpVersion) -> Rule {
+    let both = Expression::In(ip.name("itself"));
+    rule("itself", vec![ip.source(), ip.with_destination(), both, Expression::Return])
+}
+
+/// Adds a set with the addresses of one family, unless it exists. Returns its full name.
+pub(super) fn add_addresses<'a>(
+    table: &mut Table,
+    stem: &str,
+    ip: IpVersion,
+    addresses: impl IntoIterator<Item = &'a IpAddr>,
+) -> String {
+    let elements =
+        addresses.into_iter().filter(|address| IpVersion::of(**address) == ip).copied().map(Element::Address);
+    table.sets.entry(ip.name(stem)).or_insert_with(|| Set::new(ip.key(), elements.collect()));
+    ip.name(stem)
+}
+
+fn hash(value: &impl Hash) -> String {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     format!("{:016x}", hasher.finish())
 }
 
-/// A rule that counts and drops packets.
-fn refuse(why: String, ip: Ip, way: PacketDirection) -> Rule {
-    Rule {
-        expressions: vec![Expression::Counter, Expression::Goto(refused::chain_name(ip, way))],
-        comment: why,
+fn shortened(comment: &str) -> String {
+    if comment.len() <= COMMENT_LIMIT {
+        return comment.to_owned();
     }
-}
-
-fn shortened(mut comment: String) -> String {
-    if comment.len() > COMMENT_LIMIT {
-        let end = (0..=COMMENT_LIMIT).rev().find(|at| comment.is_char_boundary(*at)).unwrap_or_default();
-        comment.truncate(end);
-        comment.push('…');
-        comment.shrink_to_fit();
-    }
-    comment
+    let end = (0..=COMMENT_LIMIT).rev().find(|at| comment.is_char_boundary(*at)).unwrap_or_default();
+    format!("{}…", &comment[..end])
 }

@@ -33,11 +33,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_nftables::words::{Hook, accept, drop, is, is_protocol, link, take, within};
+use weft_nftables::words::{Hook, IpVersion, accept, drop, is, is_protocol, link, take, within};
 use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set, Table};
+use weft_policy::Direction;
 
 use super::Isolated;
-use super::chains::Ip;
 use crate::names::BridgeName;
 
 const ICMPV6: u8 = 58;
@@ -58,21 +58,21 @@ const NOT_FOR_IT: &str = "a broadcast to an isolated container";
 
 /// The table for these containers.
 pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
-    let receivers = || isolated.iter().filter(|one| one.ingress.is_some());
-    let senders = isolated.iter().filter(|one| one.egress.is_some());
+    let receivers = || isolated.iter().filter(|one| one.is_judged(Direction::Ingress));
+    let senders = isolated.iter().filter(|one| one.is_judged(Direction::Egress));
     let others = || isolated.iter().flat_map(|one| &one.member.other_ports);
     let mut table = Table::default();
     table.sets.insert(PORTS.to_owned(), interfaces(receivers().flat_map(Isolated::ports)));
     table.sets.insert(SENDERS.to_owned(), interfaces(senders.flat_map(Isolated::ports)));
     table.sets.insert(OTHERS.to_owned(), interfaces(others().map(|port| port.host_end.clone())));
-    for ip in Ip::ALL {
+    for ip in IpVersion::ALL {
         let own = receivers().flat_map(|one| one.ports().map(|port| (port, &one.member.addresses)));
-        table.sets.insert(format!("own-{}", ip.number()), with_addresses(ip, own));
+        table.sets.insert(ip.name("own"), with_addresses(ip, own));
         // A container answers the clients of a published address by its default route, but from its address in our network.
         let sources = isolated.iter().flat_map(|one| {
             one.member.other_ports.iter().map(|port| (port.host_end.clone(), &one.member.addresses))
         });
-        table.sets.insert(format!("sources-{}", ip.number()), with_addresses(ip, sources));
+        table.sets.insert(ip.name("sources"), with_addresses(ip, sources));
     }
     table.chains.insert("forward".to_owned(), Hook::Forward.filter(0, forward(bridge)));
     if others().next().is_some() {
@@ -86,12 +86,12 @@ fn interfaces(names: impl Iterator<Item = String>) -> Set {
 }
 
 /// A set of ports, each with its addresses of one family.
-fn with_addresses<'a>(ip: Ip, ports: impl Iterator<Item = (String, &'a BTreeSet<IpAddr>)>) -> Set {
+fn with_addresses<'a>(ip: IpVersion, ports: impl Iterator<Item = (String, &'a BTreeSet<IpAddr>)>) -> Set {
     let pairs = ports.flat_map(|(port, addresses)| {
-        let addresses = addresses.iter().filter(move |address| ip.is_of(address));
+        let addresses = addresses.iter().filter(move |address| IpVersion::of(**address) == ip);
         addresses.map(move |address| Element::InterfaceAddress(port.clone(), *address))
     });
-    Set::new(if ip == Ip::V4 { Key::InterfaceIpv4 } else { Key::InterfaceIpv6 }, pairs.collect())
+    Set::new(if ip == IpVersion::V4 { Key::InterfaceIpv4 } else { Key::InterfaceIpv6 }, pairs.collect())
 }
 
 fn forward(bridge: &BridgeName) -> Vec<Rule> {

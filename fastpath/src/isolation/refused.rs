@@ -15,11 +15,9 @@
 //! each packet, and takes only its share of the set.
 
 use weft_nftables::words::{IpVersion, rule};
-use weft_nftables::{Chain, Expression, Key, Limit, Meta, Set, Table};
+use weft_nftables::{Expression, Key, Limit, Meta, Rule, Set, Table};
 
-use super::chains::{End, Ip, PacketDirection, full_name};
-use super::conditions::port;
-use super::packets::is_family;
+use super::packets::{End, PacketKind};
 
 /// How long a connection is remembered, in seconds: longer than the longest pause between two attempts of TCP.
 const TIMEOUT: u64 = 70;
@@ -28,47 +26,38 @@ const SIZE: u32 = 4096;
 /// How many packets of one client are noted.
 const LIMIT: Limit = Limit { packets: 10, seconds: 1, burst: 20 };
 
-/// The chain that notes and drops a packet.
-pub(super) fn chain_name(ip: Ip, way: PacketDirection) -> String {
-    full_name("refuse", ip, way)
+/// The name and the key of the set of refused connections of one family.
+fn set(ip: IpVersion) -> (&'static str, Key) {
+    (if ip == IpVersion::V4 { "refused-4" } else { "refused-6" }, Key::Connection(ip))
 }
 
-/// The names and keys of the sets of refused connections.
+/// The same for both families.
 pub(crate) fn sets() -> [(&'static str, Key); 2] {
-    [("refused-4", Key::Connection(IpVersion::V4)), ("refused-6", Key::Connection(IpVersion::V6))]
+    IpVersion::ALL.map(set)
 }
 
-/// Adds the chains and the sets to the table that judges packets.
-pub(super) fn add_to(table: &mut Table) {
-    for (ip, (refused, key)) in Ip::ALL.into_iter().zip(sets()) {
-        let refusing = format!("refusing-{}", ip.number());
-        table.sets.insert(refused.to_owned(), Set::dynamic(key, TIMEOUT, SIZE));
-        table.sets.insert(refusing.clone(), Set::dynamic(ip.key(), TIMEOUT, SIZE));
-        for way in PacketDirection::ALL {
-            let too_many = vec![
-                ip.address(End::Client, way),
-                Expression::Above(refusing.clone(), LIMIT),
-                Expression::Drop,
-            ];
-            let note = [is_family(ip), connection(ip, way), vec![Expression::Remember(refused.to_owned())]];
-            let rules = vec![
-                rule("too many to note", [is_family(ip), too_many].concat()),
-                rule("who was refused", note.concat()),
-                rule("refused", vec![Expression::Drop]),
-            ];
-            table.chains.insert(chain_name(ip, way), Chain { base: None, rules });
-        }
-    }
+/// Returns the rules that note a refused packet, and adds their sets to the table.
+pub(super) fn note(table: &mut Table, kind: PacketKind) -> Vec<Rule> {
+    let (refused, key) = set(kind.ip);
+    let refusing = kind.ip.name("refusing");
+    table.sets.insert(refused.to_owned(), Set::dynamic(key, TIMEOUT, SIZE));
+    table.sets.insert(refusing.clone(), Set::dynamic(kind.ip.key(), TIMEOUT, SIZE));
+    let too_many = vec![kind.address(End::Client), Expression::Above(refusing, LIMIT), Expression::Drop];
+    let remember = [connection(kind), vec![Expression::Remember(refused.to_owned())]].concat();
+    vec![
+        kind.ip.restrict(rule("too many to note", too_many)),
+        kind.ip.restrict(rule("who was refused", remember)),
+    ]
 }
 
 /// Takes the connection of a packet as one key.
-fn connection(ip: Ip, way: PacketDirection) -> Vec<Expression> {
+fn connection(kind: PacketKind) -> Vec<Expression> {
     let (mut key, mut at) = (vec![Expression::Meta(Meta::Protocol)], 4);
     for part in [
-        port(End::Client, way),
-        port(End::Server, way),
-        ip.address(End::Client, way),
-        ip.address(End::Server, way),
+        kind.way.port(End::Client),
+        kind.way.port(End::Server),
+        kind.address(End::Client),
+        kind.address(End::Server),
     ] {
         if let Expression::Payload { header, offset, length } = part {
             key.push(Expression::Beside { at, header, offset, length });

@@ -50,12 +50,12 @@ fn isolation(objects: &Objects, here: &[u8]) -> Isolation {
 fn step(found: &mut [TableState; 2], wanted: &Isolation) -> Vec<String> {
     let changes = found.iter().all(|state| state.table.is_some()) && !wanted.is_empty();
     let mut lines = Vec::new();
-    for (which, state) in [Which::Packets, Which::Frames].into_iter().zip(found) {
-        for change in wanted.plan(which, state.table.as_ref()) {
+    for (plan, state) in [Isolation::plan_packets, Isolation::plan_frames].into_iter().zip(found) {
+        for change in plan(wanted, state.table.as_ref()) {
             lines.push(change.to_string());
             state.after(&change);
         }
-        assert_eq!(wanted.plan(which, state.table.as_ref()), []);
+        assert_eq!(plan(wanted, state.table.as_ref()), []);
     }
     let is_version =
         |line: &mut String| line.contains(" current: ") || line == "network policies: write 1 chains again";

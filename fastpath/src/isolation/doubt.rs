@@ -1,0 +1,92 @@
+//! Connections in doubt: those of which nobody knows who has begun them.
+//!
+//! ```text
+//! chain judge {
+//!   ct state new tcp flags & (syn|ack) != syn ct label set 127
+//!   ct state new meta l4proto @young sport 0-32767 dport 32768-65535 ct label set 127
+//!   ct label 127 goto doubt                           the rules of both `ends-to` and `ends-back`
+//! }
+//! ```
+//!
+//! If the kernel has not seen a connection begin, it takes the sender of the next packet for the client.
+//! Ports prove nothing, because a client chooses its own. So such a connection gets a label, and must be allowed whichever end
+//! has begun it. Only a container that policies allow to be reached at a port below 32768 is believed to be the server. UDP
+//! shows no beginning: there, what looks like an answer is in doubt, and only in the first seconds of the table (`@young`).
+
+use weft_nftables::words::{IpVersion, goto, is_protocol, rule, take, within};
+use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set, Table, Tracked, state};
+use weft_policy::Direction;
+
+use super::Isolated;
+use super::chains::add_addresses;
+use super::packets::{End, PacketDirection, PacketKind, add_chain, is_state, look_up};
+
+/// `IPPROTO_TCP` and `IPPROTO_UDP`.
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+/// The flags "SYN" and "ACK" in the fourteenth byte of a TCP header.
+const SYN: u8 = 2;
+const ACK: u8 = 16;
+/// The first port that clients use (`net.ipv4.ip_local_port_range`).
+const CLIENT_PORTS: u16 = 32_768;
+/// How many seconds connections are looked for that are older than the table.
+const YOUNG: u64 = 10;
+/// The label of connections in doubt.
+const IN_DOUBT: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x80];
+const DOUBT: &str = "doubt";
+
+/// The rules of the chain `judge` that label these connections, and take their packets out of it.
+pub(super) fn sort_out() -> Vec<Rule> {
+    let label = || vec![Expression::Value(IN_DOUBT.to_vec()), Expression::Track(Tracked::Labels)];
+    let no_beginning = vec![
+        take(Header::Transport, 13, 1),
+        Expression::Masked(vec![SYN | ACK]),
+        Expression::IsNot(vec![SYN]),
+    ];
+    let young = vec![Expression::Meta(Meta::Protocol), within("young")];
+    let labelled = vec![
+        Expression::Tracked(Tracked::Labels),
+        Expression::Masked(IN_DOUBT.to_vec()),
+        Expression::IsNot(vec![0; 16]),
+    ];
+    vec![
+        rule("an older connection", [is_state(state::NEW), is_protocol(TCP), no_beginning, label()].concat()),
+        rule(
+            "an older flow",
+            [is_state(state::NEW), young, ports_are_reversed(PacketDirection::To), label()].concat(),
+        ),
+        rule("either end may have begun", [labelled, vec![goto(DOUBT)]].concat()),
+    ]
+}
+
+/// Adds the chains that judge these connections, and their sets.
+pub(super) fn add_to(table: &mut Table, isolated: &[Isolated<'_>]) {
+    let guarded =
+        isolated.iter().filter(|one| one.is_judged(Direction::Ingress) && one.is_judged(Direction::Egress));
+    let guarded = guarded.flat_map(|one| &one.member.addresses);
+    let mut doubt = Vec::new();
+    for way in PacketDirection::ALL {
+        let servers = IpVersion::ALL.map(|ip| {
+            is_server(PacketKind { ip, way }, add_addresses(table, "both-ways", ip, guarded.clone()))
+        });
+        let as_client = format!("{DOUBT}-{}", way.word());
+        add_chain(table, &as_client, [servers, look_up(Direction::Egress, way)].concat());
+        doubt.extend(look_up(Direction::Ingress, way));
+        doubt.push(rule("egress", vec![Expression::Jump(as_client)]));
+    }
+    add_chain(table, DOUBT, doubt);
+    let young = Set { elements: [Element::Protocol(UDP)].into(), ..Set::dynamic(Key::Protocol, YOUNG, 1) };
+    table.sets.insert("young".to_owned(), young);
+}
+
+/// Holds if the supposed client has the port of a server, and the supposed server that of a client.
+fn ports_are_reversed(way: PacketDirection) -> Vec<Expression> {
+    let [below, first] = [CLIENT_PORTS - 1, CLIENT_PORTS].map(|port| port.to_be_bytes().to_vec());
+    vec![way.port(End::Client), Expression::AtMost(below), way.port(End::Server), Expression::AtLeast(first)]
+}
+
+/// Does not judge a container as a client if it looks like the server, and policies judge it as one (it is in the set).
+fn is_server(kind: PacketKind, set: String) -> Rule {
+    let guarded = vec![kind.address(End::Client), Expression::In(set), Expression::Return];
+    kind.ip.restrict(rule("it is the server", [ports_are_reversed(kind.way), guarded].concat()))
+}
