@@ -270,11 +270,12 @@ impl Node {
         match report {
             KernelReport::Applied(outcome) => self.handle_outcome(outcome, now),
             KernelReport::Attached(call, result) => self.attached(call, result, now),
-            KernelReport::Dropped(more) => self.policies.count_dropped(more),
+            KernelReport::Dropped(more) => self.refusals.count_dropped(more),
             KernelReport::Refused { time, connections } => {
                 let everybody = Everybody::new(&self.containers, &self.names, &self.settings);
-                let explain = |one| self.policies.explain(one, (&time, &self.settings.nickname), &everybody);
-                connections.into_iter().filter_map(explain).for_each(|refused| self.refusals.add(refused));
+                for one in connections {
+                    self.refusals.add(one, (&time, &self.settings.nickname), &self.policies, &everybody);
+                }
             }
             KernelReport::Learned { mac, there } => self.network.learned(mac, there, now),
         }
@@ -313,7 +314,7 @@ impl Node {
         self.handle_other_interfaces(&outcome.others);
         self.lan.set_cards(outcome.cards.take(), outcome.problems.check(Part::Floating).err());
         let links = outcome.links.take();
-        for (call, answer) in self.wishes.applied(outcome, || self.policies.caveats()) {
+        for (call, answer) in self.wishes.applied(outcome, || self.policies.resolved().caveats()) {
             self.reply(call, answer, now);
         }
         if let Some(links) = links {

@@ -209,10 +209,12 @@ impl Node {
                 self.set_floating(FloatingAddresses { services, exits: told.exits.clone() })
             }
             Request::PolicyDrops => Answer::Now(Response::Refused(self.refusals.all(&self.network))),
-            Request::PolicyShow => Answer::Now(Response::Policies(self.policies.views(&self.everybody()))),
-            Request::PolicyTest { from, to, port } => {
-                Answer::Now(Response::Judgement(self.policies.judge((from, to, port), &self.everybody())?))
+            Request::PolicyShow => {
+                Answer::Now(Response::Policies(self.policies.resolved().views(&self.everybody())))
             }
+            Request::PolicyTest { from, to, port } => Answer::Now(Response::Judgement(
+                self.policies.resolved().judge((from, to, port), &self.everybody())?,
+            )),
 
             Request::Stop => {
                 self.outputs.push_back(Output::Reply(call.id, Ok(done())));

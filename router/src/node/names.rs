@@ -149,7 +149,7 @@ impl Directory {
         containers: &Containers,
         keeper: &PolicyKeeper,
     ) -> Option<Clients> {
-        let policies = keeper.policies();
+        let policies = keeper.resolved().policies();
         if !self.settings.kernel.dns || self.told_policies.as_ptr() == Arc::as_ptr(policies) {
             return None;
         }

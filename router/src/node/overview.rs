@@ -124,7 +124,7 @@ impl Overview<'_> {
     fn drops(&self) -> BTreeMap<String, u64> {
         let counted = serde_json::to_value(&self.observed.data.drops).and_then(serde_json::from_value);
         let mut drops: BTreeMap<String, u64> = counted.unwrap_or_default();
-        drops.extend(self.policies.dropped().iter().map(|(reason, count)| (reason.clone(), *count)));
+        drops.extend(self.refusals.dropped().iter().map(|(reason, count)| (reason.clone(), *count)));
         drops
     }
 

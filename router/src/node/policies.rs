@@ -1,20 +1,20 @@
 //! Network policies: which connections the containers of this host may have.
 //!
 //! ```text
-//!  weft-kube ──────────► policies of Kubernetes ─┐
-//!  weft policy apply ──► statements ──► Sets ────┼──► Isolation ──► kernel task
-//!  attachments, names ──► who is where ──────────┘
+//!  weft-kube ──────────► policies of Kubernetes ─┐          ┌──► Isolation ──► kernel task
+//!  weft policy apply ──► statements ──► Sets ────┼─ update ─┤
+//!  attachments, names ──► Everybody ─────────────┘          └──► Resolved ──► `weft policy show`, the name server, Refusals
 //! ```
 //!
 //! weft-kube knows the labels of a pod before the kubelet asks for its network, but not its address. The router knows that first,
 //! because it gives it out. So the policies name pods, and the router adds the addresses of its own. A new pod waits until its
 //! policies are known (`calls.rs`), and is refused after a moment. The kubelet then tries again.
 
-mod members;
+mod everybody;
 mod others;
 mod passages;
-mod question;
 mod refusals;
+mod resolved;
 mod sets;
 
 use std::cell::OnceCell;
@@ -23,17 +23,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use weft_api::{ApiError, DoctorLine, PodName, PolicyView};
-use weft_fastpath::{BridgeName, Isolation, OtherInterfaces};
+use weft_api::{ApiError, DoctorLine, PodName};
+use weft_fastpath::{BridgeName, Isolation, Member, OtherInterfaces};
 use weft_gossip::Statements;
 use weft_gossip::codec::Blob;
-use weft_policy::{Direction, Policies};
+use weft_policy::Policies;
 
 use super::state::SavedPolicies;
-pub(super) use members::Everybody;
-use members::Local;
+pub(super) use everybody::Everybody;
+use everybody::Local;
 pub(super) use passages::{Passage, Passages};
 pub(super) use refusals::Refusals;
+use resolved::Resolved;
 use sets::Sets;
 
 /// What is known of policies, and what the kernel was told.
@@ -49,20 +50,15 @@ pub(super) struct PolicyKeeper {
     /// The UIDs of the pods that weft-kube lets start; `None` if none is waited for. They are not saved, because policies may
     /// change while the host is off.
     confirmed: Option<BTreeSet<String>>,
-    /// All policies with the addresses of all containers, and what the kernel must enforce of them.
-    policies: Arc<Policies>,
+    /// What the last [`Self::update`] has found, and what the kernel must enforce of it.
+    resolved: Resolved,
     isolation: Arc<Isolation>,
     /// Whether the router has just started with sets of policies, and may not know yet all containers that they name.
     lacks_names: bool,
-    /// Pods of this host that are isolated because their policies are not known.
-    unknown: Vec<String>,
-    /// The other interfaces of containers, and those of them on which policies do not hold.
+    /// The interfaces that containers have besides ours.
     others: OtherInterfaces,
-    gaps: Vec<others::Gap>,
-    /// Whether something has changed since these were made.
+    /// Whether something has changed since the last [`Self::update`].
     changed: bool,
-    /// Dropped packets by reason.
-    dropped: BTreeMap<String, u64>,
 }
 
 /// What only this host was told about policies, which is kept on disk.
@@ -84,6 +80,12 @@ impl Given {
             policy.name.split_once('/').is_none_or(|(namespace, _)| namespace == pod.namespace)
         };
         !cluster.policies.iter().any(concerns) || cluster.endpoints.iter().any(|one| one.name == full_name)
+    }
+
+    /// Returns the pods of this host that are isolated because their policies are not known.
+    fn unknown_pods(&self, here: &[Local]) -> Vec<String> {
+        let pods = here.iter().filter_map(|one| one.pod.as_ref());
+        pods.filter(|pod| !self.knows(pod)).map(PodName::to_string).collect()
     }
 }
 
@@ -145,8 +147,13 @@ impl PolicyKeeper {
     }
 
     /// Returns all policies, with the addresses of all containers.
-    pub(super) fn policies(&self) -> &Arc<Policies> {
-        &self.policies
+    pub(super) fn resolved(&self) -> &Resolved {
+        &self.resolved
+    }
+
+    /// Returns the policies that `weft policy apply` has stated.
+    pub(super) fn sets(&self) -> &Sets {
+        &self.sets
     }
 
     /// Notes that containers have come or gone, or have other addresses.
@@ -215,18 +222,6 @@ impl PolicyKeeper {
         changed
     }
 
-    /// Counts what network policies have dropped.
-    pub(super) fn count_dropped(&mut self, more: BTreeMap<String, u64>) {
-        for (reason, count) in more {
-            *self.dropped.entry(reason).or_default() += count;
-        }
-    }
-
-    /// Returns the packets that network policies have dropped, by reason.
-    pub(super) fn dropped(&self) -> &BTreeMap<String, u64> {
-        &self.dropped
-    }
-
     /// Notes that the router has heard what has happened while it was away. Returns whether the kernel must hear of that.
     pub(super) fn caught_up(&mut self) -> bool {
         std::mem::take(&mut self.lacks_names)
@@ -249,64 +244,38 @@ impl PolicyKeeper {
         let (mut policies, members) = self.members(everybody);
         let backends = self.passages.backends(&policies, &members);
         let judged = members.values().chain(&backends);
-        let endpoints: Vec<u32> = judged.flat_map(|one| one.endpoints.iter().flatten()).copied().collect();
-        policies.fit_into_kernel(&endpoints);
+        policies.fit_into_kernel(judged.flat_map(|one| one.endpoints.iter().flatten()));
         let isolation =
             Isolation::new(bridge, &self.passages.open(&policies), &members, &backends, self.version);
-        self.policies = Arc::new(policies);
-        self.gaps = others::gaps(&everybody.here, &isolation, &self.others);
-        self.unknown = self.unknown_pods(&everybody.here);
+        let gaps = others::gaps(&everybody.here, &isolation, &self.others);
+        self.resolved = Resolved::new(policies, gaps, self.given.unknown_pods(&everybody.here));
         if !isolation.judges_like(&self.isolation) {
             self.version = self.version.wrapping_add(1);
             self.isolation = Arc::new(isolation);
         }
     }
 
-    /// Returns all policies for `weft policy show`.
-    pub(super) fn views(&self, everybody: &Everybody<'_>) -> Vec<PolicyView> {
-        let policies = &self.policies;
-        let endpoints = |addresses: &BTreeSet<IpAddr>| {
-            addresses.first().map(|address| policies.at(*address)).unwrap_or_default()
-        };
-        let here: Vec<_> =
-            everybody.here.iter().map(|one| (endpoints(&one.addresses), one.shown())).collect();
-        let elsewhere: Vec<_> =
-            everybody.elsewhere.iter().map(|one| (endpoints(&one.named.addresses), one.shown())).collect();
-        let view = |policy: &weft_policy::Policy| {
-            let rules = |direction| {
-                let rules = policy.rules(direction)?;
-                Some(rules.iter().map(|rule| policies.describe(rule)).collect())
-            };
-            let selected = |all: &[(Vec<u32>, String)]| {
-                let selected =
-                    all.iter().filter(|(endpoints, _)| policies.is_member(endpoints, policy.selects));
-                selected.map(|(_, name)| name.clone()).collect()
-            };
-            PolicyView {
-                name: policy.name.clone(),
-                selects: policies
-                    .groups
-                    .get(policy.selects)
-                    .map(|group| group.name.clone())
-                    .unwrap_or_default(),
-                here: selected(&here),
-                elsewhere: selected(&elsewhere),
-                ingress: rules(Direction::Ingress),
-                egress: rules(Direction::Egress),
-            }
-        };
-        policies.policies.iter().map(view).collect()
-    }
-
-    /// Says where the policies in force do not do what they say.
-    pub(super) fn caveats(&self) -> Vec<String> {
-        self.policies.too_large.iter().cloned().chain(self.gaps.iter().map(ToString::to_string)).collect()
+    /// Returns all policies with the addresses of our containers in them, and our containers by their host ends.
+    fn members(&self, everybody: &Everybody<'_>) -> (Policies, BTreeMap<String, Member>) {
+        let mut policies = self.given.cluster.clone().unwrap_or_default();
+        let in_cluster = place(&mut policies, &everybody.here);
+        let in_sets = self.sets.add_to(&mut policies, everybody, self.given.cluster.is_some());
+        let mut members = BTreeMap::new();
+        for ((one, in_cluster), in_sets) in everybody.here.iter().zip(in_cluster).zip(in_sets) {
+            let Some(host_end) = one.host_end.clone() else { continue };
+            let is_known = in_cluster.is_some() || one.pod.as_ref().is_none_or(|pod| self.knows(pod));
+            let endpoints = is_known.then(|| in_cluster.into_iter().chain(in_sets).collect());
+            let mut addresses = one.addresses.clone();
+            addresses.insert(one.link_local);
+            members.insert(host_end, Member { addresses, other_ports: Vec::new(), endpoints });
+        }
+        others::add_ports(&mut members, &self.others);
+        (policies, members)
     }
 
     /// Checks that policies are in force and understood; `result` is what the kernel task has said about them.
     pub(super) fn doctor(&self, result: Option<Result<(), String>>) -> Vec<DoctorLine> {
-        let Self { given, policies, isolation, unknown, .. } = self;
-        if given.left_out {
+        if self.given.left_out {
             let text = "the saved policies were left out, because two starts failed with them: rules that the kernel still has stay, but new containers are not isolated";
             let advice =
                 "run `weft policy apply` again; in Kubernetes, the policies come back within a minute";
@@ -315,7 +284,7 @@ impl PolicyKeeper {
         if self.is_empty() {
             return Vec::new();
         }
-        let (all, here) = (policies.policies.len(), isolation.count());
+        let (all, here) = (self.resolved.policies().policies.len(), self.isolation.count());
         let mut lines = vec![match result {
             Some(Err(error)) => DoctorLine::error(
                 "policies",
@@ -330,29 +299,44 @@ impl PolicyKeeper {
                 format!("{all} network policies; {here} containers here are isolated"),
             ),
         }];
-        lines.extend(policies.problems.iter().map(|problem| {
-            let advice = "correct the policy, or update Weft; what is not understood allows nothing";
-            DoctorLine::warning("policies", problem.clone(), advice)
-        }));
-        lines.extend(policies.too_large.iter().map(|text| {
-            DoctorLine::warning(
-                "policies",
-                text.clone(),
-                "use fewer rules, selectors and ports; docs/policy.md has the limits",
-            )
-        }));
-        lines.extend(self.gaps.iter().map(|gap| {
-            DoctorLine::warning(
-                "policies",
-                gap.to_string(),
-                "remove that interface or filter it yourself; docs/policy.md says where policies hold",
-            )
-        }));
-        lines.extend(unknown.iter().map(|pod| {
-            let advice = "look whether weft-kube runs on this node, and at its log";
-            let text = format!("pod {pod} has no connections, because its policies are not known yet");
-            DoctorLine::error("policies", text, advice)
-        }));
+        lines.extend(self.resolved.warnings());
         lines
     }
+}
+
+/// Writes the addresses of our containers into the policies of Kubernetes: what the API server says about them comes later.
+/// Returns the position of each container among their endpoints, if it has one.
+fn place(policies: &mut Policies, here: &[Local]) -> Vec<Option<u32>> {
+    if policies.policies.is_empty() {
+        return vec![None; here.len()];
+    }
+    let holders = take_back_addresses(policies, here);
+    let names: BTreeMap<&str, u32> =
+        policies.endpoints.iter().map(|one| one.name.as_str()).zip(0..).collect();
+    let find = |one: &Local| match &one.pod {
+        Some(pod) => names.get(pod.to_string().as_str()).copied(),
+        // Nobody has told its name, as for containers that are not pods.
+        None => one.addresses.iter().find_map(|address| holders.get(address)).copied(),
+    };
+    let found: Vec<Option<u32>> = here.iter().map(find).collect();
+    for (container, at) in here.iter().zip(&found) {
+        if let Some(at) = *at {
+            policies.endpoints[at as usize].addresses.extend(&container.addresses);
+        }
+    }
+    found
+}
+
+/// Takes the addresses of our containers from the endpoints, because a pod that is gone may still be listed with one of them.
+/// Returns the position of the endpoint that had each.
+fn take_back_addresses(policies: &mut Policies, here: &[Local]) -> BTreeMap<IpAddr, u32> {
+    let ours: BTreeSet<IpAddr> = here.iter().flat_map(|one| &one.addresses).copied().collect();
+    let mut holders = BTreeMap::new();
+    for (at, endpoint) in (0..).zip(&policies.endpoints) {
+        holders.extend(endpoint.addresses.intersection(&ours).map(|address| (*address, at)));
+    }
+    for (address, at) in &holders {
+        policies.endpoints[*at as usize].addresses.remove(address);
+    }
+    holders
 }

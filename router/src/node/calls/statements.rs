@@ -36,7 +36,7 @@ impl Node {
             return Err(Failure::NotYet("the router has not heard yet what the cluster has now".to_owned()));
         }
         let answer = if let Some((name, set)) = statement.read::<PolicySet>() {
-            let lines = self.policies.check_set(&name, set.as_ref(), &self.everybody())?;
+            let lines = self.policies.sets().check(&name, set.as_ref(), &self.everybody())?;
             self.policies.note_given(false);
             Answer::Applied(Pending::Policies(lines))
         } else if let Some(((address, _), to)) = statement.read::<Published>() {

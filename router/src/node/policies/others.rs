@@ -44,8 +44,15 @@ pub(super) fn add_ports(members: &mut BTreeMap<String, Member>, others: &OtherIn
     }
 }
 
+/// Turns the address of one of our containers on another bridge into the one that policies know.
+pub(super) fn own_address(others: &OtherInterfaces, here: &[Local], address: IpAddr) -> IpAddr {
+    let owner = here.iter().find(|one| has_address(others, one, address));
+    let own = owner.and_then(|owner| owner.addresses.iter().find(|own| own.is_ipv4() == address.is_ipv4()));
+    own.copied().unwrap_or(address)
+}
+
 /// Whether a container has this address on another bridge.
-pub(super) fn has_address(others: &OtherInterfaces, container: &Local, address: IpAddr) -> bool {
+fn has_address(others: &OtherInterfaces, container: &Local, address: IpAddr) -> bool {
     let mut interfaces =
         container.host_end.as_ref().and_then(|end| others.containers.get(end)).into_iter().flatten();
     interfaces.any(|one| matches!(one, OtherInterface::Bridged(port) if port.addresses.contains(&address)))

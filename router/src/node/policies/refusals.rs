@@ -1,14 +1,14 @@
 //! Who was refused: the connections that the kernel has noted, with names and policies, for people on any host.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weft_api::{Counter, RefusedConnection};
 use weft_gossip::Mesh;
-use weft_policy::{Connection, Direction, Protocol};
+use weft_policy::{Connection, Protocol};
 
-use super::{Everybody, PolicyKeeper};
+use super::{Everybody, PolicyKeeper, others};
 use crate::facts::Refused;
 use crate::node::network::Network;
 
@@ -24,20 +24,30 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// `IPPROTO_ICMP` and `IPPROTO_ICMPV6`.
 const ICMP: [u8; 2] = [1, 58];
 
-/// The last connections that this host has refused.
+/// The last connections that this host has refused, and how many packets it has dropped.
 #[derive(Debug, Default)]
 pub(in crate::node) struct Refusals {
     /// Oldest first, each with its number.
     kept: VecDeque<(u64, RefusedConnection)>,
     /// How many there were, by policy and direction.
     counts: BTreeMap<(String, String), u64>,
+    /// Dropped packets by reason.
+    dropped: BTreeMap<String, u64>,
     has_news: bool,
     /// Until when the others hear nothing more.
     quiet_until: Option<Instant>,
 }
 
 impl Refusals {
-    pub(in crate::node) fn add(&mut self, refused: RefusedConnection) {
+    /// Keeps a connection that the kernel of this `host` has refused at this `time`.
+    pub(in crate::node) fn add(
+        &mut self,
+        connection: (u8, SocketAddr, SocketAddr),
+        (time, host): (&str, &str),
+        keeper: &PolicyKeeper,
+        everybody: &Everybody<'_>,
+    ) {
+        let Some(refused) = explain(keeper, connection, (time, host), everybody) else { return };
         *self.counts.entry((refused.policy.clone(), refused.direction.clone())).or_default() += 1;
         let number = self.kept.back().map_or(0, |(last, _)| last + 1);
         self.kept.push_back((number, refused));
@@ -45,6 +55,18 @@ impl Refusals {
             self.kept.pop_front();
         }
         self.has_news = true;
+    }
+
+    /// Counts what network policies have dropped.
+    pub(in crate::node) fn count_dropped(&mut self, more: BTreeMap<String, u64>) {
+        for (reason, count) in more {
+            *self.dropped.entry(reason).or_default() += count;
+        }
+    }
+
+    /// Returns the packets that network policies have dropped, by reason.
+    pub(in crate::node) fn dropped(&self) -> &BTreeMap<String, u64> {
+        &self.dropped
     }
 
     pub(in crate::node) fn poll_timeout(&self) -> Option<Instant> {
@@ -93,53 +115,35 @@ impl Refusals {
     }
 }
 
-impl PolicyKeeper {
-    /// Says who has refused a connection. `None` if the policies allow it by now.
-    pub(in crate::node) fn explain(
-        &self,
-        (protocol, client, server): (u8, SocketAddr, SocketAddr),
-        (time, host): (&str, &str),
-        everybody: &Everybody<'_>,
-    ) -> Option<RefusedConnection> {
-        let known = Protocol::ALL.into_iter().find(|known| known.number() == protocol);
-        let ends = [client, server].map(|end| self.own_address(end.ip(), everybody));
-        let connection =
-            Connection { client: ends[0], server: ends[1], port: known.map(|known| (known, server.port())) };
-        let refusal = self.policies.judge(&connection).err()?;
-        let [from, to] = ends.map(|end| self.name_of(end, everybody).chars().take(TEXT_LIMIT).collect());
-        let port = match known {
-            Some(Protocol::Tcp) => server.port().to_string(),
-            Some(known) => format!("{}/{}", server.port(), known.as_str().to_lowercase()),
-            None if ICMP.contains(&protocol) => "icmp".to_owned(),
-            None => format!("protocol {protocol}"),
-        };
-        Some(RefusedConnection {
-            time: time.to_owned(),
-            from,
-            to,
-            port,
-            from_port: client.port(),
-            policy: refusal.policies.join(", ").chars().take(TEXT_LIMIT).collect(),
-            direction: if refusal.direction == Direction::Ingress { "ingress" } else { "egress" }.to_owned(),
-            host: host.to_owned(),
-        })
-    }
-
-    /// Turns the address of one of our containers on another bridge into the one that policies know.
-    fn own_address(&self, address: IpAddr, everybody: &Everybody<'_>) -> IpAddr {
-        let owner = everybody.here.iter().find(|one| super::others::has_address(&self.others, one, address));
-        let own =
-            owner.and_then(|owner| owner.addresses.iter().find(|own| own.is_ipv4() == address.is_ipv4()));
-        own.copied().unwrap_or(address)
-    }
-
-    fn name_of(&self, address: IpAddr, everybody: &Everybody<'_>) -> String {
-        let here = everybody.here.iter().find(|one| one.addresses.contains(&address)).map(|one| one.shown());
-        let elsewhere =
-            || Some(everybody.elsewhere.iter().find(|one| one.named.addresses.contains(&address))?.shown());
-        let pod = || {
-            Some(self.policies.endpoints.iter().find(|one| one.addresses.contains(&address))?.name.clone())
-        };
-        here.or_else(elsewhere).or_else(pod).unwrap_or_else(|| address.to_string())
-    }
+/// Says who has refused a connection. `None` if the policies allow it by now.
+fn explain(
+    keeper: &PolicyKeeper,
+    (protocol, client, server): (u8, SocketAddr, SocketAddr),
+    (time, host): (&str, &str),
+    everybody: &Everybody<'_>,
+) -> Option<RefusedConnection> {
+    let known = Protocol::ALL.into_iter().find(|known| known.number() == protocol);
+    let ends =
+        [client, server].map(|end| others::own_address(keeper.other_interfaces(), &everybody.here, end.ip()));
+    let connection =
+        Connection { client: ends[0], server: ends[1], port: known.map(|known| (known, server.port())) };
+    let refusal = keeper.resolved().policies().judge(&connection).err()?;
+    let [from, to] =
+        ends.map(|end| keeper.resolved().name_of(end, everybody).chars().take(TEXT_LIMIT).collect());
+    let port = match known {
+        Some(Protocol::Tcp) => server.port().to_string(),
+        Some(known) => format!("{}/{}", server.port(), known.as_str().to_lowercase()),
+        None if ICMP.contains(&protocol) => "icmp".to_owned(),
+        None => format!("protocol {protocol}"),
+    };
+    Some(RefusedConnection {
+        time: time.to_owned(),
+        from,
+        to,
+        port,
+        from_port: client.port(),
+        policy: refusal.policies.join(", ").chars().take(TEXT_LIMIT).collect(),
+        direction: refusal.direction.as_str().to_owned(),
+        host: host.to_owned(),
+    })
 }
