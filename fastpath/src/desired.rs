@@ -16,11 +16,10 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::forwarding::Forwarding;
+use crate::forwarding::{Forwarding, Remote, RemoteId, Uplink};
 use crate::link::{Flag, Kind, Link, Owner};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, Mark, PortId, Role};
-use crate::remote::{Remote, RemoteId, Uplink};
 use crate::vxlan::{Underlay, Vxlan};
 
 /// The address that every bridge has, besides its own (the "dummy address" of RFC 7600). The kernel of a peer answers

@@ -51,9 +51,9 @@ use weft_nftables::words::{is, network, take};
 use weft_nftables::{Base, Chain, Element, Expression, Family, Header, Key, Place, Rule, Set, Table};
 
 use crate::filter::table_name;
+use crate::forwarding::{Remote, RemoteId};
 use crate::mac::MacAddr;
 use crate::names::BridgeName;
-use crate::remote::{Remote, RemoteId};
 use crate::vxlan::Underlay;
 
 /// `NF_NETDEV_INGRESS` and `NF_NETDEV_EGRESS`.

@@ -7,7 +7,7 @@
 //! ```text
 //! mac names link                  addresses, names and marks, one interface
 //! desired actual change plan      what is wanted, what exists, one step, and all steps from one to the other
-//! remote forwarding vxlan         the other routers, the entries that lead to them, the VXLAN devices
+//! forwarding vxlan                the other routers, the entries that lead to them, the VXLAN devices
 //! direct                          packets that need no tunnel
 //! filter                          who may send VXLAN to this host
 //! policy                          masquerade, rules for local ports, and the host's FORWARD chain
@@ -43,7 +43,6 @@ pub mod nat;
 mod other_interfaces;
 pub mod plan;
 pub mod problem;
-pub mod remote;
 mod shares;
 pub mod support;
 mod surroundings;
@@ -58,7 +57,7 @@ pub use desired::{ContainerPort, Desired, PROBE_ADDRESS, Sleeve, sources};
 pub use direct::{Card, Direct};
 pub use error::Error;
 pub use filter::{Filter, FilterChange, FilterState, plan_filter};
-pub use forwarding::{Entry, Forwarding, UplinkPort};
+pub use forwarding::{Entry, Forwarding, Hop, Remote, RemoteId, Uplink, UplinkPort};
 pub use host_rules::{HostRules, LocalPorts, Lock, Masquerade};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
@@ -71,7 +70,6 @@ pub use names::{BridgeName, PortId};
 pub use other_interfaces::{BridgePort, OtherInterface, OtherInterfaces};
 pub use plan::{missing, obstacles, plan};
 pub use problem::{Part, Problem, Problems};
-pub use remote::{Hop, Remote, RemoteId, Uplink};
 pub use shares::Shares;
 pub use support::{Facts, Release};
 pub use surroundings::Needs;

@@ -25,7 +25,6 @@ mod calls;
 mod config;
 pub mod containers;
 mod counters;
-mod desired;
 mod durability;
 mod lan;
 mod names;
@@ -53,11 +52,10 @@ use weft_fastpath::{Desired, MacAddr, OtherInterfaces, Part, ProbeEvent, Remote}
 use weft_gossip::{Connected, ConnectionId, Input, Mesh, MeshConfig, PeerName, Target};
 
 pub use config::{KernelConfig, NodeConfig};
-pub use desired::{Changed, DesiredHost, DesiredKernel, Tunnel};
 pub use output::{CallId, Inspection, KernelReport, Output};
 pub(crate) use overview::{SPLIT_ADVICE, without_secret};
 pub use state::{Launch, State};
-pub use wishes::{Outcome, Wish};
+pub use wishes::{Changed, DesiredHost, DesiredKernel, Outcome, Tunnel, Wish};
 
 use crate::carrier::{Carriers, ProbeCarrier};
 use crate::dataplane::Event;

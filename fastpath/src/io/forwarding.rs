@@ -1,6 +1,7 @@
 //! Forwarding entries in the kernel: read, written and refreshed.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
@@ -19,11 +20,10 @@ use super::sys;
 use crate::change::Change;
 use crate::desired::Desired;
 use crate::error::Error;
-use crate::forwarding::{Entry, Forwarding, UplinkPort};
+use crate::forwarding::{Entry, Forwarding, Remote, RemoteId, UplinkPort};
 use crate::link::{Kind, Link};
 use crate::mac::MacAddr;
 use crate::names::BridgeName;
-use crate::remote::{Remote, RemoteId};
 use crate::vxlan::Underlay;
 
 /// The mark on neighbour entries of ours (`NDA_PROTOCOL`, since Linux 5.0).
@@ -71,8 +71,7 @@ impl Fastpath {
         let standing = wanted.entries().filter(|entry| entry.ages() && found.contains(entry));
         let indices = self.indices()?;
         let requests = standing.filter_map(|entry| Some((entry, write(&entry, &indices, true)?)));
-        let (entries, requests): (Vec<Entry>, Vec<Request>) = requests.unzip();
-        self.send(&entries, requests).await
+        self.send(requests.collect()).await
     }
 
     /// The addresses that the bridge has learned on local ports, with the name of the port.
@@ -87,40 +86,25 @@ impl Fastpath {
     /// Carries out changes of forwarding entries, all of them whatever happens to one.
     pub(super) async fn write_entries(&self, changes: &[Change]) -> Result<(), Error> {
         let indices = self.indices()?;
-        let mut missing = None;
-        let (mut entries, mut requests) = (Vec::new(), Vec::new());
-        for (change, entry) in changes.iter().filter_map(|change| Some((change, *change.entry()?))) {
-            let removes = matches!(change, Change::RemoveEntry { .. });
-            let request = if removes { remove(&entry, &indices) } else { write(&entry, &indices, false) };
-            if let Some(request) = request {
-                entries.push(entry);
-                requests.push(request);
-            } else if !removes {
-                missing = missing.or(entry.port());
-            }
-        }
-        self.send(&entries, requests).await?;
-        match missing {
+        self.send(changes.iter().filter_map(|change| request(change, &indices)).collect()).await?;
+        self.check_ports(changes, &indices)
+    }
+
+    async fn send(&self, requests: Vec<(Entry, Request)>) -> Result<(), Error> {
+        let (entries, requests): (Vec<Entry>, Vec<Request>) = requests.into_iter().unzip();
+        let failed = |error| Error::kernel("forwarding entries", "write", &error);
+        let refused = self.batches.send(requests).await.map_err(failed)?;
+        check_refusals(&entries, refused)
+    }
+
+    /// Fails if an entry was left out because its port does not exist.
+    fn check_ports(&self, changes: &[Change], indices: &Indices) -> Result<(), Error> {
+        let writes = changes.iter().filter(|change| matches!(change, Change::WriteEntry { .. }));
+        let mut ports = writes.filter_map(|change| change.entry()?.port());
+        match ports.find(|port| !indices.ports.contains_key(port)) {
             Some(port) => Err(Error::refused(self.bridge.uplink(port), "it does not exist (yet)")),
             None => Ok(()),
         }
-    }
-
-    async fn send(&self, entries: &[Entry], requests: Vec<Request>) -> Result<(), Error> {
-        let failed = |error| Error::kernel("forwarding entries", "write", &error);
-        let mut refused = self.batches.send(requests).await.map_err(failed)?;
-        // What is to be removed and is not there is as wanted.
-        refused.retain(|(_, error)| error.raw_os_error() != Some(libc::ENOENT));
-        let Some((at, error)) = refused.first() else { return Ok(()) };
-        let object = match (entries.get(*at), refused.len() - 1) {
-            (Some(entry), 0) => format!("entry ({entry})"),
-            (Some(entry), more) => format!("entry ({entry}) and {more} more"),
-            (None, _) => "forwarding entries".to_owned(),
-        };
-        let error = Error::kernel(object, "write", error);
-        let ages = entries.get(*at).is_some_and(Entry::ages);
-        // The kernel takes dynamic entries only for ports that forward.
-        Err(if ages && error.is(&[libc::EPERM]) { error.because("its port is not up") } else { error })
     }
 
     /// The interfaces that entries belong to, by the quickest way.
@@ -137,6 +121,31 @@ impl Fastpath {
 struct Indices {
     bridge: Option<u32>,
     ports: BTreeMap<UplinkPort, u32>,
+}
+
+/// Fails if the kernel has refused entries, and names the first. `refused` has their positions.
+fn check_refusals(entries: &[Entry], mut refused: Vec<(usize, io::Error)>) -> Result<(), Error> {
+    // What is to be removed and is not there is as wanted.
+    refused.retain(|(_, error)| error.raw_os_error() != Some(libc::ENOENT));
+    let Some((at, error)) = refused.first() else { return Ok(()) };
+    let object = match (entries.get(*at), refused.len() - 1) {
+        (Some(entry), 0) => format!("entry ({entry})"),
+        (Some(entry), more) => format!("entry ({entry}) and {more} more"),
+        (None, _) => "forwarding entries".to_owned(),
+    };
+    let error = Error::kernel(object, "write", error);
+    let ages = entries.get(*at).is_some_and(Entry::ages);
+    // The kernel takes dynamic entries only for ports that forward.
+    Err(if ages && error.is(&[libc::EPERM]) { error.because("its port is not up") } else { error })
+}
+
+/// The entry that a change is about, and its netlink request; None if its interface does not exist.
+fn request(change: &Change, indices: &Indices) -> Option<(Entry, Request)> {
+    match change {
+        Change::WriteEntry { entry } => Some((*entry, write(entry, indices, false)?)),
+        Change::RemoveEntry { entry } => Some((*entry, remove(entry, indices)?)),
+        _ => None,
+    }
 }
 
 /// The request that writes an entry; None if its interface does not exist. `again`: the entry exists, and only begins to

@@ -8,10 +8,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::desired::{ContainerPort, Sleeve};
-use crate::forwarding::Forwarding;
+use crate::forwarding::{Forwarding, Remote, RemoteId, Uplink};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, Mark, Role};
-use crate::remote::{Remote, RemoteId, Uplink};
 use crate::vxlan::{Tunnel, Vxlan};
 
 mod forwarding;

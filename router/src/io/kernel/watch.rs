@@ -1,27 +1,62 @@
-//! Watches for changes that others make to the kernel, and for addresses that the bridge learns on local ports.
+//! What wakes the kernel task besides its jobs: changes that others make to the kernel, addresses that the bridge learns on local
+//! ports, and timers.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use tokio::time::{Instant, sleep_until};
 use weft_fastpath::{AddressChange, AddressMonitor, Error, Fastpath, Monitor, News};
 
-/// A change of the kernel.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Change {
-    /// Of anything that we have made or rely on.
+use crate::io::firewall_watch::{Finding, FirewallWatch};
+use crate::node::DesiredKernel;
+
+/// How often the kernel is compared with the desired state even without a notification: some changes send none.
+const CONVERGE_INTERVAL: Duration = Duration::from_secs(30);
+/// How often we read what the kernel sends no news of: settings, full tables, and what network policies have dropped.
+const POLL_INTERVAL: Duration = Duration::from_millis(800);
+
+/// Why the task wakes up.
+#[derive(Debug)]
+pub(super) enum Event {
+    /// Something has changed that we have made or rely on.
     News(BTreeSet<News>),
-    /// Of the addresses on local ports.
+    /// The addresses on local ports have changed.
     Address(AddressChange),
+    /// The rules of other programs were judged.
+    Firewalls(Finding),
+    /// It is time to compare everything with the desired state.
+    Compare,
+    /// It is time to write the forwarding entries again that age.
+    Refresh,
+    /// It is time to read what the kernel sends no news of.
+    Poll,
 }
 
-/// The netlink monitors. Each is `None` before it is first opened and after an error.
-#[derive(Default)]
+/// The monitors and the timers. A netlink monitor is `None` before it is first opened and after an error.
 pub(super) struct Watch {
     links: Option<Monitor>,
     filter: Option<Monitor>,
     addresses: Option<AddressMonitor>,
+    firewalls: FirewallWatch,
+    compare_at: Instant,
+    refresh_at: Instant,
+    poll_at: Instant,
 }
 
 impl Watch {
+    pub(super) fn new(firewalls: FirewallWatch) -> Self {
+        let now = Instant::now();
+        Self {
+            links: None,
+            filter: None,
+            addresses: None,
+            firewalls,
+            compare_at: now + CONVERGE_INTERVAL,
+            refresh_at: now + Fastpath::REFRESH_INTERVAL,
+            poll_at: now + POLL_INTERVAL,
+        }
+    }
+
     /// Opens the monitors that are not open; returns whether changes of addresses may have been missed. If opening
     /// fails, the regular comparison still finds all changes.
     pub(super) fn open(&mut self, fastpath: &Fastpath) -> bool {
@@ -32,26 +67,41 @@ impl Watch {
         missed
     }
 
-    /// Waits for the next change. It can be cancelled without losing one.
-    pub(super) async fn changed(&mut self) -> Change {
+    /// Brings the next comparison forward.
+    pub(super) fn compare_within(&mut self, time: Duration) {
+        self.compare_at = self.compare_at.min(Instant::now() + time);
+    }
+
+    /// Waits for the next event. It can be cancelled without losing one.
+    pub(super) async fn next(&mut self, desired: &DesiredKernel) -> Event {
         loop {
             let error = tokio::select! {
                 result = next(&mut self.links) => match result {
-                    Ok(news) => return Change::News(news),
+                    Ok(news) => return Event::News(news),
                     Err(error) => { self.links = None; error }
                 },
                 result = next(&mut self.filter) => match result {
-                    Ok(news) => return Change::News(news),
+                    Ok(news) => return Event::News(news),
                     Err(error) => { self.filter = None; error }
                 },
                 result = next_address(&mut self.addresses) => match result {
-                    Ok(change) => return Change::Address(change),
+                    Ok(change) => return Event::Address(change),
                     Err(error) => { self.addresses = None; error }
                 },
+                Some(finding) = self.firewalls.next(desired) => return Event::Firewalls(finding),
+                () = expiry(&mut self.compare_at, CONVERGE_INTERVAL) => return Event::Compare,
+                () = expiry(&mut self.refresh_at, Fastpath::REFRESH_INTERVAL) => return Event::Refresh,
+                () = expiry(&mut self.poll_at, POLL_INTERVAL) => return Event::Poll,
             };
             tracing::warn!(%error, "a netlink monitor has failed and is opened again");
         }
     }
+}
+
+/// Waits until a timer expires, and sets it again.
+async fn expiry(timer: &mut Instant, interval: Duration) {
+    sleep_until(*timer).await;
+    *timer = Instant::now() + interval;
 }
 
 /// Waits for the next change; never returns without a monitor.
