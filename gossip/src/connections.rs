@@ -223,20 +223,62 @@ impl Connections {
 
     pub(crate) fn handle_input(&mut self, input: Input, now: Instant) {
         match input {
-            Input::Dialed { connection, connected } => self.dialed(connection, connected, now),
-            Input::DialFailed { connection, error } => {
-                self.dialer.unanswered();
-                self.end(connection, &error, now);
-            }
             Input::Received { connection, bytes } => self.received(connection, &bytes, now),
-            Input::Closed { connection, error } => {
-                self.end(connection, error.as_deref().unwrap_or("closed by the other side"), now);
+            Input::Dialed { connection, connected } => self.dialed(connection, connected, now),
+            Input::DialFailed { connection, error } => self.dial_failed(connection, &error, now),
+            Input::Closed { connection, error } => self.closed(connection, error.as_deref(), now),
+            Input::Writable { connection, queued } => self.writable(connection, queued),
+        }
+    }
+
+    fn received(&mut self, connection: ConnectionId, bytes: &[u8], now: Instant) {
+        let Some(link) = self.links.get_mut(connection) else { return };
+        if let Some(live) = link.live_mut() {
+            live.liveness.heard(now);
+        }
+        let Some(result) = link.session_mut().map(|session| session.handle_bytes(bytes)) else { return };
+        self.drain(connection, result, now);
+    }
+
+    /// Does what a session reported, then ends it if it failed.
+    fn drain(&mut self, connection: ConnectionId, result: Result<(), SessionError>, now: Instant) {
+        self.flush(connection);
+        while let Some(event) = self.links.session_mut(connection).and_then(Session::poll_event) {
+            match event {
+                session::Event::Message(Message::Ping(nonce)) => self.send(connection, &Message::Pong(nonce)),
+                session::Event::Message(Message::Pong(nonce)) => self.answered(connection, nonce, now),
+                session::Event::Message(message) => self.report_message(connection, message),
+                session::Event::Introduced(who) => self.introduced(connection, who, now),
+                session::Event::Refused(refusal) => self.refused(connection, &refusal, now),
+                session::Event::Unreadable => self.counters.unreadable += 1,
             }
-            Input::Writable { connection, queued } => {
-                if self.links.get_mut(connection).is_some_and(|link| link.drained_to(queued)) {
-                    self.events.push_back(Event::Behind(connection));
-                }
-            }
+        }
+        if let Err(error) = result {
+            self.session_failed(connection, &error, now);
+        }
+    }
+
+    /// Passes a message on to the mesh, with the peer that sent it.
+    fn report_message(&mut self, connection: ConnectionId, message: Message) {
+        let Some(peer) = self.links.live_mut(connection).map(|live| live.peer) else { return };
+        let Some(session) = self.session(peer) else { return };
+        self.counters.messages += 1;
+        self.counters.changes += u64::from(message.is_change());
+        self.events.push_back(Event::Message(Sender { connection, ..session }, message));
+    }
+
+    fn introduced(&mut self, connection: ConnectionId, introduction: Introduction, now: Instant) {
+        self.handshake_ended(connection, now);
+        self.events.push_back(Event::Introduced(connection, Box::new(introduction)));
+    }
+
+    fn closed(&mut self, connection: ConnectionId, error: Option<&str>, now: Instant) {
+        self.end(connection, error.unwrap_or("closed by the other side"), now);
+    }
+
+    fn writable(&mut self, connection: ConnectionId, queued: usize) {
+        if self.links.get_mut(connection).is_some_and(|link| link.drained_to(queued)) {
+            self.events.push_back(Event::Behind(connection));
         }
     }
 
@@ -281,51 +323,9 @@ impl Connections {
         }
     }
 
-    fn received(&mut self, connection: ConnectionId, bytes: &[u8], now: Instant) {
-        let Some(link) = self.links.get_mut(connection) else { return };
-        if let Some(live) = link.live_mut() {
-            live.liveness.heard(now);
-        }
-        let Some(result) = link.session_mut().map(|session| session.handle_bytes(bytes)) else { return };
-        self.drain(connection, result, now);
-    }
-
-    /// Does what a session reported, then ends it if it failed.
-    fn drain(&mut self, connection: ConnectionId, result: Result<(), SessionError>, now: Instant) {
-        self.flush(connection);
-        while let Some(event) =
-            self.links.get_mut(connection).and_then(Link::session_mut).and_then(Session::poll_event)
-        {
-            match event {
-                session::Event::Introduced(introduction) => {
-                    self.handshake_ended(connection, now);
-                    self.events.push_back(Event::Introduced(connection, Box::new(introduction)));
-                }
-                session::Event::Refused(refusal) => self.refused(connection, &refusal, now),
-                session::Event::Message(message) => self.take_message(connection, message, now),
-                session::Event::Unreadable => self.counters.unreadable += 1,
-            }
-        }
-        if let Err(error) = result {
-            self.session_failed(connection, &error, now);
-        }
-    }
-
-    /// Handles the messages about the session itself, and passes on all others.
-    fn take_message(&mut self, connection: ConnectionId, message: Message, now: Instant) {
-        let Some(live) = self.links.live_mut(connection) else { return };
-        let peer = live.peer;
-        if let Message::Ping(nonce) = message {
-            self.send(connection, &Message::Pong(nonce));
-        } else if let Message::Pong(nonce) = message {
-            if live.liveness.pong(nonce, now) {
-                self.answered(connection, peer, now);
-            }
-        } else if let Some(session) = self.session(peer) {
-            self.counters.messages += 1;
-            self.counters.changes += u64::from(message.is_change());
-            self.events.push_back(Event::Message(Sender { connection, ..session }, message));
-        }
+    fn dial_failed(&mut self, connection: ConnectionId, error: &str, now: Instant) {
+        self.dialer.unanswered();
+        self.end(connection, error, now);
     }
 
     fn session_failed(&mut self, connection: ConnectionId, error: &SessionError, now: Instant) {
@@ -383,7 +383,12 @@ impl Connections {
     }
 
     /// A session answered a ping: it can be used, and what waited for this is decided.
-    fn answered(&mut self, connection: ConnectionId, name: PeerName, now: Instant) {
+    fn answered(&mut self, connection: ConnectionId, nonce: u64, now: Instant) {
+        let Some(live) = self.links.live_mut(connection) else { return };
+        if !live.liveness.pong(nonce, now) {
+            return;
+        }
+        let name = live.peer;
         let Some(peer) = self.peers.get_mut(&name) else { return };
         let newest = peer.connections.iter().max().copied().unwrap_or(connection);
         // The newest session may have answered already, while the handshake of an older one was still under way.

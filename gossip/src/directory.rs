@@ -1,5 +1,8 @@
 //! The directory: for each peer the newest that is known of it, its record or its removal.
 //!
+//! The owner of a record signs the digest of all of it. When a record changes, its owner sends only the changed facts with
+//! the signature of the result; a receiver that arrives at another result asks for the whole record.
+//!
 //! A removal stays, so that no old copy brings a peer back. It contains the last fingerprint that the removed peer itself
 //! signed: so a removal can only name an incarnation that really existed, and the peer can always return with the next one.
 //!
@@ -13,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::identity::{Identity, Scheme};
-use crate::peer::PeerName;
-use crate::record::{Fingerprint, RECORD_LIMIT, Record, Signature, Signed, Stamp};
+use crate::peer::{Incarnation, PeerName};
+use crate::record::{NAME_LIMIT, Record, Signature};
 
 /// The most peers that are kept, removed ones included.
 pub(crate) const PEER_LIMIT: usize = 32_768;
@@ -22,6 +25,71 @@ pub(crate) const PEER_LIMIT: usize = 32_768;
 const REMOVAL_LIMIT: usize = PEER_LIMIT / 2;
 /// The most bytes of all records together.
 const SIZE_LIMIT: usize = 128 << 20;
+/// The longest record, in encoded bytes: about 30,000 small facts.
+const RECORD_LIMIT: usize = 1 << 20;
+/// Counters of honest routers stay far below this, so there is always room to count on.
+const COUNTER_LIMIT: u64 = 1 << 62;
+
+/// Orders everything that is known of one peer: a higher incarnation wins, then a removal, then a higher version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Stamp {
+    pub(crate) incarnation: Incarnation,
+    pub(crate) removed: bool,
+    pub(crate) version: u64,
+}
+
+/// What the owner of a record signs: its counters and the digest of everything in it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Fingerprint {
+    incarnation: Incarnation,
+    version: u64,
+    digest: [u8; 32],
+}
+
+impl Fingerprint {
+    fn new(record: &Record) -> Self {
+        let digest = Blake2s256::digest(codec::encode(record)).into();
+        Self { incarnation: record.incarnation, version: record.version, digest }
+    }
+
+    /// The bytes under the signature; the label keeps signatures of other things apart.
+    fn bytes(&self) -> Vec<u8> {
+        codec::encode(&("weft record", self))
+    }
+}
+
+/// A record with its owner's signature.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Signed {
+    pub(crate) record: Record,
+    pub(crate) signature: Signature,
+}
+
+impl Signed {
+    pub(crate) fn new(record: Record, identity: &Identity) -> Self {
+        let signature = Signature::new(identity, &Fingerprint::new(&record).bytes());
+        Self { record, signature }
+    }
+
+    fn fingerprint(&self) -> Fingerprint {
+        Fingerprint::new(&self.record)
+    }
+
+    fn stamp(&self) -> Stamp {
+        Stamp { incarnation: self.record.incarnation, removed: false, version: self.record.version }
+    }
+
+    /// Says whether the owner signed exactly this, and every part is within its limits.
+    fn is_valid(&self, scheme: Scheme) -> bool {
+        let record = &self.record;
+        record.name == PeerName::of_key(&record.signing_key)
+            && record.nickname.len() <= NAME_LIMIT
+            && record.site.len() <= NAME_LIMIT
+            && record.incarnation.0 < COUNTER_LIMIT
+            && record.version < COUNTER_LIMIT
+            && self.signature.verifies(scheme, &record.signing_key, &self.fingerprint().bytes())
+    }
+}
 
 /// The statement that a peer is no longer part of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -290,7 +358,6 @@ fn hash(name: PeerName, stamp: Stamp) -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peer::Incarnation;
     use crate::record::tests::record;
 
     fn identity(who: u8) -> Identity {
@@ -305,6 +372,28 @@ mod tests {
 
     fn directory() -> Directory {
         Directory::new(Scheme::Simulated)
+    }
+
+    #[test]
+    fn a_record_is_valid_only_as_its_owner_signed_it() {
+        let (owner, thief) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
+        let signed = Signed::new(record(&owner), &owner);
+        assert!(signed.is_valid(Scheme::Real));
+        let mut raised = signed;
+        raised.record.incarnation = Incarnation(2);
+        assert!(!raised.is_valid(Scheme::Real), "nobody else can raise an incarnation");
+        assert!(!Signed::new(record(&owner), &thief).is_valid(Scheme::Real));
+        let stolen = Record { signing_key: *thief.signing_key(), ..record(&owner) };
+        assert!(!Signed::new(stolen, &thief).is_valid(Scheme::Real), "the name follows from the key");
+        let last = Record { version: u64::MAX, ..record(&owner) };
+        assert!(!Signed::new(last, &owner).is_valid(Scheme::Real));
+    }
+
+    #[test]
+    fn a_removal_ranks_above_every_version_of_its_incarnation_and_below_the_next() {
+        let stamp =
+            |incarnation, removed, version| Stamp { incarnation: Incarnation(incarnation), removed, version };
+        assert!(stamp(1, true, 0) > stamp(1, false, 99) && stamp(1, true, 0) < stamp(2, false, 0));
     }
 
     #[test]

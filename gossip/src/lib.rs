@@ -9,11 +9,11 @@
 //! The news of a new peer takes this way:
 //!
 //! ```text
-//! io/connection.rs  bytes arrive on a socket
+//! io/transport.rs   bytes arrive on a socket
 //! session.rs        they are decrypted and become a wire::Message
 //! connections.rs    reports it, with the peer that sent it
-//! mesh/news.rs      its record is verified and kept
-//! directory.rs      the newest record of each peer
+//! mesh/news.rs      takes each record in it
+//! directory.rs      checks the signature, and keeps the newest record of each peer
 //! event.rs          Output::RecordChanged tells the application
 //! ```
 

@@ -1,6 +1,6 @@
 //! The mesh: what a router drives, and asks about its peers.
 //!
-//! Feed it each [`Input`] (and each inbound connection through [`Mesh::accept`]), call [`Mesh::handle_timeout`] when
+//! Feed it each [`Input`](crate::Input) (and each inbound connection through [`Mesh::accept`]), call [`Mesh::handle_timeout`] when
 //! [`Mesh::poll_timeout`] says so, and after every call take all of [`Mesh::poll_output`]. It reads no clock, opens no
 //! socket and never calls back.
 //!
@@ -12,7 +12,7 @@
 //! | `Reachability` | who can be reached, and through whom |
 //! | `Repair` | when to compare with whom |
 //!
-//! This file has what the application calls. `news.rs` has what happens when a peer says something.
+//! This file has what the application asks of the mesh and tells it. `news.rs` has what drives it: inputs and timers.
 
 mod config;
 mod news;
@@ -24,8 +24,8 @@ use std::time::{Duration, Instant};
 pub use config::{Counters, MeshConfig};
 
 use crate::connections::{ConnectionView, Connections};
-use crate::directory::{Directory, Entry, Merge};
-use crate::event::{Connected, ConnectionId, Input, Output};
+use crate::directory::{Directory, Entry, Merge, Signed};
+use crate::event::Output;
 use crate::facts::{Fact, Facts};
 use crate::hello::{Cluster, Hello, Introduction};
 use crate::identity::Entropy;
@@ -33,7 +33,7 @@ use crate::load::Load;
 use crate::own_record::OwnRecord;
 use crate::peer::{Incarnation, PeerName};
 use crate::reachability::{Reachability, site};
-use crate::record::{MeshAddresses, NAME_LIMIT, Record, Signed};
+use crate::record::{MeshAddresses, NAME_LIMIT, Record};
 use crate::repair::Repair;
 use crate::session::Credentials;
 use crate::statements::{Statement, Statements};
@@ -100,42 +100,9 @@ impl Mesh {
         };
         mesh.obey_operator(now);
         let known: Vec<_> = mesh.records().map(|record| record.name).collect();
-        known.into_iter().for_each(|peer| mesh.find(peer, false, now));
+        known.into_iter().for_each(|peer| mesh.seek_session(peer, false, now));
         mesh.add_targets(config.targets, now);
         mesh
-    }
-
-    /// Takes an inbound connection, or none if there are too many that have not proved who they are.
-    pub fn accept(&mut self, connected: Connected, now: Instant) -> Option<ConnectionId> {
-        let connection = if self.has_left() { None } else { self.connections.accept(connected, now) };
-        self.advance(now);
-        connection
-    }
-
-    /// Takes what the shell has to say.
-    pub fn handle_input(&mut self, input: Input, now: Instant) {
-        self.connections.handle_input(input, now);
-        self.advance(now);
-    }
-
-    /// Does what is due.
-    pub fn handle_timeout(&mut self, now: Instant) {
-        self.connections.handle_timeout(now);
-        self.question_peers(now);
-        self.begin_repair(now);
-        self.advance(now);
-    }
-
-    /// When `handle_timeout` wants to be called.
-    pub fn poll_timeout(&self) -> Option<Instant> {
-        let repair = self.connections.sessions().next().map(|_| self.repair.due());
-        let due = [self.connections.due(), self.own.due(), self.reachability.relayed.due(), repair];
-        due.into_iter().flatten().min().filter(|_| !self.has_left())
-    }
-
-    /// The next thing the mesh wants done or has to report.
-    pub fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front()
     }
 
     /// Adds targets and dials them now; those that are there already are dialled now instead of later.

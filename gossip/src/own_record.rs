@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use crate::directory::{Directory, Entry};
+use crate::directory::{Directory, Entry, Signed};
 use crate::identity::Identity;
 use crate::peer::Incarnation;
-use crate::record::{ADDRESS_LIMIT, MeshAddresses, Record, Signed};
+use crate::record::{ADDRESS_LIMIT, MeshAddresses, Record};
 use crate::wire::{News, Update};
 
 /// Changes are published at once, but those that follow each other at most this often.

@@ -1,14 +1,9 @@
-//! The record that a router publishes about itself, signed by it.
-//!
-//! A signature covers the digest of the whole record. When a record changes, its owner sends only the changed facts with
-//! the signature of the result; a receiver that arrives at another result asks for the whole record.
+//! The record that a router publishes about itself. `directory.rs` has how it is signed, checked and kept.
 
 use std::net::SocketAddr;
 
-use blake2::{Blake2s256, Digest as _};
 use serde::{Deserialize, Serialize};
 
-use crate::codec;
 use crate::facts::{Fact, Facts};
 use crate::identity::{Identity, SIGNATURE, Scheme};
 use crate::peer::{BootId, Incarnation, PeerName};
@@ -17,10 +12,6 @@ use crate::peer::{BootId, Incarnation, PeerName};
 pub(crate) const NAME_LIMIT: usize = 256;
 /// The most addresses that a router publishes for its mesh port.
 pub(crate) const ADDRESS_LIMIT: usize = 16;
-/// The longest record, in encoded bytes: about 30,000 small facts.
-pub(crate) const RECORD_LIMIT: usize = 1 << 20;
-/// Counters of honest routers stay far below this, so there is always room to count on.
-const COUNTER_LIMIT: u64 = 1 << 62;
 
 /// What a router publishes about itself. Nobody else can write it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,14 +82,6 @@ impl Record {
     }
 }
 
-/// Orders everything that is known of one peer: a higher incarnation wins, then a removal, then a higher version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Stamp {
-    pub(crate) incarnation: Incarnation,
-    pub(crate) removed: bool,
-    pub(crate) version: u64,
-}
-
 /// An Ed25519 signature: 64 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Signature([[u8; 32]; SIGNATURE / 32]);
@@ -116,59 +99,6 @@ impl Signature {
     }
 }
 
-/// What the owner of a record signs: its counters and the digest of everything in it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Fingerprint {
-    pub(crate) incarnation: Incarnation,
-    pub(crate) version: u64,
-    digest: [u8; 32],
-}
-
-impl Fingerprint {
-    fn new(record: &Record) -> Self {
-        let digest = Blake2s256::digest(codec::encode(record)).into();
-        Self { incarnation: record.incarnation, version: record.version, digest }
-    }
-
-    /// The bytes under the signature; the label keeps signatures of other things apart.
-    pub(crate) fn bytes(&self) -> Vec<u8> {
-        codec::encode(&("weft record", self))
-    }
-}
-
-/// A record with its owner's signature.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Signed {
-    pub(crate) record: Record,
-    pub(crate) signature: Signature,
-}
-
-impl Signed {
-    pub(crate) fn new(record: Record, identity: &Identity) -> Self {
-        let signature = Signature::new(identity, &Fingerprint::new(&record).bytes());
-        Self { record, signature }
-    }
-
-    pub(crate) fn fingerprint(&self) -> Fingerprint {
-        Fingerprint::new(&self.record)
-    }
-
-    pub(crate) fn stamp(&self) -> Stamp {
-        Stamp { incarnation: self.record.incarnation, removed: false, version: self.record.version }
-    }
-
-    /// Says whether the owner signed exactly this, and every part is within its limits.
-    pub(crate) fn is_valid(&self, scheme: Scheme) -> bool {
-        let record = &self.record;
-        record.name == PeerName::of_key(&record.signing_key)
-            && record.nickname.len() <= NAME_LIMIT
-            && record.site.len() <= NAME_LIMIT
-            && record.incarnation.0 < COUNTER_LIMIT
-            && record.version < COUNTER_LIMIT
-            && self.signature.verifies(scheme, &record.signing_key, &self.fingerprint().bytes())
-    }
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use proptest::prelude::*;
@@ -179,28 +109,6 @@ pub(crate) mod tests {
         let mut record = crate::script::record(identity);
         record.facts.set(&(), Some(&MeshAddresses(vec!["10.0.0.1:6783".parse().unwrap()])));
         record
-    }
-
-    #[test]
-    fn a_record_is_valid_only_as_its_owner_signed_it() {
-        let (owner, thief) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
-        let signed = Signed::new(record(&owner), &owner);
-        assert!(signed.is_valid(Scheme::Real));
-        let mut raised = signed;
-        raised.record.incarnation = Incarnation(2);
-        assert!(!raised.is_valid(Scheme::Real), "nobody else can raise an incarnation");
-        assert!(!Signed::new(record(&owner), &thief).is_valid(Scheme::Real));
-        let stolen = Record { signing_key: *thief.signing_key(), ..record(&owner) };
-        assert!(!Signed::new(stolen, &thief).is_valid(Scheme::Real), "the name follows from the key");
-        let last = Record { version: u64::MAX, ..record(&owner) };
-        assert!(!Signed::new(last, &owner).is_valid(Scheme::Real));
-    }
-
-    #[test]
-    fn a_removal_ranks_above_every_version_of_its_incarnation_and_below_the_next() {
-        let stamp =
-            |incarnation, removed, version| Stamp { incarnation: Incarnation(incarnation), removed, version };
-        assert!(stamp(1, true, 0) > stamp(1, false, 99) && stamp(1, true, 0) < stamp(2, false, 0));
     }
 
     fn facts() -> impl Strategy<Value = Facts> {

@@ -4,12 +4,12 @@
 
 use std::sync::Arc;
 
-use crate::directory::Entry;
+use crate::directory::{Entry, Signed};
 use crate::facts::{Fact, Facts};
 use crate::hello::{Hello, Introduction};
 use crate::identity::{Entropy, Identity, Psk};
 use crate::peer::{BootId, Incarnation};
-use crate::record::{Record, Signed};
+use crate::record::Record;
 use crate::session::{Credentials, Event, Role, Session};
 use crate::wire::{Message, News};
 

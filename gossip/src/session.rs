@@ -19,6 +19,7 @@
 //! An encrypted record begins with a flag: whether more records belong to the same message. While a session is
 //! `Deciding`, later bytes wait unopened, up to a limit.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -32,6 +33,8 @@ use crate::wire::{MESSAGE_LIMIT, Message};
 const HANDSHAKE_LIMIT: usize = 4 << 10;
 /// The most bytes that wait unopened while the mesh decides about a session.
 const WAITING_LIMIT: usize = 256 << 10;
+/// Each record begins with its length, in this many bytes.
+const HEAD: usize = 2;
 const LAST: u8 = 1;
 const MORE: u8 = 0;
 /// What fits into one record beside its flag.
@@ -118,6 +121,7 @@ pub(crate) struct Session {
     state: State,
     version: u16,
     id: u64,
+    /// The bytes that cannot be read yet. It has no memory while it is empty: most sessions are idle.
     inbox: Vec<u8>,
     /// The records of a message that is not complete yet.
     partial: Vec<u8>,
@@ -182,14 +186,59 @@ impl Session {
     /// # Errors
     /// [`SessionError`] if the session is over; what is in the outbox should still be written.
     pub(crate) fn handle_bytes(&mut self, bytes: &[u8]) -> Result<(), SessionError> {
-        if !self.inbox.is_empty() {
-            self.inbox.extend_from_slice(bytes);
-            return self.advance();
-        }
         // Usually whole records arrive, and nothing needs to be copied or kept.
-        let (used, result) = self.steps(bytes);
-        self.inbox.extend_from_slice(&bytes[used..]);
-        result
+        let bytes = self.after_inbox(bytes);
+        let mut used = 0;
+        while let Some(length) = self.step(&bytes[used..]).inspect_err(|_| self.state = State::Over)? {
+            used += length;
+        }
+        if used < bytes.len() {
+            self.inbox = bytes.into_owned();
+            self.inbox.drain(..used);
+        }
+        Ok(())
+    }
+
+    /// Takes the bytes that were left over last time, and appends these.
+    fn after_inbox<'a>(&mut self, bytes: &'a [u8]) -> Cow<'a, [u8]> {
+        if self.inbox.is_empty() {
+            return Cow::Borrowed(bytes);
+        }
+        self.inbox.extend_from_slice(bytes);
+        Cow::Owned(std::mem::take(&mut self.inbox))
+    }
+
+    /// Decrypts the record at the front of `bytes` and says how long it was; `None`: it is not complete.
+    fn step(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
+        let State::Open { sealer } = &mut self.state else { return self.step_of_handshake(bytes) };
+        let Some(record) = first_record(bytes) else { return Ok(None) };
+        let plain = sealer.open(record).map_err(|_| SessionError::Framing("it does not open"))?;
+        match plain.split_first() {
+            Some((&LAST, message)) if self.partial.is_empty() => self.take_message(message),
+            Some((flag, part)) => self.take_part_of_long_message(*flag, part)?,
+            None => return Err(SessionError::Framing("an empty record")),
+        }
+        Ok(Some(HEAD + record.len()))
+    }
+
+    fn take_message(&mut self, message: &[u8]) {
+        self.events.push_back(match Message::decode(message) {
+            Ok(Some(Message::Refused(refusal))) => Event::Refused(refusal),
+            Ok(Some(message)) => Event::Message(message),
+            Ok(None) | Err(_) => Event::Unreadable,
+        });
+    }
+
+    fn take_part_of_long_message(&mut self, flag: u8, part: &[u8]) -> Result<(), SessionError> {
+        if self.partial.len() + part.len() > MESSAGE_LIMIT {
+            return Err(SessionError::Framing("it is too long"));
+        }
+        self.partial.extend_from_slice(part);
+        if flag == LAST {
+            let message = std::mem::take(&mut self.partial);
+            self.take_message(&message);
+        }
+        Ok(())
     }
 
     /// Accepts the other side, and opens what it has sent meanwhile.
@@ -205,7 +254,7 @@ impl Session {
             other @ (State::Hello { .. } | State::Handshake { .. } | State::Awaiting { .. }) => other,
             other @ (State::Open { .. } | State::Over) => other,
         };
-        self.advance()
+        self.handle_bytes(&[])
     }
 
     /// Refuses the other side, with a reason.
@@ -231,53 +280,18 @@ impl Session {
         true
     }
 
-    fn advance(&mut self) -> Result<(), SessionError> {
-        let mut inbox = std::mem::take(&mut self.inbox);
-        let (used, result) = self.steps(&inbox);
-        if used < inbox.len() {
-            inbox.drain(..used);
-            self.inbox = inbox; // otherwise its memory is released: most sessions are idle
-        }
-        result
-    }
-
-    /// Takes one unit after the other from the front of `bytes`, and says how many bytes that were.
-    fn steps(&mut self, bytes: &[u8]) -> (usize, Result<(), SessionError>) {
-        let mut used = 0;
-        loop {
-            match self.step(&bytes[used..]) {
-                Ok(Some(length)) => used += length,
-                Ok(None) => return (used, Ok(())),
-                Err(error) => {
-                    self.state = State::Over;
-                    return (used, Err(error));
-                }
-            }
-        }
-    }
-
-    /// Takes one unit from the front of `bytes` and says how long it was; `None`: it is not complete.
-    fn step(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
+    /// The same as [`Self::step`] for a session that is not open.
+    fn step_of_handshake(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
         match &self.state {
-            State::Over => Ok(None),
             State::Hello { seed, binding } => {
                 let (seed, binding) = (**seed, *binding);
                 self.take_hello(bytes, seed, binding)
             }
+            State::Handshake { .. } | State::Awaiting { .. } => self.take_handshake_record(bytes),
             State::Deciding { .. } if bytes.len() > WAITING_LIMIT => {
                 Err(SessionError::Framing("too many bytes before the session was accepted"))
             }
-            State::Deciding { .. } => Ok(None),
-            State::Handshake { .. } | State::Awaiting { .. } | State::Open { .. } => {
-                let Some((head, rest)) = bytes.split_first_chunk::<2>() else { return Ok(None) };
-                let length = usize::from(u16::from_be_bytes(*head));
-                if length > HANDSHAKE_LIMIT && !matches!(self.state, State::Open { .. }) {
-                    return Err(SessionError::Protocol("a message is too long"));
-                }
-                let Some(record) = rest.get(..length) else { return Ok(None) };
-                self.take_record(record)?;
-                Ok(Some(2 + length))
-            }
+            State::Deciding { .. } | State::Open { .. } | State::Over => Ok(None),
         }
     }
 
@@ -319,17 +333,17 @@ impl Session {
         self.outbox.extend_from_slice(message);
     }
 
-    fn take_record(&mut self, record: &[u8]) -> Result<(), SessionError> {
-        match std::mem::replace(&mut self.state, State::Over) {
-            State::Handshake { handshake, step } => self.take_handshake(handshake, step, record),
-            State::Awaiting { sealer, key } => self.take_answer(sealer, key, record),
-            State::Open { mut sealer } => {
-                let plain = sealer.open(record).map_err(|_| SessionError::Framing("it does not open"))?;
-                self.state = State::Open { sealer };
-                self.take_chunk(&plain)
-            }
-            State::Hello { .. } | State::Deciding { .. } | State::Over => Ok(()),
+    fn take_handshake_record(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
+        if bytes.first_chunk().is_some_and(|head| usize::from(u16::from_be_bytes(*head)) > HANDSHAKE_LIMIT) {
+            return Err(SessionError::Protocol("a message is too long"));
         }
+        let Some(record) = first_record(bytes) else { return Ok(None) };
+        match std::mem::replace(&mut self.state, State::Over) {
+            State::Handshake { handshake, step } => self.take_handshake(handshake, step, record)?,
+            State::Awaiting { sealer, key } => self.take_answer(sealer, key, record)?,
+            State::Hello { .. } | State::Deciding { .. } | State::Open { .. } | State::Over => {}
+        }
+        Ok(Some(HEAD + record.len()))
     }
 
     fn take_handshake(
@@ -393,33 +407,12 @@ impl Session {
         self.events.push_back(Event::Introduced(introduction));
         Ok(())
     }
+}
 
-    fn take_chunk(&mut self, plain: &[u8]) -> Result<(), SessionError> {
-        let Some((flag, chunk)) = plain.split_first() else {
-            return Err(SessionError::Framing("an empty record"));
-        };
-        if self.partial.len() + chunk.len() > MESSAGE_LIMIT {
-            return Err(SessionError::Framing("it is too long"));
-        }
-        if *flag == LAST && self.partial.is_empty() {
-            self.take_message(chunk);
-            return Ok(());
-        }
-        self.partial.extend_from_slice(chunk);
-        if *flag == LAST {
-            let message = std::mem::take(&mut self.partial);
-            self.take_message(&message);
-        }
-        Ok(())
-    }
-
-    fn take_message(&mut self, message: &[u8]) {
-        self.events.push_back(match Message::decode(message) {
-            Ok(Some(Message::Refused(refusal))) => Event::Refused(refusal),
-            Ok(Some(message)) => Event::Message(message),
-            Ok(None) | Err(_) => Event::Unreadable,
-        });
-    }
+/// The record at the front of `bytes`, without its head; `None` if it is not complete.
+fn first_record(bytes: &[u8]) -> Option<&[u8]> {
+    let (head, rest) = bytes.split_first_chunk::<HEAD>()?;
+    rest.get(..usize::from(u16::from_be_bytes(*head)))
 }
 
 #[cfg(test)]

@@ -6,11 +6,11 @@
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, DecodeError};
-use crate::directory::Entry;
+use crate::directory::{Entry, Stamp};
 use crate::facts::Changes;
 use crate::hello::{Introduction, Refusal};
 use crate::peer::{Incarnation, PeerName};
-use crate::record::{Signature, Stamp};
+use crate::record::Signature;
 use crate::statements::Statement;
 
 /// The longest message. A sender refuses to send more, a receiver ends the session.

@@ -174,6 +174,10 @@ impl Links {
         self.links.get_mut(&connection)?.live_mut()
     }
 
+    pub(super) fn session_mut(&mut self, connection: ConnectionId) -> Option<&mut Session> {
+        self.links.get_mut(&connection)?.session_mut()
+    }
+
     pub(super) fn remove(&mut self, connection: ConnectionId) -> Option<Link> {
         self.links.remove(&connection)
     }

@@ -1,25 +1,17 @@
-//! One connection over TCP or QUIC: its two directions, the reader, and a writer while not everything is taken at once.
-//!
-//! The transport writes by itself as long as there is room, which is nearly always. So a connection at rest is one task without
-//! a buffer, and a change is sent to thousands of peers without waking a task for each.
+//! One connection over TCP or QUIC: its two directions, which look the same for both.
 
 use std::error::Error as _;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use quinn::{ConnectionError, ReadError, RecvStream, SendStream};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::sync::mpsc::error::TryRecvError;
-use tokio::sync::mpsc::{Sender, UnboundedReceiver};
 
 use super::quic::QuicConnection;
-use super::transport::Report;
-use crate::event::{Connected, ConnectionId, Input, UNREPORTED};
+use crate::event::Connected;
 
 /// Bytes read at once; with the length of the report queue this limits what waits for the control loop.
 const READ_SIZE: usize = 16 << 10;
@@ -50,7 +42,7 @@ pub(super) enum WriteHalf {
 
 impl ReadHalf {
     /// Waits for the next bytes; none at the end.
-    async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
+    pub(super) async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         match self {
             Self::Tcp(half) => {
                 // A connection at rest has no buffer. An error shows again when reading.
@@ -94,7 +86,7 @@ impl WriteHalf {
         Ok(written)
     }
 
-    async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
             Self::Tcp(half) => half.write_all(bytes).await,
             Self::Quic(half) => Ok(half.write_all(bytes).await?),
@@ -109,53 +101,6 @@ impl WriteHalf {
             let _ = half.stopped().await;
         }
     }
-}
-
-/// Reads until the end and reports everything.
-pub(super) async fn read(connection: ConnectionId, mut half: ReadHalf, reports: Sender<Report>) {
-    loop {
-        let input = match half.next().await {
-            Ok(Some(bytes)) => Input::Received { connection, bytes },
-            Ok(None) => Input::Closed { connection, error: None },
-            Err(error) => Input::Closed { connection, error: Some(reason(&error)) },
-        };
-        let last = matches!(input, Input::Closed { .. });
-        if reports.send(Report::Input(input)).await.is_err() || last {
-            return;
-        }
-    }
-}
-
-/// Writes what is queued, then gives back the connection. Ends it if the transport has closed it meanwhile.
-pub(super) async fn write(
-    connection: ConnectionId,
-    mut half: WriteHalf,
-    mut queue: UnboundedReceiver<Vec<u8>>,
-    queued: Arc<AtomicUsize>,
-    reports: Sender<Report>,
-) {
-    let mut unreported = 0;
-    loop {
-        let bytes = match queue.try_recv() {
-            Ok(bytes) => bytes,
-            Err(TryRecvError::Empty) => break,
-            Err(TryRecvError::Disconnected) => return half.finish().await,
-        };
-        if let Err(error) = half.write_all(&bytes).await {
-            let error = Some(reason(&error));
-            let _ = reports.send(Report::Input(Input::Closed { connection, error })).await;
-            return;
-        }
-        queued.fetch_sub(bytes.len(), Ordering::Relaxed);
-        unreported += bytes.len();
-        if unreported >= UNREPORTED {
-            unreported = 0;
-            if reports.send(Report::Written { connection }).await.is_err() {
-                return;
-            }
-        }
-    }
-    let _ = reports.send(Report::Drained { connection, half, queue }).await;
 }
 
 /// What went wrong. QUIC only says that the connection is lost; the cause behind that says why.

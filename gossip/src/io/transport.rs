@@ -1,4 +1,7 @@
 //! The transport: carries out what the mesh wants of the network, and reports what happens there.
+//!
+//! A task reads each connection. The transport writes by itself as long as there is room, which is nearly always. So a connection
+//! at rest is one task without a buffer, and a change is sent to thousands of peers without waking a task for each.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -8,11 +11,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::net::TcpListener;
+use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{self, Receiver, Sender, UnboundedReceiver, UnboundedSender};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::connection::{self, NewConnection, WriteHalf, reason};
+use super::connection::{NewConnection, ReadHalf, WriteHalf, reason};
 use super::quic::port::{OpenPort, Port, QuicInbox};
 use super::quic::{Quic, QuicConnection};
 use super::tcp;
@@ -160,9 +164,14 @@ impl Transport {
             if let Some(input) = self.own.pop_front() {
                 return TransportEvent::Input(input);
             }
-            let report = self.reports.recv().await.expect("the transport holds a sender itself");
-            if let Some(event) = self.take(report) {
-                return event;
+            match self.reports.recv().await.expect("the transport holds a sender itself") {
+                Report::Input(input) => return TransportEvent::Input(input),
+                Report::Accepted(new) => {
+                    return TransportEvent::Accepted { connected: new.connected, token: AcceptToken(new) };
+                }
+                Report::Dialed { connection, new } => self.dialed(connection, new),
+                Report::Written { connection } => self.written(connection),
+                Report::Drained { connection, half, queue } => self.drained(connection, half, queue),
             }
         }
     }
@@ -194,42 +203,34 @@ impl Transport {
     /// Waits until everything queued has been given to the kernel, and closed connections have ended at both sides. Limit the time
     /// that this may take.
     pub async fn flush(&self) {
-        let is_busy = |connection: &Connection| match connection {
-            Connection::Open { writer: Writer::Queued { queued, .. }, .. } => {
-                queued.load(Ordering::Relaxed) > 0
-            }
-            Connection::Open { .. } | Connection::Dialing { .. } => false,
-        };
-        while Arc::strong_count(&self.closing) > 1 || self.connections.values().any(is_busy) {
+        let is_busy = |connection: &ConnectionId| self.queued(*connection).is_some_and(|bytes| bytes > 0);
+        while Arc::strong_count(&self.closing) > 1 || self.connections.keys().any(is_busy) {
             tokio::time::sleep(FLUSH_INTERVAL).await;
         }
     }
 
-    fn take(&mut self, report: Report) -> Option<TransportEvent> {
-        match report {
-            Report::Accepted(new) => {
-                Some(TransportEvent::Accepted { connected: new.connected, token: AcceptToken(new) })
+    /// Begins to use a connection that a dial has made, unless the dial was abandoned meanwhile.
+    fn dialed(&mut self, connection: ConnectionId, new: NewConnection) {
+        if matches!(self.connections.get(&connection), Some(Connection::Dialing { .. })) {
+            self.own.push_back(Input::Dialed { connection, connected: new.connected });
+            self.open(connection, new);
+        }
+    }
+
+    /// A writer has made progress. Its queue is measured now, because what was added since then counts.
+    fn written(&mut self, connection: ConnectionId) {
+        if let Some(queued) = self.queued(connection) {
+            self.own.push_back(Input::Writable { connection, queued });
+        }
+    }
+
+    /// How many bytes wait for the writer of a connection; `None` if it has no writer.
+    fn queued(&self, connection: ConnectionId) -> Option<usize> {
+        match self.connections.get(&connection)? {
+            Connection::Open { writer: Writer::Queued { queued, .. }, .. } => {
+                Some(queued.load(Ordering::Relaxed))
             }
-            Report::Dialed { connection, new } => {
-                if !matches!(self.connections.get(&connection), Some(Connection::Dialing { .. })) {
-                    return None; // abandoned meanwhile
-                }
-                let connected = new.connected;
-                self.open(connection, new);
-                Some(TransportEvent::Input(Input::Dialed { connection, connected }))
-            }
-            Report::Written { connection } => {
-                let Some(Connection::Open { writer: Writer::Queued { queued, .. }, .. }) =
-                    self.connections.get(&connection)
-                else {
-                    return None;
-                };
-                // Read now and not when it was written: what was queued since then counts.
-                let queued = queued.load(Ordering::Relaxed);
-                Some(TransportEvent::Input(Input::Writable { connection, queued }))
-            }
-            Report::Drained { connection, half, queue } => self.drained(connection, half, queue),
-            Report::Input(input) => Some(TransportEvent::Input(input)),
+            Connection::Open { .. } | Connection::Dialing { .. } => None,
         }
     }
 
@@ -255,7 +256,7 @@ impl Transport {
         if let Some(quic) = &quic {
             quic.widen();
         }
-        let reader = Task(tokio::spawn(connection::read(connection, reader, self.reporter.clone())));
+        let reader = Task(tokio::spawn(read(connection, reader, self.reporter.clone())));
         let writer = Writer::Direct { half: writer, unreported: 0 };
         self.connections.insert(connection, Connection::Open { reader, writer, quic });
     }
@@ -297,37 +298,26 @@ impl Transport {
         let (queue, receiver) = mpsc::unbounded_channel(); // limited by its bytes, see `send`
         let queued = Arc::new(AtomicUsize::new(bytes.len()));
         let _ = queue.send(bytes);
-        let writing =
-            connection::write(connection, half, receiver, Arc::clone(&queued), self.reporter.clone());
+        let writing = write(connection, half, receiver, Arc::clone(&queued), self.reporter.clone());
         let task = Task(tokio::spawn(writing));
         let writer = Writer::Queued { queue, queued, task };
         self.connections.insert(connection, Connection::Open { reader, writer, quic });
     }
 
     /// A writer has caught up: the transport writes again.
-    fn drained(
-        &mut self,
-        connection: ConnectionId,
-        half: WriteHalf,
-        mut queue: UnboundedReceiver<Vec<u8>>,
-    ) -> Option<TransportEvent> {
+    fn drained(&mut self, connection: ConnectionId, half: WriteHalf, mut queue: UnboundedReceiver<Vec<u8>>) {
         let Some(Connection::Open { writer, .. }) = self.connections.get_mut(&connection) else {
             // Closed meanwhile, perhaps after more was queued.
-            let writing = connection::write(connection, half, queue, Arc::default(), self.reporter.clone());
+            let writing = write(connection, half, queue, Arc::default(), self.reporter.clone());
             tokio::spawn(timeout(LINGER, writing));
-            return None;
+            return;
         };
         *writer = Writer::Direct { half, unreported: 0 };
         while let Ok(bytes) = queue.try_recv() {
             self.send(connection, bytes);
         }
-        let queued = match self.connections.get(&connection) {
-            Some(Connection::Open { writer: Writer::Queued { queued, .. }, .. }) => {
-                queued.load(Ordering::Relaxed)
-            }
-            Some(_) | None => 0,
-        };
-        Some(TransportEvent::Input(Input::Writable { connection, queued }))
+        let queued = self.queued(connection).unwrap_or(0);
+        self.own.push_back(Input::Writable { connection, queued });
     }
 
     /// A hole in the stream would be worse than its end: both sides see the connection closed.
@@ -358,6 +348,53 @@ impl Transport {
             let _ = timeout(LINGER, last).await;
         });
     }
+}
+
+/// Reads until the end and reports everything.
+async fn read(connection: ConnectionId, mut half: ReadHalf, reports: Sender<Report>) {
+    loop {
+        let input = match half.next().await {
+            Ok(Some(bytes)) => Input::Received { connection, bytes },
+            Ok(None) => Input::Closed { connection, error: None },
+            Err(error) => Input::Closed { connection, error: Some(reason(&error)) },
+        };
+        let last = matches!(input, Input::Closed { .. });
+        if reports.send(Report::Input(input)).await.is_err() || last {
+            return;
+        }
+    }
+}
+
+/// Writes what is queued, then gives back the connection. Ends it if the transport has closed it meanwhile.
+async fn write(
+    connection: ConnectionId,
+    mut half: WriteHalf,
+    mut queue: UnboundedReceiver<Vec<u8>>,
+    queued: Arc<AtomicUsize>,
+    reports: Sender<Report>,
+) {
+    let mut unreported = 0;
+    loop {
+        let bytes = match queue.try_recv() {
+            Ok(bytes) => bytes,
+            Err(TryRecvError::Empty) => break,
+            Err(TryRecvError::Disconnected) => return half.finish().await,
+        };
+        if let Err(error) = half.write_all(&bytes).await {
+            let error = Some(reason(&error));
+            let _ = reports.send(Report::Input(Input::Closed { connection, error })).await;
+            return;
+        }
+        queued.fetch_sub(bytes.len(), Ordering::Relaxed);
+        unreported += bytes.len();
+        if unreported >= UNREPORTED {
+            unreported = 0;
+            if reports.send(Report::Written { connection }).await.is_err() {
+                return;
+            }
+        }
+    }
+    let _ = reports.send(Report::Drained { connection, half, queue }).await;
 }
 
 /// Waits for the result of a dial, and reports it.

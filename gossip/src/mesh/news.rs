@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use super::Mesh;
 use crate::connections::{Event, Sender};
-use crate::directory::{Entry, Merge};
-use crate::event::{ConnectionId, Output};
+use crate::directory::{Entry, Merge, Signed, Stamp};
+use crate::event::{Connected, ConnectionId, Input, Output};
 use crate::hello::{Introduction, RefusalCode};
 use crate::peer::PeerName;
 use crate::reachability::{RELAY_LIMIT, SILENT_AFTER, Step, needs_session};
-use crate::record::{NoSession, Signed, Stamp};
+use crate::record::NoSession;
 use crate::repair::{BATCH, Progress};
 use crate::statements::Statement;
 use crate::target::Target;
@@ -33,6 +33,39 @@ const ENTRIES_SIZE: usize = 1 << 20;
 const COPIES: usize = 2;
 
 impl Mesh {
+    /// Takes an inbound connection, or none if there are too many that have not proved who they are.
+    pub fn accept(&mut self, connected: Connected, now: Instant) -> Option<ConnectionId> {
+        let connection = if self.has_left() { None } else { self.connections.accept(connected, now) };
+        self.advance(now);
+        connection
+    }
+
+    /// Takes what the shell has to say.
+    pub fn handle_input(&mut self, input: Input, now: Instant) {
+        self.connections.handle_input(input, now);
+        self.advance(now);
+    }
+
+    /// Does what is due.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        self.connections.handle_timeout(now);
+        self.question_peers(now);
+        self.begin_repair(now);
+        self.advance(now);
+    }
+
+    /// When `handle_timeout` wants to be called.
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let repair = self.connections.sessions().next().map(|_| self.repair.due());
+        let due = [self.connections.due(), self.own.due(), self.reachability.relayed.due(), repair];
+        due.into_iter().flatten().min().filter(|_| !self.has_left())
+    }
+
+    /// The next thing the mesh wants done or has to report.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
     /// Ends each call from outside: handles what the connections report, publishes our record, and dials whom it is time to dial.
     pub(super) fn advance(&mut self, now: Instant) {
         self.handle_events(now);
@@ -49,27 +82,117 @@ impl Mesh {
     fn handle_events(&mut self, now: Instant) {
         while let Some(event) = self.connections.poll_event() {
             match event {
-                Event::Introduced(connection, introduction) => {
-                    self.introduced(connection, *introduction, now)
-                }
+                Event::Message(from, _) if !self.connections.is_open(from.connection) => {}
+                Event::Message(from, message) => self.take_message(from, message, now),
+                Event::Introduced(connection, who) => self.introduced(connection, *who, now),
                 Event::Opened(session, local) => self.opened(session, local, now),
-                Event::Message(from, message) if self.connections.is_open(from.connection) => {
-                    self.take_message(from, message, now);
-                }
-                Event::Message(..) => {}
-                Event::Behind(connection) => {
-                    self.give(connection, &[self.me]);
-                    self.connections.send(connection, &Message::Repaired(self.hashes()));
-                }
-                Event::Output(output) => {
-                    if let Output::Established { peer, .. } = output {
-                        self.established(peer, now);
-                    } else if let Output::Lost { peer, .. } = output {
-                        self.lost(peer, now);
-                    }
-                    self.outputs.push_back(output);
-                }
+                Event::Behind(connection) => self.help_to_catch_up(connection),
+                Event::Output(output) => self.report(output, now),
             }
+        }
+    }
+
+    fn take_message(&mut self, from: Sender, message: Message, now: Instant) {
+        match message {
+            Message::News(news) => self.take_news(from, news, now),
+            Message::Relayed(relayed) => self.take_relayed(from, relayed, now),
+            Message::Want(names) => self.give(from.connection, &names),
+            Message::Compare(theirs) => self.compare(from, theirs, now),
+            Message::Summary(summary) => self.take_summary(from, summary, now),
+            Message::Repaired(theirs) if theirs != self.hashes() => self.repair.prefer(from.peer, now),
+            Message::Repaired(_) | Message::Ping(_) | Message::Pong(_) => {}
+            Message::Introduction(_) | Message::Refused(_) => self.connections.counters.unreadable += 1,
+        }
+    }
+
+    fn take_news(&mut self, from: Sender, news: News, now: Instant) {
+        match news {
+            News::Entries(entries) => self.take_entries(from, entries, now),
+            News::Update(update) => self.take_update(from, update, now),
+            News::Statements(statements) => self.take_statements(statements, false, now),
+        }
+    }
+
+    /// Takes whole records and removals. A repair may have asked for them.
+    fn take_entries(&mut self, from: Sender, entries: Vec<Entry>, now: Instant) {
+        let names: Vec<_> = entries.iter().map(Entry::name).collect();
+        let mut changed = false;
+        for entry in entries {
+            changed |= self.take_entry(from, entry, now);
+        }
+        let progress = self.repair.entries(from.peer, &names, changed, self.connections.entropy(), now);
+        self.go_on_with_repair(from, progress);
+    }
+
+    /// Keeps a record or a removal if it is new and its signature is good. Returns whether it was kept.
+    fn take_entry(&mut self, from: Sender, entry: Entry, now: Instant) -> bool {
+        if self.objects_to(from, &entry, now) {
+            return false;
+        }
+        let (name, origin, incarnation) = (entry.name(), entry.origin(), entry.stamp().incarnation);
+        let restarted = self.directory.stamp(name).is_none_or(|known| known.incarnation < incarnation);
+        let (places, copy) = (self.places(name), self.is_gateway().then(|| entry.clone()));
+        let merged = self.directory.merge(entry);
+        self.connections.counters.records_refused += u64::from(merged == Merge::Refused);
+        if merged != Merge::Newer {
+            return false;
+        }
+        if let Some(entry) = copy {
+            self.pass_on(origin, from.elsewhere, News::Entries(vec![entry]), now);
+        }
+        match self.directory.record(name) {
+            Some(record) => {
+                self.outputs.push_back(Output::RecordChanged { peer: name });
+                self.connections.confirm(name, record.boot);
+                self.seek_session(name, restarted, now);
+            }
+            None => self.forget_peer(name, &places, now),
+        }
+        true
+    }
+
+    /// Whether an entry must not be kept, whoever has signed it: it is about ourselves, removes a peer that runs, is older than its
+    /// sender should know, or belongs to a router that the operator has not admitted. Does what is needed in each case.
+    fn objects_to(&mut self, from: Sender, entry: &Entry, now: Instant) -> bool {
+        let name = entry.name();
+        if name == self.me {
+            self.raise_incarnation(entry, now);
+            return true;
+        }
+        if entry.origin() != name && self.directory.record(name).is_some() && !self.may_be_removed(name, now)
+        {
+            return true; // A later repair brings the removal again.
+        }
+        let known = self.directory.entry(name);
+        if name == from.peer && known.is_some_and(|known| known != entry && known.stamp() >= entry.stamp()) {
+            self.give(from.connection, &[name]); // Its owner has forgotten something, and must raise its incarnation.
+            return true;
+        }
+        let is_stranger = !self.statements.admits(entry.signing_key());
+        self.connections.counters.records_refused += u64::from(is_stranger);
+        is_stranger
+    }
+
+    /// Applies changes to a record. If the result is not what its owner has signed, the whole record is asked for.
+    fn take_update(&mut self, from: Sender, update: Update, now: Instant) {
+        let owner = update.owner;
+        let stamp = Stamp { incarnation: update.incarnation, removed: false, version: update.version };
+        if owner == self.me || self.directory.stamp(owner) >= Some(stamp) {
+            return;
+        }
+        let base = self.directory.record(owner).filter(|record| record.version == update.base);
+        let changed = base.cloned().map(|mut record| {
+            update.changes.iter().for_each(|(key, value)| record.facts.change(key.clone(), value.clone()));
+            record.version = update.version;
+            Entry::Record(Signed { record, signature: update.signature })
+        });
+        if changed.is_none_or(|entry| self.directory.merge(entry) != Merge::Newer) {
+            return self.connections.send(from.connection, &Message::Want(vec![owner]));
+        }
+        self.reachability.mark(owner);
+        self.outputs.push_back(Output::RecordChanged { peer: owner });
+        if self.is_gateway() {
+            self.pass_on(owner, from.elsewhere, News::Update(update), now);
         }
     }
 
@@ -96,6 +219,16 @@ impl Mesh {
         }
     }
 
+    /// Passes on an output of the connections, and notes which peers have a session.
+    fn report(&mut self, output: Output, now: Instant) {
+        if let Output::Established { peer, .. } = output {
+            self.established(peer, now);
+        } else if let Output::Lost { peer, .. } = output {
+            self.lost(peer, now);
+        }
+        self.outputs.push_back(output);
+    }
+
     fn established(&mut self, peer: PeerName, now: Instant) {
         if self.reachability.set_session(peer, true) {
             self.stop_questioning(peer, now);
@@ -111,102 +244,14 @@ impl Mesh {
         }
     }
 
-    fn take_message(&mut self, from: Sender, message: Message, now: Instant) {
-        match message {
-            Message::News(news) => self.take_news(from, news, now),
-            Message::Relayed(relayed) => self.take_relayed(from, relayed, now),
-            Message::Want(names) => self.give(from.connection, &names),
-            Message::Compare(theirs) => self.compare(from, theirs, now),
-            Message::Summary(summary) => {
-                let outdated = self.directory.outdated(summary);
-                let progress = self.repair.summary(from.peer, outdated, self.connections.entropy(), now);
-                self.go_on_with_repair(from, progress);
-            }
-            Message::Repaired(theirs) if theirs != self.hashes() => self.repair.prefer(from.peer, now),
-            Message::Repaired(_) | Message::Ping(_) | Message::Pong(_) => {}
-            Message::Introduction(_) | Message::Refused(_) => self.connections.counters.unreadable += 1,
-        }
-    }
-
-    fn take_news(&mut self, from: Sender, news: News, now: Instant) {
-        match news {
-            News::Update(update) => self.take_update(from, update, now),
-            News::Statements(statements) => self.take_statements(statements, false, now),
-            News::Entries(entries) => {
-                let names: Vec<_> = entries.iter().map(Entry::name).collect();
-                let mut changed = false;
-                for entry in entries {
-                    changed |= self.take_entry(from, entry, now);
-                }
-                let progress =
-                    self.repair.entries(from.peer, &names, changed, self.connections.entropy(), now);
-                self.go_on_with_repair(from, progress);
-            }
-        }
-    }
-
-    /// Takes a whole record or a removal. Returns whether it was new.
-    fn take_entry(&mut self, from: Sender, entry: Entry, now: Instant) -> bool {
-        let (name, origin) = (entry.name(), entry.origin());
-        if name == self.me {
-            self.raise_incarnation(&entry, now);
-            return false;
-        }
-        if origin != name && self.directory.record(name).is_some() && !self.may_be_removed(name, now) {
-            return false; // A later repair brings the removal again.
-        }
-        let known = self.directory.entry(name);
-        if name == from.peer && known.is_some_and(|known| *known != entry && known.stamp() >= entry.stamp()) {
-            self.give(from.connection, &[name]); // Its owner has forgotten something, and must raise its incarnation.
-            return false;
-        }
-        let restarted = known.is_none_or(|known| known.stamp().incarnation < entry.stamp().incarnation);
-        let (places, copy) = (self.places(name), self.is_gateway().then(|| entry.clone()));
-        let is_admitted = self.statements.admits(entry.signing_key());
-        let merged = if is_admitted { self.directory.merge(entry) } else { Merge::Refused };
-        self.connections.counters.records_refused += u64::from(merged == Merge::Refused);
-        if merged != Merge::Newer {
-            return false;
-        }
-        if let Some(entry) = copy {
-            self.pass_on(origin, from.elsewhere, News::Entries(vec![entry]), now);
-        }
-        match self.directory.record(name) {
-            Some(record) => {
-                self.outputs.push_back(Output::RecordChanged { peer: name });
-                self.connections.confirm(name, record.boot);
-                self.find(name, restarted, now);
-            }
-            None => self.forget_peer(name, &places, now),
-        }
-        true
-    }
-
-    /// Applies changes to a record. If the result is not what its owner has signed, the whole record is asked for.
-    fn take_update(&mut self, from: Sender, update: Update, now: Instant) {
-        let owner = update.owner;
-        let stamp = Stamp { incarnation: update.incarnation, removed: false, version: update.version };
-        if owner == self.me || self.directory.stamp(owner) >= Some(stamp) {
-            return;
-        }
-        let base = self.directory.record(owner).filter(|record| record.version == update.base);
-        let changed = base.cloned().map(|mut record| {
-            update.changes.iter().for_each(|(key, value)| record.facts.change(key.clone(), value.clone()));
-            record.version = update.version;
-            Entry::Record(Signed { record, signature: update.signature })
-        });
-        if changed.is_none_or(|entry| self.directory.merge(entry) != Merge::Newer) {
-            return self.connections.send(from.connection, &Message::Want(vec![owner]));
-        }
-        self.reachability.mark(owner);
-        self.outputs.push_back(Output::RecordChanged { peer: owner });
-        if self.is_gateway() {
-            self.pass_on(owner, from.elsewhere, News::Update(update), now);
-        }
+    /// A peer may have missed messages: it gets our record, and our hashes to compare with.
+    fn help_to_catch_up(&mut self, connection: ConnectionId) {
+        self.give(connection, &[self.me]);
+        self.connections.send(connection, &Message::Repaired(self.hashes()));
     }
 
     /// Looks for a peer whose record is known: it is dialled, and asked through others if it gets no session.
-    pub(super) fn find(&mut self, peer: PeerName, restarted: bool, now: Instant) {
+    pub(super) fn seek_session(&mut self, peer: PeerName, restarted: bool, now: Instant) {
         self.reachability.mark(peer);
         if !needs_session(&self.directory, self.me, peer) || self.has_session(peer) {
             return;
@@ -347,7 +392,7 @@ impl Mesh {
     }
 
     /// Begins a repair if one is due.
-    pub(super) fn begin_repair(&mut self, now: Instant) {
+    fn begin_repair(&mut self, now: Instant) {
         if now < self.repair.due() {
             return;
         }
@@ -369,6 +414,13 @@ impl Mesh {
         }
         let summary = if theirs.directory == ours.directory { Vec::new() } else { self.directory.summary() };
         self.connections.send(from.connection, &Message::Summary(summary));
+    }
+
+    /// A peer has answered our repair with all that it has.
+    fn take_summary(&mut self, from: Sender, summary: Vec<(PeerName, Stamp)>, now: Instant) {
+        let outdated = self.directory.outdated(summary);
+        let progress = self.repair.summary(from.peer, outdated, self.connections.entropy(), now);
+        self.go_on_with_repair(from, progress);
     }
 
     fn go_on_with_repair(&mut self, with: Sender, progress: Progress) {
@@ -395,7 +447,7 @@ impl Mesh {
     }
 
     /// Asks peers without a session whether they answer through others.
-    pub(super) fn question_peers(&mut self, now: Instant) {
+    fn question_peers(&mut self, now: Instant) {
         while let Some(step) = self.reachability.relayed.next_step(now) {
             match step {
                 Step::Ask { peer, attempt } => {

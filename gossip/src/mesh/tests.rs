@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::connections::ConnectionState;
+use crate::event::{Connected, Input};
 use crate::fuzz::Visit;
 use crate::identity::Identity;
 use crate::record::tests::record;
