@@ -233,11 +233,10 @@ impl Directory {
     /// Keeps an entry that is known to be good.
     pub(crate) fn keep(&mut self, entry: Entry) -> Merge {
         let (name, size) = (entry.name(), entry.size());
-        let before = self.entries.get(&name).map_or(0, Entry::size);
-        let room = self.entries.len() < PEER_LIMIT || self.entries.contains_key(&name);
-        if !room || size > RECORD_LIMIT || self.size - before + size > SIZE_LIMIT {
+        if !self.has_room(name, size) {
             return Merge::Refused;
         }
+        let was_known = self.entries.contains_key(&name);
         self.forget(name);
         match &entry {
             Entry::Record(signed) => self.gateways.extend(signed.record.gateway.map(|_| name)),
@@ -246,15 +245,22 @@ impl Directory {
         self.size += size;
         self.hash ^= hash(name, entry.stamp());
         self.entries.insert(name, entry);
-        if self.removals.len() > REMOVAL_LIMIT
-            && let Some((_, oldest)) = self.removals.first().copied()
-        {
-            self.forget(oldest);
-            if oldest == name && before == 0 {
-                return Merge::Known;
-            }
-        }
-        Merge::Newer
+        let is_forgotten = self.limit_removals() == Some(name);
+        if is_forgotten && !was_known { Merge::Known } else { Merge::Newer }
+    }
+
+    /// Whether an entry of this size fits, in place of the one that the peer has now.
+    fn has_room(&self, peer: PeerName, size: usize) -> bool {
+        let before = self.entries.get(&peer).map(Entry::size);
+        let has_place = before.is_some() || self.entries.len() < PEER_LIMIT;
+        has_place && size <= RECORD_LIMIT && self.size - before.unwrap_or(0) + size <= SIZE_LIMIT
+    }
+
+    /// Forgets the oldest removal if there are too many, and returns whose it was.
+    fn limit_removals(&mut self) -> Option<PeerName> {
+        let (_, oldest) = *self.removals.first().filter(|_| self.removals.len() > REMOVAL_LIMIT)?;
+        self.forget(oldest);
+        Some(oldest)
     }
 
     /// Replaces a peer's record by a removal; none if there is no record.
