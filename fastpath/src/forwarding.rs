@@ -211,17 +211,19 @@ impl Forwarding {
         let socket = remote.socket();
         let device = MacAddr::vxlan_of(id.0);
         let our_device = own.and_then(MacAddr::vxlan_beside_bridge);
-        if let Some(to) = socket.filter(|_| remote.probed && our_device != Some(device)) {
-            self.lead(device, Some(to));
+        let is_taken = our_device == Some(device) || self.ports.contains_key(&device);
+        if remote.probed && socket.is_some() && !is_taken {
+            self.lead(device, socket);
         }
         let fastpath = socket.filter(|_| remote.carrier == Some(Uplink::Fastpath));
         if let Some(to) = fastpath.filter(|_| !remote.endpoints.is_empty()) {
             self.floods.insert(to);
         }
         for (mac, addresses) in &remote.endpoints {
-            if !mac.may_be_endpoint() || own == Some(*mac) || !self.lead(*mac, fastpath) {
+            if !mac.may_be_endpoint() || own == Some(*mac) || self.ports.contains_key(mac) {
                 continue;
             }
+            self.lead(*mac, fastpath);
             for address in addresses {
                 if let IpAddr::V4(address) = address.to_canonical() {
                     self.neighbours.entry(address).or_insert(*mac);
@@ -230,22 +232,18 @@ impl Forwarding {
         }
     }
 
-    /// Leads frames for an address to a host by VXLAN, or to the sleeve; false if the address is taken.
-    fn lead(&mut self, mac: MacAddr, host: Option<SocketAddr>) -> bool {
-        if self.ports.contains_key(&mac) {
-            return false;
-        }
+    /// Leads frames for an address to a host by VXLAN, or to the sleeve.
+    fn lead(&mut self, mac: MacAddr, host: Option<SocketAddr>) {
         let port = host.map_or(UplinkPort::Sleeve, |to| UplinkPort::Vxlan(Underlay::of(to.ip())));
         self.ports.insert(mac, port);
         if let Some(to) = host {
             self.hosts.insert((Underlay::of(to.ip()), mac), to);
         }
-        true
     }
 
     /// Every entry, in an order in which they can be written: a VXLAN device knows the host of an address before the
     /// bridge sends it frames for that address.
-    pub fn entries(&self) -> impl Iterator<Item = Entry> {
+    pub fn entries(&self) -> impl DoubleEndedIterator<Item = Entry> {
         let hosts = self.hosts.iter().map(|((underlay, mac), to)| host(*underlay, *mac, *to));
         let floods = self.floods.iter().map(|to| Entry::Flood { to: *to });
         let ports = self.ports.iter().map(|(mac, port)| Entry::Port { mac: *mac, port: *port });
@@ -257,9 +255,8 @@ impl Forwarding {
     pub fn changes_to(&self, wanted: &Self) -> Vec<Change> {
         let writes = wanted.entries().filter(|entry| !self.contains(entry));
         // What is removed last is what the bridge no longer uses by then.
-        let removals = self.entries().filter(|entry| !wanted.replaces(entry));
-        let removals: Vec<Entry> = removals.collect();
-        let removals = removals.into_iter().rev().map(|entry| Change::RemoveEntry { entry });
+        let removals = self.entries().rev().filter(|entry| !wanted.replaces(entry));
+        let removals = removals.map(|entry| Change::RemoveEntry { entry });
         writes.map(|entry| Change::WriteEntry { entry }).chain(removals).collect()
     }
 

@@ -170,33 +170,26 @@ fn remove(entry: &Entry, indices: &Indices) -> Option<Request> {
     Some((RouteNetlinkMessage::DelNeighbour(message(entry, indices)?), 0))
 }
 
+/// The netlink message that names an entry, to write it or to remove it.
 fn message(entry: &Entry, indices: &Indices) -> Option<NeighbourMessage> {
+    use NeighbourAttribute::{Destination, LinkLayerAddress, Port, Protocol};
     let mut message = NeighbourMessage::default();
-    message.header.family = AddressFamily::Bridge;
     message.header.ifindex = match entry.port() {
         Some(port) => *indices.ports.get(&port)?,
         None => indices.bridge?,
     };
-    let address = |mac: MacAddr| NeighbourAttribute::LinkLayerAddress(mac.octets().to_vec());
-    let mut device = |mac: MacAddr, to: SocketAddr| {
-        message.header.flags = NeighbourFlags::Own;
-        vec![
-            address(mac),
-            NeighbourAttribute::Destination(to.ip().into()),
-            NeighbourAttribute::Port(to.port()),
-        ]
+    (message.header.family, message.header.flags) = match entry {
+        Entry::Host { .. } | Entry::Flood { .. } => (AddressFamily::Bridge, NeighbourFlags::Own),
+        Entry::Port { .. } => (AddressFamily::Bridge, NeighbourFlags::Controller),
+        Entry::Neighbour { .. } => (AddressFamily::Inet, NeighbourFlags::empty()),
     };
-    message.attributes = match entry {
-        Entry::Host { mac, to, .. } => device(*mac, *to),
-        Entry::Flood { to } => device(MacAddr::ZERO, *to),
-        Entry::Port { mac, .. } => {
-            message.header.flags = NeighbourFlags::Controller;
-            vec![address(*mac)]
-        }
-        Entry::Neighbour { address: ip, mac } => {
-            message.header.family = AddressFamily::Inet;
-            let ip = NeighbourAttribute::Destination((*ip).into());
-            vec![ip, address(*mac), NeighbourAttribute::Protocol(NEIGHBOUR_MARK)]
+    let link = |mac: MacAddr| LinkLayerAddress(mac.octets().to_vec());
+    message.attributes = match *entry {
+        Entry::Host { mac, to, .. } => vec![link(mac), Destination(to.ip().into()), Port(to.port())],
+        Entry::Flood { to } => vec![link(MacAddr::ZERO), Destination(to.ip().into()), Port(to.port())],
+        Entry::Port { mac, .. } => vec![link(mac)],
+        Entry::Neighbour { address, mac } => {
+            vec![Destination(address.into()), link(mac), Protocol(NEIGHBOUR_MARK)]
         }
     };
     Some(message)
