@@ -332,11 +332,33 @@ fn place(policies: &mut Policies, here: &[Local]) -> Vec<Option<u32>> {
 fn take_back_addresses(policies: &mut Policies, here: &[Local]) -> BTreeMap<IpAddr, u32> {
     let ours: BTreeSet<IpAddr> = here.iter().flat_map(|one| &one.addresses).copied().collect();
     let mut holders = BTreeMap::new();
-    for (at, endpoint) in (0..).zip(&policies.endpoints) {
-        holders.extend(endpoint.addresses.intersection(&ours).map(|address| (*address, at)));
-    }
-    for (address, at) in &holders {
-        policies.endpoints[*at as usize].addresses.remove(address);
+    for (at, endpoint) in (0..).zip(&mut policies.endpoints) {
+        let taken = endpoint.addresses.extract_if(.., |address| ours.contains(address));
+        holders.extend(taken.map(|address| (address, at)));
     }
     holders
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_policy::Endpoint;
+
+    use super::*;
+
+    #[test]
+    fn an_address_of_ours_is_taken_from_all_pods_that_had_it_before() {
+        let address = IpAddr::from([10, 32, 0, 7]);
+        let gone = |name: &str| Endpoint { name: name.to_owned(), addresses: [address].into() };
+        let mut policies = Policies { endpoints: vec![gone("a/one"), gone("a/two")], ..Policies::default() };
+        let new = Local {
+            id: "new".to_owned(),
+            names: Vec::new(),
+            pod: None,
+            host_end: None,
+            addresses: [address].into(),
+            link_local: address,
+        };
+        take_back_addresses(&mut policies, &[new]);
+        assert!(policies.endpoints.iter().all(|endpoint| endpoint.addresses.is_empty()));
+    }
 }
