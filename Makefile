@@ -12,8 +12,11 @@ BUILD := CARGO_BUILD_BUILD_DIR=$(TARGET) $(CARGO) build --workspace --target-dir
 BUILT := $(TARGET)/quick/debug
 # Tests on real hosts mostly wait, so more of them run at once than there are processors.
 THREADS ?= 10
+# These test programs only compute, so `make test` gives them one thread beside all the others.
+SIMULATED := sim_world model_ring policies
+ALL_TESTS := $(basename $(notdir $(wildcard */tests/*.rs))) $(notdir $(patsubst %/main.rs,%,$(wildcard */tests/*/main.rs)))
 
-.PHONY: help build packages image demo demo-sites test tested unit e2e e2e-kernel e2e-package e2e-kubernetes e2e-admission e2e-internet measured bench bench-instructions bench-internet sim fuzz fuzz-tenant check audit reproducible setup setup-test setup-check
+.PHONY: help build packages image demo demo-sites test test-others test-simulated tested unit e2e e2e-kernel e2e-package e2e-kubernetes e2e-admission e2e-internet measured bench bench-instructions bench-internet sim fuzz fuzz-tenant check audit reproducible setup setup-test setup-check
 
 help: ## this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -55,8 +58,17 @@ demo-sites: setup ## two data centres on this machine, joined by gateways throug
 	$(BUILD) --bin weft --bin datacenters
 	@tests/as-root.sh $(BUILT)/datacenters
 
-test: tested ## everything: unit, property and simulation tests, then real hosts
-	RUST_LIB_BACKTRACE=0 $(AS_ROOT) test $(TESTED) --tests --no-fail-fast -- --quiet --test-threads=$(THREADS)
+test: tested ## everything: unit and property tests, simulations, and real hosts
+	@$(MAKE) --no-print-directory --keep-going --jobs=2 test-others test-simulated
+
+test-others:
+	MAKEFLAGS= RUST_LIB_BACKTRACE=0 $(AS_ROOT) test $(TESTED) --lib --bins \
+	  $(addprefix --test=,$(filter-out $(SIMULATED),$(ALL_TESTS))) --no-fail-fast -- --quiet --test-threads=$(THREADS)
+
+# What they print is shown in one piece, at their end.
+test-simulated:
+	@printed=$$(MAKEFLAGS= RUST_LIB_BACKTRACE=0 RAYON_NUM_THREADS=1 $(CARGO) test $(TESTED) $(addprefix --test=,$(SIMULATED)) \
+	  --no-fail-fast -- --quiet --test-threads=1 2>&1); status=$$?; printf '\n%s\n' "$$printed"; exit $$status
 
 tested: setup-test
 	$(CARGO) build $(TESTED) --bin weft --bin weft-net --bin weft-kube --bin weft-docker --tests

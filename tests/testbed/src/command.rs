@@ -34,12 +34,14 @@ impl Outcome {
 
 /// Runs a command to its end, or kills it when `limit` passes.
 ///
+/// Unlike a [`crate::process::Process`], it does not die with its parent. That takes a `fork`, which stops all tests of this program
+/// for milliseconds, and tests run tens of thousands of commands.
+///
 /// # Errors
 /// When it cannot be started or does not end in time.
 pub fn run(command: &mut Command, input: &str, limit: Duration) -> Result<Outcome> {
     let what = describe(command);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    crate::sys::die_with_parent(command);
     let mut child = command.spawn().with_context(|| format!("cannot start: {what}"))?;
     if let Some(mut stdin) = child.stdin.take() {
         // A command that does not read its input may close it; its exit code is what counts.

@@ -179,14 +179,15 @@ fn containers_hear_that_the_bridge_has_its_mac_address_back() -> Result<()> {
     scenario(|fabric| {
         let mut site = Site::new(fabric)?;
         let wrong = "02:00:00:00:00:07";
-        site.hosts[0].freeze()?;
+        // The other router stands still too, or it would soon give up the path to the first.
+        site.hosts.iter_mut().try_for_each(Host::freeze)?;
         site.run(&format!("ip link set weft address {wrong}"))?;
         site.near.netns().ip("neighbour flush all")?;
         site.works()?;
         let believed =
             |near: &Container| anyhow::Ok(near.netns().ip("neighbour show")?.matches(wrong).count());
         ensure!(believed(&site.near)? >= 3, "the container has not learned the wrong address");
-        site.hosts[0].thaw()?;
+        site.hosts.iter_mut().try_for_each(Host::thaw)?;
         let took = deadline::until_true("the container is told", LIMIT, || Ok(believed(&site.near)? == 0))?;
         println!("another MAC address: put right after {took:.2?}");
         site.works()
