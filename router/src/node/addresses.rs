@@ -81,18 +81,19 @@ impl Addresses {
         settings: &Settings,
         now: Instant,
     ) -> Result<Vec<Ipv4Net>, Failure> {
-        match &mut self.allocator {
-            Some(allocator) if wanted.is_empty() => {
-                return Ok(settings.with_length(&[allocator.allocate(id, within, now)?]));
-            }
-            Some(allocator) => {
-                allocator.claim(id, &wanted.iter().map(Ipv4Net::addr).collect::<Vec<_>>(), now)?
-            }
-            None if wanted.is_empty() => {
-                let text = "no address to give out: address allocation is off (--range none); give one";
-                return Err(ApiError::failed(text).into());
-            }
-            None => {}
+        if !wanted.is_empty() {
+            return self.claim(id, wanted, now);
+        }
+        let off =
+            || ApiError::failed("no address to give out: address allocation is off (--range none); give one");
+        let address = self.allocator.as_mut().ok_or_else(off)?.allocate(id, within, now)?;
+        Ok(settings.with_length(&[address]))
+    }
+
+    /// Gives an id particular addresses. Without an allocator, it may have any.
+    fn claim(&mut self, id: &str, wanted: &[Ipv4Net], now: Instant) -> Result<Vec<Ipv4Net>, Failure> {
+        if let Some(allocator) = &mut self.allocator {
+            allocator.claim(id, &wanted.iter().map(Ipv4Net::addr).collect::<Vec<_>>(), now)?;
         }
         Ok(wanted.to_vec())
     }

@@ -10,10 +10,11 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
-use weft_api::{CniName, PodName};
+use weft_api::{AttachmentState, CniName, PodName};
 use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{MacAddr, PortId};
 
+use super::config::Settings;
 use super::names::Names;
 
 /// Identifies a container link.
@@ -95,6 +96,23 @@ pub struct Pod {
 }
 
 impl Attachment {
+    /// Returns it as the API shows it.
+    pub(super) fn shown(&self, settings: &Settings) -> weft_api::Attachment {
+        let conflict = !self.conflicts.is_empty();
+        weft_api::Attachment {
+            id: self.key.id.clone(),
+            netns: self.netns.clone(),
+            interface: self.key.ifname.clone(),
+            mac: self.mac.to_string(),
+            addresses: settings.with_ipv6(&self.addresses).iter().map(ToString::to_string).collect(),
+            state: if conflict { AttachmentState::Conflict } else { AttachmentState::Ok },
+            locked: self.locked,
+            default_route: self.default_route && self.pod.is_none(),
+            pod: self.pod_name().cloned(),
+            names: self.names.iter().cloned().collect(),
+        }
+    }
+
     /// Whether it is locked to one IPv4 address and to the MAC address that follows from it.
     pub(super) fn has_plain_lock(&self) -> bool {
         self.locked && matches!(self.addresses[..], [only] if self.mac == MacAddr::from_ip(only.addr()))

@@ -83,6 +83,21 @@ pub(super) struct Settings {
 }
 
 impl Settings {
+    pub(super) fn new(config: &NodeConfig) -> Self {
+        Self {
+            kernel: config.kernel.clone(),
+            ipv6: config.ipv6,
+            range: config.ipam.as_ref().map(|ipam| ipam.range),
+            version: config.version.clone(),
+            described: config.described.clone(),
+            me: config.mesh.identity.name(),
+            nickname: config.mesh.nickname.clone(),
+            site: config.mesh.site.clone(),
+            psk: config.mesh.psk.clone(),
+            gateway: config.mesh.gateway.is_some(),
+        }
+    }
+
     /// Whether this is the name or the nickname of this router.
     pub(super) fn is_me(&self, name: &str) -> bool {
         name == self.nickname || name == self.me.to_string()

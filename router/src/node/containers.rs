@@ -19,13 +19,14 @@ use std::time::Instant;
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::{ApiError, Response};
 use weft_fastpath::{ContainerLink, DefaultRoute, MacAddr, PortId, StandingLink};
+use weft_gossip::PeerName;
 
-use super::CallId;
 use super::addresses::Addresses;
 use super::attachments::{Attachment, LinkKey};
 use super::config::Settings;
 use super::names::Names;
 use super::waiting::Failure;
+use super::{CallId, Output};
 pub use host::Host;
 pub(super) use wanted::Wanted;
 
@@ -132,26 +133,16 @@ impl Containers {
     ) -> Result<ContainerLink, Failure> {
         let (mut attachment, settings) = (wanted.attachment.clone(), Arc::clone(&self.settings));
         let key = attachment.key.clone();
-        if self.is_connecting(&key) {
-            return Err(Failure::NotYet(format!("{} is being attached by another call", key.id)));
-        }
-        if let Some(pod) = &mut attachment.pod {
-            pod.ports =
-                published::claim(&key, &pod.ports, self.iter().map(|other| (&other.key, other.ports())))?;
-        }
+        self.check_free(&mut attachment)?;
         if wanted.needs_gateway() {
             self.change_host(|host| host.find_gateway(addresses, &settings, now))?;
         }
         if let Some(known) = self.attachments.get(&key) {
             keep(known, &mut attachment)?;
         } else {
-            attachment.addresses = addresses.assign(
-                &key.allocation_id(),
-                &attachment.addresses,
-                wanted.within,
-                &settings,
-                now,
-            )?;
+            let id = key.allocation_id();
+            attachment.addresses =
+                addresses.assign(&id, &attachment.addresses, wanted.within, &settings, now)?;
             attachment.mac = wanted.mac.unwrap_or_else(|| MacAddr::from_ip(attachment.addresses[0].addr()));
             if attachment.names.is_empty() {
                 attachment.names = wanted.default_names.clone();
@@ -167,8 +158,17 @@ impl Containers {
         Ok(link)
     }
 
-    fn is_connecting(&self, key: &LinkKey) -> bool {
-        self.connecting.values().any(|(connecting, _)| connecting == key)
+    /// Checks that no other call is attaching this interface, and leaves it only the published ports that it can have.
+    fn check_free(&self, attachment: &mut Attachment) -> Result<(), Failure> {
+        let key = &attachment.key;
+        if self.connecting.values().any(|(connecting, _)| connecting == key) {
+            return Err(Failure::NotYet(format!("{} is being attached by another call", key.id)));
+        }
+        if let Some(pod) = &mut attachment.pod {
+            pod.ports =
+                published::claim(key, &pod.ports, self.iter().map(|other| (&other.key, other.ports())))?;
+        }
+        Ok(())
     }
 
     /// The kernel task has connected a container, or has failed and undone its changes. Returns the answer to the call, and the
@@ -222,6 +222,12 @@ impl Containers {
         self.changes.any = true;
     }
 
+    /// Returns what the daemon is told about an attachment that has ended.
+    pub(super) fn detached(&self, ended: &Attachment) -> Output {
+        let was_last = self.iter().all(|other| other.netns != ended.netns);
+        Output::Detached { attachment: Box::new(ended.shown(&self.settings)), was_last }
+    }
+
     /// Changes the names of everything that is attached under an id.
     pub(super) fn set_names(&mut self, id: &str, names: &Names) -> Result<(), ApiError> {
         let mut attached =
@@ -251,14 +257,26 @@ impl Containers {
         Ok(self.settings.addresses_reply(&attachment.addresses))
     }
 
-    /// Takes the port of a container down because another peer owns its address.
-    pub(super) fn conflict(&mut self, address: Ipv4Addr) {
-        let uses =
-            |attachment: &&mut Attachment| attachment.addresses.iter().any(|net| net.addr() == address);
-        for attachment in self.attachments.values_mut().filter(uses) {
-            attachment.conflicts.push(address);
-            self.changes.any = true;
+    /// Takes the ports of containers down whose addresses another peer owns. Each conflict has an id, the address and its owner.
+    pub(super) fn cut_off(&mut self, conflicts: Vec<(String, Ipv4Addr, PeerName)>) {
+        for (id, address, owner) in conflicts {
+            tracing::warn!(id, %address, %owner, "another peer owns this container's address: port taken down");
+            let uses =
+                |attachment: &&mut Attachment| attachment.addresses.iter().any(|net| net.addr() == address);
+            for attachment in self.attachments.values_mut().filter(uses) {
+                attachment.conflicts.push(address);
+                self.changes.any = true;
+            }
         }
+    }
+
+    /// Names the user of an address by its namespace, by which people know a container.
+    pub(super) fn with_namespaces(&self, mut error: ApiError) -> ApiError {
+        for user in self.iter().filter(|user| !user.netns.is_empty()) {
+            let by = |name: &str| format!("in use by {name} on");
+            error.message = error.message.replace(&by(&user.key.id), &by(&user.netns));
+        }
+        error
     }
 
     /// Compares the attachments with the container links that exist in the kernel. Removes attachments whose namespace is gone, and

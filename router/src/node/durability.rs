@@ -62,15 +62,12 @@ impl<T> Durability<T> {
 
     /// Returns the thing if everything is on disk. Otherwise it is kept until the write that it depends on.
     pub(super) fn pass(&mut self, thing: T) -> Option<T> {
-        if self.dirty && self.writing {
-            self.next.push_back(thing);
-            None
-        } else if self.dirty || self.writing {
-            self.waiting.push_back(thing);
-            None
-        } else {
-            Some(thing)
+        match (self.dirty, self.writing) {
+            (false, false) => return Some(thing),
+            (true, true) => self.next.push_back(thing),
+            (true, false) | (false, true) => self.waiting.push_back(thing),
         }
+        None
     }
 
     /// Whether a write has to be started now. The write then counts as started.

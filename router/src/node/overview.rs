@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{
-    Attachment, AttachmentState, Counter, Endpoint, Ipam, IpamState, Metrics, Owner, Report, Response,
-    Severity, Status, ThisPeer,
+    Attachment, Counter, Endpoint, Ipam, IpamState, Metrics, Owner, Report, Response, Severity, Status,
+    ThisPeer,
 };
 use weft_fastpath::Part;
 use weft_gossip::{PeerName, Psk};
@@ -16,11 +16,13 @@ use super::config::Settings;
 use super::containers::Containers;
 use super::counters::{Document, Observed};
 use super::lan::LanAccess;
+use super::local::LocalHost;
 use super::names::Directory;
 use super::network::Network;
+use super::peers::Peers;
 use super::policies::{PolicyKeeper, Refusals};
 use super::wishes::Wishes;
-use super::{CallId, Inspection, Output, attachments, counters};
+use super::{CallId, Inspection, Output, counters};
 use crate::ipam::{self, Allocator};
 
 /// What to do when this router is connected to another cluster.
@@ -51,7 +53,32 @@ pub(super) struct Overview<'a> {
     pub(super) now: Instant,
 }
 
-impl Overview<'_> {
+impl<'a> Overview<'a> {
+    pub(super) fn new(
+        peers: &'a Peers,
+        local: &'a LocalHost,
+        observed: &'a Observed,
+        cannot_save: bool,
+        now: Instant,
+    ) -> Self {
+        let LocalHost { settings, containers, names, policies, refusals, lan, wishes, .. } = local;
+        let (network, allocator) = (&peers.network, peers.addresses.allocator.as_ref());
+        Self {
+            settings,
+            network,
+            allocator,
+            containers,
+            names,
+            policies,
+            refusals,
+            lan,
+            wishes,
+            observed,
+            cannot_save,
+            now,
+        }
+    }
+
     /// Returns the document of `weft status`.
     pub(super) fn status(&self) -> Status {
         Status {
@@ -179,30 +206,10 @@ impl Overview<'_> {
 
     /// All attachments, in the order in which people look for them.
     fn attachment_list(&self) -> Vec<Attachment> {
-        let mut list: Vec<_> = self.containers.iter().map(|attachment| self.attachment(attachment)).collect();
+        let mut list: Vec<_> =
+            self.containers.iter().map(|attachment| attachment.shown(self.settings)).collect();
         list.sort_by(|one, other| (&one.netns, &one.interface).cmp(&(&other.netns, &other.interface)));
         list
-    }
-
-    pub(super) fn attachment(&self, attachment: &attachments::Attachment) -> Attachment {
-        let conflict = !attachment.conflicts.is_empty();
-        Attachment {
-            id: attachment.key.id.clone(),
-            netns: attachment.netns.clone(),
-            interface: attachment.key.ifname.clone(),
-            mac: attachment.mac.to_string(),
-            addresses: self
-                .settings
-                .with_ipv6(&attachment.addresses)
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            state: if conflict { AttachmentState::Conflict } else { AttachmentState::Ok },
-            locked: attachment.locked,
-            default_route: attachment.default_route && attachment.pod.is_none(),
-            pod: attachment.pod_name().cloned(),
-            names: attachment.names.iter().cloned().collect(),
-        }
     }
 
     /// Returns the part of the status about addresses.

@@ -8,7 +8,7 @@
 //!
 //! weft-kube knows the labels of a pod before the kubelet asks for its network, but not its address. The router knows that first,
 //! because it gives it out. So the policies name pods, and the router adds the addresses of its own. A new pod waits until its
-//! policies are known (`calls.rs`), and is refused after a moment. The kubelet then tries again.
+//! policies are known (`local.rs`), and is refused after a moment. The kubelet then tries again.
 
 mod members;
 mod others;

@@ -191,7 +191,7 @@ impl Bench {
     }
 
     fn held(&self, id: &str) -> Vec<Ipv4Addr> {
-        self.node.addresses.allocator.as_ref().unwrap().lookup(id).collect()
+        self.node.peers.addresses.allocator.as_ref().unwrap().lookup(id).collect()
     }
 }
 

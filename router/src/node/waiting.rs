@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::{ApiError, Request};
 
-use super::CallId;
+use super::{CallId, Output};
 
 /// The longest time between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -64,8 +64,8 @@ impl Waiting {
         std::mem::take(self).calls
     }
 
-    /// Removes the calls whose effect this request takes back. Nobody would release an address that they still got.
-    pub(super) fn undone_by(&mut self, request: &Request) -> Vec<CallId> {
+    /// Refuses the calls whose effect this request takes back. Nobody would release an address that they still got.
+    pub(super) fn cancel_undone_by(&mut self, request: &Request) -> Vec<Output> {
         let is_undone = |call: &mut Call| match (request, &call.request) {
             (Request::Detach { id: Some(id), .. }, Request::Attach(attach)) => *id == attach.id(),
             (Request::Detach { netns, netns_inode, .. }, Request::Attach(attach)) => {
@@ -79,7 +79,8 @@ impl Waiting {
             ) => released == id,
             _ => false,
         };
-        self.calls.extract_if(.., is_undone).map(|call| call.id).collect()
+        let refusal = || ApiError::not_now("it was detached or released while this call waited");
+        self.calls.extract_if(.., is_undone).map(|call| Output::Reply(call.id, Err(refusal()))).collect()
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {

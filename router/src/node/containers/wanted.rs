@@ -58,27 +58,7 @@ impl Wanted {
 
     /// Checks the arguments of an ADD call.
     pub(in crate::node) fn pod(add: &CniAdd, settings: &Settings) -> Result<Self, ApiError> {
-        let kernel = &settings.kernel;
-        if let Some(bridge) = add.bridge.as_ref().filter(|bridge| *bridge != kernel.bridge.as_str()) {
-            return Err(ApiError::usage(format!(
-                "bridge {bridge}: the bridge of this router is {}",
-                kernel.bridge
-            )));
-        }
-        let smallest = if settings.ipv6.is_some() { Ipv6Addresses::SMALLEST_MTU } else { SMALLEST_MTU };
-        if let Some(mtu) = add.mtu.filter(|mtu| !(smallest..=kernel.mtu).contains(mtu)) {
-            return Err(ApiError::usage(format!("mtu {mtu} is not between {smallest} and {}", kernel.mtu)));
-        }
-        let is_valid = |pod: &PodName| {
-            [&pod.namespace, &pod.name].iter().all(|part| (1..=NAME_LIMIT).contains(&part.len()))
-        };
-        let pod = Pod {
-            network: add.network.clone(),
-            name: add.pod.clone().filter(is_valid),
-            mtu: add.mtu.filter(|mtu| *mtu != kernel.mtu),
-            hairpin: add.hairpin,
-            ports: published::parse(&add.ports, &kernel.reserved)?,
-        };
+        let pod = checked_options(add, settings)?;
         let group = add.pod.as_ref().map(|pod| pod.namespace.as_str());
         let names: Vec<String> = add.names.iter().map(|name| weft_api::full_name(name, group)).collect();
         let attachment = Attachment {
@@ -181,6 +161,30 @@ impl Wanted {
             routes: routes.map(|(dst, by)| CniRoute { dst, gw: by.map(|by| by.to_string()) }).collect(),
         }))
     }
+}
+
+/// Checks the bridge, the MTU and the published ports of a pod. A name that Kubernetes cannot have given is left out.
+fn checked_options(add: &CniAdd, settings: &Settings) -> Result<Pod, ApiError> {
+    let kernel = &settings.kernel;
+    if let Some(bridge) = add.bridge.as_ref().filter(|bridge| *bridge != kernel.bridge.as_str()) {
+        return Err(ApiError::usage(format!(
+            "bridge {bridge}: the bridge of this router is {}",
+            kernel.bridge
+        )));
+    }
+    let smallest = if settings.ipv6.is_some() { Ipv6Addresses::SMALLEST_MTU } else { SMALLEST_MTU };
+    if let Some(mtu) = add.mtu.filter(|mtu| !(smallest..=kernel.mtu).contains(mtu)) {
+        return Err(ApiError::usage(format!("mtu {mtu} is not between {smallest} and {}", kernel.mtu)));
+    }
+    let is_valid =
+        |pod: &PodName| [&pod.namespace, &pod.name].iter().all(|part| (1..=NAME_LIMIT).contains(&part.len()));
+    Ok(Pod {
+        network: add.network.clone(),
+        name: add.pod.clone().filter(is_valid),
+        mtu: add.mtu.filter(|mtu| *mtu != kernel.mtu),
+        hairpin: add.hairpin,
+        ports: published::parse(&add.ports, &kernel.reserved)?,
+    })
 }
 
 /// Reads the addresses that a container is to have. One that is named twice counts once.

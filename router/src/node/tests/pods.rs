@@ -143,10 +143,10 @@ fn the_other_hosts_hear_of_the_hosts_own_address_at_once() {
     let mut bench = Bench::new();
     bench.call(Request::Expose { cidr: None });
     bench.quiet();
-    assert_eq!(bench.node.network.all_endpoints().count(), 1);
+    assert_eq!(bench.node.peers.network.all_endpoints().count(), 1);
     bench.call(Request::Hide);
     bench.quiet();
-    assert!(bench.node.network.all_endpoints().next().is_none());
+    assert!(bench.node.peers.network.all_endpoints().next().is_none());
 }
 
 #[test]
@@ -434,6 +434,9 @@ fn a_reservation_ends_after_a_day_without_a_pod() {
     for (hours, left) in [(0, 1), (23, 1), (1, 0)] {
         bench.now += Duration::from_hours(hours);
         bench.set_fixed("ours", &[], false);
-        assert_eq!(bench.node.network.mesh.statements().all::<crate::facts::Reservation>().count(), left);
+        assert_eq!(
+            bench.node.peers.network.mesh.statements().all::<crate::facts::Reservation>().count(),
+            left
+        );
     }
 }

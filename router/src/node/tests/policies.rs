@@ -59,7 +59,11 @@ impl Bench {
 
     /// Returns the reason why this connection is allowed or denied.
     fn judge(&self, from: &str, to: &str, port: &str) -> Result<String, ApiError> {
-        self.node.policies.judge((from, to, port), &self.node.everybody()).map(|found| found.reason)
+        self.node
+            .local
+            .policies
+            .judge((from, to, port), &self.node.local.everybody())
+            .map(|found| found.reason)
     }
 }
 
@@ -226,7 +230,7 @@ fn who_forbids_a_connection_is_told_by_name() {
     assert_eq!(test("10.99.0.1", "web", "80").unwrap(), "denied by web (ingress)");
     assert_eq!(test("web", "front", "icmp").unwrap(), "allowed");
     assert!(test("web", "nobody", "80").unwrap_err().message.contains("no container is called nobody"));
-    let shown = bench.node.policies.views(&bench.node.everybody());
+    let shown = bench.node.local.policies.views(&bench.node.local.everybody());
     assert_eq!((shown[0].here.join(" "), &shown[0].egress), ("web".to_owned(), &None));
     assert_eq!(shown[0].ingress.as_deref(), Some(&["containers id=front: TCP 80".to_owned()][..]));
 }
