@@ -26,7 +26,6 @@ mod firewall;
     reason = "newer kernels send more kinds; we read those that we know"
 )]
 mod forwarding;
-mod inside;
 mod kernel;
 mod lan;
 mod legacy;
@@ -65,7 +64,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::actual::Actual;
 use crate::change::Change;
-use crate::container::{Attached, ContainerLink, StandingLink};
+use crate::container::StandingLink;
 use crate::desired::Desired;
 use crate::error::Error;
 use crate::forwarding::{Entry, UplinkPort};
@@ -288,24 +287,6 @@ impl Fastpath {
             None => change.link().and_then(|link| self.bridge.underlay_of(link)),
         };
         underlay.is_some_and(|underlay| report.no_vxlan.contains_key(&underlay))
-    }
-
-    /// Makes a container link, or completes one that exists. `namespace` is the container's network namespace, and
-    /// `netlink_inside` a route netlink socket that was opened in it. When a step fails, or the call is dropped, a link that it
-    /// made is removed again, and what it changed on the host is changed back.
-    ///
-    /// # Errors
-    /// Refused for bad arguments or descriptors, Conflict for a taken name on the host, otherwise what the kernel said.
-    pub async fn attach(
-        &mut self,
-        link: &ContainerLink,
-        namespace: std::os::fd::BorrowedFd<'_>,
-        netlink_inside: std::os::fd::OwnedFd,
-    ) -> Result<Attached, Error> {
-        let host = (&self.kernel, &self.batches);
-        let attached = attach::attach(host, &self.bridge, link, namespace, netlink_inside).await?;
-        self.survey.note(attached.namespace);
-        Ok(attached)
     }
 
     /// Removes a container link. It is no error if there is none, or if its name belongs to a foreign interface.

@@ -5,38 +5,58 @@
 //! 2  check that our bridge exists, and that the name of the host end is free or ours
 //! 3  one batch on the host: make the pair, and set its host end up. That is a port of the bridge from the start. The other end is in
 //!    the container, with its final name, MAC and MTU
-//! 4  one batch in the container: addresses, up, routes (see `inside`)
+//! 4  one batch in the container: addresses, up, routes
 //! 5  wait until the bridge forwards, then announce the container
 //! ```
 //!
 //! When a step from 3 to 5 fails, or the call is dropped, the new pair is removed with everything on it. A link that
 //! existed before is never removed because of a failure. What was changed on its host end is changed back.
+//!
+//! The far end is configured through the container's own netlink socket. That needs no `setns`, so the capability `NET_ADMIN` is
+//! enough. The exceptions are `accept_ra=0` and, for a container with IPv6 addresses, `disable_ipv6=0`, which are files of that
+//! namespace. A thread enters the namespace and tries to write them; where that is not permitted, the attachment reports it as unmet.
+//!
+//! **Gratuitous ARP without a packet socket.** When the MAC address of an interface with `arp_notify` is set, the kernel
+//! announces each of its IPv4 addresses, even if the MAC address is the same as before. Both settings go over netlink. (A
+//! packet socket would have to be opened in the container, which needs `setns` and so `SYS_ADMIN`. What is sent on the host
+//! end goes *to* the container, and what is sent on the bridge would make it learn a wrong port.) `arp_notify` stays on, so
+//! the container also announces itself when its link comes up again later.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-
+use std::thread;
 use std::time::Duration;
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use netlink_packet_route::RouteNetlinkMessage::NewLink;
+use ipnet::IpNet;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST};
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::RouteNetlinkMessage::{DelAddress, NewAddress, NewLink, NewRoute};
 use netlink_packet_route::link::{InfoPortKind, LinkAttribute, LinkMessage};
+use netlink_packet_route::route::{RouteMessage, RouteScope};
+use nix::sched::{CloneFlags, setns};
 use nix::sys::stat::fstat;
-use rtnetlink::{LinkBridgePort, LinkMessageBuilder};
+use rtnetlink::{LinkBridgePort, LinkMessageBuilder, RouteMessageBuilder};
+use tokio::sync::oneshot;
 
-use super::apply::{self, apply, named};
+use super::apply::{self, ARP_NOTIFY, apply, devconf, named};
 use super::batch::{Batches, Step};
-use super::inside;
-use super::kernel::Kernel;
-use super::observe::{self, Observed};
-use super::sys;
+use super::kernel::{Kernel, ask};
+use super::observe::{self, Observed, mac_of, marked};
+use super::{Fastpath, routes, sys};
 use crate::change::Change;
-use crate::container::{Attached, ContainerLink};
+use crate::container::{Attached, ContainerLink, DefaultRoute};
 use crate::desired::ContainerPort;
 use crate::error::Error;
 use crate::link::{Kind, Link};
-use crate::names::{BridgeName, Mark, Role};
+use crate::names::{BridgeName, Mark, PortId, Role};
 use crate::plan;
 
+/// The pause before the announcement is repeated, in case the first was lost.
+const REPEAT_AFTER: Duration = Duration::from_secs(1);
+/// The longest time that the thread in the namespace may take.
+const ENTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest pause while waiting for a port to forward. All pauses together are about a second.
 const FORWARDING: Duration = Duration::from_millis(600);
 
@@ -44,68 +64,175 @@ const FORWARDING: Duration = Duration::from_millis(600);
 /// one, which takes longer than everything else (`veth_init_queues`).
 const ONE_QUEUE: [LinkAttribute; 2] = [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
 
-/// Makes the link, or completes one that exists.
-pub(super) async fn attach(
-    (kernel, batches): (&Kernel, &Batches),
-    bridge: &BridgeName,
-    link: &ContainerLink,
-    namespace: BorrowedFd<'_>,
-    netlink: OwnedFd,
-) -> Result<Attached, Error> {
-    let port = link.port()?;
-    verify(kernel, namespace, netlink.as_fd())?;
-    let copy = netlink.try_clone().map_err(|error| Error::kernel("container's netlink", "use", &error))?;
-    let inside = Kernel::through(copy)?;
+impl Fastpath {
+    /// Makes a container link, or completes one that exists. `namespace` is the container's network namespace, and
+    /// `netlink_inside` a route netlink socket that was opened in it. When a step fails, or the call is dropped, a link that it
+    /// made is removed again, and what it changed on the host is changed back.
+    ///
+    /// # Errors
+    /// Refused for bad arguments or descriptors, Conflict for a taken name on the host, otherwise what the kernel said.
+    pub async fn attach(
+        &mut self,
+        link: &ContainerLink,
+        namespace: BorrowedFd<'_>,
+        netlink_inside: OwnedFd,
+    ) -> Result<Attached, Error> {
+        let port = link.port()?;
+        verify(&self.kernel, namespace, netlink_inside.as_fd())?;
+        let pair = Pair::prepare(self, link, port, namespace, &netlink_inside).await?;
+        let mut undo = Undo { kernel: &self.kernel, done: Vec::new() };
+        let connected = pair.connect(netlink_inside, &mut undo).await;
+        let attached = undo.unless_ok(connected).await?;
+        self.survey.note(attached.namespace);
+        Ok(attached)
+    }
+}
 
-    let host_end = bridge.host_end(&port);
-    let wanted = ContainerPort { mtu: link.mtu, up: true, hairpin: link.hairpin }.link(bridge, &port);
-    let wanted = Link { mac: link.host_mac(), ..wanted };
-    let observed = observe::pair(kernel, bridge, &host_end).await?;
-    let bridge_index = bridge_index(&observed, bridge)?;
-    plan::check(&host_end, &wanted, &observed.actual)?;
+/// A container link that is about to be made, and what the host had before.
+struct Pair<'a> {
+    host: &'a Fastpath,
+    link: &'a ContainerLink,
+    port: PortId,
+    /// The name of the host end, and what that must look like.
+    host_end: String,
+    wanted: Link,
+    bridge_index: u32,
+    before: Observed,
+    /// The container's namespace, and the kernel as it is seen from there.
+    namespace: BorrowedFd<'a>,
+    inside: Kernel,
+}
 
-    let mut undo = Undo { kernel, done: Vec::new() };
-    let wired = async {
-        let created = !leads_there(kernel, &inside, &host_end, link, &observed).await?;
+impl<'a> Pair<'a> {
+    /// Looks at the host, and changes nothing.
+    async fn prepare(
+        host: &'a Fastpath,
+        link: &'a ContainerLink,
+        port: PortId,
+        namespace: BorrowedFd<'a>,
+        netlink: &OwnedFd,
+    ) -> Result<Self, Error> {
+        let copy =
+            netlink.try_clone().map_err(|error| Error::kernel("container's netlink", "use", &error))?;
+        let inside = Kernel::through(copy)?;
+        let host_end = host.bridge.host_end(&port);
+        let wanted =
+            ContainerPort { mtu: link.mtu, up: true, hairpin: link.hairpin }.link(&host.bridge, &port);
+        let wanted = Link { mac: link.host_mac(), ..wanted };
+        let before = observe::pair(&host.kernel, &host.bridge, &host_end).await?;
+        let bridge_index = bridge_index(&before, &host.bridge)?;
+        plan::check(&host_end, &wanted, &before.actual)?;
+        Ok(Self { host, link, port, host_end, wanted, bridge_index, before, namespace, inside })
+    }
+
+    /// Takes the steps from 3 to 5.
+    async fn connect(self, netlink: OwnedFd, undo: &mut Undo<'_>) -> Result<Attached, Error> {
+        let created = !self.reuse_existing(undo).await?;
         if created {
-            let mark = Mark { bridge: bridge.clone(), role: Role::Container(port) };
-            make(
-                batches,
-                new_pair(&host_end, bridge_index, link, namespace),
-                &host_end,
-                &mark,
-                link,
-                &mut undo,
-            )
-            .await?;
-        } else {
-            for change in plan::refine(&host_end, &wanted, &observed.actual)? {
-                apply(kernel, &change).await?;
-                undo.done.push(change);
-            }
+            self.make(undo).await?;
         }
-        let unmet = inside::configure((&inside, netlink), link, namespace, created).await?;
+        let unmet = self.configure_inside(netlink, created).await?;
+        let Self { host, link, host_end, inside, .. } = self;
         let gone = || Error::kernel(&host_end, "look up", &io::Error::from_raw_os_error(libc::ENODEV));
-        let seen = observe::seen(&forwarding(kernel, &host_end).await?.ok_or_else(gone)?);
-        inside::announce(&inside, link).await?;
+        let seen = observe::seen(&forwarding(&host.kernel, &host_end).await?.ok_or_else(gone)?);
+        announce(&inside, link).await?;
         tracing::debug!(host_end, ifindex = seen.index, created, "attached");
-        Ok(Attached {
-            host_end: host_end.clone(),
-            ifindex: seen.index,
-            namespace: seen.namespace,
-            created,
-            unmet,
-        })
-    };
-    match wired.await {
-        Ok(attached) => {
-            undo.keep();
-            Ok(attached)
+        Ok(Attached { host_end, ifindex: seen.index, namespace: seen.namespace, created, unmet })
+    }
+
+    /// Puts the host end right if the pair exists between the host and this container, and returns whether it does. One that
+    /// leads to another namespace belonged to an earlier container with the same id, and is removed.
+    async fn reuse_existing(&self, undo: &mut Undo<'_>) -> Result<bool, Error> {
+        let Some(near) = self.before.seen.get(&self.host_end) else { return Ok(false) };
+        let far = self
+            .inside
+            .link(&self.link.ifname)
+            .await?
+            .filter(observe::is_veth)
+            .map(|far| observe::seen(&far));
+        let is_paired = far.is_some_and(|far| {
+            near.namespace.is_some()
+                && far.namespace.is_some()
+                && near.below == Some(far.index)
+                && far.below == Some(near.index)
+        });
+        if !is_paired {
+            apply(&self.host.kernel, &Change::Delete { link: self.host_end.clone() }).await?;
+            return Ok(false);
         }
-        Err(error) => {
-            undo.now().await;
-            Err(error)
+        for change in plan::refine(&self.host_end, &self.wanted, &self.before.actual)? {
+            apply(&self.host.kernel, &change).await?;
+            undo.done.push(change);
         }
+        Ok(true)
+    }
+
+    /// Makes the pair, and sets its host end up as [`ContainerPort::link`] wants it.
+    async fn make(&self, undo: &mut Undo<'_>) -> Result<(), Error> {
+        let (link, host_end) = (self.link, self.host_end.as_str());
+        let mark = Mark { bridge: self.host.bridge.clone(), role: Role::Container(self.port.clone()) };
+        let no_addresses = named(host_end).append_extra_attribute(apply::address_generation(false)).build();
+        let port = LinkMessageBuilder::<LinkBridgePort>::default()
+            .name(host_end)
+            .set_port_kind(InfoPortKind::Bridge);
+        let port = port.alias(mark.to_string()).hairpin(link.hairpin).up().build();
+        let both = format!("container link {host_end} and {} inside", link.ifname);
+        let steps = vec![
+            Step::new(both, "create", (NewLink(self.new_pair()), NLM_F_CREATE | NLM_F_EXCL)),
+            Step::new(host_end, "set up", (NewLink(no_addresses), 0)).tolerating(libc::EAFNOSUPPORT),
+            Step::new(host_end, "set up", (NewLink(port), 0)),
+        ];
+        undo.done.push(Change::CreatePair { link: host_end.to_owned(), peer: link.ifname.clone() });
+        match self.host.batches.carry_out(steps).await {
+            // It must be the name in the container, because the one on the host was free.
+            Err(error) if error.is(&[libc::EEXIST]) => {
+                undo.done.pop();
+                let cause =
+                    "the container has an interface of that name already; choose another name with --ifname";
+                Err(Error::refused(format!("interface `{}`", link.ifname), cause))
+            }
+            made => made,
+        }
+    }
+
+    /// The message that makes the pair.
+    fn new_pair(&self) -> LinkMessage {
+        let link = self.link;
+        let far = named(&link.ifname).address(link.mac.octets().to_vec()).mtu(link.mtu);
+        let mut far = far.setns_by_fd(self.namespace.as_raw_fd()).build();
+        far.attributes.extend(ONE_QUEUE);
+        let mut near = apply::pair(&self.host_end, far);
+        near.attributes.extend(ONE_QUEUE);
+        // If the router crashes now, the bridge tells whose link it is: the alias can only be written afterwards.
+        near.attributes.extend([LinkAttribute::Mtu(link.mtu), LinkAttribute::Controller(self.bridge_index)]);
+        near.attributes.extend(link.host_mac().map(|mac| LinkAttribute::Address(mac.octets().to_vec())));
+        near
+    }
+
+    /// Configures the far end, with one batch of requests. A link that was just made (`new`) has no addresses yet. Returns what was
+    /// not possible but is not worth failing for.
+    async fn configure_inside(&self, netlink: OwnedFd, new: bool) -> Result<Vec<Error>, Error> {
+        let (link, inside) = (self.link, &self.inside);
+        let name = link.ifname.as_str();
+        let failed = |error: io::Error| Error::kernel(inner(name), "look up", &error);
+        let index = sys::index(netlink.as_fd(), name).map_err(failed)?;
+        // IPv6 must be set up before the interface is up.
+        let (unmet, defaults) =
+            tokio::join!(set_up_ipv6(link, self.namespace), default_routes(inside, link, index));
+        let found = if new { BTreeSet::new() } else { marked(inside, index).await? };
+
+        let settings = named(name).address(link.mac.octets().to_vec()).mtu(link.mtu);
+        let settings = settings.append_extra_attribute(devconf(ARP_NOTIFY, 1)).build();
+        let mut steps =
+            vec![Step::new(inner(name), "set the MAC address and the MTU of", (NewLink(settings), 0))];
+        steps.extend(addresses(link, index, &found));
+        steps.extend(
+            [name, "lo"].map(|name| Step::new(inner(name), "set up", (NewLink(named(name).up().build()), 0))),
+        );
+        steps.extend(other_routes(link, index));
+        steps.extend(defaults?);
+        Batches::through(netlink).map_err(failed)?.carry_out(steps).await.map_err(apply::explain_address)?;
+        Ok(unmet.err().into_iter().collect())
     }
 }
 
@@ -144,74 +271,6 @@ fn bridge_index(observed: &Observed, bridge: &BridgeName) -> Result<u32, Error> 
     }
 }
 
-/// Whether the pair exists between the host and this container. One that leads to another namespace belonged to an earlier
-/// container with the same id, and is removed.
-async fn leads_there(
-    kernel: &Kernel,
-    inside: &Kernel,
-    host_end: &str,
-    link: &ContainerLink,
-    observed: &Observed,
-) -> Result<bool, Error> {
-    let Some(near) = observed.seen.get(host_end) else { return Ok(false) };
-    let far = inside.link(&link.ifname).await?.filter(observe::is_veth).map(|far| observe::seen(&far));
-    let is_paired = far.is_some_and(|far| {
-        near.namespace.is_some()
-            && far.namespace.is_some()
-            && near.below == Some(far.index)
-            && far.below == Some(near.index)
-    });
-    if !is_paired {
-        apply(kernel, &Change::Delete { link: host_end.to_owned() }).await?;
-    }
-    Ok(is_paired)
-}
-
-/// The message that makes the pair.
-fn new_pair(host_end: &str, bridge: u32, link: &ContainerLink, namespace: BorrowedFd<'_>) -> LinkMessage {
-    let far = named(&link.ifname).address(link.mac.octets().to_vec()).mtu(link.mtu);
-    let mut far = far.setns_by_fd(namespace.as_raw_fd()).build();
-    far.attributes.extend(ONE_QUEUE);
-    let mut near = apply::pair(host_end, far);
-    near.attributes.extend(ONE_QUEUE);
-    // If the router crashes now, the bridge tells whose link it is: the alias can only be written afterwards.
-    near.attributes.extend([LinkAttribute::Mtu(link.mtu), LinkAttribute::Controller(bridge)]);
-    near.attributes.extend(link.host_mac().map(|mac| LinkAttribute::Address(mac.octets().to_vec())));
-    near
-}
-
-/// Makes the pair, and sets its host end up as [`ContainerPort::link`] wants it.
-async fn make(
-    batches: &Batches,
-    pair: LinkMessage,
-    host_end: &str,
-    mark: &Mark,
-    link: &ContainerLink,
-    undo: &mut Undo<'_>,
-) -> Result<(), Error> {
-    let no_addresses = named(host_end).append_extra_attribute(apply::address_generation(false)).build();
-    let port =
-        LinkMessageBuilder::<LinkBridgePort>::default().name(host_end).set_port_kind(InfoPortKind::Bridge);
-    let port = port.alias(mark.to_string()).hairpin(link.hairpin).up().build();
-    let both = format!("container link {host_end} and {} inside", link.ifname);
-    let steps = vec![
-        Step::new(both, "create", (NewLink(pair), NLM_F_CREATE | NLM_F_EXCL)),
-        Step::new(host_end, "set up", (NewLink(no_addresses), 0)).tolerating(libc::EAFNOSUPPORT),
-        Step::new(host_end, "set up", (NewLink(port), 0)),
-    ];
-    undo.done.push(Change::CreatePair { link: host_end.to_owned(), peer: link.ifname.clone() });
-    match batches.carry_out(steps).await {
-        // It must be the name in the container, because the one on the host was free.
-        Err(error) if error.is(&[libc::EEXIST]) => {
-            undo.done.pop();
-            let cause =
-                "the container has an interface of that name already; choose another name with --ifname";
-            Err(Error::refused(format!("interface `{}`", link.ifname), cause))
-        }
-        made => made,
-    }
-}
-
 /// Waits until the bridge forwards what comes in by this port, and returns the port if it exists. The bridge begins to do so when
 /// the kernel has noticed, mostly within a millisecond, that both ends are up. Frames that come earlier are lost, and with them an
 /// announcement.
@@ -227,6 +286,155 @@ pub(super) async fn forwarding(kernel: &Kernel, port: &str) -> Result<Option<Lin
     }
 }
 
+/// Adds the wanted addresses and removes those that an earlier attachment left. Addresses of others stay.
+fn addresses(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> Vec<Step> {
+    let object = |address: &IpNet| format!("address {address} on {}", inner(&link.ifname));
+    let mut steps = Vec::new();
+    for address in found.iter().filter(|address| !link.addresses.contains(address)) {
+        steps.push(Step::new(
+            object(address),
+            "remove",
+            (DelAddress(apply::plain_address(index, *address)), 0),
+        ));
+    }
+    for address in link.addresses.iter().filter(|address| !found.contains(address)) {
+        let message = NewAddress(apply::marked_address(index, *address));
+        steps.push(Step::new(object(address), "add", (message, NLM_F_CREATE | NLM_F_REPLACE)));
+    }
+    steps
+}
+
+/// Adds all routes but the default ones.
+fn other_routes(link: &ContainerLink, index: u32) -> Vec<Step> {
+    let mut steps = Vec::new();
+    if link.addresses.iter().any(|address| address.addr().is_ipv4()) {
+        // Everybody on the Ethernet, and those who want to hear. Without a default route, nothing else leads to them.
+        for (what, to, length) in [
+            ("multicast route", Ipv4Addr::new(224, 0, 0, 0), 4),
+            ("broadcast route", Ipv4Addr::BROADCAST, 32),
+        ] {
+            let route = route_to(index, IpNet::new_assert(to.into(), length), None);
+            steps.push(add_route(what, route, NLM_F_EXCL).tolerating(libc::EEXIST));
+        }
+    }
+    for (net, by) in &link.routes {
+        steps.push(add_route(&format!("route to {net}"), route_to(index, *net, *by), NLM_F_REPLACE));
+    }
+    steps
+}
+
+/// Adds the default routes, unless the container has one of that family on another interface.
+async fn default_routes(inside: &Kernel, link: &ContainerLink, index: u32) -> Result<Vec<Step>, Error> {
+    let four = match link.gateway {
+        DefaultRoute::None => None,
+        DefaultRoute::OnLink => Some((AddressFamily::Inet, None)),
+        DefaultRoute::Via(gateway) => Some((AddressFamily::Inet, Some(gateway.into()))),
+    };
+    let six = link.gateway6.map(|gateway| (AddressFamily::Inet6, Some(gateway.into())));
+    let mut steps = Vec::new();
+    for (family, gateway) in four.into_iter().chain(six) {
+        let found = routes::dump(inside, family).await?;
+        if !found.iter().any(|route| routes::is_default(route) && routes::interface(route) != Some(index)) {
+            steps.push(add_route("default route", default_route(index, gateway), NLM_F_REPLACE));
+        }
+    }
+    Ok(steps)
+}
+
+fn default_route(index: u32, gateway: Option<IpAddr>) -> RouteMessage {
+    let four = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index);
+    match gateway {
+        None => four.scope(RouteScope::Link).build(),
+        Some(IpAddr::V4(gateway)) => four.gateway(gateway).build(),
+        Some(IpAddr::V6(gateway)) => {
+            RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index).gateway(gateway).build()
+        }
+    }
+}
+
+/// A route to a network. A gateway of the other address family is ignored, and the network then counts as on the link.
+fn route_to(index: u32, net: IpNet, by: Option<IpAddr>) -> RouteMessage {
+    match net {
+        IpNet::V4(net) => {
+            let route = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index);
+            let route = route.destination_prefix(net.network(), net.prefix_len());
+            if let Some(IpAddr::V4(by)) = by { route.gateway(by) } else { route.scope(RouteScope::Link) }
+                .build()
+        }
+        IpNet::V6(net) => {
+            let route = RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index);
+            let route = route.destination_prefix(net.network(), net.prefix_len());
+            if let Some(IpAddr::V6(by)) = by { route.gateway(by) } else { route }.build()
+        }
+    }
+}
+
+fn add_route(what: &str, route: RouteMessage, flags: u16) -> Step {
+    Step::new(inner(what), "add", (NewRoute(route), NLM_F_CREATE | flags))
+}
+
+/// Has the kernel send gratuitous ARP, now and once more after a second.
+async fn announce(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
+    announce_once(inside, link).await?;
+    tokio::spawn(announce_again(inside.clone(), link.clone()));
+    Ok(())
+}
+
+/// Repeats the announcement, unless the container is gone by then. Somebody may also have given the interface another MAC
+/// address meanwhile, which must stay.
+async fn announce_again(inside: Kernel, link: ContainerLink) {
+    tokio::time::sleep(REPEAT_AFTER).await;
+    if matches!(inside.link(&link.ifname).await, Ok(Some(found)) if mac_of(&found) == Some(link.mac))
+        && let Err(error) = announce_once(&inside, &link).await
+    {
+        tracing::debug!(id = link.id, %error, "not announced again");
+    }
+}
+
+/// Sets the MAC address that the interface already has.
+async fn announce_once(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
+    let same = named(&link.ifname).address(link.mac.octets().to_vec()).build();
+    let request = inside.handle.link().add(same).set_flags(NLM_F_REQUEST | NLM_F_ACK);
+    ask(&inner(&link.ifname), "announce", request.execute()).await
+}
+
+/// Makes the container ignore router advertisements, because any other container could send one. Switches IPv6 on if it is to
+/// have addresses: some runtimes make containers without.
+async fn set_up_ipv6(link: &ContainerLink, namespace: BorrowedFd<'_>) -> Result<(), Error> {
+    let (ifname, operation) = (link.ifname.as_str(), "set IPv6 router advertisements of");
+    let failed = |error: &io::Error| Error::kernel(inner(ifname), operation, error);
+    let namespace = namespace.try_clone_to_owned().map_err(|error| failed(&error))?;
+    let used = link.addresses.iter().any(|address| address.addr().is_ipv6());
+    let settings: &[&str] = if used { &["accept_ra", "disable_ipv6"] } else { &["accept_ra"] };
+    let file = |setting| format!("/proc/sys/net/ipv6/conf/{ifname}/{setting}");
+    let files: Vec<String> = settings.iter().map(file).collect();
+    let (tell, told) = oneshot::channel();
+    thread::Builder::new()
+        .name("weft-inside".to_owned())
+        .spawn(move || {
+            // If nobody receives the result any more, the caller has given up.
+            let _ = tell.send(clear_inside(&namespace, &files));
+        })
+        .map_err(|error| failed(&error))?;
+    match tokio::time::timeout(ENTER_TIMEOUT, told).await {
+        Ok(Ok(Ok(()))) => Ok(()),
+        Ok(Ok(Err(error))) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()), // no IPv6 in there at all
+        Ok(Ok(Err(error))) => Err(failed(&error)),
+        Ok(Err(_)) => Err(failed(&io::Error::other("the helper thread ended early"))),
+        Err(_) => Err(Error::Timeout { object: inner(ifname), operation, seconds: ENTER_TIMEOUT.as_secs() }),
+    }
+}
+
+/// Sets these settings to 0. Runs on a thread of its own, which stays in the namespace until it ends.
+fn clear_inside(namespace: &OwnedFd, files: &[String]) -> io::Result<()> {
+    setns(namespace, CloneFlags::CLONE_NEWNET)?;
+    files.iter().try_for_each(|file| std::fs::write(file, "0"))
+}
+
+fn inner(object: &str) -> String {
+    format!("{object} in the container")
+}
+
 /// What has been done on the host so far, to be undone in reverse order.
 struct Undo<'a> {
     kernel: &'a Kernel,
@@ -234,14 +442,13 @@ struct Undo<'a> {
 }
 
 impl Undo<'_> {
-    /// Keeps everything.
-    fn keep(mut self) {
-        self.done.clear();
-    }
-
-    /// Undoes everything, also after errors.
-    async fn now(mut self) {
-        undo_all(self.kernel.clone(), std::mem::take(&mut self.done)).await;
+    /// Keeps everything after a success, and undoes everything after a failure.
+    async fn unless_ok<T>(mut self, result: Result<T, Error>) -> Result<T, Error> {
+        let done = std::mem::take(&mut self.done);
+        if result.is_err() {
+            undo_all(self.kernel.clone(), done).await;
+        }
+        result
     }
 }
 
