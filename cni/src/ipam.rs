@@ -5,29 +5,16 @@
 use weft_api::{CniLease, CniNote, Request, Response};
 
 use crate::{
-    call::{Call, Verb},
+    call::Call,
     error::Error,
     io::fault,
     netconf::NetConf,
     result::{Ip, Outcome},
     system::System,
-    verbs::{ADDRESS_TIMEOUT_MS, collect, remove, status, unexpected_response},
+    verbs::{ADDRESS_TIMEOUT_MS, remove, unexpected_response},
 };
 
-/// Runs one verb.
-pub(crate) fn run(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Option<Outcome>, Error> {
-    match call.verb {
-        Verb::Add => add(call, conf, system).map(Some),
-        Verb::Del => remove(system, &CniNote::Release(call.name.clone())).map(|()| None),
-        Verb::Check => check(call, conf, system).map(|()| None),
-        Verb::Gc => collect(conf, system).map(|()| None),
-        Verb::Status => status(system, None).map(|()| None),
-        // `main` has answered this verb already.
-        Verb::Version => Ok(None),
-    }
-}
-
-fn add(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Outcome, Error> {
+pub(crate) fn add(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Outcome, Error> {
     let note = CniNote::Release(call.name.clone());
     system.carry_out(&note)?;
     let asked = conf.addresses(&call.arguments.addresses);
@@ -66,7 +53,11 @@ fn add(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Outcome,
     Ok(outcome)
 }
 
-fn check(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
+pub(crate) fn del(call: &Call, system: &mut impl System) -> Result<(), Error> {
+    remove(system, &CniNote::Release(call.name.clone()))
+}
+
+pub(crate) fn check(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     let asked = Request::IpamLookup { id: call.name.lease_id(), cidr: None };
     let Response::Addresses(held) = system.ask(&asked)? else { return Err(unexpected_response()) };
     let bare = |address: &str| address.split('/').next().unwrap_or_default().to_owned();

@@ -21,6 +21,8 @@ use call::{Call, Verb};
 use error::Error;
 use io::{environment, stdio};
 use netconf::NetConf;
+use result::Outcome;
+use system::System;
 use version::Version;
 
 /// The document that is printed on success, if any.
@@ -59,10 +61,29 @@ fn run(version: &mut Version) -> Result<Document, Error> {
     let mut host = io::host::Host::new(&conf, &environment, input);
     io::fault::reached("parsed");
     let plugin = if environment.name == "weft-ipam" { Plugin::Ipam } else { Plugin::Net };
-    let result = match plugin {
-        Plugin::Net => verbs::run(&call, &conf, &mut host)?,
-        Plugin::Ipam => ipam::run(&call, &conf, &mut host)?,
-    };
+    let result = run_verb(plugin, &call, &conf, &mut host)?;
     io::fault::reached("done");
     Ok(result.map(|result| result.document(*version)))
+}
+
+fn run_verb(
+    plugin: Plugin,
+    call: &Call,
+    conf: &NetConf,
+    system: &mut impl System,
+) -> Result<Option<Outcome>, Error> {
+    match (plugin, call.verb) {
+        (Plugin::Net, Verb::Add) => verbs::add(call, conf, system).map(Some),
+        (Plugin::Net, Verb::Del) => verbs::del(call, conf, system).map(|()| None),
+        (Plugin::Net, Verb::Check) => verbs::check(call, conf, system).map(|()| None),
+        (Plugin::Net, Verb::Gc) => verbs::gc(conf, system).map(|()| None),
+        (Plugin::Net, Verb::Status) => verbs::status(system, conf.delegate()).map(|()| None),
+        (Plugin::Ipam, Verb::Add) => ipam::add(call, conf, system).map(Some),
+        (Plugin::Ipam, Verb::Del) => ipam::del(call, system).map(|()| None),
+        (Plugin::Ipam, Verb::Check) => ipam::check(call, conf, system).map(|()| None),
+        (Plugin::Ipam, Verb::Gc) => verbs::collect(conf, system).map(|()| None),
+        (Plugin::Ipam, Verb::Status) => verbs::status(system, None).map(|()| None),
+        // `run` has answered this verb already.
+        (_, Verb::Version) => Ok(None),
+    }
 }

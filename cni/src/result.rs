@@ -157,6 +157,19 @@ impl Outcome {
         Ok(outcome)
     }
 
+    /// Appends this result to that of the previous plugins in the chain. Its DNS settings replace theirs, if it has any.
+    pub(crate) fn after(self, mut previous: Self) -> Self {
+        let shift = previous.interfaces.len();
+        let shifted = |ip: Ip| Ip { interface: ip.interface.map(|at| at + shift), ..ip };
+        previous.ips.extend(self.ips.into_iter().map(shifted));
+        previous.interfaces.extend(self.interfaces);
+        previous.routes.extend(self.routes);
+        if !self.dns.is_empty() {
+            previous.dns = self.dns;
+        }
+        previous
+    }
+
     /// Writes the result in the format of a version.
     pub(crate) fn document(&self, version: Version) -> String {
         if version <= Version::V0_2_0 { self.in_old_format(version) } else { self.in_new_format(version) }

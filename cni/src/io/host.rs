@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, thread, time::Duration};
 
-use weft_api::{ApiError, Client, CniAdd, CniNote, Namespace, NetnsError, Request, Response, netns};
+use weft_api::{ApiError, Client, CniAdd, CniNote, Namespace, NetnsError, Request, Response};
 
 use super::{delegate, inside, notes::Notes};
 use crate::{
@@ -39,6 +39,16 @@ impl Host {
         Self { router: Client::new(&socket).within(ROUTER_TIMEOUT), socket, path, input, namespace: None }
     }
 
+    /// Waits a short while for a router that is starting.
+    fn wait_for_start(&mut self) {
+        let socket = weft_api::attach_socket(&self.socket);
+        for _ in 0..START_RETRIES {
+            if socket.exists() || !self.wait_for_router() {
+                break;
+            }
+        }
+    }
+
     fn opened(&mut self) -> Result<Namespace, Error> {
         self.namespace.take().ok_or_else(|| Error::refused("no namespace is open"))
     }
@@ -56,24 +66,15 @@ impl System for Host {
     }
 
     fn open(&mut self, path: &str) -> Result<(), Error> {
-        let namespace = Namespace::open(path).map_err(|error| refused(&error))?;
-        match netns::is_own(&namespace) {
-            Ok(false) => {}
-            Ok(true) => return Err(refused(&NetnsError::Own(path.into()))),
-            Err(reason) => return Err(refused(&NetnsError::Refused { path: path.into(), reason })),
-        }
+        let namespace = Namespace::open(path).map_err(refused)?;
+        namespace.refuse_own().map_err(refused)?;
         self.namespace = Some(namespace);
         Ok(())
     }
 
     fn attach(&mut self, add: CniAdd) -> Result<Response, Error> {
-        let descriptors = self.opened()?.into_descriptors().map_err(|error| refused(&error))?;
-        let socket = weft_api::attach_socket(&self.socket);
-        for _ in 0..START_RETRIES {
-            if socket.exists() || !self.wait_for_router() {
-                break;
-            }
-        }
+        let descriptors = self.opened()?.into_descriptors().map_err(refused)?;
+        self.wait_for_start();
         Ok(self.router.call_with(&Request::CniAdd(Box::new(add)), &descriptors)?)
     }
 
@@ -105,6 +106,6 @@ impl System for Host {
 }
 
 /// The error for a namespace that cannot be opened. It names the variable that the path came from.
-fn refused(error: &NetnsError) -> Error {
+fn refused(error: NetnsError) -> Error {
     Error::environment(format!("CNI_NETNS: {error}"))
 }

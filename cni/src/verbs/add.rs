@@ -17,20 +17,36 @@ use crate::{
     system::System,
 };
 
-pub(super) fn add(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Outcome, Error> {
+/// The position of the pod's interface among those in our result.
+const INSIDE: usize = 2;
+
+pub(crate) fn add(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Outcome, Error> {
     let previous = conf.previous()?;
     // First, because without a namespace there is nothing to do.
     system.open(&call.netns)?;
     fault::reached("opened");
     system.carry_out(&CniNote::Del(call.name.clone()))?;
-    let Some(plugin) = conf.delegate() else {
-        let attached = attach(system, request(call, conf))?;
-        return Ok(outcome(call, conf, previous, &attached, None));
+    let mut ours = match conf.delegate() {
+        None => outcome(call, attach(system, request(call, conf))?),
+        Some(plugin) => add_delegated(plugin, call, conf, system)?,
     };
+    if let Some(dns) = conf.dns.as_ref().filter(|dns| !dns.is_empty()) {
+        ours.dns = dns.clone();
+    }
+    Ok(ours.after(previous.unwrap_or_default()))
+}
+
+/// Connects a pod with the addresses of another plugin, and releases them if that fails.
+fn add_delegated(
+    plugin: &str,
+    call: &Call,
+    conf: &NetConf,
+    system: &mut impl System,
+) -> Result<Outcome, Error> {
     let given = system.delegate(plugin, Verb::Add)?.unwrap_or_default();
     fault::reached("delegated");
     match request_with(call, conf, &given).and_then(|request| attach(system, request)) {
-        Ok(attached) => Ok(outcome(call, conf, previous, &attached, Some(given))),
+        Ok(attached) => Ok(with_given(outcome(call, attached), given)),
         Err(error) => Err(match system.delegate(plugin, Verb::Del) {
             Ok(_) => error,
             Err(other) => error.with_details(format!("{plugin} did not release its address: {}", other.msg)),
@@ -105,48 +121,36 @@ fn cni_route(route: &Route) -> CniRoute {
     CniRoute { dst: route.dst.clone(), gw: route.gw.clone() }
 }
 
-/// An address of the pod, with the gateway of its family.
-fn ip(address: &str, attached: &CniAttached) -> Ip {
-    let gateway = if address.contains(':') { &attached.gateway6 } else { &attached.gateway };
-    Ip::new(address.to_owned(), gateway.clone(), None)
-}
-
-/// The result: that of the previous plugins, extended by our interfaces, addresses and routes.
-fn outcome(
-    call: &Call,
-    conf: &NetConf,
-    previous: Option<Outcome>,
-    attached: &CniAttached,
-    given: Option<Outcome>,
-) -> Outcome {
-    let mut outcome = previous.unwrap_or_default();
-    let inside = outcome.interfaces.len() + 2;
-    outcome.interfaces.extend([
-        Interface::on_host(attached.bridge.clone(), attached.bridge_mac.clone()),
-        Interface::on_host(attached.host_interface.clone(), attached.host_mac.clone()),
+/// The result: our interfaces, and the addresses and routes of the pod.
+fn outcome(call: &Call, attached: CniAttached) -> Outcome {
+    let ips = attached.addresses.iter().map(|address| ip(address, &attached)).collect();
+    let route = |CniRoute { dst, gw }| Route { dst, gw, ..Route::default() };
+    let interfaces = vec![
+        Interface::on_host(attached.bridge, attached.bridge_mac),
+        Interface::on_host(attached.host_interface, attached.host_mac),
         Interface {
             name: call.name.ifname.clone(),
-            mac: attached.mac.clone(),
+            mac: attached.mac,
             sandbox: call.netns.clone(),
             more: [("mtu".to_owned(), attached.mtu.into())].into_iter().collect(),
         },
-    ]);
-    let mut ips: Vec<Ip> = attached.addresses.iter().map(|address| ip(address, attached)).collect();
-    let route = |route: &CniRoute| Route { dst: route.dst.clone(), gw: route.gw.clone(), ..Route::default() };
-    let mut routes: Vec<Route> = attached.routes.iter().map(route).collect();
-    let mut dns = Dns::default();
-    if let Some(given) = given {
-        // The other plugin has not heard of the IPv6 addresses, which follow from those that it has given.
-        ips = given.ips.into_iter().chain(ips.into_iter().filter(Ip::is_ipv6)).collect();
-        routes = given.routes.into_iter().chain(routes.into_iter().filter(Route::is_ipv6)).collect();
-        dns = given.dns;
+    ];
+    Outcome { interfaces, ips, routes: attached.routes.into_iter().map(route).collect(), dns: Dns::default() }
+}
+
+/// An address of the pod, with the gateway of its family.
+fn ip(address: &str, attached: &CniAttached) -> Ip {
+    let gateway = if address.contains(':') { &attached.gateway6 } else { &attached.gateway };
+    Ip::new(address.to_owned(), gateway.clone(), Some(INSIDE))
+}
+
+/// Our result with what another plugin has given. That one has not heard of the IPv6 addresses, which follow from its own.
+fn with_given(ours: Outcome, given: Outcome) -> Outcome {
+    let given_ips = given.ips.into_iter().map(|ip| Ip { interface: Some(INSIDE), ..ip });
+    Outcome {
+        interfaces: ours.interfaces,
+        ips: given_ips.chain(ours.ips.into_iter().filter(Ip::is_ipv6)).collect(),
+        routes: given.routes.into_iter().chain(ours.routes.into_iter().filter(Route::is_ipv6)).collect(),
+        dns: given.dns,
     }
-    outcome.ips.extend(ips.into_iter().map(|ip: Ip| Ip { interface: Some(inside), ..ip }));
-    outcome.routes.extend(routes);
-    match &conf.dns {
-        Some(dns) if !dns.is_empty() => outcome.dns = dns.clone(),
-        Some(_) | None if !dns.is_empty() => outcome.dns = dns,
-        Some(_) | None => {}
-    }
-    outcome
 }

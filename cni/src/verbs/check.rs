@@ -15,7 +15,7 @@ use crate::{
     system::{Inside, System},
 };
 
-pub(super) fn check(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
+pub(crate) fn check(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     let missing = || Error::configuration("prevResult is missing");
     let previous = conf.previous()?.ok_or_else(missing)?;
     system.open(&call.netns)?;

@@ -12,7 +12,7 @@ use crate::{
     system::System,
 };
 
-pub(super) fn del(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
+pub(crate) fn del(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     remove(system, &CniNote::Del(call.name.clone()))?;
     // Only now, because the addresses were in use until the interface was removed.
     match conf.delegate() {

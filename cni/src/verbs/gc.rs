@@ -4,7 +4,7 @@ use weft_api::Request;
 
 use crate::{call::Verb, error::Error, netconf::NetConf, system::System};
 
-pub(super) fn gc(conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
+pub(crate) fn gc(conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     collect(conf, system)?;
     match conf.delegate() {
         Some(plugin) => system.delegate(plugin, Verb::Gc).map(drop),

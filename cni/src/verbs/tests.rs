@@ -6,7 +6,19 @@ use serde_json::json;
 use weft_api::{ApiError, CniAdd, CniAttached, CniName, CniNote, CniRoute, Request, Response};
 
 use super::*;
-use crate::{call::Environment, ipam, system::Inside, version::Version};
+use crate::{
+    Plugin,
+    call::{Call, Environment, Verb},
+    netconf::NetConf,
+    result::Outcome,
+    run_verb,
+    system::{Inside, System},
+    version::Version,
+};
+
+fn run(call: &Call, conf: &NetConf, system: &mut Fake) -> Result<Option<Outcome>, Error> {
+    run_verb(Plugin::Net, call, conf, system)
+}
 
 #[derive(Default)]
 struct Fake {
@@ -282,7 +294,7 @@ fn the_ipam_plugin_returns_addresses_and_no_interfaces() {
     let conf = conf(
         json!({"ipam": {"type": "weft-ipam", "gateway": "10.32.0.1", "routes": [{"dst": "0.0.0.0/0"}]}}),
     );
-    let outcome = ipam::run(&call(Verb::Add), &conf, &mut system).unwrap().unwrap();
+    let outcome = run_verb(Plugin::Ipam, &call(Verb::Add), &conf, &mut system).unwrap().unwrap();
     assert_eq!(
         outcome.document(Version::V1_0_0),
         concat!(
@@ -301,7 +313,7 @@ fn of_several_addresses_one_that_is_refused_gives_all_back() {
         Ok(Response::Done(Vec::new())),
     ]);
     let conf = conf(json!({"runtimeConfig": {"ips": ["10.32.0.9", "10.32.0.10"]}}));
-    assert_eq!(ipam::run(&call(Verb::Add), &conf, &mut system).unwrap_err().code, 100);
+    assert_eq!(run_verb(Plugin::Ipam, &call(Verb::Add), &conf, &mut system).unwrap_err().code, 100);
     assert_eq!(system.log, ["ask cni_lease", "ask cni_lease", "ask cni_release"]);
 }
 

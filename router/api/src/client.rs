@@ -93,13 +93,7 @@ impl Client {
     /// What the router refused; `NoRouter` when none is there, `NotNow` when it does not answer in time.
     pub fn call_with(&self, request: &Request, descriptors: &Descriptors) -> Result<Response, ApiError> {
         let deadline = self.deadline(request);
-        let body = encode(request)?;
-        if body.len() > LARGEST_PACKET {
-            return Err(ApiError::usage(format!(
-                "the request has {} bytes, but at most {LARGEST_PACKET} are allowed",
-                body.len()
-            )));
-        }
+        let body = encode_packet(request)?;
         let socket = open(&attach_socket(&self.socket), SockType::SeqPacket, deadline)?;
         let answer = exchange(&socket, &body, descriptors, deadline);
         decode(&answer.map_err(|error| self.lost(&error))?)
@@ -140,16 +134,22 @@ impl Client {
 
 /// Connects to a socket. The send timeout also limits `connect`, in case the router accepts no connections.
 fn open(path: &Path, kind: SockType, deadline: Deadline) -> Result<OwnedFd, ApiError> {
-    let shown = path.display();
-    let address = UnixAddr::new(path)
-        .map_err(|_| ApiError::usage(format!("the socket path {shown} is longer than 107 bytes")))?;
+    let address = UnixAddr::new(path).map_err(|_| {
+        ApiError::usage(format!("the socket path {} is longer than 107 bytes", path.display()))
+    })?;
     let connected = || -> io::Result<OwnedFd> {
         let socket = socket(AddressFamily::Unix, kind, SockFlag::SOCK_CLOEXEC, None)?;
         setsockopt(&socket, sockopt::SendTimeout, &time_value(deadline.left()?))?;
         connect(socket.as_raw_fd(), &address)?;
         Ok(socket)
     };
-    connected().map_err(|error| match error.raw_os_error().map(Errno::from_raw) {
+    connected().map_err(|error| not_connected(path, &error))
+}
+
+/// The error for a connection that could not be opened.
+fn not_connected(path: &Path, error: &io::Error) -> ApiError {
+    let shown = path.display();
+    match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::ENOENT | Errno::ECONNREFUSED | Errno::ENOTDIR) => {
             ApiError::no_router(format!("no router answers on {shown}"))
         }
@@ -161,7 +161,7 @@ fn open(path: &Path, kind: SockType, deadline: Deadline) -> Result<OwnedFd, ApiE
             ApiError::not_now(format!("no time left to ask the router behind {shown}"))
         }
         _ => ApiError::failed(format!("cannot connect to {shown}: {error}")),
-    })
+    }
 }
 
 /// Sends one packet with descriptors and receives the answer.
@@ -197,6 +197,18 @@ fn time_value(duration: Duration) -> TimeVal {
 fn encode(request: &Request) -> Result<Vec<u8>, ApiError> {
     serde_json::to_vec(request)
         .map_err(|error| ApiError::usage(format!("the request cannot be encoded: {error}")))
+}
+
+/// Encodes a request that has to fit into one packet.
+fn encode_packet(request: &Request) -> Result<Vec<u8>, ApiError> {
+    let body = encode(request)?;
+    if body.len() > LARGEST_PACKET {
+        return Err(ApiError::usage(format!(
+            "the request has {} bytes, but at most {LARGEST_PACKET} are allowed",
+            body.len()
+        )));
+    }
+    Ok(body)
 }
 
 fn decode(answer: &[u8]) -> Result<Response, ApiError> {

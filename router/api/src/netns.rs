@@ -139,22 +139,29 @@ impl Namespace {
         self.inode
     }
 
+    /// Checks that it is not the namespace of this process.
+    ///
+    /// # Errors
+    ///
+    /// `Own` and `Refused`.
+    pub fn refuse_own(&self) -> Result<(), NetnsError> {
+        match is_own(&self.file) {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(NetnsError::Own(self.path.clone())),
+            Err(reason) => Err(NetnsError::Refused { path: self.path.clone(), reason }),
+        }
+    }
+
     /// Opens a netlink socket inside the namespace and returns both descriptors.
     ///
     /// # Errors
     ///
     /// `Own` and `Refused`.
     pub fn into_descriptors(self) -> Result<Descriptors, NetnsError> {
-        let Self { path, file, .. } = self;
-        let own = is_own(&file);
-        let result = match own {
-            Ok(true) => return Err(NetnsError::Own(path)),
-            Ok(false) => netlink_inside(&file),
-            Err(error) => Err(error),
-        };
-        match result {
-            Ok(netlink) => Ok(Descriptors { netns: file.into(), netlink }),
-            Err(reason) => Err(NetnsError::Refused { path, reason }),
+        self.refuse_own()?;
+        match netlink_inside(&self.file) {
+            Ok(netlink) => Ok(Descriptors { netns: self.file.into(), netlink }),
+            Err(reason) => Err(NetnsError::Refused { path: self.path, reason }),
         }
     }
 }
