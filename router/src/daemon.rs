@@ -9,13 +9,11 @@
 //!  end:    close the sockets; bridge, containers and state stay for the next start
 //! ```
 
-mod cni_times;
 mod detached;
 mod resources;
 mod saved;
 mod settings;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -23,8 +21,8 @@ use anyhow::{Context as _, bail, ensure};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use weft_api::{ApiError, Attachment, Descriptors, Response};
-use weft_fastpath::{BridgeName, ContainerLink, Fastpath, LanSockets, Part, RemoteId};
+use weft_api::{ApiError, Attachment, Response};
+use weft_fastpath::{BridgeName, ContainerLink, Fastpath, LanSockets, Listener, Part, RemoteId};
 use weft_gossip::Target;
 use weft_gossip::io::{Transport, TransportEvent};
 
@@ -32,7 +30,7 @@ use crate::carrier::Size;
 use crate::config::{Config, InterfaceName};
 use crate::dataplane::{Command, Event};
 use crate::io::bridge::BridgeClaim;
-use crate::io::call::Call;
+use crate::io::call::{Call, Callers};
 use crate::io::capture::CaptureKind;
 use crate::io::dataplane::{DataplaneConfig, DataplaneHandle};
 use crate::io::dns::NameServer;
@@ -46,7 +44,6 @@ use crate::io::{clock, dataplane, firewalld, journal, signals};
 use crate::node::{
     CallId, Changed, DesiredKernel, Inspection, KernelConfig, KernelReport, Node, Outcome, Output,
 };
-use cni_times::CniTimes;
 use detached::Detached;
 use resources::HostResources;
 use settings::{capture_mode, direct, name_server, tunnel};
@@ -123,23 +120,12 @@ struct Daemon {
     mtu: u16,
     calls: mpsc::Receiver<Call>,
     signals: signals::Signals,
-    /// The callers that wait for a reply.
-    waiting: BTreeMap<CallId, Waiting>,
-    next_call: u64,
-    cni_times: CniTimes,
+    callers: Callers,
     detached: Detached,
     /// The router is leaving the cluster: new calls are refused.
     leaving: bool,
     done: bool,
     servers: JoinSet<()>,
-}
-
-/// A caller that waits for its reply.
-struct Waiting {
-    reply: oneshot::Sender<Result<Response, ApiError>>,
-    descriptors: Option<Descriptors>,
-    /// The verb of a CNI call, and when it came.
-    cni: Option<(&'static str, std::time::Instant)>,
 }
 
 impl Daemon {
@@ -192,9 +178,7 @@ impl Daemon {
             mtu: u16::try_from(mtu).unwrap_or(u16::MAX),
             calls,
             signals,
-            waiting: BTreeMap::new(),
-            next_call: 0,
-            cni_times: CniTimes::default(),
+            callers: Callers::default(),
             detached: Detached::default(),
             leaving: false,
             done: false,
@@ -215,14 +199,7 @@ impl Daemon {
             let data_half = self.data.is_some();
             // Without `biased`, no source of events can starve the others.
             tokio::select! {
-                signal = self.signals.next() => {
-                    tracing::info!(
-                        signal,
-                        "router stops; containers stay attached, but encrypted frames need a running router"
-                    );
-                    self.save_directory();
-                    break;
-                }
+                signal = self.signals.next() => self.handle_signal(signal),
                 event = self.events.recv(), if data_half => self.handle_data_event(event),
                 saved = written(&mut self.store) => self.node.handle_persisted(saved, clock::now()),
                 Some(answer) = self.answers.recv() => self.handle_answer(answer),
@@ -231,15 +208,26 @@ impl Daemon {
                 probe = self.prober.recv() => self.node.handle_probe(probe, clock::now()),
                 () = self.lan.readable() => self.node.handle_signs(self.lan.read(), clock::now()),
                 state = name_server_state(&mut self.name_server) => self.node.handle_name_server(state),
-                () = &mut port_freed, if !self.leaving => {
-                    tracing::info!("a port of the router is free again: starting anew to use it");
-                    self.save_directory();
-                    return Afterwards::StartAgain;
-                }
+                () = &mut port_freed, if !self.leaving => return self.start_again(),
                 () = clock::sleep_until(Some(deadline)) => {}
             }
         }
         Afterwards::Exit
+    }
+
+    fn handle_signal(&mut self, signal: &str) {
+        tracing::info!(
+            signal,
+            "router stops; containers stay attached, but encrypted frames need a running router"
+        );
+        self.save_directory();
+        self.done = true;
+    }
+
+    fn start_again(&mut self) -> Afterwards {
+        tracing::info!("a port of the router is free again: starting anew to use it");
+        self.save_directory();
+        Afterwards::StartAgain
     }
 
     /// Handles expired timers before anything else, so that a busy router still checks in time whether peers are
@@ -269,10 +257,10 @@ impl Daemon {
 
     /// Closes the sockets after the last messages and answers are sent.
     async fn end(self) {
-        let Self { calls, mut servers, waiting, transport, .. } = self;
+        let Self { calls, mut servers, callers, transport, .. } = self;
         // After `weft reset`, the last messages tell the peers that this router has left.
         let _ = tokio::time::timeout(END_TIMEOUT, transport.flush()).await;
-        drop((calls, waiting));
+        drop((calls, callers));
         let all = async { while servers.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(END_TIMEOUT, all).await;
     }
@@ -295,40 +283,19 @@ impl Daemon {
                 }
                 Output::Detached { attachment, was_last } => self.detached.add(*attachment, was_last),
                 Output::Listen(listeners) => self.lan.listen(listeners),
-                Output::Frame(listener, frame) => {
-                    if let Err(error) = self.lan.send(listener, &frame) {
-                        tracing::debug!(%error, "a frame for the LAN is lost");
-                    }
-                }
+                Output::Frame(listener, frame) => self.send_frame(listener, &frame),
                 Output::AttachAgain(attachment) => self.attach_again(&attachment),
                 Output::Persist => self.save(),
                 Output::Wish(wish) => self.send_job(Job::Wish(wish)),
                 Output::Connect(call, link) => self.connect(call, link),
-                Output::Inspect(call, mut inspection) => {
-                    if let Inspection::Report(report) = &mut inspection {
-                        report.log = journal::recent();
-                    }
-                    let peers =
-                        self.node.targets().iter().filter_map(Target::address).map(|at| at.ip()).collect();
-                    self.send_job(Job::Inspect(call, inspection, peers));
-                }
+                Output::Inspect(call, inspection) => self.inspect(call, inspection),
                 Output::Reply(call, result) => self.answer(call, result),
                 Output::Probe { mac, size, way } => {
                     let size = if size == Size::Full { self.mtu } else { 0 };
                     self.prober.send(mac, size, way);
                 }
-                Output::Stop => {
-                    tracing::info!(
-                        "router stops, as it was asked to over its socket; containers stay attached"
-                    );
-                    self.save_directory();
-                    self.done = true;
-                }
-                Output::Leave(call) => {
-                    self.leaving = true;
-                    self.data = None; // It would warn that its interface is gone.
-                    self.send_job(Job::Teardown(call));
-                }
+                Output::Stop => self.stop(),
+                Output::Leave(call) => self.begin_leaving(call),
             }
         }
     }
@@ -343,6 +310,27 @@ impl Daemon {
         }
     }
 
+    fn send_frame(&mut self, listener: Listener, frame: &[u8]) {
+        if let Err(error) = self.lan.send(listener, frame) {
+            tracing::debug!(%error, "a frame for the LAN is lost");
+        }
+    }
+
+    /// Has the kernel task add what only the host knows to an answer.
+    fn inspect(&self, call: CallId, mut inspection: Inspection) {
+        if let Inspection::Report(report) = &mut inspection {
+            report.log = journal::recent();
+        }
+        let peers = self.node.targets().iter().filter_map(Target::address).map(|at| at.ip()).collect();
+        self.send_job(Job::Inspect(call, inspection, peers));
+    }
+
+    fn stop(&mut self) {
+        tracing::info!("router stops, as it was asked to over its socket; containers stay attached");
+        self.save_directory();
+        self.done = true;
+    }
+
     fn save(&mut self) {
         match &mut self.store {
             Some(store) => store.write(self.node.state().encode()),
@@ -351,7 +339,7 @@ impl Daemon {
     }
 
     fn connect(&mut self, call: CallId, link: Box<ContainerLink>) {
-        match self.waiting.get_mut(&call).and_then(|waiting| waiting.descriptors.take()) {
+        match self.callers.take_descriptors(call) {
             Some(descriptors) => self.send_job(Job::Connect(call, link, descriptors)),
             None => {
                 let result = Err("the call came without the descriptors of the namespace".to_owned());
@@ -382,16 +370,10 @@ impl Daemon {
 
     fn answer(&mut self, call: CallId, mut result: Result<Response, ApiError>) {
         if let Ok(Response::Metrics(metrics)) = &mut result {
-            metrics.cni = self.cni_times.list();
+            metrics.cni = self.callers.cni_times();
             metrics.detached = self.detached.list();
         }
-        if let Some(waiting) = self.waiting.remove(&call) {
-            if let Some((verb, began)) = waiting.cni {
-                self.cni_times.add(verb, began.elapsed(), result.is_err());
-            }
-            // If the caller has gone away, nobody needs the reply.
-            let _ = waiting.reply.send(result);
-        }
+        self.callers.answer(call, result);
     }
 
     fn handle_answer(&mut self, answer: Answer) {
@@ -405,6 +387,13 @@ impl Daemon {
             Answer::Inspected(call, result) => self.answer(call, result),
             Answer::TornDown(call, errors) => self.finish_leaving(call, errors),
         }
+    }
+
+    /// Begins the end of `weft reset`: the kernel task removes what Weft has made.
+    fn begin_leaving(&mut self, call: CallId) {
+        self.leaving = true;
+        self.data = None; // It would warn that its interface is gone.
+        self.send_job(Job::Teardown(call));
     }
 
     /// Finishes `weft reset`: removes the state, answers the call and ends the router.
@@ -460,12 +449,9 @@ impl Daemon {
             let _ = call.reply.send(Err(ApiError::failed("the router is leaving the cluster")));
             return;
         }
-        let id = CallId(self.next_call);
-        self.next_call += 1;
         let now = clock::now();
-        let cni = cni_times::verb(&call.request).map(|verb| (verb, now));
-        self.waiting.insert(id, Waiting { reply: call.reply, descriptors: call.descriptors, cni });
-        self.node.handle_call(id, call.request, now);
+        let (id, request) = self.callers.add(call, now);
+        self.node.handle_call(id, request, now);
     }
 }
 

@@ -7,7 +7,6 @@ use std::{
     io::{self, IoSlice},
     os::fd::{AsFd, AsRawFd, OwnedFd},
     path::{Path, PathBuf},
-    sync::Arc,
     time::Duration,
 };
 
@@ -15,7 +14,7 @@ use nix::sys::socket::{MsgFlags, NetlinkAddr, SockType, getsockname, sendmsg};
 use tokio::{
     io::Interest,
     net::{UnixListener, UnixStream},
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    sync::mpsc,
     task::JoinSet,
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
@@ -67,71 +66,57 @@ impl AttachSocket {
         notes.carry_out(&calls).await;
         let mut look = interval(LOOK);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let room = Arc::new(Semaphore::new(CONNECTIONS));
         let mut connections = JoinSet::new();
         loop {
-            while connections.try_join_next().is_some() {}
-            let accepted = tokio::select! {
+            tokio::select! {
                 biased;
                 () = calls.closed() => break,
-                _ = look.tick() => {
-                    notes.carry_out(&calls).await;
-                    continue;
-                }
-                accepted = accept(&self.listener, &room) => accepted,
-            };
-            match accepted {
-                Ok((stream, room)) => {
-                    let calls = calls.clone();
-                    connections.spawn(async move {
-                        serve_one(&stream, &calls).await;
-                        drop(room);
-                    });
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "a connection to the attach socket cannot be accepted");
-                    // The process may be out of descriptors. Trying again at once would only use up the processor.
-                    sleep(Duration::from_millis(100)).await;
-                }
+                _ = look.tick() => notes.carry_out(&calls).await,
+                Some(_) = connections.join_next() => {}
+                accepted = self.listener.accept(), if connections.len() < CONNECTIONS => match accepted {
+                    Ok((stream, _)) => drop(connections.spawn(serve_one(stream, calls.clone()))),
+                    Err(error) => pause_after(error).await,
+                },
             }
         }
         connections.join_all().await;
     }
 }
 
-/// Accepts the next connection when there are fewer than [`CONNECTIONS`].
-async fn accept(
-    listener: &UnixListener,
-    room: &Arc<Semaphore>,
-) -> io::Result<(UnixStream, Option<OwnedSemaphorePermit>)> {
-    // This is `None` only if the semaphore is closed, which never happens.
-    let room = Arc::clone(room).acquire_owned().await.ok();
-    Ok((listener.accept().await?.0, room))
+/// Waits after a failure to accept. The process may be out of descriptors, and trying again at once would only use up the processor.
+async fn pause_after(error: io::Error) {
+    tracing::warn!(%error, "a connection to the attach socket cannot be accepted");
+    sleep(Duration::from_millis(100)).await;
 }
 
 /// Receives one packet and answers it. If the client goes away, the call is dropped.
-async fn serve_one(stream: &UnixStream, calls: &mpsc::Sender<Call>) {
+async fn serve_one(stream: UnixStream, calls: mpsc::Sender<Call>) {
     let first = tokio::select! {
         biased;
         () = calls.closed() => return,
-        first = timeout(REQUEST_TIMEOUT, packet(stream)) => first,
+        first = timeout(REQUEST_TIMEOUT, packet(&stream)) => first,
     };
     let result = match first {
         Ok(Ok(Some((body, descriptors)))) => {
             tokio::select! {
                 biased;
-                () = closed(stream) => return,
-                result = attach(&body, descriptors, calls) => result,
+                () = closed(&stream) => return,
+                result = attach(&body, descriptors, &calls) => result,
             }
         }
-        // The kernel could not hand over the descriptors that came with the packet.
-        Ok(Err(error)) if error.raw_os_error() == Some(libc::ENOBUFS) => {
-            Err(ApiError::not_now("the router has as many files open as it may (`ulimit -n`); try again"))
-        }
-        Ok(Err(error)) => Err(ApiError::usage(format!("malformed packet: {error}"))),
+        Ok(Err(error)) => Err(unreadable(&error)),
         Ok(Ok(None)) | Err(_) => return,
     };
-    let _ = timeout(REQUEST_TIMEOUT, send(stream, result)).await;
+    let _ = timeout(REQUEST_TIMEOUT, send(&stream, result)).await;
+}
+
+/// The answer to a packet that could not be received.
+fn unreadable(error: &io::Error) -> ApiError {
+    // The kernel could not hand over the descriptors that came with the packet.
+    if error.raw_os_error() == Some(libc::ENOBUFS) {
+        return ApiError::not_now("the router has as many files open as it may (`ulimit -n`); try again");
+    }
+    ApiError::usage(format!("malformed packet: {error}"))
 }
 
 /// Receives a packet and its descriptors; `None` if the client has closed the connection.
@@ -149,18 +134,17 @@ async fn closed(stream: &UnixStream) {
     let _ = stream.async_io(Interest::READABLE, || receive(stream.as_fd(), &mut buffer)).await;
 }
 
-async fn attach(
-    body: &[u8],
-    descriptors: Vec<OwnedFd>,
-    calls: &mpsc::Sender<Call>,
-) -> Result<Response, ApiError> {
-    let request: Request = serde_json::from_slice(body)
-        .map_err(|error| ApiError::usage(format!("malformed request: {error}")))?;
-    if !matches!(request, Request::Attach(_) | Request::CniAdd(_)) {
-        return Err(ApiError::usage("only requests to attach a container can be sent to the attach socket"));
+async fn attach(body: &[u8], fds: Vec<OwnedFd>, calls: &mpsc::Sender<Call>) -> Result<Response, ApiError> {
+    ask(calls, decode(body)?, Some(checked(fds)?)).await
+}
+
+/// Reads a request, which must be one to attach a container.
+fn decode(body: &[u8]) -> Result<Request, ApiError> {
+    match serde_json::from_slice(body) {
+        Ok(request @ (Request::Attach(_) | Request::CniAdd(_))) => Ok(request),
+        Ok(_) => Err(ApiError::usage("only requests to attach a container can be sent to the attach socket")),
+        Err(error) => Err(ApiError::usage(format!("malformed request: {error}"))),
     }
-    let descriptors = checked(descriptors)?;
-    ask(calls, request, Some(descriptors)).await
 }
 
 /// Checks the number and the kinds of the descriptors.
@@ -182,15 +166,11 @@ fn checked(descriptors: Vec<OwnedFd>) -> Result<Descriptors, ApiError> {
     Ok(Descriptors { netns, netlink })
 }
 
-async fn send(stream: &UnixStream, result: Result<Response, ApiError>) -> io::Result<()> {
+async fn send(stream: &UnixStream, result: Result<Response, ApiError>) -> io::Result<usize> {
     let body = serde_json::to_vec(&Answer::from(result))?;
-    stream
-        .async_io(Interest::WRITABLE, || {
-            let parts = [IoSlice::new(&body)];
-            Ok(sendmsg::<()>(stream.as_raw_fd(), &parts, &[], MsgFlags::MSG_NOSIGNAL, None)?)
-        })
-        .await?;
-    Ok(())
+    let parts = [IoSlice::new(&body)];
+    let send = || Ok(sendmsg::<()>(stream.as_raw_fd(), &parts, &[], MsgFlags::MSG_NOSIGNAL, None)?);
+    stream.async_io(Interest::WRITABLE, send).await
 }
 
 #[cfg(test)]

@@ -18,20 +18,22 @@
 
 mod part;
 mod seal;
-mod writer;
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
     io::{self, ErrorKind, Read, Write},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
+    sync::mpsc::{SyncSender, sync_channel},
+    thread::{self, JoinHandle},
 };
+
+use tokio::sync::mpsc;
 
 use super::directory::CreatedDirectories;
 pub use part::{Attempt, Part};
 pub use seal::Flaw;
 use seal::{seal, unseal};
-pub use writer::Writer;
 
 /// The largest file that is read, in bytes.
 const MAX_SIZE: u64 = 256 << 20;
@@ -254,6 +256,109 @@ impl Store {
             },
             (None, None) => Loaded { bytes: None, note: None },
         })
+    }
+}
+
+/// The error after the thread has panicked. No state can be written any more.
+const GONE: &str = "the thread that writes the state has ended";
+
+/// A request to the thread.
+#[derive(Debug)]
+enum Order {
+    State(Vec<u8>),
+    /// The records of the other peers. Nobody hears the result.
+    Directory(Vec<u8>),
+}
+
+/// Writes to a [`Store`] on a thread of its own, because an fsync takes milliseconds and would block the control loop.
+///
+/// There is one write at a time. The next one contains all changes made meanwhile, so calls that arrive together
+/// share a write. `node/durability.rs` holds back what depends on it.
+#[derive(Debug)]
+pub struct Writer {
+    /// `None` tells the thread to end.
+    orders: Option<SyncSender<Order>>,
+    results: mpsc::Receiver<Result<(), StoreError>>,
+    /// Whether a write is in progress.
+    writing: bool,
+    thread: Option<JoinHandle<Store>>,
+}
+
+impl Writer {
+    /// Starts the thread.
+    ///
+    /// # Errors
+    /// The error of the operating system.
+    pub fn spawn(store: Store) -> io::Result<Self> {
+        // There is never more than one snapshot in the queue.
+        let (orders, inbox) = sync_channel::<Order>(4);
+        let (outbox, results) = mpsc::channel(1);
+        let thread = thread::Builder::new().name("weft-store".to_owned()).spawn(move || {
+            while let Ok(order) = inbox.recv() {
+                match order {
+                    Order::State(state) => drop(outbox.blocking_send(store.save(&state))),
+                    Order::Directory(records) => drop(store.save_part(Part::Directory, &records)),
+                }
+            }
+            store
+        })?;
+        Ok(Self { orders: Some(orders), results, writing: false, thread: Some(thread) })
+    }
+
+    /// Starts to write the state. [`Self::written`] returns the result.
+    pub fn write(&mut self, snapshot: Vec<u8>) {
+        self.writing = true;
+        if let Some(orders) = &self.orders {
+            // If the thread has ended, `written` returns an error.
+            let _ = orders.send(Order::State(snapshot));
+        }
+    }
+
+    /// Starts to write the records of the other peers, unless the disk is far behind.
+    pub fn write_directory(&self, records: Vec<u8>) {
+        if let Some(orders) = &self.orders {
+            let _ = orders.try_send(Order::Directory(records));
+        }
+    }
+
+    /// Waits for the result of the write in progress, or forever if there is none. It can be cancelled.
+    ///
+    /// # Errors
+    /// The error as text. The previous state is still on disk.
+    pub async fn written(&mut self) -> Result<(), String> {
+        if !self.writing {
+            return std::future::pending().await;
+        }
+        let result = self.results.recv().await;
+        self.writing = false;
+        match result {
+            Some(result) => result.map_err(|error| error.to_string()),
+            None => Err(GONE.to_owned()),
+        }
+    }
+
+    /// Waits for the write in progress, then removes all files; see [`Store::erase`].
+    ///
+    /// # Errors
+    /// The error as text.
+    pub fn erase(mut self) -> Result<(), String> {
+        match self.end() {
+            Some(store) => store.erase().map_err(|error| error.to_string()),
+            None => Err(GONE.to_owned()),
+        }
+    }
+
+    fn end(&mut self) -> Option<Store> {
+        self.orders = None;
+        self.results.close();
+        self.thread.take()?.join().ok()
+    }
+}
+
+/// Waits for the write in progress, because half a file would cause a warning at the next start.
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.end();
     }
 }
 

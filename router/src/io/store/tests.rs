@@ -1,4 +1,4 @@
-//! Every way a file can be wrong, one by one.
+//! Every way a file can be wrong, one by one, and the thread that writes.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -10,7 +10,7 @@ fn open(dir: &Directory) -> (Store, Loaded) {
     loop {
         match Store::open(dir.path()) {
             Err(StoreError::InUse { pid, .. }) if pid == std::process::id().to_string() => {
-                std::thread::yield_now()
+                thread::yield_now()
             }
             opened => return opened.unwrap(),
         }
@@ -213,4 +213,44 @@ fn a_failed_launch_leaves_the_directory_as_it_was() {
     store.abandon(&loaded).unwrap();
     assert_eq!(load(&dir), Loaded { bytes: Some(b"second".to_vec()), note: None });
     assert!(!dir.path().join(IDENTITY).exists());
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_write_is_reported_once_and_is_on_disk_then() {
+    let dir = Directory::new();
+    let (store, _) = Store::open(dir.path()).unwrap();
+    let mut writer = Writer::spawn(store).unwrap();
+    for snapshot in [b"one".to_vec(), b"two".to_vec()] {
+        writer.write(snapshot.clone());
+        writer.written().await.unwrap();
+        assert!(fs::read(dir.path().join("state")).unwrap().ends_with(&snapshot));
+    }
+    let nothing = tokio::time::timeout(std::time::Duration::from_millis(1), writer.written()).await;
+    assert!(nothing.is_err(), "nobody asked for a write");
+    writer.erase().unwrap();
+    assert_eq!(Store::open(dir.path()).unwrap().1.bytes, None);
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_write_that_fails_says_why_and_the_next_is_tried() {
+    let dir = Directory::new();
+    let (store, _) = Store::open(dir.path()).unwrap();
+    let mut writer = Writer::spawn(store).unwrap();
+    // A directory where the new file should be makes the write fail.
+    fs::create_dir(dir.path().join("state.new")).unwrap();
+    writer.write(b"lost".to_vec());
+    assert!(writer.written().await.unwrap_err().contains("state.new"));
+    fs::remove_dir(dir.path().join("state.new")).unwrap();
+    writer.write(b"kept".to_vec());
+    writer.written().await.unwrap();
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_write_in_progress_is_finished_when_the_writer_is_dropped() {
+    let dir = Directory::new();
+    let (store, _) = Store::open(dir.path()).unwrap();
+    let mut writer = Writer::spawn(store).unwrap();
+    writer.write(b"last".to_vec());
+    drop(writer);
+    assert_eq!(Store::open(dir.path()).unwrap().1.bytes, Some(b"last".to_vec()));
 }
