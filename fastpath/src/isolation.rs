@@ -41,8 +41,8 @@ pub struct Member {
     pub addresses: BTreeSet<IpAddr>,
     /// Its ports on other bridges of this host.
     pub other_ports: Vec<BridgePort>,
-    /// The positions of its endpoints: one for each source of policies. `None`: there may be policies about it that nobody has
-    /// told yet, and until then it may have no connection.
+    /// Its positions in `Policies::endpoints`: one for Kubernetes, and one for `weft policy apply`. `None` while its policies are
+    /// not known; it then has no connection.
     pub endpoints: Option<Vec<u32>>,
 }
 

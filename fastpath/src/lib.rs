@@ -1,7 +1,7 @@
 //! What the kernel of a host must look like for Weft: a bridge, its ports, VXLAN, and the way to containers elsewhere.
 //!
 //! The router says what it wants ([`Desired`]). [`Fastpath`] reads what exists ([`Actual`]) and carries out the difference
-//! ([`plan()`]), over netlink and without child processes. A plan can be printed, and is empty when everything is right.
+//! ([`plan()`]), over netlink. A plan can be printed, and is empty when everything is right.
 //! So after a restart everything is adopted, what others delete comes back, and what is not ours is never touched.
 //!
 //! ```text
@@ -10,8 +10,10 @@
 //! forwarding vxlan                the other routers, the entries that lead to them, the VXLAN devices
 //! direct                          packets that need no tunnel
 //! filter                          who may send VXLAN to this host
-//! policy                          masquerade, rules for local ports, and the host's FORWARD chain
+//! host_rules                      masquerade, rules for local ports, and the host's FORWARD chain
 //! nat                             published ports, and the ports of the router
+//! lan                             floating addresses, and cards that are ports of the bridge
+//! other_interfaces                the interfaces that containers have besides ours
 //! isolation                       network policies: which connections containers may have
 //! surroundings                    what we rely on but did not make: settings, routes, room in the kernel's tables
 //! shares                          limits for each container while the table of connections is crowded
@@ -21,7 +23,7 @@
 //! io                              netlink, ioctl and /proc/sys: read, change, attach, watch
 //! ```
 //!
-//! The nftables tables of `filter`, `direct`, `host_rules` and `isolation` are written by the crate `weft-nftables`.
+//! The nftables tables are written by the crate `weft-nftables`.
 
 pub mod actual;
 pub mod blocking;

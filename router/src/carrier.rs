@@ -142,7 +142,7 @@ impl Carriers {
         if self.here.direct.as_ref() != Some(&card) {
             self.here.direct = Some(card);
             self.offer_changed(now);
-            // Also where the carrier stays: packets are to be accepted.
+            // Also where the carrier stays, the kernel needs rules that accept the packets of this peer.
             self.outputs.extend(self.peers.keys().map(|peer| Output::Changed { peer: *peer }));
         }
     }

@@ -47,7 +47,7 @@ use detached::Detached;
 use resources::HostResources;
 use settings::{capture_mode, direct, name_server, tunnel};
 
-/// The capacity of the queue of events. When it is full, the data half keeps only the latest event of each peer.
+/// The capacity of the queue of events. When it is full, more wait in the data half, which drops the oldest if they are too many.
 const EVENTS: usize = 1024;
 
 /// How long the router waits at its end until the last messages and answers are sent.

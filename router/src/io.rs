@@ -1,8 +1,8 @@
 //! Everything that uses the operating system: sockets, capture, netlink, files, clocks.
 //!
 //! The state machines elsewhere in this crate do no I/O. The modules here make no decisions: they pass events to
-//! those machines and carry out their outputs. The data half runs on threads of its own, the rest on the runtime of the
-//! daemon.
+//! those machines and carry out their outputs. The data half, the kernel task, the store, the name server and the watch
+//! on firewalls have threads of their own. The rest runs on the runtime of the daemon.
 
 pub mod attach;
 pub mod bridge;

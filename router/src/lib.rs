@@ -7,7 +7,7 @@
 //! | [`carrier`] | for each peer: what works, what is allowed, what is used, and why |
 //! | [`dataplane`] | the hot machine: from a captured frame to a datagram, and back |
 //! | [`switch`] | one look-up: forward, flood or drop |
-//! | [`sleeve`] | sealed datagrams between neighbours: keys, pieces, heartbeats, path MTU |
+//! | [`sleeve`] | datagrams that are encrypted from end to end: keys, pieces, heartbeats, path MTU |
 //! | [`floating`] | which host has an address of the LAN |
 //! | [`dns`] | which address has a name, and which name an address |
 //! | [`io`] | the operating system: the only rooms that read a clock or touch a socket |

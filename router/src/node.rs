@@ -275,7 +275,7 @@ impl Node {
         }
         match self.local.containers.attached(call, result, &mut self.peers.addresses, now) {
             Ok((answer, Some(key))) => {
-                // Nothing waits until the disk knows that it is connected: after a restart, the kernel says so.
+                // The answer need not wait until the disk knows that it is connected: a restart reads that from the kernel.
                 self.durability.note(now);
                 self.defer(Output::Reply(call, Ok(answer)), Some(key), now);
             }

@@ -3,13 +3,13 @@
 //! Two peers share one [`Session`], whichever path its datagrams take.
 //!
 //! ```text
-//!  Session::send    frame ─▶ cut it if the path takes less, fill datagrams, encrypt ─▶ to the first hop
+//!  Session::send    frame ─▶ cut it if the path takes less, fill datagrams ─▶ Batch::seal encrypts ─▶ to the first hop
 //!                            (packet.rs)
 //!
 //!  relay            reads the names in front, passes the datagram on as it is (relay.rs)
 //!
-//!  Session::accept  datagram ─▶ decrypt ───▶ seen before?
-//!                               (packet.rs)  (keys.rs)
+//!  Session::accept  datagram that Opener::open has decrypted ─▶ seen before?
+//!                                 (packet.rs)                    (keys.rs)
 //!
 //!  Session::unpack  pieces ───▶ join what was cut ─▶ frame
 //!                   (piece.rs)  (join.rs)
@@ -105,7 +105,7 @@ pub struct Session {
     joiner: Joiner,
     /// The number of the last frame that was sent.
     frame_id: u32,
-    /// New keys are not asked for before.
+    /// The earliest time for the next request for keys.
     ask_at: Instant,
     reports: Vec<Report>,
     counters: SessionCounters,

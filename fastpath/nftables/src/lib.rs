@@ -10,7 +10,7 @@
 //!
 //! let mut connection = Connection::open(Place { family: Family::Inet, name: "mine".into(), what: "my rules" });
 //! let wanted = Table { chains: BTreeMap::new(), sets: BTreeMap::new(), flags: 0 };
-//! let changes = connection.converge(true, |found| Table::plan(Some((&wanted, "nothing yet")), found, "my rules"))?;
+//! let changes = connection.converge(|found| Table::plan(Some((&wanted, "nothing yet")), found, "my rules"))?;
 //! for change in changes {
 //!     println!("{change}");
 //! }

@@ -92,9 +92,9 @@ pub struct Rule {
 /// What happens to a connection that a rule fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// It may be.
+    /// The connection is allowed.
     Accept,
-    /// It may not be.
+    /// The connection is refused.
     Deny,
     /// The next tier decides.
     Pass,

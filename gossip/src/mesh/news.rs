@@ -345,7 +345,7 @@ impl Mesh {
             .facts
             .set_all(self.reachability.relayed.listed().into_iter().map(|peer| (peer, NoSession)));
         let Some(news) = self.own.publish(&mut self.directory, self.connections.identity()) else { return };
-        // Without a session, later changes need not wait. So the first record that anybody gets after a start is complete.
+        // The pause between records begins only when a peer gets one. So the first that anybody gets after a start is complete.
         if self.connections.sessions().next().is_some() {
             self.own.sent(now);
             self.pass_on(self.me, true, news, now);

@@ -1,6 +1,6 @@
 //! Through whom to reach a peer that cannot be reached directly.
 //!
-//! Every record lists whom its owner cannot reach; two peers are connected if neither lists the other. A hash breaks ties, so
+//! Every record lists the peers with which its owner has no session; two peers are connected if neither lists the other. A hash breaks ties, so
 //! that relays share the work.
 
 use crate::peer::PeerName;

@@ -1,4 +1,4 @@
-//! The only place where the router reads the clock. The state machines get the time as an argument.
+//! The clocks of the control half. The state machines get the time as an argument.
 
 use std::{
     future::pending,

@@ -259,18 +259,25 @@ impl Notes {
     fn of(header: &libc::msghdr) -> Self {
         let mut notes = Self::default();
         // SAFETY: the name is a slot's. The macros stay within the length that the kernel has set, and a slot has room for all that
-        // our sockets ask for. Each level and type is read as the structure that the kernel documents for it. These need an
-        // alignment of four bytes, which the slot and the macros give them.
+        // our sockets ask for. Each level and type is read as the structure that the kernel documents for it.
         unsafe {
             notes.from = address(&header.msg_name.cast::<libc::sockaddr_in6>().read());
             let mut next = libc::CMSG_FIRSTHDR(header);
             while let Some(control) = next.as_ref() {
                 let data = libc::CMSG_DATA(next);
                 match (control.cmsg_level, control.cmsg_type) {
-                    (libc::SOL_UDP, libc::UDP_GRO) => notes.segment = Some(*data.cast::<u32>() as usize),
-                    (libc::SOL_PACKET, libc::PACKET_AUXDATA) => notes.vlan = vlan(*data.cast()),
-                    (libc::SOL_IP, libc::IP_PKTINFO) => notes.to = Some(ipv4_of(*data.cast())),
-                    (libc::SOL_IPV6, libc::IPV6_PKTINFO) => notes.to = Some(ipv6_of(*data.cast())),
+                    (libc::SOL_UDP, libc::UDP_GRO) => {
+                        notes.segment = Some(ptr::read_unaligned::<u32>(data.cast()) as usize)
+                    }
+                    (libc::SOL_PACKET, libc::PACKET_AUXDATA) => {
+                        notes.vlan = vlan(ptr::read_unaligned(data.cast()))
+                    }
+                    (libc::SOL_IP, libc::IP_PKTINFO) => {
+                        notes.to = Some(ipv4_of(ptr::read_unaligned(data.cast())))
+                    }
+                    (libc::SOL_IPV6, libc::IPV6_PKTINFO) => {
+                        notes.to = Some(ipv6_of(ptr::read_unaligned(data.cast())))
+                    }
                     _ => {}
                 }
                 next = libc::CMSG_NXTHDR(header, next);

@@ -302,7 +302,7 @@ impl Containers {
             }
         }
         self.detach(|attachment| gone.contains(&attachment.key), addresses, now);
-        // A link that is unknown later was just detached, and will be removed.
+        // Unknown links are adopted only at the start. Later ones were just detached, and are about to be removed.
         if std::mem::replace(&mut self.has_seen_links, true) {
             return;
         }

@@ -147,7 +147,7 @@ impl Network {
         result.is_ok()
     }
 
-    /// The data half has frames for a peer and no keys.
+    /// The session with a peer has no keys, or needs new ones.
     pub(super) fn keys_wanted(&mut self, peer: PeerName, now: Instant) {
         if let Some(record) = self.mesh.record(peer) {
             self.handshakes.want(peer, record.noise_key, self.carriers.paths(peer), now);

@@ -341,24 +341,28 @@ fn take_back_addresses(policies: &mut Policies, here: &[Local]) -> BTreeMap<IpAd
 
 #[cfg(test)]
 mod tests {
-    use weft_policy::Endpoint;
+    use weft_policy::{Endpoint, Policy, Tier};
 
     use super::*;
 
     #[test]
     fn an_address_of_ours_is_taken_from_all_pods_that_had_it_before() {
         let address = IpAddr::from([10, 32, 0, 7]);
-        let gone = |name: &str| Endpoint { name: name.to_owned(), addresses: [address].into() };
-        let mut policies = Policies { endpoints: vec![gone("a/one"), gone("a/two")], ..Policies::default() };
+        let pod = |name: &str| Endpoint { name: name.to_owned(), addresses: [address].into() };
+        let endpoints = vec![pod("a/gone"), pod("a/new"), pod("a/gone-too")];
+        let policy =
+            Policy { name: "a/any".to_owned(), tier: Tier::Network, selects: 0, ingress: None, egress: None };
+        let mut policies = Policies { endpoints, policies: vec![policy], ..Policies::default() };
         let new = Local {
             id: "new".to_owned(),
             names: Vec::new(),
-            pod: None,
+            pod: Some(PodName { namespace: "a".to_owned(), name: "new".to_owned() }),
             host_end: None,
             addresses: [address].into(),
             link_local: address,
         };
-        take_back_addresses(&mut policies, &[new]);
-        assert!(policies.endpoints.iter().all(|endpoint| endpoint.addresses.is_empty()));
+        assert_eq!(place(&mut policies, &[new]), [Some(1)]);
+        let counts: Vec<usize> = policies.endpoints.iter().map(|one| one.addresses.len()).collect();
+        assert_eq!(counts, [0, 1, 0]);
     }
 }

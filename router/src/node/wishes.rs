@@ -379,7 +379,7 @@ impl DesiredKernel {
         let remotes = self.remotes.iter().map(|(peer, remote)| (RemoteId(peer.as_u64()), remote.clone()));
         let inherited = self.inherited.clone();
         let netfilter = !self.local.isolation.is_empty();
-        // Only the source filter keeps containers away from the loopback addresses then.
+        // Loopback addresses are routed only with the source filter, which keeps containers away from them.
         let routes_loopback = guarded && self.local.rules.nat.uses_loopback();
         Desired {
             vxlan,

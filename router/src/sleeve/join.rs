@@ -247,11 +247,14 @@ mod tests {
         let first = &frame[..usize::from(offload.header_length + offload.segment_size)];
         let part = Part { id: 1, total: length(&frame), offset: 0 };
         joiner.add(0, FrameHead { part: Some(part), vnet: Some(offload.into()) }, first, &mut turn).unwrap();
+        let third = Part { offset: part.offset + length(first) + u32::from(offload.segment_size), ..part };
+        let rest = &frame[third.offset as usize..];
+        joiner.add(0, FrameHead { part: Some(third), vnet: None }, rest, &mut turn).unwrap();
         let next = FrameHead { part: Some(Part { id: 2, total: 4, offset: 0 }), vnet: None };
         turn.now += OVERTAKING;
         joiner.add(0, next, b"next", &mut turn).unwrap();
         let lengths: Vec<usize> = turn.frames.iter().map(|(frame, _)| frame.len()).collect();
-        assert_eq!(lengths, [first.len(), 4]);
+        assert_eq!(lengths, [first.len(), usize::from(offload.header_length) + rest.len(), 4]);
     }
 
     #[test]

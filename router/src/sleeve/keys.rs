@@ -234,7 +234,7 @@ impl Keys {
     }
 }
 
-/// Encrypts or decrypts the datagrams of one direction, in place. It has a place of its own, too; copies share it.
+/// Encrypts or decrypts the datagrams of one direction, in place. The key is on the heap, so a move or a clone leaves no copy of it.
 #[derive(Clone)]
 pub struct Cipher(Arc<LessSafeKey>);
 

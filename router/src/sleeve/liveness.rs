@@ -168,7 +168,7 @@ impl Liveness {
     pub fn echoed(&mut self, sequence: u32, now: Instant) -> Option<Duration> {
         self.last_echo = Some(now);
         let Some(sample) = self.history.answer(sequence, now) else {
-            // One that comes again: the peer is busy with our frames. Alone it does not bring a path back.
+            // A repeated echo shows that the peer is busy with our frames. It ends a doubt, but does not bring back a path that is down.
             if self.stage == Stage::Suspect {
                 self.enter(Stage::Up, now);
             }

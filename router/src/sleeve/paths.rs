@@ -330,7 +330,7 @@ struct Lane {
     unanswered: u8,
     /// Whether the last frame of its thread took it.
     is_used: bool,
-    /// From then on, the thread has paused.
+    /// The earlier frames of its thread have arrived by then, so the thread can return to this lane without mixing up their order.
     paused_at: Instant,
 }
 

@@ -1,4 +1,4 @@
-//! Finishes in user space what a kernel left undone, for a capture that cannot pass the virtio header on.
+//! Finishes in user space what a kernel left undone: for pcap, for links between sites, and for frames that have lost a part.
 //!
 //! A frame whose sender's kernel left the checksum or the cutting to the network card arrives here with its virtio
 //! header when the other host captures with packet sockets. Where this host injects with pcap, nobody would finish

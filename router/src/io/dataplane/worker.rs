@@ -39,7 +39,7 @@ pub(super) struct Worker {
     epoll: Epoll,
     turns: Turns,
     inbox: Inbox,
-    /// Where it gets its capture from, which it has in `turns`.
+    /// The coordinator sends new captures here. The current one is in `turns`.
     captures: Receiver<Box<dyn Capture>>,
     /// Whether the capture was about to overflow after the last read.
     is_crowded: bool,
@@ -83,7 +83,7 @@ impl Worker {
             // Only a signal can make this fail.
             let count = self.epoll.wait(&mut events, EpollTimeout::NONE).unwrap_or(0);
             for event in &events[..count] {
-                // Where a packet and its answer take turns, looking for a second one would only delay the first.
+                // When the sources alternate, as for a ping, only one packet is read: looking for more would delay it.
                 let only_one = count == 1 && event.data() != last_source;
                 last_source = event.data();
                 match event.data() {
@@ -208,7 +208,7 @@ impl Worker {
 
     fn close_capture(&mut self) {
         if let Some(capture) = self.turns.capture.take() {
-            // Closing is not enough for that, since the coordinator has a copy of the descriptor.
+            // Closing it would not remove it from epoll, because the coordinator has a copy of the descriptor.
             let _ = self.epoll.delete(capture.fd());
         }
         self.is_crowded = false;

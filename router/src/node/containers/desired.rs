@@ -73,7 +73,7 @@ impl Containers {
     /// Returns the address translation of IPv4 and of IPv6.
     fn masquerades(&self) -> (Option<Masquerade>, Option<Masquerade>) {
         let exposed = self.host.exposed.first();
-        // Also where pods keep their addresses towards the outside, their answers to this host must not travel in clear.
+        // With a secret, this host's connections to pods are always masqueraded, or their answers would travel in clear.
         let guards_answers = exposed.is_some() && !self.settings.psk.is_open();
         if !self.host.outward && !guards_answers {
             return (None, None);
