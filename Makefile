@@ -12,11 +12,14 @@ BUILD := CARGO_BUILD_BUILD_DIR=$(TARGET) $(CARGO) build --workspace --target-dir
 BUILT := $(TARGET)/quick/debug
 # Tests on real hosts mostly wait, so more of them run at once than there are processors.
 THREADS ?= 10
-# These test programs only compute, so `make test` gives them one thread beside all the others.
+# The test programs: those that mostly wait for real hosts, those that only compute, and all others.
+ON_HOSTS := cni e2e fault
 SIMULATED := sim_world model_ring policies
-ALL_TESTS := $(basename $(notdir $(wildcard */tests/*.rs))) $(notdir $(patsubst %/main.rs,%,$(wildcard */tests/*/main.rs)))
+OTHERS := $(filter-out $(ON_HOSTS) $(SIMULATED),$(basename $(notdir $(wildcard */tests/*.rs) \
+  $(patsubst %/main.rs,%,$(wildcard */tests/*/main.rs)))))
+RUN_TESTS := MAKEFLAGS= RUST_LIB_BACKTRACE=0 $(AS_ROOT) test $(TESTED) --no-fail-fast
 
-.PHONY: help build packages image demo demo-sites test test-others test-simulated tested unit e2e e2e-kernel e2e-package e2e-kubernetes e2e-admission e2e-internet measured bench bench-instructions bench-internet sim fuzz fuzz-tenant check audit reproducible setup setup-test setup-check
+.PHONY: help build packages image demo demo-sites test test-on-hosts test-beside tested unit e2e e2e-kernel e2e-package e2e-kubernetes e2e-admission e2e-internet measured bench bench-instructions bench-internet sim fuzz fuzz-tenant check audit reproducible setup setup-test setup-check
 
 help: ## this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -59,16 +62,16 @@ demo-sites: setup ## two data centres on this machine, joined by gateways throug
 	@tests/as-root.sh $(BUILT)/datacenters
 
 test: tested ## everything: unit and property tests, simulations, and real hosts
-	@$(MAKE) --no-print-directory --keep-going --jobs=2 test-others test-simulated
+	@$(MAKE) --no-print-directory --keep-going --jobs=2 test-on-hosts test-beside
 
-test-others:
-	MAKEFLAGS= RUST_LIB_BACKTRACE=0 $(AS_ROOT) test $(TESTED) --lib --bins \
-	  $(addprefix --test=,$(filter-out $(SIMULATED),$(ALL_TESTS))) --no-fail-fast -- --quiet --test-threads=$(THREADS)
+test-on-hosts:
+	$(RUN_TESTS) $(addprefix --test=,$(ON_HOSTS)) -- --quiet --test-threads=$(THREADS)
 
-# What they print is shown in one piece, at their end.
-test-simulated:
-	@printed=$$(MAKEFLAGS= RUST_LIB_BACKTRACE=0 RAYON_NUM_THREADS=1 $(CARGO) test $(TESTED) $(addprefix --test=,$(SIMULATED)) \
-	  --no-fail-fast -- --quiet --test-threads=1 2>&1); status=$$?; printf '\n%s\n' "$$printed"; exit $$status
+# Simulations get one thread, so real hosts are not starved. What all these tests print is shown in one piece, at their end.
+test-beside:
+	@{ $(RUN_TESTS) --lib --bins $(addprefix --test=,$(OTHERS)) -- --quiet --test-threads=4; failed=$$?; \
+	  RAYON_NUM_THREADS=1 $(RUN_TESTS) $(addprefix --test=,$(SIMULATED)) -- --quiet --test-threads=1 || failed=1; \
+	} >$(TARGET)/tests.log 2>&1; echo; cat $(TARGET)/tests.log; exit $$failed
 
 tested: setup-test
 	$(CARGO) build $(TESTED) --bin weft --bin weft-net --bin weft-kube --bin weft-docker --tests
@@ -79,8 +82,7 @@ unit: setup-test ## unit and property tests of pure machines
 
 # ONLY=carrier: the tests with this in their names. THREADS=1: one after the other.
 e2e: tested ## the programs on real hosts: network namespaces joined by a real underlay
-	RUST_LIB_BACKTRACE=0 $(AS_ROOT) test $(TESTED) --test e2e --test fault --test cni --no-fail-fast -- \
-	  --test-threads=$(THREADS) $(ONLY)
+	$(RUN_TESTS) $(addprefix --test=,$(ON_HOSTS)) -- --test-threads=$(THREADS) $(ONLY)
 
 # SEED=1: which faults.
 e2e-internet: tested ## three sites for an hour on an internet that breaks at random
@@ -146,6 +148,7 @@ check: setup-check ## format, lints, docs, licences and bans, dependency arrows
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --quiet --workspace --document-private-items --no-deps
 	$(CARGO) deny --log-level error check bans licenses sources
 	RUST_LIB_BACKTRACE=0 $(CARGO) test $(TESTED) --test architecture -- --quiet
+	$(CARGO) test $(TESTED) --doc -- --quiet
 
 audit: setup-check ## known vulnerabilities; needs the network
 	$(CARGO) deny check advisories

@@ -334,6 +334,18 @@ fn no_file_grows_beyond_six_hundred_lines() -> Result<()> {
     none("files in which two things live", &wrong)
 }
 
+/// Anywhere else, such a test would stop all others until the slowest that has begun is done.
+#[test]
+fn tests_that_need_the_whole_machine_come_first() -> Result<()> {
+    let is_elsewhere = |path: &str| {
+        path.starts_with("tests/tests/") && path.matches('/').count() > 2 && !path.ends_with("/alone.rs")
+    };
+    let needs_machine =
+        |source: &Source| source.text.contains("scenario_alone") || source.text.contains("scenarios_alone");
+    let wrong = sources()?.into_iter().filter(|source| is_elsewhere(&source.path) && needs_machine(source));
+    none("move these tests to `alone.rs`", &wrong.map(|source| source.path).collect::<Vec<_>>())
+}
+
 #[test]
 fn unsafe_code_lives_only_in_sys() -> Result<()> {
     let mut wrong = Vec::new();

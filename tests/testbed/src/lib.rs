@@ -20,5 +20,5 @@ pub use container::Container;
 pub use fabric::Fabric;
 pub use host::Host;
 pub use netns::Netns;
-pub use scenario::{scenario, scenario_alone};
+pub use scenario::{scenario, scenario_alone, scenarios_alone};
 pub use wan::Wan;

@@ -1,5 +1,6 @@
 //! The frame around every test: a clean stage before, the logs when it fails, nothing left after.
 
+use std::panic::resume_unwind;
 use std::sync::{Once, PoisonError, RwLock};
 
 use anyhow::{Result, ensure};
@@ -28,6 +29,18 @@ pub fn scenario(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
 pub fn scenario_alone(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
     let _alone = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
     play(body)
+}
+
+/// As [`scenario_alone`] for several bodies that need little processor time: they play at once, each on its own underlay.
+///
+/// # Errors
+/// What the first of those returns that fail.
+pub fn scenarios_alone(bodies: &[fn(&Fabric) -> Result<()>]) -> Result<()> {
+    let _alone = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = bodies.iter().map(|body| scope.spawn(|| play(*body))).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
 }
 
 /// Plays `body` once for a program that is no test: without printing logs.

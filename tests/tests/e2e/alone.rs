@@ -4,9 +4,10 @@
 //! are done.
 
 use anyhow::Result;
-use weft_tests::scenario_alone;
+use weft_tests::{scenario_alone, scenarios_alone};
 
-use crate::{carrier, liveness, policy, sites, terminal};
+use crate::lan::{egress, publish};
+use crate::{carrier, liveness, policy, policy_cluster, sites, terminal};
 
 #[test]
 fn the_routers_do_not_work_more_when_gigabytes_pass_by_fastpath() -> Result<()> {
@@ -26,6 +27,29 @@ fn a_killed_router_is_reported_everywhere_within_250_milliseconds() -> Result<()
 #[test]
 fn a_killed_gateway_is_left_within_two_seconds_and_no_stream_breaks() -> Result<()> {
     scenario_alone(sites::killed_gateway)
+}
+
+#[test]
+fn a_policy_is_in_force_on_thirty_other_hosts_within_200_ms() -> Result<()> {
+    scenario_alone(policy_cluster::thirty_other_hosts)
+}
+
+#[test]
+fn a_client_gets_answers_again_within_a_second_after_the_holder_has_lost_its_power() -> Result<()> {
+    scenarios_alone(&[
+        |fabric| publish::power_loss(fabric, 3, None),
+        |fabric| publish::power_loss(fabric, 3, Some("words")),
+        |fabric| publish::power_loss(fabric, 2, None),
+    ])
+}
+
+#[test]
+fn within_two_seconds_the_way_out_is_open_again_and_no_cut_leaves_two_holders() -> Result<()> {
+    scenarios_alone(&[
+        |fabric| egress::power_loss(fabric, None),
+        |fabric| egress::power_loss(fabric, Some("words")),
+        publish::cuts,
+    ])
 }
 
 #[test]

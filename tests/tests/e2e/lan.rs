@@ -9,8 +9,8 @@
 
 mod cards;
 mod docker;
-mod egress;
-mod publish;
+pub(crate) mod egress;
+pub(crate) mod publish;
 mod visits;
 
 use std::net::{IpAddr, Ipv4Addr};

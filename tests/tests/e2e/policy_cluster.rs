@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weft_tests::process::Process;
 use weft_tests::traffic::{ECHO_PORT, Echo, Flow, reaches, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, host, scenario, scenario_alone};
+use weft_tests::{Container, Fabric, Host, deadline, host, scenario};
 
 use crate::policy_file::{WEB, apply, two_hosts};
 
@@ -48,49 +48,42 @@ fn wait_policies(host: &Host, names: &[&str]) -> Result<()> {
 
 /// The 31 routers need all processors of a small machine for these 200 ms. So that figure is judged only with `WEFT_IN_FULL=1`, on a
 /// machine that has no other work. Otherwise it is printed, and may be ten times as long.
-#[test]
-fn a_policy_is_in_force_on_thirty_other_hosts_within_200_ms() -> Result<()> {
+pub(crate) fn thirty_other_hosts(fabric: &Fabric) -> Result<()> {
     let limit = if std::env::var_os("WEFT_IN_FULL").is_some() { SECOND / 5 } else { 2 * SECOND };
-    scenario_alone(|fabric| {
-        let mut hosts = fabric.hosts(31)?;
-        host::mesh(&mut hosts, &[])?;
-        let client = named(fabric, &hosts[0], "other")?;
-        let webs = hosts[1..].iter().map(|host| named(fabric, host, "web")).collect::<Result<Vec<_>>>()?;
-        let _echoes = webs.iter().map(|web| Echo::start(web.netns())).collect::<Result<Vec<_>>>()?;
-        webs.iter().try_for_each(|web| wait_reaches(client.netns(), web.address(), SOON).map(drop))?;
-        // The 31 hosts share one kernel, which would switch on their connection tracking one after the other. So they have a policy
-        // before, which lets the client in.
-        let before =
-            WEB.replace("name: front", "name: other").replace("port: 80", "port: 7007, protocol: UDP");
-        let mut times = Vec::new();
-        while times.len() < 5 && times.iter().all(|time| *time > limit) {
-            apply(fabric, &hosts[0], &before)?;
-            deadline::pause(2 * SECOND);
-            let flows = webs
-                .iter()
-                .map(|web| Flow::start(client.netns(), web.address(), SECOND / 50))
-                .collect::<Result<Vec<_>>>()?;
-            deadline::pause(SECOND / 2);
-            let began = deadline::now();
-            apply(fabric, &hosts[0], WEB)?;
-            deadline::pause(limit + SECOND);
-            let reports = std::thread::scope(|scope| {
-                let threads: Vec<_> = flows.into_iter().map(|flow| scope.spawn(|| flow.finish())).collect();
-                threads
-                    .into_iter()
-                    .map(|thread| thread.join().expect("a flow ends"))
-                    .collect::<Result<Vec<_>>>()
-            })?;
-            ensure!(reports.iter().all(|report| report.lost() < report.sent()), "a container never answered");
-            let is_open = |after: &Duration| {
-                reports.iter().any(|report| report.first_answer_after(began + *after).is_some())
-            };
-            times.push((0..).map(|step| SECOND / 200 * step).find(|after| !is_open(after)).context("never")?);
-        }
-        println!("in force everywhere after {times:?}");
-        ensure!(times.iter().any(|time| *time <= limit), "{times:?}");
-        Ok(())
-    })
+    let mut hosts = fabric.hosts(31)?;
+    host::mesh(&mut hosts, &[])?;
+    let client = named(fabric, &hosts[0], "other")?;
+    let webs = hosts[1..].iter().map(|host| named(fabric, host, "web")).collect::<Result<Vec<_>>>()?;
+    let _echoes = webs.iter().map(|web| Echo::start(web.netns())).collect::<Result<Vec<_>>>()?;
+    webs.iter().try_for_each(|web| wait_reaches(client.netns(), web.address(), SOON).map(drop))?;
+    // The 31 hosts share one kernel, which would switch on their connection tracking one after the other. So they have a policy
+    // before, which lets the client in.
+    let before = WEB.replace("name: front", "name: other").replace("port: 80", "port: 7007, protocol: UDP");
+    let mut times = Vec::new();
+    while times.len() < 5 && times.iter().all(|time| *time > limit) {
+        apply(fabric, &hosts[0], &before)?;
+        deadline::pause(2 * SECOND);
+        let flows = webs
+            .iter()
+            .map(|web| Flow::start(client.netns(), web.address(), SECOND / 50))
+            .collect::<Result<Vec<_>>>()?;
+        deadline::pause(SECOND / 2);
+        let began = deadline::now();
+        apply(fabric, &hosts[0], WEB)?;
+        deadline::pause(limit + SECOND);
+        let reports = std::thread::scope(|scope| {
+            let threads: Vec<_> = flows.into_iter().map(|flow| scope.spawn(|| flow.finish())).collect();
+            threads.into_iter().map(|thread| thread.join().expect("a flow ends")).collect::<Result<Vec<_>>>()
+        })?;
+        ensure!(reports.iter().all(|report| report.lost() < report.sent()), "a container never answered");
+        let is_open = |after: &Duration| {
+            reports.iter().any(|report| report.first_answer_after(began + *after).is_some())
+        };
+        times.push((0..).map(|step| SECOND / 200 * step).find(|after| !is_open(after)).context("never")?);
+    }
+    println!("in force everywhere after {times:?}");
+    ensure!(times.iter().any(|time| *time <= limit), "{times:?}");
+    Ok(())
 }
 
 #[test]

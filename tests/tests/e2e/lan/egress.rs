@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use weft_tests::{Fabric, deadline, scenario, scenario_alone};
+use weft_tests::{Fabric, deadline, scenario};
 
 use super::visits::{Greeter, PORT, Visitor, ask, visit, wait_greeting};
 use super::{FLOATING, FLOATING6, SECOND, SOON, Site, WITH_IPV6};
@@ -81,35 +81,29 @@ fn the_containers_of_a_name_appear_outside_as_one_address_and_others_as_their_ho
     Ok(())
 }
 
-#[test]
-fn the_way_out_is_open_again_within_two_seconds_and_never_has_another_address() -> Result<()> {
-    for secret in [None, Some("words")] {
-        scenario_alone(|fabric| {
-            let (mut site, _greeter, server) = with_exit(fabric, secret, &[])?;
-            let dead = site.holder(SOON)?;
-            let visitors =
-                [1, 2].map(|offset| Visitor::start(site.container((dead + offset) % 3).netns(), server));
-            deadline::pause(SECOND / 2);
-            site.power_off(fabric, dead)?;
-            deadline::pause(5 * SECOND / 2);
-            let end = deadline::now();
-            for visitor in visitors {
-                let visits = visitor.finish()?;
-                let silence = visits.longest_silence(end);
-                println!("secret {secret:?}: no way out for {silence:?}");
-                ensure!(
-                    silence < 2 * SECOND && visits.answers().all(|(_, said)| said.client == FLOATING),
-                    "{silence:?}"
-                );
-            }
-            let next = site.holder(SECOND)?;
-            fabric.heal()?;
-            site.launch_again(dead)?;
-            ensure!(wait_greeting(site.container(dead).netns(), server, |_| true)?.client == FLOATING);
-            site.stays_on(next, SECOND)
-        })?;
+/// The way out is open again within two seconds after its holder has lost its power, and never has another address.
+pub(crate) fn power_loss(fabric: &Fabric, secret: Option<&str>) -> Result<()> {
+    let (mut site, _greeter, server) = with_exit(fabric, secret, &[])?;
+    let dead = site.holder(SOON)?;
+    let visitors = [1, 2].map(|offset| Visitor::start(site.container((dead + offset) % 3).netns(), server));
+    deadline::pause(SECOND / 2);
+    site.power_off(fabric, dead)?;
+    deadline::pause(5 * SECOND / 2);
+    let end = deadline::now();
+    for visitor in visitors {
+        let visits = visitor.finish()?;
+        let silence = visits.longest_silence(end);
+        println!("secret {secret:?}: no way out for {silence:?}");
+        ensure!(
+            silence < 2 * SECOND && visits.answers().all(|(_, said)| said.client == FLOATING),
+            "{silence:?}"
+        );
     }
-    Ok(())
+    let next = site.holder(SECOND)?;
+    fabric.heal()?;
+    site.launch_again(dead)?;
+    ensure!(wait_greeting(site.container(dead).netns(), server, |_| true)?.client == FLOATING);
+    site.stays_on(next, SECOND)
 }
 
 #[test]

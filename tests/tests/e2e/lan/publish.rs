@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use weft_tests::{Fabric, deadline, scenario, scenario_alone};
+use weft_tests::{Fabric, deadline, scenario};
 
 use super::visits::{Greeting, Visitor, ask, visit, wait_greeting};
 use super::{FLOATING, FLOATING6, SECOND, SOON, Site, WITH_IPV6};
@@ -93,26 +93,21 @@ fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_ve
     })
 }
 
-#[test]
-fn a_client_gets_answers_again_within_a_second_after_the_holder_has_lost_its_power() -> Result<()> {
-    for (size, secret) in [(3, None), (3, Some("words")), (2, None)] {
-        scenario_alone(|fabric| {
-            let (mut site, dead) = published(fabric, size, secret)?;
-            let visitor = Visitor::start(site.outside.netns(), ENTRANCE);
-            deadline::pause(SECOND / 2);
-            site.power_off(fabric, dead)?;
-            deadline::pause(2 * SECOND);
-            let end = deadline::now();
-            let silence = visitor.finish()?.longest_silence(end);
-            println!("{size} hosts, secret {secret:?}: no answer for {silence:?}");
-            ensure!(silence < SECOND, "{size} hosts: no answer for {silence:?}");
-            let next = site.holder(SECOND)?;
-            fabric.heal()?;
-            site.launch_again(dead)?;
-            site.stays_on(next, 2 * SECOND)
-        })?;
-    }
-    Ok(())
+/// A client gets answers again within a second after the holder has lost its power.
+pub(crate) fn power_loss(fabric: &Fabric, size: usize, secret: Option<&str>) -> Result<()> {
+    let (mut site, dead) = published(fabric, size, secret)?;
+    let visitor = Visitor::start(site.outside.netns(), ENTRANCE);
+    deadline::pause(SECOND / 2);
+    site.power_off(fabric, dead)?;
+    deadline::pause(2 * SECOND);
+    let end = deadline::now();
+    let silence = visitor.finish()?.longest_silence(end);
+    println!("{size} hosts, secret {secret:?}: no answer for {silence:?}");
+    ensure!(silence < SECOND, "{size} hosts: no answer for {silence:?}");
+    let next = site.holder(SECOND)?;
+    fabric.heal()?;
+    site.launch_again(dead)?;
+    site.stays_on(next, 2 * SECOND)
 }
 
 #[test]
@@ -154,38 +149,34 @@ fn an_address_that_is_useless_without_its_router_moves_when_that_ends() -> Resul
     })
 }
 
-#[test]
-fn no_cut_of_the_lan_or_of_the_mesh_leaves_two_holders_for_two_seconds() -> Result<()> {
-    scenario_alone(|fabric| {
-        let (site, holder) = published(fabric, 3, None)?;
-        let (one, other) = (&site.hosts[holder], &site.hosts[(holder + 1) % 3]);
-        // Two hosts do not hear each other in the LAN; then the holder has no mesh.
-        [one, other].iter().try_for_each(|host| fabric.set_port(host, 1, "type bridge_slave isolated on"))?;
-        site.stays_on(holder, 2 * SECOND)?;
-        [one, other]
-            .iter()
-            .try_for_each(|host| fabric.set_port(host, 1, "type bridge_slave isolated off"))?;
-        fabric.set_port(one, 0, "nomaster")?;
-        site.stays_on(holder, 3 * SECOND)?;
-        wait_greeting(site.outside.netns(), ENTRANCE, |_| true)?;
+/// No cut of the LAN or of the mesh leaves two holders for two seconds.
+pub(crate) fn cuts(fabric: &Fabric) -> Result<()> {
+    let (site, holder) = published(fabric, 3, None)?;
+    let (one, other) = (&site.hosts[holder], &site.hosts[(holder + 1) % 3]);
+    // Two hosts do not hear each other in the LAN; then the holder has no mesh.
+    [one, other].iter().try_for_each(|host| fabric.set_port(host, 1, "type bridge_slave isolated on"))?;
+    site.stays_on(holder, 2 * SECOND)?;
+    [one, other].iter().try_for_each(|host| fabric.set_port(host, 1, "type bridge_slave isolated off"))?;
+    fabric.set_port(one, 0, "nomaster")?;
+    site.stays_on(holder, 3 * SECOND)?;
+    wait_greeting(site.outside.netns(), ENTRANCE, |_| true)?;
 
-        // Now it has nothing, so there are two holders until it hears the LAN again.
-        fabric.set_port(one, 1, "nomaster")?;
-        deadline::until_true("the others take the address", SOON, || Ok(site.holders()?.len() == 2))?;
-        fabric.set_port(one, 1, "master seg1")?;
-        let next = site.holder(2 * SECOND)?;
-        ensure!(next != holder, "the address has moved back");
-        fabric.set_port(one, 0, "master seg0")?;
-        weft_tests::host::wait_all_on(&site.hosts, "fastpath")?;
+    // Now it has nothing, so there are two holders until it hears the LAN again.
+    fabric.set_port(one, 1, "nomaster")?;
+    deadline::until_true("the others take the address", SOON, || Ok(site.holders()?.len() == 2))?;
+    fabric.set_port(one, 1, "master seg1")?;
+    let next = site.holder(2 * SECOND)?;
+    ensure!(next != holder, "the address has moved back");
+    fabric.set_port(one, 0, "master seg0")?;
+    weft_tests::host::wait_all_on(&site.hosts, "fastpath")?;
 
-        // The new holder has the mesh, and a link that leads nowhere.
-        fabric.set_port(&site.hosts[next], 1, "nomaster")?;
-        deadline::until_true("the address moves", 3 * SECOND, || Ok(!site.holders()?.contains(&next)))?;
-        let last = site.holder(2 * SECOND)?;
-        wait_greeting(site.outside.netns(), ENTRANCE, |said| said.client == site.outside.address())?;
-        fabric.set_port(&site.hosts[next], 1, "master seg1")?;
-        site.stays_on(last, 2 * SECOND)
-    })
+    // The new holder has the mesh, and a link that leads nowhere.
+    fabric.set_port(&site.hosts[next], 1, "nomaster")?;
+    deadline::until_true("the address moves", 3 * SECOND, || Ok(!site.holders()?.contains(&next)))?;
+    let last = site.holder(2 * SECOND)?;
+    wait_greeting(site.outside.netns(), ENTRANCE, |said| said.client == site.outside.address())?;
+    fabric.set_port(&site.hosts[next], 1, "master seg1")?;
+    site.stays_on(last, 2 * SECOND)
 }
 
 #[test]
