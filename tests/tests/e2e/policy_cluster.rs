@@ -48,6 +48,7 @@ fn wait_policies(host: &Host, names: &[&str]) -> Result<()> {
 
 /// The 31 routers need all processors of a small machine for these 200 ms. So that figure is judged only with `WEFT_IN_FULL=1`, on a
 /// machine that has no other work. Otherwise it is printed, and may be ten times as long.
+#[expect(clippy::print_stdout, reason = "the figure is for people")]
 pub(crate) fn thirty_other_hosts(fabric: &Fabric) -> Result<()> {
     let limit = if std::env::var_os("WEFT_IN_FULL").is_some() { SECOND / 5 } else { 2 * SECOND };
     let mut hosts = fabric.hosts(31)?;

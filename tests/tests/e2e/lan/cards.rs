@@ -126,7 +126,6 @@ fn two_cards_that_get_their_link_at_the_same_moment_pass_no_frame_twice() -> Res
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "the figure is for people")]
 fn a_cable_between_two_attached_lans_hides_no_container_and_one_card_leaves() -> Result<()> {
     for secret in [None, Some("words")] {
         scenario(|fabric| {

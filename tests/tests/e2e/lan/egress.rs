@@ -82,6 +82,7 @@ fn the_containers_of_a_name_appear_outside_as_one_address_and_others_as_their_ho
 }
 
 /// The way out is open again within two seconds after its holder has lost its power, and never has another address.
+#[expect(clippy::print_stdout, reason = "the figure is for people")]
 pub(crate) fn power_loss(fabric: &Fabric, secret: Option<&str>) -> Result<()> {
     let (mut site, _greeter, server) = with_exit(fabric, secret, &[])?;
     let dead = site.holder(SOON)?;
