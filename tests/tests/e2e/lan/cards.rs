@@ -140,7 +140,7 @@ fn a_cable_between_two_attached_lans_hides_no_container_and_one_card_leaves() ->
             fabric.set_port(&site.hosts[0], 1, "nomaster")?;
             deadline::until_true("both cards are ports", SOON, || Ok(ports(&site) == 2))?;
             fabric.set_port(&site.hosts[0], 1, "master seg1")?;
-            let took = deadline::until_true("one card leaves", 3 * SECOND, || Ok(ports(&site) == 1))?;
+            let took = deadline::until_true("one card leaves", 3 * SOON, || Ok(ports(&site) == 1))?;
             println!("one card left after {took:?}");
             wait_one_copy(&site)?;
 
