@@ -74,7 +74,7 @@ pub struct Settings {
     pub me: PeerName,
     /// When keys are replaced.
     pub limits: KeyLimits,
-    /// How many lanes this router has.
+    /// How many lanes each session has: one for each thread, which sends from a UDP port of its own.
     pub lanes: u8,
     /// When the data half began.
     pub epoch: Instant,

@@ -58,7 +58,7 @@ impl Pings {
         Ok(question)
     }
 
-    /// Ends the calls whose peer's kernel has answered a probe.
+    /// Takes the answer to a probe. Returns the replies to the calls of `weft ping` that waited for this peer.
     pub(super) fn handle_probe(&mut self, probe: ProbeEvent, network: &Network, now: Instant) -> Vec<Answer> {
         let (ProbeEvent::Answer(device) | ProbeEvent::Returned(device)) = probe else { return Vec::new() };
         let answered = self.0.extract_if(.., |ping| MacAddr::vxlan_of(ping.peer.as_u64()) == device);

@@ -300,7 +300,7 @@ pub struct Opener {
     pub(crate) keys: BTreeMap<u32, (PeerName, Cipher)>,
 }
 
-/// What a datagram has turned out to be.
+/// A datagram that has arrived, sorted by its kind. Data for this router is decrypted already.
 pub enum Opened<'a> {
     /// Data for this router. It is authentic, but may have come before.
     Data(Data<'a>),

@@ -330,7 +330,7 @@ struct Lane {
     unanswered: u8,
     /// Whether the last frame of its thread took it.
     is_used: bool,
-    /// The earlier frames of its thread have arrived by then, so the thread can return to this lane without mixing up their order.
+    /// The earliest time at which the thread may return to this lane. Before that, new frames could overtake its earlier ones.
     paused_at: Instant,
 }
 

@@ -35,7 +35,7 @@ impl Outcome {
 /// Runs a command to its end, or kills it when `limit` passes.
 ///
 /// Unlike a [`crate::process::Process`], it does not die with its parent. That takes a `fork`, which stops all tests of this program
-/// for milliseconds, and tests run tens of thousands of commands.
+/// for milliseconds, and tests run a great many commands.
 ///
 /// # Errors
 /// When it cannot be started or does not end in time.
