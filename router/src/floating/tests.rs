@@ -157,6 +157,34 @@ fn the_address_of_a_dead_host_moves_within_a_second_and_stays_when_it_returns() 
 }
 
 #[test]
+fn a_new_address_is_taken_once_although_the_candidates_hear_of_each_others_containers_late() {
+    #[expect(clippy::disallowed_methods, reason = "any instant will do, time is moved by hand")]
+    let start = Instant::now();
+    let candidate = |host, has_container| Candidate { mac: mac(host), stance: Stance::Silent, has_container };
+    let company = |host: usize, other_has_container| {
+        let other = candidate(1 - host, other_has_container);
+        Company::of(ADDRESS, &candidate(host, true), &[(PeerName::of_key(&[0; 32]), &other)])
+    };
+    let takes_at = |host| {
+        let (mut watch, mut now) = (Watch::new(mac(host), false, CLAIM_INTERVAL, start), start);
+        while watch.stance() != Stance::Silent {
+            now += STEP;
+            watch.advance(now);
+        }
+        watch.set_company(company(host, false), true, now);
+        watch.advance(now);
+        now += 3 * STEP;
+        watch.set_company(company(host, true), true, now);
+        while !watch.holds() {
+            now += STEP;
+            watch.advance(now);
+        }
+        now
+    };
+    assert_ne!(takes_at(0), takes_at(1));
+}
+
+#[test]
 fn nothing_moves_when_only_a_router_ends_or_only_the_mesh_is_cut() {
     let mut world = World::new(3);
     let holder = world.holders()[0];

@@ -18,6 +18,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(50);
 const SILENT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a holder may be without a container before the address goes to a host that has one.
 const HANDOVER_DELAY: Duration = Duration::from_secs(1);
+/// How long a new address stays free. Candidates say whether they have a container only when they hear what it is for, and until
+/// then each would think that it ranks first.
+const FIRST_DELAY: Duration = Duration::from_millis(100);
 /// For how long a holder announces the address after anything has changed, and how often.
 const ANNOUNCE_TIME: Duration = Duration::from_secs(3);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
@@ -197,7 +200,9 @@ impl Watch {
         }
         // A host that has never heard the holder may itself be the one that is cut off.
         let has_missed = holder.is_none() || waiting.heard.is_some();
-        (has_missed && self.company.is_mostly_silent()).then_some(self.company.delay)
+        let is_new = waiting.heard.is_none() && self.company.size > 0;
+        let delay = if is_new { FIRST_DELAY + self.company.delay } else { self.company.delay };
+        (has_missed && self.company.is_mostly_silent()).then_some(delay)
     }
 
     fn note_entitlement(&mut self, now: Instant) {

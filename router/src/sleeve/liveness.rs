@@ -124,8 +124,13 @@ impl Liveness {
         self.rtt
     }
 
-    /// The round trip that people are shown. Heartbeats that have waited in a queue while a link was down raise the
-    /// smoothed one for minutes, so a faster echo counts at once.
+    /// The round trip as it is now. Heartbeats that have waited while a link was down or a router was busy raise the smoothed one
+    /// for minutes, so a faster echo counts at once.
+    pub fn current_rtt(&self) -> Option<Duration> {
+        self.rtt.map(|smoothed| smoothed.min(self.latest_rtt))
+    }
+
+    /// The round trip that people are shown. For a link between sites it leaves out the time in queues.
     pub fn shown_rtt(&self) -> Duration {
         let shortest = self.summary.round_trip.filter(|_| self.is_site_link);
         shortest.or(self.rtt).unwrap_or_default().min(self.latest_rtt)

@@ -56,6 +56,8 @@ pub struct PathMtu {
     waiting: Vec<u16>,
     tries: u8,
     next: Option<Instant>,
+    /// When the last round began.
+    checked: Instant,
     /// When the whole range is looked at again.
     full: Option<Instant>,
     shrunk: u64,
@@ -83,6 +85,7 @@ impl PathMtu {
             waiting: Vec::with_capacity(WIDTH),
             tries: 0,
             next: None,
+            checked: now,
             full: None,
             shrunk: 0,
         };
@@ -125,7 +128,9 @@ impl PathMtu {
     pub fn sent(&mut self, size: usize, now: Instant) -> bool {
         let plans =
             self.phase == Phase::Settled && self.next.is_none() && size > START.min(self.usable / 2).into();
-        self.next = if plans { Some(now + BUSY_CHECK) } else { self.next };
+        if plans {
+            self.next = Some(now.max(self.checked + BUSY_CHECK));
+        }
         plans
     }
 
@@ -193,6 +198,7 @@ impl PathMtu {
         self.waiting.clear();
         self.waiting.extend(sizes);
         self.tries = 0;
+        self.checked = now;
         self.next = Some(now);
     }
 
@@ -328,6 +334,24 @@ mod tests {
         path.run(1300, Duration::from_secs(2));
         assert_eq!(path.mtu.shrunk(), 1);
         assert!(path.mtu.usable() > 1300 - STEP);
+    }
+
+    #[test]
+    fn a_shrunk_path_is_found_before_the_fourth_retransmission_even_if_the_first_ones_came_during_a_check() {
+        let mut path = Path::new();
+        path.run(1500, Duration::from_secs(3));
+        path.mtu.recheck(path.now);
+        let probes = path.mtu.timeout(Some(RTT), path.now).unwrap();
+        // The probe has passed, then the path has shrunk, and a busy peer answers only after two retransmissions.
+        for _ in 0..2 {
+            path.now += Duration::from_millis(300);
+            path.mtu.sent(1500, path.now);
+        }
+        path.mtu.answered(probes.round, 1500, path.now);
+        path.run(1300, Duration::from_millis(800));
+        path.mtu.sent(1500, path.now);
+        path.run(1300, Duration::from_millis(600));
+        assert_eq!(path.mtu.shrunk(), 1);
     }
 
     #[test]

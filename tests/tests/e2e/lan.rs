@@ -93,6 +93,23 @@ impl Site {
         Ok(deadline::until("one host has the address", limit, only)?.0[0])
     }
 
+    /// Waits until exactly one host has a new address and all routers name that one. On a busy machine two hosts may take it at the
+    /// same moment, and the kernel of the one that gives way may be the first to show it.
+    fn first_holder(&self) -> Result<usize> {
+        let agreed = || {
+            let holder = self.holder(SOON)?;
+            for host in &self.hosts {
+                let status = host.status()?;
+                let named = [&status["published"][0]["host"], &status["egress"][0]["host"]];
+                if !named.iter().any(|name| **name == self.hosts[holder].name()) {
+                    return Ok(None);
+                }
+            }
+            Ok(Some(holder))
+        };
+        Ok(deadline::until("all routers name the holder", SOON, agreed)?.0)
+    }
+
     /// Watches that the address stays on this host and gets to no other.
     fn stays_on(&self, holder: usize, time: Duration) -> Result<()> {
         deadline::throughout("the address stays", time, || Ok(self.holders()? == [holder]))

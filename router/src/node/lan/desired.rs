@@ -42,6 +42,16 @@ fn of_version(like: IpAddr, addresses: impl IntoIterator<Item = IpAddr>) -> impl
     addresses.into_iter().filter(move |address| address.is_ipv4() == like.is_ipv4())
 }
 
+/// Logs the floating addresses that come to this host or leave it.
+fn log_moves(before: &Lan, after: &Lan) {
+    for address in after.held.keys().filter(|address| !before.held.contains_key(address)) {
+        tracing::info!(%address, "this host holds a floating address");
+    }
+    for address in before.held.keys().filter(|address| !after.held.contains_key(address)) {
+        tracing::info!(%address, "this host gives up a floating address");
+    }
+}
+
 impl Around<'_> {
     /// Returns the address of a host on the bridge.
     fn bridge_address(&self, peer: PeerName, like: IpAddr) -> Option<IpAddr> {
@@ -66,6 +76,7 @@ impl LanAccess {
             return false;
         }
         let kernel = if self.is_watched(around.containers) { self.kernel(around) } else { Lan::default() };
+        log_moves(&self.plan.kernel, &kernel);
         let has_exit_users = !self.wanted.exit_users(around.containers).is_empty();
         let plan = Plan { passages: self.passages(&kernel, around), has_exit_users, kernel };
         std::mem::replace(&mut self.plan, plan) != self.plan

@@ -50,7 +50,8 @@ impl MeasuredPath {
     /// echo comes.
     pub fn timeout(&mut self, keys: &mut Keys, turn: &mut Turn) {
         let path = self.number;
-        let probes = if self.is_probed() { self.mtu.timeout(self.live.rtt(), turn.now) } else { None };
+        let probes =
+            if self.is_probed() { self.mtu.timeout(self.live.current_rtt(), turn.now) } else { None };
         let heartbeat = self.live.timeout(turn.now);
         let Some(route) = &self.route else { return };
         if let Some(probes) = probes {

@@ -32,7 +32,7 @@ fn the_containers_of_a_name_appear_outside_as_one_address_and_others_as_their_ho
     for secret in [None, Some("words")] {
         scenario(|fabric| {
             let (mut site, _greeter, server) = with_exit(fabric, secret, &WITH_IPV6)?;
-            let (holder, floating6) = (site.holder(SOON)?, FLOATING6.parse::<IpAddr>()?);
+            let (holder, floating6) = (site.first_holder()?, FLOATING6.parse::<IpAddr>()?);
             let elsewhere = (holder + 1) % 3;
             site.hosts[1].expect(&["egress", "web", FLOATING6])?;
             for (web, _) in &site.containers {
@@ -85,7 +85,7 @@ fn the_containers_of_a_name_appear_outside_as_one_address_and_others_as_their_ho
 #[expect(clippy::print_stdout, reason = "the figure is for people")]
 pub(crate) fn power_loss(fabric: &Fabric, secret: Option<&str>) -> Result<()> {
     let (mut site, _greeter, server) = with_exit(fabric, secret, &[])?;
-    let dead = site.holder(SOON)?;
+    let dead = site.first_holder()?;
     let visitors = [1, 2].map(|offset| Visitor::start(site.container((dead + offset) % 3).netns(), server));
     deadline::pause(SECOND / 2);
     site.power_off(fabric, dead)?;
@@ -111,7 +111,7 @@ pub(crate) fn power_loss(fabric: &Fabric, secret: Option<&str>) -> Result<()> {
 fn the_way_out_outlasts_the_router_of_its_holder_and_a_cut_of_its_lan() -> Result<()> {
     scenario(|fabric| {
         let (mut site, _greeter, server) = with_exit(fabric, None, &[])?;
-        let holder = site.holder(SOON)?;
+        let holder = site.first_holder()?;
         site.hosts[holder].kill()?;
         site.stays_on(holder, 2 * SECOND)?;
         for (web, _) in &site.containers {

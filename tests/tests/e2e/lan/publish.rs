@@ -20,7 +20,7 @@ fn published(fabric: &Fabric, size: usize, secret: Option<&str>) -> Result<(Site
     site.attach_everywhere(fabric, "web")?;
     site.hosts[0].expect(&PUBLISH)?;
     wait_greeting(site.outside.netns(), ENTRANCE, |_| true)?;
-    let holder = site.holder(SOON)?;
+    let holder = site.first_holder()?;
     Ok((site, holder))
 }
 
@@ -142,7 +142,7 @@ fn an_address_that_is_useless_without_its_router_moves_when_that_ends() -> Resul
         site.attach(fabric, 2, "web")?;
         site.hosts[2].expect(&PUBLISH)?;
         wait_greeting(site.outside.netns(), ENTRANCE, |_| true)?;
-        let holder = site.holder(SOON)?;
+        let holder = site.first_holder()?;
         site.hosts[holder].kill()?;
         wait_greeting(site.outside.netns(), ENTRANCE, |_| true)?;
         ensure!(site.holder(SOON)? == 1 - holder, "only the first two hosts are in the LAN");
@@ -186,7 +186,7 @@ fn the_address_goes_to_a_host_with_a_container_and_udp_follows_it() -> Result<()
         let mut site = Site::new(fabric, 3, None, &[])?;
         let said = site.hosts[0].expect(&["publish", "10.99.1.50:443/udp", "web:8443"])?;
         ensure!(said.contains("no container is called web yet"), "{said}");
-        let first = site.holder(SOON)?;
+        let first = site.first_holder()?;
         ensure!(ask(site.outside.netns(), 5000, ENTRANCE)?.is_err());
         for at in [(first + 1) % 3, (first + 2) % 3] {
             let web = site.attach(fabric, at, "web")?;
