@@ -1,4 +1,5 @@
-//! The call of the runtime: the verb, and the pod that it is about. Both come from environment variables.
+//! What the runtime asks for, read and checked. The verb and its pod come from environment variables ([`Call`]), and the configuration
+//! of the network from stdin ([`NetConf`]).
 //!
 //! ```text
 //!                  x: required   o: optional
@@ -12,16 +13,28 @@
 //! CNI_PATH          with a delegated IPAM plugin
 //! ```
 
+use serde::{Deserialize, Deserializer};
 use weft_api::CniName;
 
-use crate::{arguments::Arguments, error::Error};
+use crate::{
+    arguments::Arguments,
+    error::Error,
+    result::{Dns, Outcome, Route},
+};
 
+/// What [`is_name`] demands.
+const NAME_RULE: &str =
+    "it must begin with a letter or digit and go on with letters, digits, '_', '.' and '-'";
 /// Longest container id in bytes. Together with the interface name it must fit into the 200 bytes of an id.
 const CONTAINER_ID_LIMIT: usize = 180;
 /// Longest interface name in bytes: IFNAMSIZ without the terminating zero.
 const INTERFACE_NAME_LIMIT: usize = 15;
 /// Longest path in bytes.
 const PATH_LIMIT: usize = 4095;
+/// The default API socket of the router.
+const SOCKET: &str = "/run/weft/weft.sock";
+/// The IPAM type that stands for the router itself.
+const OWN_IPAM: &str = "weft-ipam";
 
 /// The environment variables before they are checked.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +55,7 @@ pub(crate) struct Environment {
     pub(crate) path: Option<String>,
 }
 
-/// The verbs of the CNI specification.
+/// The verbs of the CNI specification, without VERSION, which needs neither pod nor configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verb {
     Add,
@@ -50,11 +63,10 @@ pub(crate) enum Verb {
     Check,
     Gc,
     Status,
-    Version,
 }
 
 impl Verb {
-    const ALL: [Self; 6] = [Self::Add, Self::Del, Self::Check, Self::Gc, Self::Status, Self::Version];
+    const ALL: [Self; 5] = [Self::Add, Self::Del, Self::Check, Self::Gc, Self::Status];
 
     /// The name of the verb in `CNI_COMMAND`.
     pub(crate) fn as_str(self) -> &'static str {
@@ -64,7 +76,6 @@ impl Verb {
             Self::Check => "CHECK",
             Self::Gc => "GC",
             Self::Status => "STATUS",
-            Self::Version => "VERSION",
         }
     }
 
@@ -77,16 +88,6 @@ impl Verb {
         };
         let known = Self::ALL.into_iter().find(|verb| verb.as_str() == command);
         known.ok_or_else(|| Error::environment(format!("CNI_COMMAND is unknown: {}", shown(command))))
-    }
-
-    /// Whether the verb is about one pod.
-    fn is_of_pod(self) -> bool {
-        matches!(self, Self::Add | Self::Del | Self::Check)
-    }
-
-    /// Whether the verb needs the network namespace of the pod.
-    fn needs_netns(self) -> bool {
-        matches!(self, Self::Add | Self::Check)
     }
 }
 
@@ -107,34 +108,32 @@ impl Call {
     /// Checks the variables that the verb needs. The error names every variable that is missing or wrong.
     pub(crate) fn parse(verb: Verb, environment: &Environment) -> Result<Self, Error> {
         let mut wrong = Vec::new();
-        let mut take = |name: &str, value: &Option<String>, needed: bool, check: Check| {
-            let value = value.clone().unwrap_or_default();
-            if !needed {
-                return String::new();
-            }
-            if value.is_empty() {
-                wrong.push(format!("{name} is missing"));
-            } else if let Err(reason) = check(&value) {
-                wrong.push(format!("{name} is invalid ({}): {reason}", shown(&value)));
-            }
-            value
-        };
-        let container = take("CNI_CONTAINERID", &environment.container, verb.is_of_pod(), container);
-        let ifname = take("CNI_IFNAME", &environment.ifname, verb.is_of_pod(), interface);
-        let netns = take("CNI_NETNS", &environment.netns, verb.needs_netns(), path);
-        let arguments = match (&environment.args, verb.needs_netns()) {
-            (Some(args), true) => Arguments::parse(args).unwrap_or_else(|reason| {
-                wrong.push(format!("CNI_ARGS is invalid: {reason}"));
-                Arguments::default()
-            }),
-            (Some(_), false) | (None, _) => Arguments::default(),
-        };
-        if wrong.is_empty() {
-            Ok(Self { verb, name: CniName { container, ifname }, netns, arguments })
-        } else {
-            Err(Error::environment(wrong.join("; ")))
+        let mut call =
+            Self { verb, name: CniName::default(), netns: String::new(), arguments: Arguments::default() };
+        if matches!(verb, Verb::Add | Verb::Del | Verb::Check) {
+            call.name.container = required("CNI_CONTAINERID", &environment.container, container, &mut wrong);
+            call.name.ifname = required("CNI_IFNAME", &environment.ifname, interface, &mut wrong);
         }
+        if matches!(verb, Verb::Add | Verb::Check) {
+            call.netns = required("CNI_NETNS", &environment.netns, path, &mut wrong);
+            match Arguments::parse(environment.args.as_deref().unwrap_or_default()) {
+                Ok(arguments) => call.arguments = arguments,
+                Err(reason) => wrong.push(format!("CNI_ARGS is invalid: {reason}")),
+            }
+        }
+        if wrong.is_empty() { Ok(call) } else { Err(Error::environment(wrong.join("; "))) }
     }
+}
+
+/// Returns the value of a variable, and adds what is `wrong` with it.
+fn required(name: &str, value: &Option<String>, check: Check, wrong: &mut Vec<String>) -> String {
+    let value = value.clone().unwrap_or_default();
+    if value.is_empty() {
+        wrong.push(format!("{name} is missing"));
+    } else if let Err(reason) = check(&value) {
+        wrong.push(format!("{name} is invalid ({}): {reason}", shown(&value)));
+    }
+    value
 }
 
 /// Checks a value; the error says what is wrong with it.
@@ -142,7 +141,7 @@ type Check = fn(&str) -> Result<(), &'static str>;
 
 fn container(value: &str) -> Result<(), &'static str> {
     if !is_name(value) {
-        Err("it must begin with a letter or digit and go on with letters, digits, '_', '.' and '-'")
+        Err(NAME_RULE)
     } else if value.len() > CONTAINER_ID_LIMIT {
         Err("it has more than 180 bytes")
     } else {
@@ -172,7 +171,7 @@ fn path(value: &str) -> Result<(), &'static str> {
 }
 
 /// Whether a text is a valid container id or network name (section 1 of the specification).
-pub(crate) fn is_name(value: &str) -> bool {
+fn is_name(value: &str) -> bool {
     let mut letters = value.bytes();
     letters.next().is_some_and(|first| first.is_ascii_alphanumeric())
         && letters.all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, b'_' | b'.' | b'-'))
@@ -183,59 +182,176 @@ fn shown(value: &str) -> String {
     format!("{:?}", value.chars().take(60).collect::<String>())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// The network configuration. Unknown fields are ignored, because runtimes and later versions of the specification add their own.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct NetConf {
+    /// The network's name.
+    #[serde(default)]
+    pub(crate) name: String,
+    /// The name of the bridge; the router refuses the pod if its own has another name.
+    pub(crate) bridge: Option<String>,
+    /// The MTU of the pods in bytes; 0 stands for that of the router.
+    pub(crate) mtu: Option<u32>,
+    /// Whether a pod can reach itself through its own service address; on by default.
+    pub(crate) hairpin_mode: Option<bool>,
+    /// Whether traffic to other networks gets the source address of the host; on by default.
+    pub(crate) ip_masq: Option<bool>,
+    /// How addresses are allocated.
+    #[serde(default)]
+    pub(crate) ipam: IpamConf,
+    /// The API socket of the router.
+    pub(crate) socket: Option<String>,
+    /// DNS settings, which are copied to the result.
+    pub(crate) dns: Option<Dns>,
+    args: Option<Args>,
+    runtime_config: Option<RuntimeConfig>,
+    prev_result: Option<serde_json::Value>,
+    #[serde(rename = "cni.dev/valid-attachments", default, deserialize_with = "given")]
+    valid: Option<Vec<Attachment>>,
+}
 
-    fn good() -> Environment {
-        Environment {
-            name: "weft-net".into(),
-            command: Some("ADD".into()),
-            container: Some("c1".into()),
-            netns: Some("/run/netns/c1".into()),
-            ifname: Some("eth0".into()),
-            args: None,
-            path: None,
-        }
-    }
+/// How addresses are allocated.
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct IpamConf {
+    /// The IPAM plugin; empty or `weft-ipam` stands for the router.
+    #[serde(rename = "type", default)]
+    kind: String,
+    /// The subnet from which addresses are allocated.
+    pub(crate) subnet: Option<String>,
+    /// The gateway of routes that name none.
+    pub(crate) gateway: Option<String>,
+    /// The routes in the pod; by default one default route.
+    pub(crate) routes: Option<Vec<Route>>,
+}
 
-    #[test]
-    fn every_missing_variable_is_named_at_once() {
-        let error = Call::parse(Verb::Add, &Environment::default()).unwrap_err();
-        assert_eq!(error.code, 4);
-        for name in ["CNI_CONTAINERID", "CNI_IFNAME", "CNI_NETNS"] {
-            assert!(error.msg.contains(name), "{}", error.msg);
-        }
-        assert_eq!(Verb::parse(None).unwrap_err().code, 4);
-        assert!(Verb::parse(Some("add")).unwrap_err().msg.contains("CNI_COMMAND"));
-    }
+/// `args.cni`: an older way to request addresses (CONVENTIONS.md of the specification).
+#[derive(Debug, Deserialize)]
+struct Args {
+    cni: Option<RuntimeConfig>,
+}
 
-    #[test]
-    fn del_needs_no_namespace_and_gc_needs_no_pod() {
-        let environment = Environment { netns: None, ..good() };
-        assert!(Call::parse(Verb::Del, &environment).is_ok());
-        assert_eq!(Call::parse(Verb::Check, &environment).unwrap_err().code, 4);
-        assert!(Call::parse(Verb::Gc, &Environment::default()).is_ok());
-        assert!(Call::parse(Verb::Status, &Environment::default()).is_ok());
-    }
+/// `runtimeConfig`: the capabilities `ips`, `mac` and `portMappings`.
+#[derive(Debug, Deserialize)]
+struct RuntimeConfig {
+    ips: Option<Vec<String>>,
+    mac: Option<String>,
+    #[serde(rename = "portMappings")]
+    ports: Option<Vec<PortMapping>>,
+}
 
-    #[test]
-    fn invalid_values_are_refused_with_the_name_of_the_variable() {
-        let long = "x".repeat(300);
-        for bad in ["../../x", ";rm -rf", "a/b", "-a", ".a", "ä", "a\nb", "a b", "", &long] {
-            let environment = Environment { container: Some(bad.into()), ..good() };
-            let error = Call::parse(Verb::Add, &environment).unwrap_err();
-            assert!(error.code == 4 && error.msg.contains("CNI_CONTAINERID"), "{bad:?}: {}", error.msg);
-        }
-        for bad in ["a/b", "a:b", "a b", ".", "..", "sixteen-bytes-xx", "a\nb", "a%d", ""] {
-            let environment = Environment { ifname: Some(bad.into()), ..good() };
-            let error = Call::parse(Verb::Del, &environment).unwrap_err();
-            assert!(error.code == 4 && error.msg.contains("CNI_IFNAME"), "{bad:?}: {}", error.msg);
-        }
-        for bad in ["c1", "../netns", ""] {
-            let environment = Environment { netns: Some(bad.into()), ..good() };
-            let error = Call::parse(Verb::Add, &environment).unwrap_err();
-            assert!(error.code == 4 && error.msg.contains("CNI_NETNS"), "{bad:?}: {}", error.msg);
-        }
+/// A published port, which the router checks. containerd begins the names of the fields with capitals.
+#[derive(Debug, Deserialize)]
+struct PortMapping {
+    #[serde(rename = "hostPort", alias = "HostPort")]
+    host_port: i64,
+    #[serde(rename = "containerPort", alias = "ContainerPort")]
+    container_port: i64,
+    #[serde(default, alias = "Protocol")]
+    protocol: String,
+    #[serde(default, rename = "hostIP", alias = "HostIP", alias = "hostIp")]
+    host_ip: String,
+}
+
+impl PortMapping {
+    fn text(&self) -> String {
+        let Self { host_port, container_port, protocol, host_ip } = self;
+        let colon = if host_ip.is_empty() { "" } else { ":" };
+        let protocol = if protocol.is_empty() { "tcp" } else { protocol };
+        format!("{host_ip}{colon}{host_port}:{container_port}/{protocol}")
     }
 }
+
+/// One attachment that is in use.
+#[derive(Debug, Deserialize)]
+struct Attachment {
+    #[serde(rename = "containerID")]
+    container: String,
+    ifname: String,
+}
+
+/// Reads `null` as an empty list, so that only a missing list is `None`.
+fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Attachment>>, D::Error> {
+    Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
+}
+
+impl NetConf {
+    /// Reads and checks a configuration.
+    pub(crate) fn parse(input: &[u8]) -> Result<Self, Error> {
+        let conf: Self = serde_json::from_slice(input).map_err(|error| Error::undecodable(&error))?;
+        if !is_name(&conf.name) {
+            return Err(Error::configuration(format!("name {}: {NAME_RULE}", shown(&conf.name))));
+        }
+        if !conf.ipam.kind.is_empty() && !is_name(&conf.ipam.kind) {
+            // The type becomes part of a path, so it must not contain a slash.
+            let kind = shown(&conf.ipam.kind);
+            return Err(Error::configuration(format!("ipam type {kind} is not the name of a plugin")));
+        }
+        if conf.socket.as_ref().is_some_and(|socket| !socket.starts_with('/')) {
+            return Err(Error::configuration("socket: it must be an absolute path"));
+        }
+        Ok(conf)
+    }
+
+    /// The API socket of the router.
+    pub(crate) fn socket(&self) -> &str {
+        self.socket.as_deref().unwrap_or(SOCKET)
+    }
+
+    /// The IPAM plugin that allocates addresses instead of the router, if there is one.
+    pub(crate) fn delegate(&self) -> Option<&str> {
+        Some(self.ipam.kind.as_str()).filter(|kind| !kind.is_empty() && *kind != OWN_IPAM)
+    }
+
+    /// The requested MTU.
+    pub(crate) fn mtu(&self) -> Option<u32> {
+        self.mtu.filter(|mtu| *mtu > 0)
+    }
+
+    /// The requested addresses. If there are several lists, the newest way to request addresses wins.
+    pub(crate) fn addresses(&self, arguments: &[String]) -> Vec<String> {
+        let asked = self.asked().filter_map(|asked| asked.ips.clone());
+        asked.chain([arguments.to_vec()]).find(|ips| !ips.is_empty()).unwrap_or_default()
+    }
+
+    /// The requested MAC address. If there are several, the newest way to request one wins.
+    pub(crate) fn mac(&self, argument: Option<&str>) -> Option<String> {
+        let asked = self.asked().find_map(|asked| asked.mac.clone().filter(|mac| !mac.is_empty()));
+        asked.or_else(|| argument.map(str::to_owned))
+    }
+
+    /// The ports to publish, as the router reads them. Only the runtime can ask for them: `args` may come from the pod's author.
+    pub(crate) fn published_ports(&self) -> Vec<String> {
+        self.runtime_config
+            .iter()
+            .flat_map(|config| config.ports.iter().flatten())
+            .map(PortMapping::text)
+            .collect()
+    }
+
+    fn asked(&self) -> impl Iterator<Item = &RuntimeConfig> {
+        let older = self.args.as_ref().and_then(|args| args.cni.as_ref());
+        self.runtime_config.iter().chain(older)
+    }
+
+    /// The result of the previous plugin in the chain, or of the ADD of this pod.
+    pub(crate) fn previous(&self) -> Result<Option<Outcome>, Error> {
+        let previous = self.prev_result.as_ref().filter(|previous| !previous.is_null());
+        previous
+            .map(Outcome::parse)
+            .transpose()
+            .map_err(|error| Error::configuration(format!("prevResult cannot be decoded: {error}")))
+    }
+
+    /// The interfaces that a garbage collection must keep.
+    pub(crate) fn valid(&self) -> Result<Vec<CniName>, Error> {
+        let missing = || Error::configuration("cni.dev/valid-attachments is missing");
+        let valid = self.valid.as_ref().ok_or_else(missing)?.iter();
+        Ok(valid
+            .map(|one| CniName { container: one.container.clone(), ifname: one.ifname.clone() })
+            .collect())
+    }
+}
+
+#[cfg(test)]
+mod tests;

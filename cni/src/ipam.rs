@@ -5,10 +5,9 @@
 use weft_api::{CniLease, CniNote, Request, Response};
 
 use crate::{
-    call::Call,
+    call::{Call, NetConf},
     error::Error,
     io::fault,
-    netconf::NetConf,
     result::{Ip, Outcome},
     system::System,
     verbs::{ADDRESS_TIMEOUT_MS, remove, unexpected_response},

@@ -9,7 +9,6 @@ mod call;
 mod error;
 mod io;
 mod ipam;
-mod netconf;
 mod result;
 mod system;
 mod verbs;
@@ -17,25 +16,15 @@ mod version;
 
 use std::process::ExitCode;
 
-use call::{Call, Verb};
+use call::{Call, NetConf, Verb};
 use error::Error;
 use io::{environment, stdio};
-use netconf::NetConf;
 use result::Outcome;
 use system::System;
 use version::Version;
 
 /// The document that is printed on success, if any.
 type Document = Option<String>;
-
-/// Which of the two plugins this is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Plugin {
-    /// Connects pods.
-    Net,
-    /// Allocates addresses.
-    Ipam,
-}
 
 fn main() -> ExitCode {
     let mut version = Version::NEWEST;
@@ -48,42 +37,41 @@ fn main() -> ExitCode {
 /// Runs the verb. Sets `version` to that of the configuration, so that an error is printed in the same version.
 fn run(version: &mut Version) -> Result<Document, Error> {
     let environment = environment::read();
-    let verb = Verb::parse(environment.command.as_deref())?;
-    if verb == Verb::Version {
-        // This verb must be answered even without a valid configuration.
+    if environment.command.as_deref() == Some("VERSION") {
+        // This question must be answered even without a valid configuration.
         return Ok(Some(version::document(&stdio::read().unwrap_or_default())));
     }
-    let call = Call::parse(verb, &environment)?;
+    let call = Call::parse(Verb::parse(environment.command.as_deref())?, &environment)?;
     let input = stdio::read()?;
     *version = Version::of(&input)?;
-    version.allows(verb)?;
+    version.allows(call.verb)?;
     let conf = NetConf::parse(&input)?;
     let mut host = io::host::Host::new(&conf, &environment, input);
     io::fault::reached("parsed");
-    let plugin = if environment.name == "weft-ipam" { Plugin::Ipam } else { Plugin::Net };
-    let result = run_verb(plugin, &call, &conf, &mut host)?;
+    let plugin = if environment.name == "weft-ipam" { run_ipam } else { run_net };
+    let result = plugin(&call, &conf, &mut host)?;
     io::fault::reached("done");
     Ok(result.map(|result| result.document(*version)))
 }
 
-fn run_verb(
-    plugin: Plugin,
-    call: &Call,
-    conf: &NetConf,
-    system: &mut impl System,
-) -> Result<Option<Outcome>, Error> {
-    match (plugin, call.verb) {
-        (Plugin::Net, Verb::Add) => verbs::add(call, conf, system).map(Some),
-        (Plugin::Net, Verb::Del) => verbs::del(call, conf, system).map(|()| None),
-        (Plugin::Net, Verb::Check) => verbs::check(call, conf, system).map(|()| None),
-        (Plugin::Net, Verb::Gc) => verbs::gc(conf, system).map(|()| None),
-        (Plugin::Net, Verb::Status) => verbs::status(system, conf.delegate()).map(|()| None),
-        (Plugin::Ipam, Verb::Add) => ipam::add(call, conf, system).map(Some),
-        (Plugin::Ipam, Verb::Del) => ipam::del(call, system).map(|()| None),
-        (Plugin::Ipam, Verb::Check) => ipam::check(call, conf, system).map(|()| None),
-        (Plugin::Ipam, Verb::Gc) => verbs::collect(conf, system).map(|()| None),
-        (Plugin::Ipam, Verb::Status) => verbs::status(system, None).map(|()| None),
-        // `run` has answered this verb already.
-        (_, Verb::Version) => Ok(None),
+/// Runs a verb of `weft-net`.
+fn run_net(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Option<Outcome>, Error> {
+    match call.verb {
+        Verb::Add => verbs::add(call, conf, system).map(Some),
+        Verb::Del => verbs::del(call, conf, system).map(|()| None),
+        Verb::Check => verbs::check(call, conf, system).map(|()| None),
+        Verb::Gc => verbs::gc(conf, system).map(|()| None),
+        Verb::Status => verbs::status(system, conf.delegate()).map(|()| None),
+    }
+}
+
+/// Runs a verb of `weft-ipam`.
+fn run_ipam(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Option<Outcome>, Error> {
+    match call.verb {
+        Verb::Add => ipam::add(call, conf, system).map(Some),
+        Verb::Del => ipam::del(call, system).map(|()| None),
+        Verb::Check => ipam::check(call, conf, system).map(|()| None),
+        Verb::Gc => verbs::collect(conf, system).map(|()| None),
+        Verb::Status => verbs::status(system, None).map(|()| None),
     }
 }

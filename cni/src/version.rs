@@ -55,7 +55,7 @@ impl Version {
     /// Refuses verbs that were added in a later version.
     pub(crate) fn allows(self, verb: Verb) -> Result<(), Error> {
         let since = match verb {
-            Verb::Add | Verb::Del | Verb::Version => Self::V0_1_0,
+            Verb::Add | Verb::Del => Self::V0_1_0,
             Verb::Check => Self::V0_4_0,
             Verb::Gc | Verb::Status => Self::V1_1_0,
         };

@@ -6,9 +6,8 @@ use weft_api::{ApiError, Client, CniAdd, CniNote, Namespace, NetnsError, Request
 
 use super::{delegate, inside, notes::Notes};
 use crate::{
-    call::{Environment, Verb},
+    call::{Environment, NetConf, Verb},
     error::Error,
-    netconf::NetConf,
     result::Outcome,
     system::{Inside, System},
 };

@@ -5,14 +5,13 @@
 //!                       release them ◄──────────────────────────────────────────── router refuses
 //! ```
 
-use weft_api::{CniAdd, CniAttached, CniNote, CniRoute, Response, container_name};
+use weft_api::{CniAdd, CniAttached, CniName, CniNote, CniRoute, Response, container_name};
 
 use super::{ADDRESS_TIMEOUT_MS, unexpected_response};
 use crate::{
-    call::{Call, Verb},
+    call::{Call, NetConf, Verb},
     error::Error,
     io::fault,
-    netconf::NetConf,
     result::{Dns, Interface, Ip, Outcome, Route},
     system::System,
 };
@@ -54,21 +53,21 @@ fn add_delegated(
     }
 }
 
-/// Asks the router to connect the pod. Without an answer the pod may be connected or not, so a note removes it later.
+/// Asks the router to connect the pod.
 fn attach(system: &mut impl System, add: CniAdd) -> Result<CniAttached, Error> {
-    let note = CniNote::Del(add.name.clone());
+    let name = add.name.clone();
     fault::reached("asking");
-    let attached = system.attach(add);
+    let response = system.attach(add);
     fault::reached("asked");
-    match attached {
-        Ok(Response::CniAttached(attached)) => Ok(*attached),
-        Ok(_) => Err(unexpected_response()),
-        Err(error) => {
-            if error.code == Error::later("").code {
-                let _ = system.store_note(&note);
-            }
-            Err(error)
-        }
+    let response = response.inspect_err(|error| remove_if_unanswered(system, &name, error))?;
+    let Response::CniAttached(attached) = response else { return Err(unexpected_response()) };
+    Ok(*attached)
+}
+
+/// Without an answer the pod may be connected or not, so a note removes it later.
+fn remove_if_unanswered(system: &mut impl System, name: &CniName, error: &Error) {
+    if error.code == Error::later("").code {
+        let _ = system.store_note(&CniNote::Del(name.clone()));
     }
 }
 

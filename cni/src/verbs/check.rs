@@ -8,9 +8,8 @@ use weft_api::{Request, Response};
 
 use super::unexpected_response;
 use crate::{
-    call::{Call, Verb},
+    call::{Call, NetConf, Verb},
     error::Error,
-    netconf::NetConf,
     result::{Outcome, Route},
     system::{Inside, System},
 };

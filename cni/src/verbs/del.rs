@@ -5,10 +5,9 @@
 use weft_api::{CniNote, ErrorCode};
 
 use crate::{
-    call::{Call, Verb},
+    call::{Call, NetConf, Verb},
     error::Error,
     io::fault,
-    netconf::NetConf,
     system::System,
 };
 

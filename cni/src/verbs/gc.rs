@@ -2,7 +2,11 @@
 
 use weft_api::Request;
 
-use crate::{call::Verb, error::Error, netconf::NetConf, system::System};
+use crate::{
+    call::{NetConf, Verb},
+    error::Error,
+    system::System,
+};
 
 pub(crate) fn gc(conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     collect(conf, system)?;

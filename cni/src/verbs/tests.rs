@@ -7,18 +7,12 @@ use weft_api::{ApiError, CniAdd, CniAttached, CniName, CniNote, CniRoute, Reques
 
 use super::*;
 use crate::{
-    Plugin,
-    call::{Call, Environment, Verb},
-    netconf::NetConf,
+    call::{Call, Environment, NetConf, Verb},
     result::Outcome,
-    run_verb,
+    run_ipam, run_net,
     system::{Inside, System},
     version::Version,
 };
-
-fn run(call: &Call, conf: &NetConf, system: &mut Fake) -> Result<Option<Outcome>, Error> {
-    run_verb(Plugin::Net, call, conf, system)
-}
 
 #[derive(Default)]
 struct Fake {
@@ -140,7 +134,7 @@ fn system(answers: impl IntoIterator<Item = Result<Response, ApiError>>) -> Fake
 #[test]
 fn an_add_names_bridge_host_end_and_pod_end_in_that_order() {
     let mut system = system([Ok(attached())]);
-    let outcome = run(&call(Verb::Add), &conf(json!({})), &mut system).unwrap().unwrap();
+    let outcome = run_net(&call(Verb::Add), &conf(json!({})), &mut system).unwrap().unwrap();
     assert_eq!(
         outcome.document(Version::V1_0_0),
         concat!(
@@ -167,7 +161,7 @@ fn an_add_of_both_families_tells_the_gateway_and_the_default_route_of_each() {
         let mut system = system([Ok(attached_twice())]);
         system.plugins.push_back(Ok(Some(Outcome::parse(&given).unwrap())));
         let conf = conf(json!({"ipam": {"type": ipam}}));
-        let outcome = run(&call(Verb::Add), &conf, &mut system).unwrap().unwrap();
+        let outcome = run_net(&call(Verb::Add), &conf, &mut system).unwrap().unwrap();
         let document = outcome.document(Version::V1_0_0);
         assert!(document.contains(&both.concat()), "{ipam}: {document}");
     }
@@ -181,7 +175,7 @@ fn an_add_in_a_chain_keeps_what_was_there_and_counts_on_from_it() {
     });
     let mut system = system([Ok(attached())]);
     let conf = conf(json!({"prevResult": previous}));
-    let outcome = run(&call(Verb::Add), &conf, &mut system).unwrap().unwrap();
+    let outcome = run_net(&call(Verb::Add), &conf, &mut system).unwrap().unwrap();
     let document = outcome.document(Version::V1_1_0);
     assert!(document.contains(r#"{"name":"net0","sandbox":"/run/netns/c1","pciID":"1"}"#), "{document}");
     assert_eq!(outcome.ips.iter().map(|ip| ip.interface).collect::<Vec<_>>(), [Some(0), Some(3)]);
@@ -196,7 +190,7 @@ fn an_add_that_another_plugin_addresses_gives_the_address_back_when_the_router_r
     let conf = conf(json!({"ipam": {"type": "host-local"}}));
     let mut system = system([Err(ApiError::failed("no"))]);
     system.plugins.push_back(given());
-    let error = run(&call(Verb::Add), &conf, &mut system).unwrap_err();
+    let error = run_net(&call(Verb::Add), &conf, &mut system).unwrap_err();
     assert_eq!(error.code, 100);
     assert_eq!(system.log, ["open", "host-local ADD", "attach", "host-local DEL"]);
     let asked = system.last.take().unwrap();
@@ -206,14 +200,14 @@ fn an_add_that_another_plugin_addresses_gives_the_address_back_when_the_router_r
     system.log.clear();
     let six = json!({"ips": [{"address": "fd00::7/64"}]});
     system.plugins.push_back(Ok(Some(Outcome::parse(&six).unwrap())));
-    assert!(run(&call(Verb::Add), &conf, &mut system).unwrap_err().msg.contains("fd00::7/64"));
+    assert!(run_net(&call(Verb::Add), &conf, &mut system).unwrap_err().msg.contains("fd00::7/64"));
     assert_eq!(system.log, ["open", "host-local ADD", "host-local DEL"], "the router was not even asked");
 }
 
 #[test]
 fn an_add_without_a_router_is_to_be_tried_again_and_leaves_nothing_that_could_come_true_later() {
     let mut system = Fake::default();
-    let error = run(&call(Verb::Add), &conf(json!({})), &mut system).unwrap_err();
+    let error = run_net(&call(Verb::Add), &conf(json!({})), &mut system).unwrap_err();
     assert_eq!(error.code, 11);
     assert_eq!(system.log, ["open", "attach", "leave link-c1%2Feth0"]);
 }
@@ -223,7 +217,7 @@ fn an_add_for_no_namespace_asks_nobody() {
     let mut system = Fake::default();
     let call = Call { netns: "/run/netns/missing".into(), ..call(Verb::Add) };
     let conf = conf(json!({"ipam": {"type": "host-local"}}));
-    assert_eq!(run(&call, &conf, &mut system).unwrap_err().code, 4);
+    assert_eq!(run_net(&call, &conf, &mut system).unwrap_err().code, 4);
     assert!(system.log.is_empty());
 }
 
@@ -231,11 +225,11 @@ fn an_add_for_no_namespace_asks_nobody() {
 fn a_delete_without_a_router_leaves_a_note_and_succeeds() {
     for answer in [ApiError::no_router("away"), ApiError::not_now("disk full"), ApiError::failed("stuck")] {
         let mut system = system([Err(answer)]);
-        run(&call(Verb::Del), &conf(json!({})), &mut system).unwrap();
+        run_net(&call(Verb::Del), &conf(json!({})), &mut system).unwrap();
         assert_eq!(system.log, ["ask cni_del", "leave link-c1%2Feth0"]);
     }
     let mut system = Fake { noteless: true, ..Fake::default() };
-    assert_eq!(run(&call(Verb::Del), &conf(json!({})), &mut system).unwrap_err().code, 11);
+    assert_eq!(run_net(&call(Verb::Del), &conf(json!({})), &mut system).unwrap_err().code, 11);
 }
 
 #[test]
@@ -257,7 +251,7 @@ fn a_check_finds_each_thing_that_is_missing() {
     let check = |inside: Option<Inside>, held: &str| {
         let mut system = system([Ok(Response::Addresses(vec![held.into()]))]);
         system.inside = inside;
-        run(&call(Verb::Check), &conf(json!({"prevResult": previous})), &mut system)
+        run_net(&call(Verb::Check), &conf(json!({"prevResult": previous})), &mut system)
             .map_err(|error| error.msg)
     };
     assert_eq!(check(Some(good.clone()), "10.32.0.5/12"), Ok(None));
@@ -272,14 +266,14 @@ fn a_check_finds_each_thing_that_is_missing() {
     assert!(told(Some(Inside { addresses: Vec::new(), ..good.clone() }), "10.32.0.5/12").contains("address"));
     assert!(told(Some(Inside { routes: Vec::new(), ..good }), "10.32.0.5/12").contains("route to 0.0.0.0/0"));
     let mut system = system([]);
-    assert_eq!(run(&call(Verb::Check), &conf(json!({})), &mut system).unwrap_err().code, 7);
+    assert_eq!(run_net(&call(Verb::Check), &conf(json!({})), &mut system).unwrap_err().code, 7);
 }
 
 #[test]
 fn the_status_waits_for_a_router_that_restarts_and_is_50_without_one() {
     let say = |answers: Vec<Result<Response, ApiError>>| {
         let mut system = Fake { patience: 10, ..system(answers) };
-        run(&call(Verb::Status), &conf(json!({})), &mut system).map_err(|error| error.code)
+        run_net(&call(Verb::Status), &conf(json!({})), &mut system).map_err(|error| error.code)
     };
     let (away, done) = (|| Err(ApiError::no_router("away")), || Ok(Response::Done(Vec::new())));
     assert_eq!(say(vec![done()]), Ok(None));
@@ -294,7 +288,7 @@ fn the_ipam_plugin_returns_addresses_and_no_interfaces() {
     let conf = conf(
         json!({"ipam": {"type": "weft-ipam", "gateway": "10.32.0.1", "routes": [{"dst": "0.0.0.0/0"}]}}),
     );
-    let outcome = run_verb(Plugin::Ipam, &call(Verb::Add), &conf, &mut system).unwrap().unwrap();
+    let outcome = run_ipam(&call(Verb::Add), &conf, &mut system).unwrap().unwrap();
     assert_eq!(
         outcome.document(Version::V1_0_0),
         concat!(
@@ -313,7 +307,7 @@ fn of_several_addresses_one_that_is_refused_gives_all_back() {
         Ok(Response::Done(Vec::new())),
     ]);
     let conf = conf(json!({"runtimeConfig": {"ips": ["10.32.0.9", "10.32.0.10"]}}));
-    assert_eq!(run_verb(Plugin::Ipam, &call(Verb::Add), &conf, &mut system).unwrap_err().code, 100);
+    assert_eq!(run_ipam(&call(Verb::Add), &conf, &mut system).unwrap_err().code, 100);
     assert_eq!(system.log, ["ask cni_lease", "ask cni_lease", "ask cni_release"]);
 }
 
@@ -321,7 +315,7 @@ fn of_several_addresses_one_that_is_refused_gives_all_back() {
 fn a_collection_hands_over_what_is_in_use() {
     let mut system = system([Ok(Response::Done(Vec::new()))]);
     let conf = conf(json!({"cni.dev/valid-attachments": [{"containerID": "c1", "ifname": "eth0"}]}));
-    run(&call(Verb::Gc), &conf, &mut system).unwrap();
+    run_net(&call(Verb::Gc), &conf, &mut system).unwrap();
     assert_eq!(system.log, ["ask cni_gc"]);
     assert_eq!(conf.valid().unwrap(), [CniName { container: "c1".into(), ifname: "eth0".into() }]);
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::Request;
 
 /// The name of a pod's interface. The two parts together are unique on a host.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CniName {
     /// `CNI_CONTAINERID`.
     pub container: String,
