@@ -27,7 +27,7 @@ use crate::{Answer, ApiError, Descriptors, Request, Response, deadline::Deadline
 pub const CALL_PATH: &str = "/v1/call";
 
 /// The largest packet on the attach socket, either way, in bytes.
-pub const LARGEST_PACKET: usize = 64 << 10;
+pub(crate) const LARGEST_PACKET: usize = 64 << 10;
 
 /// How much longer than the router the client waits, so that the router can report its timeout itself.
 const EXTRA_TIMEOUT: Duration = Duration::from_secs(2);
@@ -81,7 +81,8 @@ impl Client {
     pub fn call(&self, request: &Request) -> Result<Response, ApiError> {
         let deadline = self.deadline(request);
         let body = encode(request)?;
-        let stream = open(&self.socket, SockType::Stream, deadline)?;
+        let stream = open(&self.socket, SockType::Stream, deadline);
+        let stream = stream.map_err(|error| not_connected(&self.socket, &error))?;
         let answer = http::post(&mut UnixStream::from(stream), CALL_PATH, &body, deadline);
         decode(&answer.map_err(|error| self.lost(&error))?)
     }
@@ -94,7 +95,9 @@ impl Client {
     pub fn call_with(&self, request: &Request, descriptors: &Descriptors) -> Result<Response, ApiError> {
         let deadline = self.deadline(request);
         let body = encode_packet(request)?;
-        let socket = open(&attach_socket(&self.socket), SockType::SeqPacket, deadline)?;
+        let path = attach_socket(&self.socket);
+        let socket =
+            open(&path, SockType::SeqPacket, deadline).map_err(|error| not_connected(&path, &error))?;
         let answer = exchange(&socket, &body, descriptors, deadline);
         decode(&answer.map_err(|error| self.lost(&error))?)
     }
@@ -108,7 +111,7 @@ impl Client {
             let Ok(socket) = open(&attach_socket(&self.socket), SockType::SeqPacket, deadline) else {
                 return deadline.left().is_ok();
             };
-            let read = set_timeout(&socket, deadline).and_then(|()| sys::receive(socket.as_fd(), &mut [0]));
+            let read = set_timeout(&socket, deadline).and_then(|()| sys::receive(socket.as_fd()));
             if read.is_err() && deadline.left().is_err() {
                 return false;
             }
@@ -133,22 +136,19 @@ impl Client {
 }
 
 /// Connects to a socket. The send timeout also limits `connect`, in case the router accepts no connections.
-fn open(path: &Path, kind: SockType, deadline: Deadline) -> Result<OwnedFd, ApiError> {
-    let address = UnixAddr::new(path).map_err(|_| {
-        ApiError::usage(format!("the socket path {} is longer than 107 bytes", path.display()))
-    })?;
-    let connected = || -> io::Result<OwnedFd> {
-        let socket = socket(AddressFamily::Unix, kind, SockFlag::SOCK_CLOEXEC, None)?;
-        setsockopt(&socket, sockopt::SendTimeout, &time_value(deadline.left()?))?;
-        connect(socket.as_raw_fd(), &address)?;
-        Ok(socket)
-    };
-    connected().map_err(|error| not_connected(path, &error))
+fn open(path: &Path, kind: SockType, deadline: Deadline) -> io::Result<OwnedFd> {
+    let socket = socket(AddressFamily::Unix, kind, SockFlag::SOCK_CLOEXEC, None)?;
+    setsockopt(&socket, sockopt::SendTimeout, &time_value(deadline.left()?))?;
+    connect(socket.as_raw_fd(), &UnixAddr::new(path)?)?;
+    Ok(socket)
 }
 
 /// The error for a connection that could not be opened.
 fn not_connected(path: &Path, error: &io::Error) -> ApiError {
     let shown = path.display();
+    if UnixAddr::new(path).is_err() {
+        return ApiError::usage(format!("the socket path {shown} is longer than 107 bytes"));
+    }
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::ENOENT | Errno::ECONNREFUSED | Errno::ENOTDIR) => {
             ApiError::no_router(format!("no router answers on {shown}"))
@@ -165,22 +165,12 @@ fn not_connected(path: &Path, error: &io::Error) -> ApiError {
 }
 
 /// Sends one packet with descriptors and receives the answer.
-fn exchange(
-    socket: &OwnedFd,
-    body: &[u8],
-    descriptors: &Descriptors,
-    deadline: Deadline,
-) -> io::Result<Vec<u8>> {
-    let raw = [descriptors.netns.as_raw_fd(), descriptors.netlink.as_raw_fd()];
+fn exchange(socket: &OwnedFd, body: &[u8], fds: &Descriptors, deadline: Deadline) -> io::Result<Vec<u8>> {
+    let raw = [fds.netns.as_raw_fd(), fds.netlink.as_raw_fd()];
     let rights = [ControlMessage::ScmRights(&raw)];
     sendmsg::<UnixAddr>(socket.as_raw_fd(), &[IoSlice::new(body)], &rights, MsgFlags::MSG_NOSIGNAL, None)?;
     set_timeout(socket, deadline)?;
-    let mut answer = vec![0; LARGEST_PACKET];
-    let (length, _) = sys::receive(socket.as_fd(), &mut answer)?;
-    if length == 0 {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    answer.truncate(length);
+    let (answer, _) = sys::receive(socket.as_fd())?;
     Ok(answer)
 }
 

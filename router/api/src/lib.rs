@@ -26,7 +26,7 @@ mod status;
 mod sys;
 
 pub use answer::{Answer, Response};
-pub use client::{CALL_PATH, Client, LARGEST_PACKET, attach_socket};
+pub use client::{CALL_PATH, Client, attach_socket};
 pub use cni::{CniAdd, CniAttached, CniLease, CniName, CniNote, CniRoute, PodName, notes_directory};
 pub use error::{ApiError, ErrorCode};
 pub use lan::{

@@ -109,24 +109,15 @@ impl Namespace {
     /// All but `Own`.
     pub fn open(name: &str) -> Result<Self, NetnsError> {
         let path = Self::locate(name)?;
+        let refused = |reason| not_opened(&path, reason);
         // Opening a pipe would block without this flag.
-        let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
-        let file = opened.map_err(|error| {
-            if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) {
-                NetnsError::Missing(path.clone())
-            } else {
-                NetnsError::Refused { path: path.clone(), reason: error }
-            }
-        })?;
-        match is_network_namespace(&file) {
-            Ok(true) => {}
-            Ok(false) => return Err(NetnsError::NotOne(path)),
-            Err(reason) => return Err(NetnsError::Refused { path, reason }),
+        let file =
+            OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path).map_err(refused)?;
+        if !is_network_namespace(&file).map_err(refused)? {
+            return Err(NetnsError::NotOne(path));
         }
-        match file.metadata() {
-            Ok(metadata) => Ok(Self { path, inode: metadata.ino(), file }),
-            Err(reason) => Err(NetnsError::Refused { path, reason }),
-        }
+        let inode = file.metadata().map_err(refused)?.ino();
+        Ok(Self { path, inode, file })
     }
 
     /// The path by which it was opened.
@@ -159,16 +150,24 @@ impl Namespace {
     /// `Own` and `Refused`.
     pub fn into_descriptors(self) -> Result<Descriptors, NetnsError> {
         self.refuse_own()?;
-        match netlink_inside(&self.file) {
-            Ok(netlink) => Ok(Descriptors { netns: self.file.into(), netlink }),
-            Err(reason) => Err(NetnsError::Refused { path: self.path, reason }),
-        }
+        let refused = |reason| NetnsError::Refused { path: self.path, reason };
+        let netlink = netlink_inside(&self.file).map_err(refused)?;
+        Ok(Descriptors { netns: self.file.into(), netlink })
     }
 }
 
 impl AsFd for Namespace {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
+    }
+}
+
+/// The error for a namespace that the kernel does not open.
+fn not_opened(path: &Path, reason: io::Error) -> NetnsError {
+    if matches!(reason.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) {
+        NetnsError::Missing(path.to_owned())
+    } else {
+        NetnsError::Refused { path: path.to_owned(), reason }
     }
 }
 

@@ -12,6 +12,8 @@ use nix::{
     sys::socket::{ControlMessageOwned, MsgFlags, recvmsg},
 };
 
+use crate::client::LARGEST_PACKET;
+
 /// `_IO(0xb7, 3)`: returns the type of a namespace, see ioctl_ns(2).
 const NS_GET_NSTYPE: libc::Ioctl = 0xb703;
 
@@ -22,15 +24,17 @@ pub(crate) fn is_network_namespace(namespace: BorrowedFd<'_>) -> io::Result<bool
     Ok(Errno::result(kind)? == libc::CLONE_NEWNET)
 }
 
-/// Receives one packet and its descriptors.
+/// Receives one packet of the attach socket, and its descriptors.
 ///
 /// # Errors
 ///
-/// The kernel reports an error, or the packet is larger than `buffer`. The descriptors are then closed.
-pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
+/// `UnexpectedEof` if the other end has closed the connection, an error of the kernel, or the packet is too large.
+/// The descriptors are then closed.
+pub fn receive(socket: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     // The kernel allows up to 253 descriptors in a packet (SCM_MAX_FD); with less room some could get lost.
     let mut control = nix::cmsg_space!([RawFd; 253]);
-    let mut parts = [IoSliceMut::new(buffer)];
+    let mut packet = vec![0; LARGEST_PACKET];
+    let mut parts = [IoSliceMut::new(&mut packet)];
     let message =
         recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::MSG_CMSG_CLOEXEC)?;
     let mut descriptors = Vec::new();
@@ -43,5 +47,10 @@ pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, 
     if message.flags.contains(MsgFlags::MSG_TRUNC) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "packet too large"));
     }
-    Ok((message.bytes, descriptors))
+    let length = message.bytes;
+    if length == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    packet.truncate(length);
+    Ok((packet, descriptors))
 }

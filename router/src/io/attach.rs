@@ -16,11 +16,9 @@ use tokio::{
     net::{UnixListener, UnixStream},
     sync::mpsc,
     task::JoinSet,
-    time::{MissedTickBehavior, interval, sleep, timeout},
+    time::{sleep, timeout},
 };
-use weft_api::{
-    Answer, ApiError, Descriptors, LARGEST_PACKET, Request, Response, attach_socket, netns, receive,
-};
+use weft_api::{Answer, ApiError, Descriptors, Request, Response, attach_socket, netns, receive};
 
 use super::{
     call::{Call, ask},
@@ -33,8 +31,6 @@ use super::{
 const CONNECTIONS: usize = 64;
 /// How long a client may take to send its packet or to receive the answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often saved requests of the CNI plugin are looked for.
-const LOOK: Duration = Duration::from_secs(1);
 
 /// The attach socket. It is bound and waits for [`Self::serve`].
 #[derive(Debug)]
@@ -62,16 +58,14 @@ impl AttachSocket {
     /// The caller has to limit how long it waits for that.
     pub async fn serve(mut self, calls: mpsc::Sender<Call>) {
         self.file.keep_directories();
-        let notes = Notes::of(&self.api);
+        let mut notes = Notes::of(&self.api);
         notes.carry_out(&calls).await;
-        let mut look = interval(LOOK);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 biased;
                 () = calls.closed() => break,
-                _ = look.tick() => notes.carry_out(&calls).await,
+                () = notes.next_look() => notes.carry_out(&calls).await,
                 Some(_) = connections.join_next() => {}
                 accepted = self.listener.accept(), if connections.len() < CONNECTIONS => match accepted {
                     Ok((stream, _)) => drop(connections.spawn(serve_one(stream, calls.clone()))),
@@ -97,15 +91,14 @@ async fn serve_one(stream: UnixStream, calls: mpsc::Sender<Call>) {
         first = timeout(REQUEST_TIMEOUT, packet(&stream)) => first,
     };
     let result = match first {
-        Ok(Ok(Some((body, descriptors)))) => {
-            tokio::select! {
-                biased;
-                () = closed(&stream) => return,
-                result = attach(&body, descriptors, &calls) => result,
-            }
-        }
-        Ok(Err(error)) => Err(unreadable(&error)),
-        Ok(Ok(None)) | Err(_) => return,
+        Ok(Ok((body, descriptors))) => tokio::select! {
+            biased;
+            // The client has closed the connection, or has sent a second packet, which is not allowed.
+            _ = packet(&stream) => return,
+            result = attach(&body, descriptors, &calls) => result,
+        },
+        Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => Err(unreadable(&error)),
+        Ok(Err(_)) | Err(_) => return,
     };
     let _ = timeout(REQUEST_TIMEOUT, send(&stream, result)).await;
 }
@@ -119,19 +112,9 @@ fn unreadable(error: &io::Error) -> ApiError {
     ApiError::usage(format!("malformed packet: {error}"))
 }
 
-/// Receives a packet and its descriptors; `None` if the client has closed the connection.
-async fn packet(stream: &UnixStream) -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>)>> {
-    let mut buffer = vec![0; LARGEST_PACKET];
-    let received = stream.async_io(Interest::READABLE, || receive(stream.as_fd(), &mut buffer)).await?;
-    let (length, descriptors) = received;
-    buffer.truncate(length);
-    Ok((length > 0).then_some((buffer, descriptors)))
-}
-
-/// Returns when the client has closed the connection, or has sent a second packet, which is not allowed.
-async fn closed(stream: &UnixStream) {
-    let mut buffer = [0];
-    let _ = stream.async_io(Interest::READABLE, || receive(stream.as_fd(), &mut buffer)).await;
+/// Waits for a packet and its descriptors.
+async fn packet(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
+    stream.async_io(Interest::READABLE, || receive(stream.as_fd())).await
 }
 
 async fn attach(body: &[u8], fds: Vec<OwnedFd>, calls: &mpsc::Sender<Call>) -> Result<Response, ApiError> {

@@ -10,13 +10,19 @@ use std::{
     io::{self, Read},
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
-use tokio::sync::mpsc;
+use tokio::{
+    sync::mpsc,
+    time::{Interval, MissedTickBehavior, interval},
+};
 use weft_api::{CniNote, notes_directory};
 
 use super::call::{Call, ask};
 
+/// How often notes are looked for.
+const LOOK: Duration = Duration::from_secs(1);
 /// The largest note, in bytes. Container ids and interface names are far shorter.
 const MAX_SIZE: u64 = 4096;
 /// The most notes carried out at once, so that plugins do not wait too long for the lock.
@@ -29,6 +35,7 @@ const ABANDONED_AGE: i64 = 2;
 #[derive(Debug)]
 pub(super) struct Notes {
     directory: PathBuf,
+    look: Interval,
 }
 
 impl Notes {
@@ -38,7 +45,14 @@ impl Notes {
         if let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(&directory) {
             tracing::warn!(directory = %directory.display(), %error, "no directory for the CNI plugin's requests");
         }
-        Self { directory }
+        let mut look = interval(LOOK);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self { directory, look }
+    }
+
+    /// Waits until it is time to look for notes again. It can be cancelled.
+    pub(super) async fn next_look(&mut self) {
+        self.look.tick().await;
     }
 
     /// Carries out all notes and removes them. A note that fails now is tried again at the next call.
@@ -180,7 +194,7 @@ mod tests {
             let path = notes.directory.join(name);
             let file = File::create(&path).unwrap();
             let written = file.metadata().unwrap().modified().unwrap();
-            file.set_modified(written - std::time::Duration::from_secs(5)).unwrap();
+            file.set_modified(written - Duration::from_secs(5)).unwrap();
             (path, file)
         };
         let ((dead, _), (alive, writing)) = (begin(".1"), begin(".2"));
@@ -195,7 +209,7 @@ mod tests {
             if !alive.exists() {
                 return;
             }
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
         panic!("the note stays although nobody writes it");
     }
