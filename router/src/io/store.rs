@@ -24,11 +24,11 @@ use std::{
     io::{self, ErrorKind, Read, Write},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
-    sync::mpsc::{SyncSender, sync_channel},
+    sync::mpsc::{Receiver, SyncSender, sync_channel},
     thread::{self, JoinHandle},
 };
 
-use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 
 use super::directory::CreatedDirectories;
 pub use part::{Attempt, Part};
@@ -265,7 +265,8 @@ const GONE: &str = "the thread that writes the state has ended";
 /// A request to the thread.
 #[derive(Debug)]
 enum Order {
-    State(Vec<u8>),
+    /// The state, and who hears the result.
+    State(Vec<u8>, oneshot::Sender<Result<(), StoreError>>),
     /// The records of the other peers. Nobody hears the result.
     Directory(Vec<u8>),
 }
@@ -278,9 +279,8 @@ enum Order {
 pub struct Writer {
     /// `None` tells the thread to end.
     orders: Option<SyncSender<Order>>,
-    results: mpsc::Receiver<Result<(), StoreError>>,
-    /// Whether a write is in progress.
-    writing: bool,
+    /// The result of the write in progress.
+    result: Option<oneshot::Receiver<Result<(), StoreError>>>,
     thread: Option<JoinHandle<Store>>,
 }
 
@@ -292,25 +292,18 @@ impl Writer {
     pub fn spawn(store: Store) -> io::Result<Self> {
         // There is never more than one snapshot in the queue.
         let (orders, inbox) = sync_channel::<Order>(4);
-        let (outbox, results) = mpsc::channel(1);
-        let thread = thread::Builder::new().name("weft-store".to_owned()).spawn(move || {
-            while let Ok(order) = inbox.recv() {
-                match order {
-                    Order::State(state) => drop(outbox.blocking_send(store.save(&state))),
-                    Order::Directory(records) => drop(store.save_part(Part::Directory, &records)),
-                }
-            }
-            store
-        })?;
-        Ok(Self { orders: Some(orders), results, writing: false, thread: Some(thread) })
+        let thread =
+            thread::Builder::new().name("weft-store".to_owned()).spawn(|| carry_out(inbox, store))?;
+        Ok(Self { orders: Some(orders), result: None, thread: Some(thread) })
     }
 
     /// Starts to write the state. [`Self::written`] returns the result.
     pub fn write(&mut self, snapshot: Vec<u8>) {
-        self.writing = true;
+        let (reply, result) = oneshot::channel();
+        self.result = Some(result);
         if let Some(orders) = &self.orders {
             // If the thread has ended, `written` returns an error.
-            let _ = orders.send(Order::State(snapshot));
+            let _ = orders.send(Order::State(snapshot, reply));
         }
     }
 
@@ -326,15 +319,10 @@ impl Writer {
     /// # Errors
     /// The error as text. The previous state is still on disk.
     pub async fn written(&mut self) -> Result<(), String> {
-        if !self.writing {
-            return std::future::pending().await;
-        }
-        let result = self.results.recv().await;
-        self.writing = false;
-        match result {
-            Some(result) => result.map_err(|error| error.to_string()),
-            None => Err(GONE.to_owned()),
-        }
+        let Some(result) = &mut self.result else { return std::future::pending().await };
+        let result = result.await;
+        self.result = None;
+        result.map_err(|_| GONE)?.map_err(|error| error.to_string())
     }
 
     /// Waits for the write in progress, then removes all files; see [`Store::erase`].
@@ -350,7 +338,6 @@ impl Writer {
 
     fn end(&mut self) -> Option<Store> {
         self.orders = None;
-        self.results.close();
         self.thread.take()?.join().ok()
     }
 }
@@ -360,6 +347,17 @@ impl Drop for Writer {
     fn drop(&mut self) {
         self.end();
     }
+}
+
+/// The thread of a [`Writer`]. It gives the store back when no more orders can come.
+fn carry_out(orders: Receiver<Order>, store: Store) -> Store {
+    for order in orders {
+        match order {
+            Order::State(state, reply) => drop(reply.send(store.save(&state))),
+            Order::Directory(records) => drop(store.save_part(Part::Directory, &records)),
+        }
+    }
+    store
 }
 
 /// Examines a state directory without changing or locking it.
