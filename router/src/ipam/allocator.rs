@@ -209,13 +209,8 @@ impl Allocator {
         now: Instant,
     ) -> Result<Ipv4Addr, IpamError> {
         check_id(id)?;
-        let (range, subnet) = (self.config.range, within.unwrap_or(self.config.range));
-        if !range.contains(&subnet) {
-            return Err(IpamError::Refused(format!("{subnet} is not inside the range {range}")));
-        }
-        if Span::from(subnet).interior().is_none() {
-            return Err(IpamError::Refused(format!("{subnet} has only a network and a broadcast address")));
-        }
+        let range = self.config.range;
+        let subnet = within.map_or(Ok(range), |subnet| checked_subnet(subnet, range))?;
         if let Some(address) = self.pool.leases.of_in(id, subnet.into()) {
             return Ok(address);
         }
@@ -298,16 +293,21 @@ impl Allocator {
         if self.handed_over.is_some() {
             return Err(IpamError::Refused("this peer has left the cluster".to_owned()));
         }
-        if self.ownership.is_some() {
-            return self.holdback.cut_off(now).map_or(Ok(()), |reason| Err(IpamError::Undivided(reason)));
+        if self.ownership.is_none() {
+            return Err(self.ask_for_division(now));
         }
+        self.holdback.cut_off(now).map_or(Ok(()), |reason| Err(IpamError::Undivided(reason)))
+    }
+
+    /// Has the range divided for the first time, and says what that is waiting for.
+    fn ask_for_division(&mut self, now: Instant) -> IpamError {
         if self.needed_until.replace(now + NEED_LIFETIME).is_none() {
             self.due = now;
         }
         let obstacle = self.election.obstacle(&self.members);
-        Err(IpamError::Undivided(
+        IpamError::Undivided(
             obstacle.unwrap_or("the peers have not agreed on a division of the range".to_owned()),
-        ))
+        )
     }
 
     /// Asks the other owners for addresses, and says what has come of that so far.
@@ -546,6 +546,17 @@ impl Allocator {
     fn range(&self) -> Span {
         self.config.range.into()
     }
+}
+
+/// Checks a subnet that a call has named.
+fn checked_subnet(subnet: Ipv4Net, range: Ipv4Net) -> Result<Ipv4Net, IpamError> {
+    if !range.contains(&subnet) {
+        return Err(IpamError::Refused(format!("{subnet} is not inside the range {range}")));
+    }
+    if Span::from(subnet).interior().is_none() {
+        return Err(IpamError::Refused(format!("{subnet} has only a network and a broadcast address")));
+    }
+    Ok(subnet)
 }
 
 fn check_id(id: &str) -> Result<(), IpamError> {
