@@ -1,4 +1,4 @@
-//! A container link: what an attachment asks for, and what exists afterwards.
+//! A container link: what an attachment asks for, and what exists.
 //!
 //! ```text
 //! container's namespace                      host's namespace
@@ -7,7 +7,7 @@
 //! ```
 
 use ipnet::IpNet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use crate::error::Error;
 use crate::mac::MacAddr;
@@ -24,14 +24,12 @@ pub struct ContainerLink {
     pub mac: MacAddr,
     /// Its addresses; the prefix lengths make the connected routes.
     pub addresses: Vec<IpNet>,
-    /// The container's default route.
-    pub gateway: DefaultRoute,
-    /// The gateway of its default route for IPv6. None: we add none. It also gets none if it has one on another interface.
-    pub gateway6: Option<Ipv6Addr>,
     /// The longest packet it carries, in bytes, without the Ethernet header.
     pub mtu: u32,
-    /// Further routes in the container, with their gateways. Without a gateway, the network is on the link.
-    pub routes: Vec<(IpNet, Option<IpAddr>)>,
+    /// Its default routes, at most one of each address family. One is left out if the container has such a route on another interface.
+    pub default_routes: Vec<ContainerRoute>,
+    /// Its other routes.
+    pub routes: Vec<ContainerRoute>,
     /// Whether a frame may leave the bridge by the port it came in.
     pub hairpin: bool,
     /// Whether it is locked to one IPv4 address and to the MAC address that follows from it. Such a lock can be restored
@@ -39,31 +37,8 @@ pub struct ContainerLink {
     pub plain_lock: bool,
 }
 
-/// The container's default route for IPv4.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DefaultRoute {
-    /// We add none.
-    None,
-    /// Through this gateway, unless the container has a default route on another interface.
-    Via(Ipv4Addr),
-    /// All addresses count as being on the link, unless the container has a default route on another interface.
-    OnLink,
-}
-
-/// A finished attachment.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Attached {
-    /// The host end of the link.
-    pub host_end: String,
-    /// Its interface index.
-    pub ifindex: u32,
-    /// The number by which the host knows the container's namespace.
-    pub namespace: Option<i32>,
-    /// Whether this call made it; false: it existed already.
-    pub created: bool,
-    /// What was not possible but is not worth failing for (ignoring router advertisements in the container).
-    pub unmet: Vec<Error>,
-}
+/// A route in a container: a network and its gateway. Without a gateway, the network is on the link.
+pub type ContainerRoute = (IpNet, Option<IpAddr>);
 
 /// A container link that exists.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

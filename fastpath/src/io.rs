@@ -78,6 +78,7 @@ use batch::Batches;
 use kernel::Kernel;
 
 pub use addresses::{AddressChange, AddressMonitor};
+pub use attach::attach;
 pub use blocking::OtherFirewalls;
 pub use direct::DirectPath;
 pub use firewall::{DropCounts, Firewall, Flows, ForwardChains, ForwardReport, check_bridge_netfilter};

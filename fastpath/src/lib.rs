@@ -54,7 +54,7 @@ pub mod vxlan;
 pub use actual::Actual;
 pub use blocking::NeededTraffic;
 pub use change::Change;
-pub use container::{Attached, ContainerLink, DefaultRoute, StandingLink};
+pub use container::{ContainerLink, ContainerRoute, StandingLink};
 pub use desired::{ContainerPort, Desired, PROBE_ADDRESS, Sleeve, sources};
 pub use direct::{Card, Direct};
 pub use error::Error;
@@ -64,7 +64,7 @@ pub use host_rules::{HostRules, LocalPorts, Lock, Masquerade};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
     ForwardReport, LanKeeper, LanSockets, Listener, Monitor, News, OtherFirewalls, ProbeCarrier, ProbeEvent,
-    ProbeSocket, Prober, Report, Surroundings, Survey, Teardown, check_bridge_netfilter,
+    ProbeSocket, Prober, Report, Surroundings, Survey, Teardown, attach, check_bridge_netfilter,
 };
 pub use isolation::{Isolation, Member};
 pub use mac::MacAddr;

@@ -161,8 +161,6 @@ fn property(change: &Change) -> LinkMessage {
 /// The message that sets one flag of an interface.
 fn turn(name: &str, flag: Flag, on: bool) -> LinkMessage {
     let bridge = || LinkMessageBuilder::<LinkBridge>::new(name);
-    let port =
-        || LinkMessageBuilder::<LinkBridgePort>::default().name(name).set_port_kind(InfoPortKind::Bridge);
     match flag {
         Flag::Grouped => named(name).link_group(if on { GROUP } else { 0 }).build(),
         Flag::SpanningTree if on => bridge().stp_state(BridgeStpState::KernelStp).build(),
@@ -179,11 +177,11 @@ fn turn(name: &str, flag: Flag, on: bool) -> LinkMessage {
         Flag::RoutesLoopback => {
             named(name).append_extra_attribute(devconf(ROUTE_LOCALNET, u32::from(on))).build()
         }
-        Flag::Learning => port().learning(on).build(),
-        Flag::Flood => port().flood(on).mcast_flood(on).bcast_flood(on).build(),
-        Flag::Isolated => port().isolated(on).build(),
-        Flag::Hairpin => port().hairpin(on).build(),
-        Flag::ArpProxy => port().proxy_arp_wifi(on).build(),
+        Flag::Learning => bridge_port(name).learning(on).build(),
+        Flag::Flood => bridge_port(name).flood(on).mcast_flood(on).bcast_flood(on).build(),
+        Flag::Isolated => bridge_port(name).isolated(on).build(),
+        Flag::Hairpin => bridge_port(name).hairpin(on).build(),
+        Flag::ArpProxy => bridge_port(name).proxy_arp_wifi(on).build(),
         Flag::Up if on => named(name).up().build(),
         Flag::Up => named(name).down().build(),
         Flag::Offloads | Flag::RouterAdvertisements => named(name).build(), // by ioctl and by file: see `apply`
@@ -193,6 +191,11 @@ fn turn(name: &str, flag: Flag, on: bool) -> LinkMessage {
 /// A message about the interface with this name.
 pub(super) fn named(name: &str) -> LinkMessageBuilder<LinkUnspec> {
     LinkUnspec::new_with_name(name)
+}
+
+/// A message about the port of a bridge with this name.
+pub(super) fn bridge_port(name: &str) -> LinkMessageBuilder<LinkBridgePort> {
+    LinkMessageBuilder::<LinkBridgePort>::default().name(name).set_port_kind(InfoPortKind::Bridge)
 }
 
 /// A bridge, down. The MTU is set later: the kernel would change one that is given here to match the ports.

@@ -14,7 +14,7 @@
 //!
 //! The far end is configured through the container's own netlink socket. That needs no `setns`, so the capability `NET_ADMIN` is
 //! enough. The exceptions are `accept_ra=0` and, for a container with IPv6 addresses, `disable_ipv6=0`, which are files of that
-//! namespace. A thread enters the namespace and tries to write them; where that is not permitted, the attachment reports it as unmet.
+//! namespace. A thread enters the namespace and tries to write them; where that is not permitted, the container is attached all the same.
 //!
 //! **Gratuitous ARP without a packet socket.** When the MAC address of an interface with `arp_notify` is set, the kernel
 //! announces each of its IPv4 addresses, even if the MAC address is the same as before. Both settings go over netlink. (A
@@ -29,15 +29,15 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::thread;
 use std::time::Duration;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::RouteNetlinkMessage::{DelAddress, NewAddress, NewLink, NewRoute};
-use netlink_packet_route::link::{InfoPortKind, LinkAttribute, LinkMessage};
+use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use netlink_packet_route::route::{RouteMessage, RouteScope};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::stat::fstat;
-use rtnetlink::{LinkBridgePort, LinkMessageBuilder, RouteMessageBuilder};
+use rtnetlink::RouteMessageBuilder;
 use tokio::sync::oneshot;
 
 use super::apply::{self, ARP_NOTIFY, apply, devconf, named};
@@ -46,7 +46,7 @@ use super::kernel::{Kernel, ask};
 use super::observe::{self, Observed, mac_of, marked};
 use super::{Fastpath, routes, sys};
 use crate::change::Change;
-use crate::container::{Attached, ContainerLink, DefaultRoute};
+use crate::container::{ContainerLink, ContainerRoute};
 use crate::desired::ContainerPort;
 use crate::error::Error;
 use crate::link::{Kind, Link};
@@ -60,96 +60,86 @@ const ENTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest pause while waiting for a port to forward. All pauses together are about a second.
 const FORWARDING: Duration = Duration::from_millis(600);
 
+const NAME_IS_TAKEN: &str =
+    "the container has an interface of that name already; choose another name with --ifname";
+
 /// One queue for each end of a pair. Without this, the kernel makes a queue for each processor and then removes all but
 /// one, which takes longer than everything else (`veth_init_queues`).
 const ONE_QUEUE: [LinkAttribute; 2] = [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
 
-impl Fastpath {
-    /// Makes a container link, or completes one that exists. `namespace` is the container's network namespace, and
-    /// `netlink_inside` a route netlink socket that was opened in it. When a step fails, or the call is dropped, a link that it
-    /// made is removed again, and what it changed on the host is changed back.
-    ///
-    /// # Errors
-    /// Refused for bad arguments or descriptors, Conflict for a taken name on the host, otherwise what the kernel said.
-    pub async fn attach(
-        &mut self,
-        link: &ContainerLink,
-        namespace: BorrowedFd<'_>,
-        netlink_inside: OwnedFd,
-    ) -> Result<Attached, Error> {
-        let port = link.port()?;
-        verify(&self.kernel, namespace, netlink_inside.as_fd())?;
-        let pair = Pair::prepare(self, link, port, namespace, &netlink_inside).await?;
-        let mut undo = Undo { kernel: &self.kernel, done: Vec::new() };
-        let connected = pair.connect(netlink_inside, &mut undo).await;
-        let attached = undo.unless_ok(connected).await?;
-        self.survey.note(attached.namespace);
-        Ok(attached)
-    }
+/// The routes to everybody on the Ethernet, and to those who want to hear. Without a default route, nothing else leads to them.
+const GROUP_ROUTES: [(&str, Ipv4Net); 2] = [
+    ("multicast route", Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4)),
+    ("broadcast route", Ipv4Net::new_assert(Ipv4Addr::BROADCAST, 32)),
+];
+
+/// Makes a container link, or completes one that exists. `namespace` is the container's network namespace, and
+/// `netlink` a route netlink socket that was opened in it. When a step fails, or the call is dropped, a link that it
+/// made is removed again, and what it changed on the host is changed back.
+///
+/// # Errors
+/// Refused for bad arguments or descriptors, Conflict for a taken name on the host, otherwise what the kernel said.
+pub async fn attach(
+    host: &mut Fastpath,
+    link: &ContainerLink,
+    namespace: BorrowedFd<'_>,
+    netlink: OwnedFd,
+) -> Result<(), Error> {
+    let port = link.port()?;
+    verify(&host.kernel, namespace, netlink.as_fd())?;
+    let pair = Pair { host, link, host_end: host.bridge.host_end(&port), port, namespace };
+    let mut undo = Undo { kernel: &host.kernel, done: Vec::new() };
+    let connected = pair.connect(netlink, &mut undo).await;
+    let host_end = undo.unless_ok(connected).await?;
+    host.survey.note(observe::seen(&host_end).namespace);
+    Ok(())
 }
 
-/// A container link that is about to be made, and what the host had before.
+/// A container link that is being made.
 struct Pair<'a> {
     host: &'a Fastpath,
     link: &'a ContainerLink,
     port: PortId,
-    /// The name of the host end, and what that must look like.
+    /// The name of the host end.
     host_end: String,
-    wanted: Link,
-    bridge_index: u32,
-    before: Observed,
-    /// The container's namespace, and the kernel as it is seen from there.
+    /// The container's namespace.
     namespace: BorrowedFd<'a>,
-    inside: Kernel,
 }
 
-impl<'a> Pair<'a> {
-    /// Looks at the host, and changes nothing.
-    async fn prepare(
-        host: &'a Fastpath,
-        link: &'a ContainerLink,
-        port: PortId,
-        namespace: BorrowedFd<'a>,
-        netlink: &OwnedFd,
-    ) -> Result<Self, Error> {
-        let copy =
-            netlink.try_clone().map_err(|error| Error::kernel("container's netlink", "use", &error))?;
-        let inside = Kernel::through(copy)?;
-        let host_end = host.bridge.host_end(&port);
-        let wanted =
-            ContainerPort { mtu: link.mtu, up: true, hairpin: link.hairpin }.link(&host.bridge, &port);
-        let wanted = Link { mac: link.host_mac(), ..wanted };
-        let before = observe::pair(&host.kernel, &host.bridge, &host_end).await?;
+impl Pair<'_> {
+    /// Takes the steps from 2 to 5, and returns the host end.
+    async fn connect(&self, netlink: OwnedFd, undo: &mut Undo<'_>) -> Result<LinkMessage, Error> {
+        let Self { host, host_end, .. } = self;
+        let inside = Kernel::through(&netlink)?;
+        let before = observe::pair(&host.kernel, &host.bridge, host_end).await?;
         let bridge_index = bridge_index(&before, &host.bridge)?;
-        plan::check(&host_end, &wanted, &before.actual)?;
-        Ok(Self { host, link, port, host_end, wanted, bridge_index, before, namespace, inside })
-    }
-
-    /// Takes the steps from 3 to 5.
-    async fn connect(self, netlink: OwnedFd, undo: &mut Undo<'_>) -> Result<Attached, Error> {
-        let created = !self.reuse_existing(undo).await?;
+        let created = !self.reuse_existing(&before, &inside, undo).await?;
         if created {
-            self.make(undo).await?;
+            self.make(bridge_index, undo).await?;
         }
-        let unmet = self.configure_inside(netlink, created).await?;
-        let Self { host, link, host_end, inside, .. } = self;
-        let gone = || Error::kernel(&host_end, "look up", &io::Error::from_raw_os_error(libc::ENODEV));
-        let seen = observe::seen(&forwarding(&host.kernel, &host_end).await?.ok_or_else(gone)?);
-        announce(&inside, link).await?;
-        tracing::debug!(host_end, ifindex = seen.index, created, "attached");
-        Ok(Attached { host_end, ifindex: seen.index, namespace: seen.namespace, created, unmet })
+        self.configure_inside(&inside, netlink, created).await?;
+        let gone = || Error::kernel(host_end, "look up", &io::Error::from_raw_os_error(libc::ENODEV));
+        let port = forwarding(&host.kernel, host_end).await?.ok_or_else(gone)?;
+        announce(&inside, self.link).await?;
+        tokio::spawn(announce_again(inside, self.link.clone()));
+        tracing::debug!(host_end, ifindex = port.header.index, created, "attached");
+        Ok(port)
     }
 
     /// Puts the host end right if the pair exists between the host and this container, and returns whether it does. One that
-    /// leads to another namespace belonged to an earlier container with the same id, and is removed.
-    async fn reuse_existing(&self, undo: &mut Undo<'_>) -> Result<bool, Error> {
-        let Some(near) = self.before.seen.get(&self.host_end) else { return Ok(false) };
-        let far = self
-            .inside
-            .link(&self.link.ifname)
-            .await?
-            .filter(observe::is_veth)
-            .map(|far| observe::seen(&far));
+    /// leads to another namespace belonged to an earlier container with the same id, and is removed. A foreign one is refused.
+    async fn reuse_existing(
+        &self,
+        before: &Observed,
+        inside: &Kernel,
+        undo: &mut Undo<'_>,
+    ) -> Result<bool, Error> {
+        let Self { host, link, host_end, .. } = self;
+        let Some(near) = before.seen.get(host_end) else { return Ok(false) };
+        let port = ContainerPort { mtu: link.mtu, up: true, hairpin: link.hairpin };
+        let wanted = Link { mac: link.host_mac(), ..port.link(&host.bridge, &self.port) };
+        let changes = plan::refine(host_end, &wanted, &before.actual)?;
+        let far = inside.link(&link.ifname).await?.filter(observe::is_veth).map(|far| observe::seen(&far));
         let is_paired = far.is_some_and(|far| {
             near.namespace.is_some()
                 && far.namespace.is_some()
@@ -157,28 +147,25 @@ impl<'a> Pair<'a> {
                 && far.below == Some(near.index)
         });
         if !is_paired {
-            apply(&self.host.kernel, &Change::Delete { link: self.host_end.clone() }).await?;
+            apply(&host.kernel, &Change::Delete { link: host_end.clone() }).await?;
             return Ok(false);
         }
-        for change in plan::refine(&self.host_end, &self.wanted, &self.before.actual)? {
-            apply(&self.host.kernel, &change).await?;
+        for change in changes {
+            apply(&host.kernel, &change).await?;
             undo.done.push(change);
         }
         Ok(true)
     }
 
     /// Makes the pair, and sets its host end up as [`ContainerPort::link`] wants it.
-    async fn make(&self, undo: &mut Undo<'_>) -> Result<(), Error> {
+    async fn make(&self, bridge_index: u32, undo: &mut Undo<'_>) -> Result<(), Error> {
         let (link, host_end) = (self.link, self.host_end.as_str());
         let mark = Mark { bridge: self.host.bridge.clone(), role: Role::Container(self.port.clone()) };
         let no_addresses = named(host_end).append_extra_attribute(apply::address_generation(false)).build();
-        let port = LinkMessageBuilder::<LinkBridgePort>::default()
-            .name(host_end)
-            .set_port_kind(InfoPortKind::Bridge);
-        let port = port.alias(mark.to_string()).hairpin(link.hairpin).up().build();
+        let port = apply::bridge_port(host_end).alias(mark.to_string()).hairpin(link.hairpin).up().build();
         let both = format!("container link {host_end} and {} inside", link.ifname);
         let steps = vec![
-            Step::new(both, "create", (NewLink(self.new_pair()), NLM_F_CREATE | NLM_F_EXCL)),
+            Step::new(both, "create", (NewLink(self.new_pair(bridge_index)), NLM_F_CREATE | NLM_F_EXCL)),
             Step::new(host_end, "set up", (NewLink(no_addresses), 0)).tolerating(libc::EAFNOSUPPORT),
             Step::new(host_end, "set up", (NewLink(port), 0)),
         ];
@@ -187,16 +174,14 @@ impl<'a> Pair<'a> {
             // It must be the name in the container, because the one on the host was free.
             Err(error) if error.is(&[libc::EEXIST]) => {
                 undo.done.pop();
-                let cause =
-                    "the container has an interface of that name already; choose another name with --ifname";
-                Err(Error::refused(format!("interface `{}`", link.ifname), cause))
+                Err(Error::refused(format!("interface `{}`", link.ifname), NAME_IS_TAKEN))
             }
             made => made,
         }
     }
 
     /// The message that makes the pair.
-    fn new_pair(&self) -> LinkMessage {
+    fn new_pair(&self, bridge_index: u32) -> LinkMessage {
         let link = self.link;
         let far = named(&link.ifname).address(link.mac.octets().to_vec()).mtu(link.mtu);
         let mut far = far.setns_by_fd(self.namespace.as_raw_fd()).build();
@@ -204,43 +189,37 @@ impl<'a> Pair<'a> {
         let mut near = apply::pair(&self.host_end, far);
         near.attributes.extend(ONE_QUEUE);
         // If the router crashes now, the bridge tells whose link it is: the alias can only be written afterwards.
-        near.attributes.extend([LinkAttribute::Mtu(link.mtu), LinkAttribute::Controller(self.bridge_index)]);
+        near.attributes.extend([LinkAttribute::Mtu(link.mtu), LinkAttribute::Controller(bridge_index)]);
         near.attributes.extend(link.host_mac().map(|mac| LinkAttribute::Address(mac.octets().to_vec())));
         near
     }
 
-    /// Configures the far end, with one batch of requests. A link that was just made (`new`) has no addresses yet. Returns what was
-    /// not possible but is not worth failing for.
-    async fn configure_inside(&self, netlink: OwnedFd, new: bool) -> Result<Vec<Error>, Error> {
-        let (link, inside) = (self.link, &self.inside);
-        let name = link.ifname.as_str();
+    /// Configures the far end, with one batch of requests. A link that is `new` has no addresses yet.
+    async fn configure_inside(&self, inside: &Kernel, netlink: OwnedFd, new: bool) -> Result<(), Error> {
+        let (link, name) = (self.link, self.link.ifname.as_str());
         let failed = |error: io::Error| Error::kernel(inner(name), "look up", &error);
         let index = sys::index(netlink.as_fd(), name).map_err(failed)?;
-        // IPv6 must be set up before the interface is up.
-        let (unmet, defaults) =
-            tokio::join!(set_up_ipv6(link, self.namespace), default_routes(inside, link, index));
-        let found = if new { BTreeSet::new() } else { marked(inside, index).await? };
+        // IPv6 must be set up before the interface is up. Where that is not possible, it is not worth failing for.
+        let (_, routes) = tokio::join!(set_up_ipv6(link, self.namespace), add_routes(inside, link, index));
 
         let settings = named(name).address(link.mac.octets().to_vec()).mtu(link.mtu);
         let settings = settings.append_extra_attribute(devconf(ARP_NOTIFY, 1)).build();
         let mut steps =
             vec![Step::new(inner(name), "set the MAC address and the MTU of", (NewLink(settings), 0))];
-        steps.extend(addresses(link, index, &found));
-        steps.extend(
-            [name, "lo"].map(|name| Step::new(inner(name), "set up", (NewLink(named(name).up().build()), 0))),
-        );
-        steps.extend(other_routes(link, index));
-        steps.extend(defaults?);
-        Batches::through(netlink).map_err(failed)?.carry_out(steps).await.map_err(apply::explain_address)?;
-        Ok(unmet.err().into_iter().collect())
+        let mut found = BTreeSet::new();
+        if !new {
+            found = marked(inside, index).await?;
+            steps.extend(remove_old_addresses(link, index, &found));
+        }
+        steps.extend(add_addresses(link, index, &found));
+        steps.extend([set_up(name), set_up("lo")]);
+        steps.extend(routes?);
+        Batches::through(netlink).map_err(failed)?.carry_out(steps).await.map_err(apply::explain_address)
     }
 }
 
-/// Checks both descriptors before anything is changed.
+/// Checks both descriptors before anything is changed. What equals the namespace of a socket is a network namespace.
 fn verify(kernel: &Kernel, namespace: BorrowedFd<'_>, netlink: BorrowedFd<'_>) -> Result<(), Error> {
-    if !sys::is_network_namespace(namespace) {
-        return Err(Error::refused("container's namespace", "the descriptor is not a network namespace"));
-    }
     if !sys::is_route_netlink(netlink) {
         return Err(Error::refused("container's netlink", "the descriptor is not a route netlink socket"));
     }
@@ -286,70 +265,57 @@ pub(super) async fn forwarding(kernel: &Kernel, port: &str) -> Result<Option<Lin
     }
 }
 
-/// Adds the wanted addresses and removes those that an earlier attachment left. Addresses of others stay.
-fn addresses(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> Vec<Step> {
-    let object = |address: &IpNet| format!("address {address} on {}", inner(&link.ifname));
-    let mut steps = Vec::new();
-    for address in found.iter().filter(|address| !link.addresses.contains(address)) {
-        steps.push(Step::new(
-            object(address),
-            "remove",
-            (DelAddress(apply::plain_address(index, *address)), 0),
-        ));
-    }
-    for address in link.addresses.iter().filter(|address| !found.contains(address)) {
-        let message = NewAddress(apply::marked_address(index, *address));
-        steps.push(Step::new(object(address), "add", (message, NLM_F_CREATE | NLM_F_REPLACE)));
-    }
-    steps
+/// Removes the addresses that an earlier attachment has left. Addresses of others stay.
+fn remove_old_addresses(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> Vec<Step> {
+    let remove = |address: &IpNet| {
+        let object = format!("address {address} on {}", inner(&link.ifname));
+        Step::new(object, "remove", (DelAddress(apply::plain_address(index, *address)), 0))
+    };
+    found.iter().filter(|address| !link.addresses.contains(address)).map(remove).collect()
 }
 
-/// Adds all routes but the default ones.
-fn other_routes(link: &ContainerLink, index: u32) -> Vec<Step> {
+/// Adds the addresses that are missing.
+fn add_addresses(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> Vec<Step> {
+    let add = |address: &IpNet| {
+        let object = format!("address {address} on {}", inner(&link.ifname));
+        let message = NewAddress(apply::marked_address(index, *address));
+        Step::new(object, "add", (message, NLM_F_CREATE | NLM_F_REPLACE))
+    };
+    link.addresses.iter().filter(|address| !found.contains(address)).map(add).collect()
+}
+
+fn set_up(name: &str) -> Step {
+    Step::new(inner(name), "set up", (NewLink(named(name).up().build()), 0))
+}
+
+/// Adds all routes, the default ones last.
+async fn add_routes(inside: &Kernel, link: &ContainerLink, index: u32) -> Result<Vec<Step>, Error> {
     let mut steps = Vec::new();
     if link.addresses.iter().any(|address| address.addr().is_ipv4()) {
-        // Everybody on the Ethernet, and those who want to hear. Without a default route, nothing else leads to them.
-        for (what, to, length) in [
-            ("multicast route", Ipv4Addr::new(224, 0, 0, 0), 4),
-            ("broadcast route", Ipv4Addr::BROADCAST, 32),
-        ] {
-            let route = route_to(index, IpNet::new_assert(to.into(), length), None);
-            steps.push(add_route(what, route, NLM_F_EXCL).tolerating(libc::EEXIST));
+        for (what, net) in GROUP_ROUTES {
+            steps.push(add_route(what, index, (net.into(), None), NLM_F_EXCL).tolerating(libc::EEXIST));
         }
     }
-    for (net, by) in &link.routes {
-        steps.push(add_route(&format!("route to {net}"), route_to(index, *net, *by), NLM_F_REPLACE));
+    for &(net, by) in &link.routes {
+        steps.push(add_route(&format!("route to {net}"), index, (net, by), NLM_F_REPLACE));
     }
-    steps
-}
-
-/// Adds the default routes, unless the container has one of that family on another interface.
-async fn default_routes(inside: &Kernel, link: &ContainerLink, index: u32) -> Result<Vec<Step>, Error> {
-    let four = match link.gateway {
-        DefaultRoute::None => None,
-        DefaultRoute::OnLink => Some((AddressFamily::Inet, None)),
-        DefaultRoute::Via(gateway) => Some((AddressFamily::Inet, Some(gateway.into()))),
-    };
-    let six = link.gateway6.map(|gateway| (AddressFamily::Inet6, Some(gateway.into())));
-    let mut steps = Vec::new();
-    for (family, gateway) in four.into_iter().chain(six) {
-        let found = routes::dump(inside, family).await?;
-        if !found.iter().any(|route| routes::is_default(route) && routes::interface(route) != Some(index)) {
-            steps.push(add_route("default route", default_route(index, gateway), NLM_F_REPLACE));
+    for &(net, by) in &link.default_routes {
+        if !has_other_default(inside, net, index).await? {
+            steps.push(add_route("default route", index, (net, by), NLM_F_REPLACE));
         }
     }
     Ok(steps)
 }
 
-fn default_route(index: u32, gateway: Option<IpAddr>) -> RouteMessage {
-    let four = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index);
-    match gateway {
-        None => four.scope(RouteScope::Link).build(),
-        Some(IpAddr::V4(gateway)) => four.gateway(gateway).build(),
-        Some(IpAddr::V6(gateway)) => {
-            RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index).gateway(gateway).build()
-        }
-    }
+/// Whether the container has a default route of the family of `net` on another interface than this.
+async fn has_other_default(inside: &Kernel, net: IpNet, index: u32) -> Result<bool, Error> {
+    let family = if net.addr().is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    let found = routes::dump(inside, family).await?;
+    Ok(found.iter().any(|route| routes::is_default(route) && routes::interface(route) != Some(index)))
+}
+
+fn add_route(what: &str, index: u32, (net, by): ContainerRoute, flags: u16) -> Step {
+    Step::new(inner(what), "add", (NewRoute(route_to(index, net, by)), NLM_F_CREATE | flags))
 }
 
 /// A route to a network. A gateway of the other address family is ignored, and the network then counts as on the link.
@@ -369,15 +335,11 @@ fn route_to(index: u32, net: IpNet, by: Option<IpAddr>) -> RouteMessage {
     }
 }
 
-fn add_route(what: &str, route: RouteMessage, flags: u16) -> Step {
-    Step::new(inner(what), "add", (NewRoute(route), NLM_F_CREATE | flags))
-}
-
-/// Has the kernel send gratuitous ARP, now and once more after a second.
+/// Has the kernel send gratuitous ARP, by setting the MAC address that the interface already has.
 async fn announce(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
-    announce_once(inside, link).await?;
-    tokio::spawn(announce_again(inside.clone(), link.clone()));
-    Ok(())
+    let same = named(&link.ifname).address(link.mac.octets().to_vec()).build();
+    let request = inside.handle.link().add(same).set_flags(NLM_F_REQUEST | NLM_F_ACK);
+    ask(&inner(&link.ifname), "announce", request.execute()).await
 }
 
 /// Repeats the announcement, unless the container is gone by then. Somebody may also have given the interface another MAC
@@ -385,44 +347,24 @@ async fn announce(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
 async fn announce_again(inside: Kernel, link: ContainerLink) {
     tokio::time::sleep(REPEAT_AFTER).await;
     if matches!(inside.link(&link.ifname).await, Ok(Some(found)) if mac_of(&found) == Some(link.mac))
-        && let Err(error) = announce_once(&inside, &link).await
+        && let Err(error) = announce(&inside, &link).await
     {
         tracing::debug!(id = link.id, %error, "not announced again");
     }
 }
 
-/// Sets the MAC address that the interface already has.
-async fn announce_once(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
-    let same = named(&link.ifname).address(link.mac.octets().to_vec()).build();
-    let request = inside.handle.link().add(same).set_flags(NLM_F_REQUEST | NLM_F_ACK);
-    ask(&inner(&link.ifname), "announce", request.execute()).await
-}
-
 /// Makes the container ignore router advertisements, because any other container could send one. Switches IPv6 on if it is to
 /// have addresses: some runtimes make containers without.
-async fn set_up_ipv6(link: &ContainerLink, namespace: BorrowedFd<'_>) -> Result<(), Error> {
-    let (ifname, operation) = (link.ifname.as_str(), "set IPv6 router advertisements of");
-    let failed = |error: &io::Error| Error::kernel(inner(ifname), operation, error);
-    let namespace = namespace.try_clone_to_owned().map_err(|error| failed(&error))?;
+async fn set_up_ipv6(link: &ContainerLink, namespace: BorrowedFd<'_>) -> io::Result<()> {
+    let namespace = namespace.try_clone_to_owned()?;
     let used = link.addresses.iter().any(|address| address.addr().is_ipv6());
     let settings: &[&str] = if used { &["accept_ra", "disable_ipv6"] } else { &["accept_ra"] };
-    let file = |setting| format!("/proc/sys/net/ipv6/conf/{ifname}/{setting}");
+    let file = |setting| format!("/proc/sys/net/ipv6/conf/{}/{setting}", link.ifname);
     let files: Vec<String> = settings.iter().map(file).collect();
     let (tell, told) = oneshot::channel();
-    thread::Builder::new()
-        .name("weft-inside".to_owned())
-        .spawn(move || {
-            // If nobody receives the result any more, the caller has given up.
-            let _ = tell.send(clear_inside(&namespace, &files));
-        })
-        .map_err(|error| failed(&error))?;
-    match tokio::time::timeout(ENTER_TIMEOUT, told).await {
-        Ok(Ok(Ok(()))) => Ok(()),
-        Ok(Ok(Err(error))) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()), // no IPv6 in there at all
-        Ok(Ok(Err(error))) => Err(failed(&error)),
-        Ok(Err(_)) => Err(failed(&io::Error::other("the helper thread ended early"))),
-        Err(_) => Err(Error::Timeout { object: inner(ifname), operation, seconds: ENTER_TIMEOUT.as_secs() }),
-    }
+    let thread = thread::Builder::new().name("weft-inside".to_owned());
+    thread.spawn(move || drop(tell.send(clear_inside(&namespace, &files))))?;
+    tokio::time::timeout(ENTER_TIMEOUT, told).await?.map_err(io::Error::other)?
 }
 
 /// Sets these settings to 0. Runs on a thread of its own, which stays in the namespace until it ends.
@@ -461,12 +403,7 @@ impl Drop for Undo<'_> {
     }
 }
 
-async fn undo_all(kernel: Kernel, mut done: Vec<Change>) {
-    // Removing the interface undoes all changes of its properties.
-    if let Some(at) = done.iter().position(|change| matches!(change, Change::CreatePair { .. })) {
-        done.truncate(at + 1);
-        done.drain(..at);
-    }
+async fn undo_all(kernel: Kernel, done: Vec<Change>) {
     for change in done.iter().rev().filter_map(Change::inverse) {
         if let Err(error) = apply(&kernel, &change).await {
             tracing::warn!(%change, %error, "cannot undo");

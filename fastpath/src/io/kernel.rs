@@ -61,10 +61,12 @@ impl Kernel {
         Ok(Self { handle, socket: None, removal: None })
     }
 
-    /// Connects through a netlink socket that somebody else opened.
-    pub(super) fn through(netlink: OwnedFd) -> Result<Self, Error> {
+    /// Connects through a copy of a netlink socket that somebody else opened.
+    pub(super) fn through(netlink: &OwnedFd) -> Result<Self, Error> {
+        let copy =
+            netlink.try_clone().map_err(|error| Error::kernel("container's netlink", "use", &error))?;
         let failed = |error: io::Error| Error::kernel("netlink socket of the container", "use", &error);
-        let socket = sys::netlink_socket(netlink).map_err(failed)?;
+        let socket = sys::netlink_socket(copy).map_err(failed)?;
         let (connection, handle, _) = rtnetlink::from_socket(Retrying::from(socket));
         tokio::spawn(connection);
         Ok(Self { handle, socket: None, removal: None })

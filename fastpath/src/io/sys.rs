@@ -1,4 +1,4 @@
-//! The system calls that have no safe wrapper: five ioctls, socket options, binding a packet socket, and taking over a
+//! The system calls that have no safe wrapper: four ioctls, socket options, binding a packet socket, and taking over a
 //! descriptor.
 
 use std::ffi::c_int;
@@ -22,8 +22,6 @@ const STRING: usize = 32;
 const FEATURE_LIMIT: usize = 4096;
 /// `SIOCGSKNS`: the network namespace of a socket.
 const SOCKET_NAMESPACE: u32 = 0x894c;
-/// `NS_GET_NSTYPE`: what kind of namespace a descriptor is.
-const NAMESPACE_TYPE: u32 = 0xb703;
 
 /// A set of device features, by number.
 pub(super) struct FeatureBits(Vec<u32>);
@@ -207,13 +205,6 @@ pub(super) fn namespace_of(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     }
     // SAFETY: the kernel has just made this descriptor for us; nobody else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
-}
-
-/// Whether a descriptor is a network namespace.
-pub(super) fn is_network_namespace(descriptor: BorrowedFd<'_>) -> bool {
-    // SAFETY: the request takes no argument and touches no memory of ours; other files answer ENOTTY.
-    let kind = unsafe { libc::ioctl(descriptor.as_raw_fd(), NAMESPACE_TYPE as _) };
-    kind == libc::CLONE_NEWNET
 }
 
 /// Whether a descriptor is a route netlink socket.

@@ -14,12 +14,12 @@ use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use rtnetlink::LinkVeth;
+use weft_fastpath::Report;
 use weft_fastpath::link::Flag;
-use weft_fastpath::{DefaultRoute, Report};
 
 use crate::mesh::stranger;
 use crate::packet::{Tap, arp};
-use crate::world::{Namespace, attach, fastpath, host, host_end, link, port, wish, wish_with};
+use crate::world::{Namespace, attach, default_via, fastpath, host, host_end, link, port, wish, wish_with};
 
 const SHORT: Duration = Duration::from_millis(300);
 
@@ -64,11 +64,8 @@ fn two_containers_of_one_bridge_talk_and_one_in_conflict_does_not() {
 fn inside_there_is_all_that_was_asked_for_and_no_router_advertisement_is_believed() {
     let host = host(&wish());
     let container = Namespace::new();
-    let attached = attach(&host, &container, &link("c1", 1)).unwrap();
-    assert!(attached.created);
-    assert_eq!(attached.unmet, []);
-    assert_eq!(attached.host_end, host_end("c1"));
-    assert_eq!(attached.ifindex, host.index(&attached.host_end));
+    attach(&host, &container, &link("c1", 1)).unwrap();
+    assert!(host.has(&host_end("c1")));
     assert_eq!(container.interfaces().len(), 2);
     container.run(|| {
         let routes = std::fs::read_to_string("/proc/thread-self/net/route").unwrap();
@@ -104,11 +101,10 @@ fn attaching_again_changes_nothing_and_a_changed_address_is_changed() {
     let first = attach(&host, &container, &link("c1", 1)).unwrap();
     let inside = container.index("eth0");
     let second = attach(&host, &container, &link("c1", 1)).unwrap();
-    assert!(!second.created);
-    assert_eq!((second.ifindex, container.index("eth0")), (first.ifindex, inside));
+    assert_eq!((second, container.index("eth0")), (first, inside));
 
     let third = attach(&host, &container, &link("c1", 9)).unwrap();
-    assert_eq!((third.ifindex, container.index("eth0")), (first.ifindex, inside));
+    assert_eq!((third, container.index("eth0")), (first, inside));
     container.run(|| {
         UdpSocket::bind(("10.32.0.9", 0)).expect("the new address is there");
         UdpSocket::bind(("10.32.0.1", 0)).expect_err("the old one is not");
@@ -120,7 +116,7 @@ fn a_default_route_of_another_interface_stays() {
     let host = host(&wish());
     let container = Namespace::new();
     let mut first = link("c1", 1);
-    first.gateway = DefaultRoute::Via("10.32.0.254".parse().unwrap());
+    first.default_routes = default_via("10.32.0.254");
     attach(&host, &container, &first).unwrap();
     let mut second = link("c1", 2);
     second.ifname = "eth1".to_owned();
@@ -140,8 +136,7 @@ fn a_new_container_under_an_old_id_takes_its_place() {
     let (old, new) = (Namespace::new(), Namespace::new());
     let before = attach(&host, &old, &link("c1", 1)).unwrap();
     let after = attach(&host, &new, &link("c1", 1)).unwrap();
-    assert!(after.created);
-    assert_ne!(before.ifindex, after.ifindex);
+    assert_ne!(before, after);
     assert!(new.has("eth0") && !old.has("eth0"));
 }
 
@@ -158,7 +153,7 @@ fn a_restarted_router_finds_its_links_and_touches_nothing() {
         let standing = fastpath().adopt().await.unwrap();
         let ports: Vec<_> = standing.iter().map(|link| link.port.clone()).collect();
         assert_eq!(ports, [port("c1"), port("c2")]);
-        assert_eq!(standing.first().unwrap().ifindex, attached.ifindex);
+        assert_eq!(standing.first().unwrap().ifindex, attached);
         assert!(standing.iter().all(|link| link.joined && link.up && link.carrier));
     });
 
@@ -234,7 +229,7 @@ fn a_container_link_has_one_queue() {
     let container = Namespace::new();
     let made = attach(&host, &container, &link("c1", 1)).unwrap();
     host.block_on(|| async {
-        let ends = stranger().link().get().match_index(made.ifindex).execute().try_next().await.unwrap();
+        let ends = stranger().link().get().match_index(made).execute().try_next().await.unwrap();
         let queues = |link: LinkMessage| {
             let mut kinds = link.attributes.into_iter();
             kinds.find_map(
@@ -261,7 +256,9 @@ fn a_container_announces_itself_at_once_and_again_after_a_second() {
         count
     };
     host.block_on(|| async {
-        fastpath().attach(&link("c1", 1), container.descriptor(), netlink).await.unwrap();
+        weft_fastpath::attach(&mut fastpath(), &link("c1", 1), container.descriptor(), netlink)
+            .await
+            .unwrap();
         assert!(heard(&mut tap) >= 1, "not announced at attach");
         tokio::time::sleep(Duration::from_millis(1200)).await;
         assert!(heard(&mut tap) >= 1, "not announced again");
@@ -286,7 +283,7 @@ fn an_attachment_does_not_keep_its_container_alive() {
     let netlink = container.netlink();
     host.block_on(|| async {
         let mut fastpath = fastpath();
-        fastpath.attach(&link("c1", 1), container.descriptor(), netlink).await.unwrap();
+        weft_fastpath::attach(&mut fastpath, &link("c1", 1), container.descriptor(), netlink).await.unwrap();
         drop(container);
         for _ in 0..100 {
             if fastpath.adopt().await.unwrap().is_empty() {
@@ -341,8 +338,9 @@ fn with_read_only_settings_all_else_stands_and_what_is_missing_is_said() {
                     format!("cannot set IPv6 router advertisements of {link}: the file system is read-only")
                 })
             );
-            let attached = fastpath().attach(&link("c1", 1), container.descriptor(), netlink).await.unwrap();
-            assert_eq!(attached.unmet.len(), 1);
+            weft_fastpath::attach(&mut fastpath(), &link("c1", 1), container.descriptor(), netlink)
+                .await
+                .unwrap();
             assert_eq!(fastpath().plan(&wish()).await.unwrap().len(), 2, "it is still wanted");
         });
     });

@@ -210,7 +210,7 @@ fn a_container_that_moves_here_is_taken_over_and_reported_and_stays() {
         let mut monitor = AddressMonitor::open(&fastpath).unwrap();
         let netlink = here.netlink();
         // The container of host 2, with its address.
-        fastpath.attach(&link("moved", 2), here.descriptor(), netlink).await.unwrap();
+        weft_fastpath::attach(&mut fastpath, &link("moved", 2), here.descriptor(), netlink).await.unwrap();
         let learned = AddressChange::Learned { mac: mac(2), port: host_end("moved") };
         assert_eq!(timeout(SOON, monitor.next()).await.expect("reported").unwrap(), learned);
         assert_eq!(fastpath.learned().await.unwrap().get(&mac(2)), Some(&host_end("moved")));

@@ -16,12 +16,12 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
+use weft_fastpath::Filter;
 use weft_fastpath::filter::Dropped;
-use weft_fastpath::{DefaultRoute, Filter};
 
 use crate::filter::{converge, filter, ip, run};
 use crate::firewall::{read_filter, write_filter};
-use crate::world::{Namespace, attach, fastpath, link, wish_with};
+use crate::world::{Namespace, attach, default_via, fastpath, link, wish_with};
 
 /// How long a packet may take that is to come.
 const SOON: Duration = Duration::from_secs(2);
@@ -56,7 +56,7 @@ impl World {
         };
         for (id, last, container) in [("c1", 1, &world.one), ("c2", 2, &world.two)] {
             let mut link = link(id, last);
-            link.gateway = DefaultRoute::Via(BRIDGE.parse().unwrap());
+            link.default_routes = default_via(BRIDGE);
             attach(&world.host, container, &link).unwrap();
         }
         world.join(&world.peer, "u0", "p0", "192.0.2", "2001:db8:1:");

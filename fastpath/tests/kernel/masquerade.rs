@@ -10,11 +10,11 @@ use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use weft_fastpath::{DefaultRoute, HostRules, Masquerade};
+use weft_fastpath::{HostRules, Masquerade};
 
 use crate::filter::{ip, run};
 use crate::firewall::{plan_removal, write_policy};
-use crate::world::{Namespace, attach, fastpath, host, link, wish_with};
+use crate::world::{Namespace, attach, default_via, fastpath, host, link, wish_with};
 
 const SOON: Duration = Duration::from_secs(2);
 const NEVER: Duration = Duration::from_millis(200);
@@ -35,7 +35,7 @@ impl World {
         let (one, two) = (Namespace::new(), Namespace::new());
         for (id, last, container) in [("c1", 1, &one), ("c2", 2, &two)] {
             let mut link = link(id, last);
-            link.gateway = DefaultRoute::Via(GATEWAY.parse().unwrap());
+            link.default_routes = default_via(GATEWAY);
             attach(&host, container, &link).unwrap();
         }
         let namespace = format!("/proc/{}/fd/{}", std::process::id(), world.descriptor().as_raw_fd());

@@ -6,9 +6,9 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use weft_fastpath::{ContainerLink, DefaultRoute, Error};
+use weft_fastpath::{ContainerLink, Error};
 
-use crate::world::{Namespace, again, attach, fastpath, host, host_end, link, wish};
+use crate::world::{Namespace, again, attach, default_via, fastpath, host, host_end, link, wish};
 
 /// Attaches with these descriptors and expects a refusal that leaves everything as it was.
 fn fails(host: &Namespace, container: &Namespace, link: &ContainerLink, fds: (OwnedFd, OwnedFd)) -> Error {
@@ -17,7 +17,7 @@ fn fails(host: &Namespace, container: &Namespace, link: &ContainerLink, fds: (Ow
     let error = host.block_on(|| async {
         let seen = fastpath().observe().await.unwrap();
         let namespace = std::os::fd::AsFd::as_fd(&namespace);
-        let error = fastpath().attach(link, namespace, netlink).await.unwrap_err();
+        let error = weft_fastpath::attach(&mut fastpath(), link, namespace, netlink).await.unwrap_err();
         assert_eq!(fastpath().observe().await.unwrap(), seen);
         error
     });
@@ -42,7 +42,7 @@ fn wrong_descriptors_are_told_apart() {
     let file: OwnedFd = std::fs::File::open("/dev/null").unwrap().into();
     let udp: OwnedFd = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().into();
     for (fds, words) in [
-        ((again(&file), again(&netlink)), "is not a network namespace"),
+        ((again(&file), again(&netlink)), "was not opened in the namespace that came with it"),
         ((again(&namespace), again(&file)), "is not a route netlink socket"),
         ((again(&namespace), udp), "is not a route netlink socket"),
         ((again(&namespace), other.netlink()), "was not opened in the namespace that came with it"),
@@ -99,7 +99,7 @@ fn a_gateway_that_cannot_be_reached_fails_at_the_last_step_and_takes_all_back() 
     let host = host(&wish());
     let container = Namespace::new();
     let mut link = link("c1", 1);
-    link.gateway = DefaultRoute::Via("192.0.2.1".parse().unwrap());
+    link.default_routes = default_via("192.0.2.1");
     let error = fails(&host, &container, &link, descriptors(&container));
     assert_eq!(
         error.to_string(),
@@ -120,14 +120,14 @@ fn a_failure_does_not_take_away_a_link_that_stood() {
     let host = host(&wish());
     let container = Namespace::new();
     let mut good = link("c1", 1);
-    good.gateway = DefaultRoute::None;
+    good.default_routes.clear();
     let first = attach(&host, &container, &good).unwrap();
     let mut bad = good;
-    bad.gateway = DefaultRoute::Via("192.0.2.1".parse().unwrap());
+    bad.default_routes = default_via("192.0.2.1");
     bad.mtu = 1300;
     let error = fails(&host, &container, &bad, descriptors(&container));
     assert_eq!(error.errno(), Some(libc::ENETUNREACH), "{error}");
-    assert_eq!(host.index(&host_end("c1")), first.ifindex);
+    assert_eq!(host.index(&host_end("c1")), first);
 }
 
 #[test]
@@ -163,7 +163,8 @@ fn abandoned_at_any_moment_it_is_undone() {
         let done = host.block_on(|| async {
             let mut fastpath = fastpath();
             let done = {
-                let mut attaching = pin!(fastpath.attach(&link, container.descriptor(), netlink));
+                let mut attaching =
+                    pin!(weft_fastpath::attach(&mut fastpath, &link, container.descriptor(), netlink));
                 let mut left = polls;
                 std::future::poll_fn(move |context| match attaching.as_mut().poll(context) {
                     Poll::Ready(result) => Poll::Ready(Some(result)),

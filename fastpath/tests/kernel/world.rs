@@ -9,8 +9,8 @@ use std::thread;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use weft_fastpath::{
-    Attached, BridgeName, ContainerLink, ContainerPort, DefaultRoute, Desired, Error, Fastpath, MacAddr,
-    PortId, Sleeve,
+    BridgeName, ContainerLink, ContainerPort, ContainerRoute, Desired, Error, Fastpath, MacAddr, PortId,
+    Sleeve,
 };
 
 /// The MTU of everything in these tests.
@@ -133,13 +133,17 @@ pub(crate) fn link(id: &str, last: u8) -> ContainerLink {
         ifname: "eth0".to_owned(),
         mac: MacAddr::from_ip(address),
         addresses: vec![format!("{address}/12").parse().expect("an address")],
-        gateway: DefaultRoute::OnLink,
-        gateway6: None,
         mtu: MTU,
+        default_routes: vec![(ipnet::IpNet::default(), None)],
         routes: Vec::new(),
         hairpin: true,
         plain_lock: true,
     }
+}
+
+/// A default route through this IPv4 gateway.
+pub(crate) fn default_via(gateway: &str) -> Vec<ContainerRoute> {
+    vec![(ipnet::IpNet::default(), Some(gateway.parse().expect("an address")))]
 }
 
 /// A host with the bridge standing.
@@ -149,14 +153,14 @@ pub(crate) fn host(desired: &Desired) -> Namespace {
     host
 }
 
-/// Attaches a container to a host, as a router that has just started would.
-pub(crate) fn attach(
-    host: &Namespace,
-    container: &Namespace,
-    link: &ContainerLink,
-) -> Result<Attached, Error> {
+/// Attaches a container to a host, as a router that has just started would. Returns the index of the host end.
+pub(crate) fn attach(host: &Namespace, container: &Namespace, link: &ContainerLink) -> Result<u32, Error> {
     let netlink = container.netlink();
-    host.block_on(|| async { fastpath().attach(link, container.descriptor(), netlink).await })
+    host.block_on(|| async {
+        weft_fastpath::attach(&mut fastpath(), link, container.descriptor(), netlink).await
+    })?;
+    let port = PortId::new(&link.id, &link.ifname)?;
+    Ok(host.index(&BridgeName::default().host_end(&port)))
 }
 
 /// Another hand on the same open file.

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weft_api::{ApiError, Descriptors, DoctorLine, Response};
 use weft_fastpath::{
-    AddressChange, ContainerLink, Error, Fastpath, Part, PortId, Problem, Problems, Shares, Underlay,
+    AddressChange, ContainerLink, Error, Fastpath, Part, PortId, Problem, Problems, Shares, Underlay, attach,
     check_bridge_netfilter, tables,
 };
 
@@ -165,8 +165,8 @@ impl Task {
     async fn connect(&mut self, call: CallId, link: &ContainerLink, descriptors: Descriptors) {
         let mut result = self.check_rules(link);
         if result.is_ok() {
-            let made = self.fastpath.attach(link, descriptors.netns.as_fd(), descriptors.netlink).await;
-            result = made.map(drop).map_err(|error| error.to_string());
+            let made = attach(&mut self.fastpath, link, descriptors.netns.as_fd(), descriptors.netlink).await;
+            result = made.map_err(|error| error.to_string());
         }
         self.report(KernelReport::Attached(call, result)).await;
     }

@@ -4,11 +4,9 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use ipnet::Ipv4Net;
 use weft_api::ApiError;
 use weft_gossip::{Cluster, Mesh, PeerName};
 
-use super::config::Settings;
 use super::network::Network;
 use super::waiting::Failure;
 use crate::facts::RemoveAfter;
@@ -70,32 +68,6 @@ impl Addresses {
     /// Returns the allocator, for a call that needs one.
     pub(super) fn allocator(&mut self) -> Result<&mut Allocator, ApiError> {
         self.allocator.as_mut().ok_or_else(|| ApiError::failed("address allocation is off (--range none)"))
-    }
-
-    /// Gives an id the addresses that are `wanted`, or without any a free one from a subnet.
-    pub(super) fn assign(
-        &mut self,
-        id: &str,
-        wanted: &[Ipv4Net],
-        within: Option<Ipv4Net>,
-        settings: &Settings,
-        now: Instant,
-    ) -> Result<Vec<Ipv4Net>, Failure> {
-        if !wanted.is_empty() {
-            return self.claim(id, wanted, now);
-        }
-        let off =
-            || ApiError::failed("no address to give out: address allocation is off (--range none); give one");
-        let address = self.allocator.as_mut().ok_or_else(off)?.allocate(id, within, now)?;
-        Ok(settings.with_length(&[address]))
-    }
-
-    /// Gives an id particular addresses. Without an allocator, it may have any.
-    fn claim(&mut self, id: &str, wanted: &[Ipv4Net], now: Instant) -> Result<Vec<Ipv4Net>, Failure> {
-        if let Some(allocator) = &mut self.allocator {
-            allocator.claim(id, &wanted.iter().map(Ipv4Net::addr).collect::<Vec<_>>(), now)?;
-        }
-        Ok(wanted.to_vec())
     }
 
     /// Notes that a running container uses an address.

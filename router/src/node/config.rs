@@ -1,13 +1,13 @@
 //! What the control half must know at its start, and what it keeps of that.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::Response;
 use weft_fastpath::nat::Reserved;
-use weft_fastpath::{BridgeName, DefaultRoute, MacAddr};
+use weft_fastpath::{BridgeName, MacAddr};
 use weft_gossip::{Entropy, MeshConfig, PeerName, Psk};
 
 use super::attachments::LinkKey;
@@ -123,14 +123,6 @@ impl Settings {
     pub(super) fn with_ipv6(&self, nets: &[Ipv4Net]) -> Vec<IpNet> {
         let six = nets.iter().filter_map(|net| Some(IpNet::V6(self.ipv6?.of(*net)?)));
         nets.iter().map(|net| IpNet::V4(*net)).chain(six).collect()
-    }
-
-    /// Returns the IPv6 gateway of a container with this default route.
-    pub(super) fn gateway6(&self, route: DefaultRoute) -> Option<Ipv6Addr> {
-        match route {
-            DefaultRoute::Via(gateway) => Some(self.ipv6?.of(gateway.into())?.addr()),
-            DefaultRoute::None | DefaultRoute::OnLink => None,
-        }
     }
 
     /// Returns the reply to a call that has asked for these addresses.

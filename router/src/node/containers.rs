@@ -1,4 +1,4 @@
-//! The containers of this host: connects and disconnects them, and keeps them in step with the kernel.
+//! The containers of this host: connects and disconnects them, says what the kernel must have for them, and follows what it has.
 //!
 //! ```text
 //!  attach call ──► get its addresses ──► connect it, and save the state ──► both are done: reply
@@ -6,7 +6,6 @@
 //!                                                  └──► disconnect it, release the addresses, reply
 //! ```
 
-mod desired;
 mod host;
 mod published;
 mod wanted;
@@ -18,7 +17,12 @@ use std::time::Instant;
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::{ApiError, Response};
-use weft_fastpath::{ContainerLink, DefaultRoute, MacAddr, PortId, StandingLink};
+use weft_fastpath::lan::Lan;
+use weft_fastpath::nat::{Nat, NatTarget};
+use weft_fastpath::{
+    ContainerLink, ContainerPort, Desired, HostRules, LocalPorts, Lock, MacAddr, Masquerade, OtherInterfaces,
+    PortId, Sleeve, StandingLink,
+};
 use weft_gossip::PeerName;
 
 use super::addresses::Addresses;
@@ -29,6 +33,11 @@ use super::waiting::Failure;
 use super::{CallId, Output};
 pub use host::Host;
 pub(super) use wanted::Wanted;
+
+/// The address of the name server, which every host has.
+const NAME_SERVER: Ipv4Net = Ipv4Net::new_assert(weft_api::DNS_ADDRESS, 32);
+
+const NO_RANGE: &str = "no address to give out: address allocation is off (--range none); give one";
 
 /// What has changed since [`Containers::take_changes`] was last called.
 #[derive(Debug, Default)]
@@ -127,46 +136,45 @@ impl Containers {
     pub(super) fn attach(
         &mut self,
         call: CallId,
-        wanted: &Wanted,
+        mut wanted: Wanted,
         addresses: &mut Addresses,
         now: Instant,
     ) -> Result<ContainerLink, Failure> {
-        let (mut attachment, settings) = (wanted.attachment.clone(), Arc::clone(&self.settings));
-        let key = attachment.key.clone();
-        self.check_free(&mut attachment)?;
-        if wanted.needs_gateway() {
+        let (key, settings) = (wanted.attachment.key.clone(), Arc::clone(&self.settings));
+        let lacks_gateway = wanted.needs_gateway() && self.host.lacks_gateway(&settings);
+        let attachment = &mut wanted.attachment;
+        self.check_free(attachment)?;
+        if lacks_gateway {
             self.change_host(|host| host.find_gateway(addresses, &settings, now))?;
         }
         if let Some(known) = self.attachments.get(&key) {
-            keep(known, &mut attachment)?;
+            keep(known, attachment)?;
         } else {
             let id = key.allocation_id();
             attachment.addresses =
-                addresses.assign(&id, &attachment.addresses, wanted.within, &settings, now)?;
+                assign(addresses, &id, &attachment.addresses, wanted.within, &settings, now)?;
             attachment.mac = wanted.mac.unwrap_or_else(|| MacAddr::from_ip(attachment.addresses[0].addr()));
             if attachment.names.is_empty() {
                 attachment.names = wanted.default_names.clone();
             }
         }
         let on_link = attachment.addresses.first().and_then(|net| self.host.address_in(*net));
-        let link = wanted.link(&attachment, on_link.or(self.host.gateway()), &settings);
-        attachment.has_gateway = matches!(link.gateway, DefaultRoute::Via(by) if self.host.has(by));
-        self.connecting.insert(call, (key.clone(), wanted.answer(&attachment, &link, &settings)));
+        let link = wanted.link(on_link.or(self.host.gateway()), &settings);
+        let has_gateway = link.default_routes.iter().any(|(_, by)| by.is_some_and(|by| self.host.has(by)));
+        self.connecting.insert(call, (key.clone(), wanted.answer(&link, &settings)));
         self.host.outward |= wanted.outward;
-        self.attachments.insert(key, attachment);
+        self.attachments.insert(key, Attachment { has_gateway, ..wanted.attachment });
         self.changes.any = true;
         Ok(link)
     }
 
     /// Checks that no other call is attaching this interface, and leaves it only the published ports that it can have.
     fn check_free(&self, attachment: &mut Attachment) -> Result<(), Failure> {
-        let key = &attachment.key;
-        if self.connecting.values().any(|(connecting, _)| connecting == key) {
-            return Err(Failure::NotYet(format!("{} is being attached by another call", key.id)));
+        if self.connecting.values().any(|(key, _)| *key == attachment.key) {
+            return Err(Failure::NotYet(format!("{} is being attached by another call", attachment.key.id)));
         }
         if let Some(pod) = &mut attachment.pod {
-            pod.ports =
-                published::claim(key, &pod.ports, self.iter().map(|other| (&other.key, other.ports())))?;
+            pod.ports = published::claim(&attachment.key, &pod.ports, self.iter())?;
         }
         Ok(())
     }
@@ -194,6 +202,99 @@ impl Containers {
         let (netns, given) = (&attachment.netns, join(&attachment.addresses));
         tracing::info!(id = key.id, ifname = key.ifname, netns, addresses = given, "container attached");
         Ok((answer, Some(key)))
+    }
+
+    /// Returns the desired bridge with its ports and addresses.
+    pub(super) fn desired_links(&self) -> Desired {
+        let kernel = &self.settings.kernel;
+        let exposed = self.settings.with_ipv6(&self.host.exposed).into_iter();
+        Desired {
+            addresses: exposed.chain(kernel.dns.then_some(NAME_SERVER.into())).collect(),
+            ranges: self.settings.with_ipv6(self.settings.range.as_slice()).into_iter().collect(),
+            sleeve: kernel.sleeve.then_some(Sleeve { offloads: kernel.offloads }),
+            ports: self.iter().filter_map(|a| Some((a.key.port()?, self.port(a)))).collect(),
+            ..Desired::new(kernel.bridge.clone(), self.settings.bridge_mac(), kernel.mtu)
+        }
+    }
+
+    fn port(&self, attachment: &Attachment) -> ContainerPort {
+        let pod = attachment.pod.as_ref();
+        ContainerPort {
+            mtu: pod.and_then(|pod| pod.mtu).unwrap_or(self.settings.kernel.mtu),
+            up: attachment.conflicts.is_empty(),
+            hairpin: pod.is_none_or(|pod| pod.hairpin),
+        }
+    }
+
+    /// Returns the firewall rules for this host.
+    pub(super) fn firewall(&self, others: &OtherInterfaces, lan: Lan) -> HostRules {
+        let settings = &self.settings;
+        let locks = self.iter().filter(|attachment| attachment.locked).filter_map(|attachment| {
+            let lock = Lock { mac: attachment.mac, addresses: self.all_addresses(attachment) };
+            Some((settings.host_end(&attachment.key)?, lock))
+        });
+        let unlocked = self.iter().filter(|attachment| !attachment.locked);
+        let addresses = self.connected().flat_map(|attachment| &attachment.addresses);
+        let exposed = &self.host.exposed;
+        let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
+        let local_ports = LocalPorts { name_server: name_server.map(Ipv4Net::addr), ..LocalPorts::default() };
+        let (masquerade, masquerade6) = self.masquerades();
+        HostRules {
+            other_entrances: others.entrances.clone(),
+            other_addresses: others.addresses(),
+            masquerade,
+            masquerade6,
+            nat: self.nat(),
+            lan,
+            local_ports: Some(local_ports),
+            locks: locks.collect(),
+            unlocked: unlocked.filter_map(|a| Some((settings.host_end(&a.key)?, a.mac))).collect(),
+            local_addresses: addresses.chain(exposed).chain(name_server).map(Ipv4Net::addr).collect(),
+            forward: true,
+            forward6: settings.ipv6.is_some(),
+        }
+    }
+
+    /// Returns the address translation of IPv4 and of IPv6.
+    fn masquerades(&self) -> (Option<Masquerade>, Option<Masquerade>) {
+        let exposed = self.host.exposed.first();
+        // With a secret, this host's connections to pods are always masqueraded, or their answers would travel in clear.
+        let guards_answers = exposed.is_some() && !self.settings.psk.is_open();
+        if !self.host.outward && !guards_answers {
+            return (None, None);
+        }
+        let masquerade = |range: IpNet| {
+            let here = self.connected().flat_map(|attachment| self.all_addresses(attachment));
+            let pods = self.connected().filter(|attachment| attachment.pod.is_some());
+            let networks =
+                pods.flat_map(|pod| &pod.addresses).filter(|net| self.host.address_in(**net).is_some());
+            let networks = networks.flat_map(|net| self.settings.with_ipv6(&[*net]));
+            let is_earlier =
+                |net: &IpNet| net.addr().is_ipv4() == range.addr().is_ipv4() && !range.contains(&net.addr());
+            Masquerade {
+                range,
+                earlier: networks.filter(is_earlier).map(|net| net.trunc()).collect(),
+                outward: self.host.outward,
+                here: here.filter(|address| range.contains(address)).collect(),
+            }
+        };
+        let range = self.settings.range.or(exposed.map(Ipv4Net::trunc));
+        let range6 = range.and_then(|range| self.settings.ipv6?.of(range));
+        (range.map(IpNet::V4).map(masquerade), range6.map(IpNet::V6).map(masquerade))
+    }
+
+    fn nat(&self) -> Nat {
+        let containers = self.connected().filter_map(|attachment| {
+            let ports = attachment.ports().to_vec();
+            let target = NatTarget { addresses: self.all_addresses(attachment), ports };
+            Some((self.settings.host_end(&attachment.key)?, target))
+        });
+        Nat { reserved: self.settings.kernel.reserved.clone(), containers: containers.collect() }
+    }
+
+    /// Returns the addresses of a container, of both kinds.
+    pub(super) fn all_addresses(&self, attachment: &Attachment) -> BTreeSet<IpAddr> {
+        self.settings.with_ipv6(&attachment.addresses).iter().map(IpNet::addr).collect()
     }
 
     /// Disconnects the attachments that are `chosen`, and returns them.
@@ -339,6 +440,25 @@ impl Containers {
         self.attachments.insert(key, attachment);
         self.changes.any = true;
     }
+}
+
+/// Gives an id the addresses that are `wanted`, or without any a free one from a subnet. Without an allocator, it may have any that it names.
+fn assign(
+    addresses: &mut Addresses,
+    id: &str,
+    wanted: &[Ipv4Net],
+    within: Option<Ipv4Net>,
+    settings: &Settings,
+    now: Instant,
+) -> Result<Vec<Ipv4Net>, Failure> {
+    if wanted.is_empty() {
+        let allocator = addresses.allocator.as_mut().ok_or_else(|| ApiError::failed(NO_RANGE))?;
+        return Ok(settings.with_length(&[allocator.allocate(id, within, now)?]));
+    }
+    if let Some(allocator) = &mut addresses.allocator {
+        allocator.claim(id, &wanted.iter().map(Ipv4Net::addr).collect::<Vec<_>>(), now)?;
+    }
+    Ok(wanted.to_vec())
 }
 
 /// Gives a container that is attached again what it has already.

@@ -86,7 +86,7 @@ impl LocalHost {
             self.become_gateway(&mut peers.addresses, outputs, now)?;
         }
         let pod = self.choose_fixed_address(&mut wanted, &mut peers.addresses, now)?;
-        let link = self.containers.attach(call.id, &wanted, &mut peers.addresses, now)?;
+        let link = self.containers.attach(call.id, wanted, &mut peers.addresses, now)?;
         if let Some((pod, IpNet::V4(net))) = pod.zip(link.addresses.first()) {
             self.reservations.reserve(&pod, net.addr(), &mut peers.network.mesh, now);
         }

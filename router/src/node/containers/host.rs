@@ -2,13 +2,14 @@
 //! has got for containers that another plugin connects.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use weft_api::CniLease;
 
+use super::assign;
 use crate::node::addresses::Addresses;
 use crate::node::arguments::{assignable, optional};
 use crate::node::config::Settings;
@@ -43,7 +44,7 @@ impl Host {
         self.outward && !self.exposed.is_empty()
     }
 
-    pub(super) fn has(&self, address: Ipv4Addr) -> bool {
+    pub(super) fn has(&self, address: IpAddr) -> bool {
         self.exposed.iter().any(|net| net.addr() == address)
     }
 
@@ -69,7 +70,7 @@ impl Host {
         now: Instant,
     ) -> Result<(), Failure> {
         if self.lacks_gateway(settings) {
-            self.exposed.extend(addresses.assign(EXPOSE_ID, &[], None, settings, now)?);
+            self.exposed.extend(assign(addresses, EXPOSE_ID, &[], None, settings, now)?);
         }
         Ok(())
     }
@@ -83,7 +84,7 @@ impl Host {
         now: Instant,
     ) -> Result<(), Failure> {
         if wanted.map_or(self.exposed.is_empty(), |wanted| !self.exposed.contains(&wanted)) {
-            self.exposed.extend(addresses.assign(EXPOSE_ID, wanted.as_slice(), None, settings, now)?);
+            self.exposed.extend(assign(addresses, EXPOSE_ID, wanted.as_slice(), None, settings, now)?);
         }
         self.outward = true;
         Ok(())
@@ -121,7 +122,7 @@ impl Host {
         let within = optional(lease.subnet.as_deref())?.map(|subnet| subnet.trunc());
         let wanted = lease.address.as_deref().map(assignable).transpose()?;
         let wanted = settings.with_length(wanted.map(|net| net.addr()).as_slice());
-        let given = addresses.assign(&lease.name.lease_id(), &wanted, within, settings, now)?;
+        let given = assign(addresses, &lease.name.lease_id(), &wanted, within, settings, now)?;
         self.leases.insert(lease.name.lease_id(), lease.network.clone());
         Ok(given)
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use weft_api::ApiError;
 use weft_fastpath::nat::{HostPort, PublishedPort, Reserved};
 
-use crate::node::attachments::LinkKey;
+use crate::node::attachments::{Attachment, LinkKey};
 
 /// How many ports one container may publish, and all containers of a host together. Each costs memory, and time at every change.
 const CONTAINER_LIMIT: usize = 2048;
@@ -40,12 +40,12 @@ pub(super) fn parse(texts: &[String], reserved: &Reserved) -> Result<Vec<Publish
 pub(super) fn claim<'a>(
     key: &LinkKey,
     wanted: &[PublishedPort],
-    published: impl Iterator<Item = (&'a LinkKey, &'a [PublishedPort])>,
+    attachments: impl Iterator<Item = &'a Attachment>,
 ) -> Result<Vec<PublishedPort>, ApiError> {
     let mut taken: BTreeMap<u16, Vec<(HostPort, &str)>> = BTreeMap::new();
-    for (owner, ports) in published.filter(|(owner, _)| *owner != key) {
-        for PublishedPort { host, .. } in ports {
-            taken.entry(host.port).or_default().push((*host, &owner.id));
+    for owner in attachments.filter(|owner| owner.key != *key) {
+        for PublishedPort { host, .. } in owner.ports() {
+            taken.entry(host.port).or_default().push((*host, &owner.key.id));
         }
     }
     if taken.values().map(Vec::len).sum::<usize>() + wanted.len() > HOST_LIMIT {

@@ -2,12 +2,11 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::{Ipv4Net, Ipv6Net};
 use weft_api::{ApiError, Attach, CniAdd, CniAttached, CniRoute, PodName, Response};
-use weft_fastpath::{ContainerLink, DefaultRoute, MacAddr};
+use weft_fastpath::{ContainerLink, ContainerRoute, MacAddr};
 
-use super::desired::NAME_SERVER;
-use super::published;
+use super::{NAME_SERVER, published};
 use crate::config::Ipv6Addresses;
 use crate::node::arguments::{gateway, optional, route, unicast_mac, with_length_of};
 use crate::node::attachments::{Attachment, LinkKey, Pod};
@@ -36,7 +35,8 @@ pub(in crate::node) struct Wanted {
     pub(super) mac: Option<MacAddr>,
     /// Whether the containers of this host need a way to the outside.
     pub(super) outward: bool,
-    /// The routes of a pod, and the gateway of those that name none.
+    /// Whether a CNI runtime asks. It names the routes, and the gateway of those that name none.
+    is_cni: bool,
     routes: Vec<Route>,
     gateway: Option<Ipv4Addr>,
 }
@@ -79,6 +79,7 @@ impl Wanted {
             within: optional(add.subnet.as_deref())?.map(|net| net.trunc()),
             mac: add.mac.as_deref().map(unicast_mac).transpose()?,
             outward: add.outward,
+            is_cni: true,
             routes: routes.unwrap_or_else(|| vec![(Ipv4Net::default(), None)]),
             gateway: add.gateway.as_deref().map(gateway).transpose()?,
         })
@@ -95,27 +96,24 @@ impl Wanted {
             || self.gateway.is_none() && self.routes.iter().any(|(_, by)| by.is_none())
     }
 
-    /// Returns the link that the kernel task has to make. `host` is the host's address on the bridge.
-    pub(super) fn link(
-        &self,
-        attachment: &Attachment,
-        host: Option<Ipv4Addr>,
-        settings: &Settings,
-    ) -> ContainerLink {
-        let (mut gateway, mut routes) = (DefaultRoute::None, Vec::new());
-        if self.attachment.pod.is_some() {
+    /// Returns the link that the kernel task has to make, once the attachment has its addresses. `host` is the host's address on the bridge.
+    pub(super) fn link(&self, host: Option<Ipv4Addr>, settings: &Settings) -> ContainerLink {
+        let attachment = &self.attachment;
+        let (mut default_routes, mut routes) = (Vec::new(), Vec::new());
+        if self.is_cni {
             // The runtime is told every route, and a pod reaches the name server by its gateway.
-            let is_on_link =
-                |address: &Ipv4Addr| attachment.addresses.iter().any(|net| net.contains(address));
+            let is_on_link = |by: &Ipv4Addr| attachment.addresses.iter().any(|net| net.contains(by));
             let usual = self.gateway.or(host).filter(is_on_link);
-            for (net, by) in &self.routes {
-                match (net.prefix_len(), by.or(usual)) {
-                    (0, by) => gateway = by.map_or(DefaultRoute::OnLink, DefaultRoute::Via),
-                    (_, by) => routes.push((IpNet::V4(*net), by.map(IpAddr::V4))),
+            for &(net, by) in &self.routes {
+                match net.prefix_len() {
+                    0 => default_routes = default_routes_by(by.or(usual), settings),
+                    _ => routes.push((net.into(), by.or(usual).map(IpAddr::V4))),
                 }
             }
         } else {
-            gateway = host.filter(|_| attachment.default_route).map_or(DefaultRoute::None, DefaultRoute::Via);
+            if attachment.default_route && host.is_some() {
+                default_routes = default_routes_by(host, settings);
+            }
             routes.extend(settings.kernel.dns.then_some((NAME_SERVER.into(), None)));
         }
         ContainerLink {
@@ -123,9 +121,8 @@ impl Wanted {
             ifname: attachment.key.ifname.clone(),
             mac: attachment.mac,
             addresses: settings.with_ipv6(&attachment.addresses),
-            gateway,
-            gateway6: settings.gateway6(gateway),
             mtu: attachment.pod.as_ref().and_then(|pod| pod.mtu).unwrap_or(settings.kernel.mtu),
+            default_routes,
             routes,
             hairpin: attachment.pod.as_ref().is_none_or(|pod| pod.hairpin),
             plain_lock: attachment.has_plain_lock(),
@@ -133,44 +130,45 @@ impl Wanted {
     }
 
     /// Returns what the caller is told when the link is made.
-    pub(super) fn answer(
-        &self,
-        attachment: &Attachment,
-        link: &ContainerLink,
-        settings: &Settings,
-    ) -> Response {
-        if self.attachment.pod.is_none() {
-            return settings.addresses_reply(&attachment.addresses);
+    pub(super) fn answer(&self, link: &ContainerLink, settings: &Settings) -> Response {
+        if !self.is_cni {
+            return settings.addresses_reply(&self.attachment.addresses);
         }
-        let gateway = if let DefaultRoute::Via(by) = link.gateway { Some(by) } else { None };
-        let default =
-            (link.gateway != DefaultRoute::None).then(|| ("0.0.0.0/0".to_owned(), gateway.map(IpAddr::V4)));
-        let default6 = link.gateway6.map(|by| ("::/0".to_owned(), Some(by.into())));
-        let others = link.routes.iter().map(|(net, by)| (net.to_string(), *by));
-        let routes = default.into_iter().chain(default6).chain(others);
+        let gateways = || link.default_routes.iter().filter_map(|(_, by)| *by);
+        let gateway = self.gateway.map(IpAddr::V4).or(gateways().find(IpAddr::is_ipv4));
         Response::CniAttached(Box::new(CniAttached {
             bridge: settings.kernel.bridge.to_string(),
             bridge_mac: settings.bridge_mac().to_string(),
-            host_interface: settings.host_end(&attachment.key).unwrap_or_default(),
-            host_mac: MacAddr::facing(attachment.addresses[0].addr(), link.plain_lock).to_string(),
-            mac: attachment.mac.to_string(),
+            host_interface: settings.host_end(&self.attachment.key).unwrap_or_default(),
+            host_mac: link.host_mac().map(|mac| mac.to_string()).unwrap_or_default(),
+            mac: link.mac.to_string(),
             mtu: link.mtu,
             addresses: link.addresses.iter().map(ToString::to_string).collect(),
-            gateway: self.gateway.or(gateway).map(|gateway| gateway.to_string()),
-            gateway6: link.gateway6.map(|gateway| gateway.to_string()),
-            routes: routes.map(|(dst, by)| CniRoute { dst, gw: by.map(|by| by.to_string()) }).collect(),
+            gateway: gateway.map(|gateway| gateway.to_string()),
+            gateway6: gateways().find(IpAddr::is_ipv6).map(|gateway| gateway.to_string()),
+            routes: link.default_routes.iter().chain(&link.routes).map(cni_route).collect(),
         }))
     }
+}
+
+/// Returns the default route for IPv4, and that for IPv6 if the gateway has such an address.
+fn default_routes_by(gateway: Option<Ipv4Addr>, settings: &Settings) -> Vec<ContainerRoute> {
+    let mut routes = vec![(Ipv4Net::default().into(), gateway.map(IpAddr::V4))];
+    let gateway6 = gateway.and_then(|gateway| settings.ipv6?.of(gateway.into()));
+    routes.extend(gateway6.map(|net| (Ipv6Net::default().into(), Some(net.addr().into()))));
+    routes
+}
+
+fn cni_route((net, by): &ContainerRoute) -> CniRoute {
+    CniRoute { dst: net.to_string(), gw: by.map(|by| by.to_string()) }
 }
 
 /// Checks the bridge, the MTU and the published ports of a pod. A name that Kubernetes cannot have given is left out.
 fn checked_options(add: &CniAdd, settings: &Settings) -> Result<Pod, ApiError> {
     let kernel = &settings.kernel;
-    if let Some(bridge) = add.bridge.as_ref().filter(|bridge| *bridge != kernel.bridge.as_str()) {
-        return Err(ApiError::usage(format!(
-            "bridge {bridge}: the bridge of this router is {}",
-            kernel.bridge
-        )));
+    let own = kernel.bridge.as_str();
+    if let Some(bridge) = add.bridge.as_ref().filter(|bridge| *bridge != own) {
+        return Err(ApiError::usage(format!("bridge {bridge}: the bridge of this router is {own}")));
     }
     let smallest = if settings.ipv6.is_some() { Ipv6Addresses::SMALLEST_MTU } else { SMALLEST_MTU };
     if let Some(mtu) = add.mtu.filter(|mtu| !(smallest..=kernel.mtu).contains(mtu)) {

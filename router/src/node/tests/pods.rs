@@ -3,7 +3,7 @@
 use weft_api::{
     CniAdd, CniAttached, CniLease, CniName, CniRoute, FixedAddress, PodAddresses, PodName, Response,
 };
-use weft_fastpath::{ContainerLink, DefaultRoute};
+use weft_fastpath::ContainerLink;
 
 use super::*;
 
@@ -78,7 +78,10 @@ fn the_first_pod_gives_the_host_an_address_which_is_the_gateway_of_all() {
     );
     assert_eq!(first.routes, [CniRoute { dst: "0.0.0.0/0".into(), gw: Some("10.32.0.1".into()) }]);
     let (_, link) = bench.pod(add("c2"));
-    assert_eq!(link.unwrap().gateway, DefaultRoute::Via("10.32.0.1".parse().unwrap()));
+    assert_eq!(
+        link.unwrap().default_routes,
+        [("0.0.0.0/0".parse().unwrap(), Some("10.32.0.1".parse().unwrap()))]
+    );
     assert_eq!(bench.node.status(bench.now).exposed, ["10.32.0.1/24"]);
     assert!(bench.node.state().host.outward);
 }
@@ -121,7 +124,8 @@ fn with_a_prefix_every_address_has_an_ipv6_address_beside_it() {
     let strange =
         CniAdd { addresses: vec!["192.0.2.7/24".into()], gateway: Some("192.0.2.1".into()), ..add("c2") };
     let link = bench.pod(strange).1.unwrap();
-    assert_eq!((link.addresses.len(), link.gateway6), (1, None));
+    assert_eq!(link.addresses.len(), 1);
+    assert!(link.default_routes.iter().all(|(net, _)| net.addr().is_ipv4()));
 }
 
 #[test]
@@ -166,7 +170,7 @@ fn a_pod_gets_its_routes_mac_and_mtu_and_keeps_them_over_a_restart() {
     };
     let (call, link) = bench.pod(wish);
     let link = link.unwrap();
-    assert_eq!((link.mtu, link.hairpin, link.gateway), (1300, false, DefaultRoute::None));
+    assert_eq!((link.mtu, link.hairpin, link.default_routes.len()), (1300, false, 0));
     let via = |text: &str| Some(text.parse().unwrap());
     let routes = [("10.99.1.0/24", "10.32.0.9"), ("10.98.0.0/16", "10.32.0.8")];
     assert_eq!(link.routes, routes.map(|(net, by)| (net.parse().unwrap(), via(by))));
