@@ -39,12 +39,25 @@ pub fn tables<'a>(
     isolation: &'a Isolation,
     shares: Option<Shares>,
 ) -> Vec<OwnTable<'a>> {
-    let others = move |found: Option<&Table>| other_interfaces::plan(filter, &rules.other_entrances, found);
-    let (lasting, with_router) = (entrances::Which::Lasting, entrances::Which::WithRouter);
-    vec![
+    let mut all = vec![
         table(Part::SourceFilter, filter::place(bridge), move |found| filter::plan_table(filter, found)),
         table(Part::Policies, isolation::packets_place(bridge), |found| isolation.plan_packets(found)),
         table(Part::Policies, isolation::frames_place(bridge), |found| isolation.plan_frames(found)),
+    ];
+    all.extend(tables_of_host_rules(bridge, filter, rules, shares));
+    all
+}
+
+/// Lists the tables that follow from the [`HostRules`]: translation of addresses, floating addresses, and the limits of containers.
+fn tables_of_host_rules<'a>(
+    bridge: &'a BridgeName,
+    filter: Option<&'a Filter>,
+    rules: &'a HostRules,
+    shares: Option<Shares>,
+) -> Vec<OwnTable<'a>> {
+    let others = move |found: Option<&Table>| other_interfaces::plan(filter, &rules.other_entrances, found);
+    let (lasting, with_router) = (entrances::Which::Lasting, entrances::Which::WithRouter);
+    vec![
         table(Part::Translation, host_rules::masquerade_place(bridge), |found| {
             rules.plan_masquerade(bridge, found)
         }),

@@ -21,6 +21,7 @@ use anyhow::{Context as _, bail, ensure};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::{Interval, MissedTickBehavior, interval_at};
 use weft_api::{ApiError, Attachment, Response};
 use weft_fastpath::{BridgeName, ContainerLink, Fastpath, LanSockets, Listener, Part, Prober, RemoteId};
 use weft_gossip::Target;
@@ -39,7 +40,7 @@ use crate::io::host::{self, Places};
 use crate::io::kernel::{self, Answer, Job};
 use crate::io::store::{self, Loaded, Store, Writer};
 use crate::io::taken_ports::TakenPorts;
-use crate::io::{clock, dataplane, firewalld, journal, signals};
+use crate::io::{clock, dataplane, firewalld, journal, or_never, signals};
 use crate::node::{
     CallId, Changed, DesiredKernel, Inspection, KernelConfig, KernelReport, Node, Outcome, Output,
 };
@@ -61,33 +62,46 @@ const DIRECTORY_INTERVAL: Duration = Duration::from_secs(30);
 /// # Errors
 /// When it cannot start. The message says why, and everything is as it was before.
 pub fn run(config: Config) -> anyhow::Result<()> {
-    while run_once(config.clone())? == Afterwards::StartAgain {}
+    while matches!(run_once(config.clone())?, Ending::PortFreed) {}
     Ok(())
 }
 
-/// What follows when the router has ended.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Afterwards {
-    Exit,
-    StartAgain,
+/// Why the loop has ended.
+enum Ending {
+    Signal(&'static str),
+    /// A call has asked for it.
+    Stop,
+    /// A port that was taken at the start is free now. The router starts again.
+    PortFreed,
+    /// For this call of `weft reset`, the kernel task has removed everything, except for these errors.
+    TornDown(CallId, Vec<String>),
 }
 
-fn run_once(config: Config) -> anyhow::Result<Afterwards> {
+fn run_once(config: Config) -> anyhow::Result<Ending> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let bridge = config.bridge.clone();
         let mut daemon = Daemon::start(config).await?;
         tell_service_manager(NotifyState::Ready);
-        let afterwards = daemon.serve().await;
-        if afterwards == Afterwards::Exit {
-            tell_service_manager(NotifyState::Stopping);
-        }
-        if daemon.leaving {
-            firewalld::withdraw(bridge.as_str());
-        }
-        daemon.end().await;
-        Ok(afterwards)
+        let ending = daemon.serve().await;
+        log_ending(&ending);
+        daemon.end(&ending, &bridge).await;
+        Ok(ending)
     })
+}
+
+fn log_ending(ending: &Ending) {
+    match ending {
+        Ending::Signal(signal) => tracing::info!(
+            signal,
+            "router stops; containers stay attached, but encrypted frames need a running router"
+        ),
+        Ending::Stop => {
+            tracing::info!("router stops, as it was asked to over its socket; containers stay attached");
+        }
+        Ending::PortFreed => tracing::info!("a port of the router is free again: starting anew to use it"),
+        Ending::TornDown(..) => {}
+    }
 }
 
 /// Tells systemd, if that has started the router. Ready means that the router answers commands; it may still wait for peers.
@@ -99,10 +113,8 @@ fn tell_service_manager(state: NotifyState<'_>) {
 
 struct Daemon {
     node: Node,
-    /// `None` when the router has left the cluster and its state is removed.
-    store: Option<Writer>,
-    /// Released together with the state.
-    claim: Option<BridgeClaim>,
+    store: Writer,
+    claim: BridgeClaim,
     transport: Transport,
     taken: TakenPorts,
     data: Option<DataplaneHandle>,
@@ -113,8 +125,8 @@ struct Daemon {
     lan: LanSockets,
     /// `None` with `--no-dns`.
     name_server: Option<NameServer>,
-    /// When the records of the other peers are next written to disk.
-    directory_at: std::time::Instant,
+    /// Ticks when the records of the other peers are to be written to disk.
+    directory_timer: Interval,
     /// The MTU of containers, which is the size of a full probe.
     mtu: u16,
     calls: mpsc::Receiver<Call>,
@@ -123,7 +135,7 @@ struct Daemon {
     detached: Detached,
     /// The router is leaving the cluster: new calls are refused.
     leaving: bool,
-    done: bool,
+    must_stop: bool,
     servers: JoinSet<()>,
 }
 
@@ -159,11 +171,13 @@ impl Daemon {
         firewalld::keep_trusted(config.bridge.to_string()).context("cannot follow firewalld")?;
         let (jobs, answers) =
             kernel::spawn(fastpath, desired, places, firewalls).context("cannot start the kernel task")?;
+        let mut directory_timer = interval_at((clock::now() + DIRECTORY_INTERVAL).into(), DIRECTORY_INTERVAL);
+        directory_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (servers, calls) = servers.serve();
         Ok(Self {
             node,
-            store: Some(store),
-            claim: Some(claim),
+            store,
+            claim,
             transport,
             taken,
             data,
@@ -173,60 +187,47 @@ impl Daemon {
             prober,
             lan: LanSockets::default(),
             name_server,
-            directory_at: clock::now() + DIRECTORY_INTERVAL,
+            directory_timer,
             mtu: u16::try_from(mtu).unwrap_or(u16::MAX),
             calls,
             signals,
             callers: Callers::default(),
             detached: Detached::default(),
             leaving: false,
-            done: false,
+            must_stop: false,
             servers,
         })
     }
 
-    async fn serve(&mut self) -> Afterwards {
+    async fn serve(&mut self) -> Ending {
         let mut port_freed = std::pin::pin!(self.taken.freed());
-        while !self.done {
+        loop {
             self.handle_timers();
             self.execute();
-            if self.done {
-                break;
+            if self.must_stop {
+                return Ending::Stop;
             }
-            let deadline =
-                self.node.poll_timeout().map_or(self.directory_at, |due| due.min(self.directory_at));
-            let data_half = self.data.is_some();
+            let name_server = or_never(self.name_server.as_mut().map(NameServer::changed));
             // Without `biased`, no source of events can starve the others.
             tokio::select! {
-                signal = self.signals.next() => self.handle_signal(signal),
-                event = self.events.recv(), if data_half => self.handle_data_event(event),
-                saved = written(&mut self.store) => self.node.handle_persisted(saved, clock::now()),
-                Some(answer) = self.answers.recv() => self.handle_answer(answer),
+                signal = self.signals.next() => return Ending::Signal(signal),
+                event = self.events.recv(), if self.data.is_some() => self.handle_data_event(event),
+                saved = self.store.written() => self.node.handle_persisted(saved, clock::now()),
+                Some(answer) = self.answers.recv() => match answer {
+                    Answer::Report(report) => self.handle_kernel(report),
+                    Answer::Inspected(call, result) => self.answer(call, result),
+                    Answer::TornDown(call, errors) => return Ending::TornDown(call, errors),
+                },
                 event = self.transport.next() => self.handle_transport_event(event),
                 Some(call) = self.calls.recv() => self.handle_calls(call),
                 probe = self.prober.recv() => self.node.handle_probe(probe, clock::now()),
                 () = self.lan.readable() => self.node.handle_signs(self.lan.read(), clock::now()),
-                state = name_server_state(&mut self.name_server) => self.node.handle_name_server(state),
-                () = &mut port_freed, if !self.leaving => return self.start_again(),
-                () = clock::sleep_until(Some(deadline)) => {}
+                state = name_server => self.node.handle_name_server(state),
+                () = &mut port_freed, if !self.leaving => return Ending::PortFreed,
+                _ = self.directory_timer.tick() => self.store.write_directory(self.node.directory()),
+                () = clock::sleep_until(self.node.poll_timeout()) => {}
             }
         }
-        Afterwards::Exit
-    }
-
-    fn handle_signal(&mut self, signal: &str) {
-        tracing::info!(
-            signal,
-            "router stops; containers stay attached, but encrypted frames need a running router"
-        );
-        self.save_directory();
-        self.done = true;
-    }
-
-    fn start_again(&mut self) -> Afterwards {
-        tracing::info!("a port of the router is free again: starting anew to use it");
-        self.save_directory();
-        Afterwards::StartAgain
     }
 
     /// Handles expired timers before anything else, so that a busy router still checks in time whether peers are
@@ -242,20 +243,29 @@ impl Daemon {
             }
             self.node.handle_timeout(now);
         }
-        if self.directory_at <= now {
-            self.directory_at = now + DIRECTORY_INTERVAL;
-            self.save_directory();
-        }
     }
 
-    fn save_directory(&mut self) {
-        if let Some(store) = &mut self.store {
-            store.write_directory(self.node.directory());
+    /// Saves the records of the peers, or removes the state after `weft reset`. Closes the sockets after the last messages and
+    /// answers are sent.
+    async fn end(mut self, ending: &Ending, bridge: &InterfaceName) {
+        if let Ending::TornDown(call, errors) = ending {
+            drop(self.claim);
+            let errors: Vec<String> = errors.iter().cloned().chain(self.store.erase().err()).collect();
+            let result = if errors.is_empty() {
+                Ok(Response::Done(vec!["left the cluster; the router has ended".to_owned()]))
+            } else {
+                Err(ApiError::failed(errors.join("; ")))
+            };
+            self.callers.answer(*call, result);
+        } else {
+            self.store.write_directory(self.node.directory());
         }
-    }
-
-    /// Closes the sockets after the last messages and answers are sent.
-    async fn end(self) {
+        if !matches!(ending, Ending::PortFreed) {
+            tell_service_manager(NotifyState::Stopping);
+        }
+        if self.leaving {
+            firewalld::withdraw(bridge.as_str());
+        }
         let Self { calls, mut servers, callers, transport, .. } = self;
         // After `weft reset`, the last messages tell the peers that this router has left.
         let _ = tokio::time::timeout(END_TIMEOUT, transport.flush()).await;
@@ -270,30 +280,20 @@ impl Daemon {
             match output {
                 Output::Transport(output) => drop(self.transport.execute(output)),
                 Output::Data(command) => self.send_command(command),
-                Output::DnsClients(clients) => {
-                    if let Some(server) = &self.name_server {
-                        server.set_clients(clients);
-                    }
-                }
-                Output::Names(peer, containers) => {
-                    if let Some(server) = &self.name_server {
-                        server.update(peer, containers);
-                    }
-                }
+                Output::DnsClients(clients) => self.tell_name_server(|server| server.set_clients(clients)),
+                Output::Names(peer, named) => self.tell_name_server(|server| server.update(peer, named)),
                 Output::Detached { attachment, was_last } => self.detached.add(*attachment, was_last),
                 Output::Listen(listeners) => self.lan.listen(listeners),
                 Output::Frame(listener, frame) => self.send_frame(listener, &frame),
                 Output::AttachAgain(attachment) => self.attach_again(&attachment),
-                Output::Persist => self.save(),
+                Output::Persist => self.store.write(self.node.state().encode()),
                 Output::Wish(wish) => self.send_job(Job::Wish(wish)),
                 Output::Connect(call, link) => self.connect(call, link),
                 Output::Inspect(call, inspection) => self.inspect(call, inspection),
                 Output::Reply(call, result) => self.answer(call, result),
-                Output::Probe { mac, size, way } => {
-                    let size = if size == Size::Full { self.mtu } else { 0 };
-                    self.prober.send(mac, size, way);
-                }
-                Output::Stop => self.stop(),
+                Output::Probe { mac, size: Size::Full, way } => self.prober.send(mac, self.mtu, way),
+                Output::Probe { mac, size: Size::Small, way } => self.prober.send(mac, 0, way),
+                Output::Stop => self.must_stop = true,
                 Output::Leave(call) => self.begin_leaving(call),
             }
         }
@@ -306,6 +306,12 @@ impl Daemon {
         }
         if let Some(Err(error)) = self.data.as_ref().map(|data| data.send(command)) {
             tracing::error!(%error, "the data half does not accept a command");
+        }
+    }
+
+    fn tell_name_server(&self, tell: impl FnOnce(&NameServer)) {
+        if let Some(server) = &self.name_server {
+            tell(server);
         }
     }
 
@@ -322,19 +328,6 @@ impl Daemon {
         }
         let peers = self.node.targets().iter().filter_map(Target::address).map(|at| at.ip()).collect();
         self.send_job(Job::Inspect(call, inspection, peers));
-    }
-
-    fn stop(&mut self) {
-        tracing::info!("router stops, as it was asked to over its socket; containers stay attached");
-        self.save_directory();
-        self.done = true;
-    }
-
-    fn save(&mut self) {
-        match &mut self.store {
-            Some(store) => store.write(self.node.state().encode()),
-            None => self.node.handle_persisted(Ok(()), clock::now()),
-        }
     }
 
     fn connect(&mut self, call: CallId, link: Box<ContainerLink>) {
@@ -375,17 +368,11 @@ impl Daemon {
         self.callers.answer(call, result);
     }
 
-    fn handle_answer(&mut self, answer: Answer) {
-        match answer {
-            Answer::Report(report) => {
-                if let KernelReport::Applied(Outcome { has_vxlan: true, links: Some(_), .. }) = &report {
-                    self.prober.open();
-                }
-                self.node.handle_kernel(report, clock::now());
-            }
-            Answer::Inspected(call, result) => self.answer(call, result),
-            Answer::TornDown(call, errors) => self.finish_leaving(call, errors),
+    fn handle_kernel(&mut self, report: KernelReport) {
+        if let KernelReport::Applied(Outcome { has_vxlan: true, links: Some(_), .. }) = &report {
+            self.prober.open();
         }
+        self.node.handle_kernel(report, clock::now());
     }
 
     /// Begins the end of `weft reset`: the kernel task removes what Weft has made.
@@ -395,32 +382,13 @@ impl Daemon {
         self.send_job(Job::Teardown(call));
     }
 
-    /// Finishes `weft reset`: removes the state, answers the call and ends the router.
-    fn finish_leaving(&mut self, call: CallId, mut errors: Vec<String>) {
-        self.claim = None;
-        if let Some(Err(error)) = self.store.take().map(Writer::erase) {
-            errors.push(error);
-        }
-        let result = if errors.is_empty() {
-            Ok(Response::Done(vec!["left the cluster; the router has ended".to_owned()]))
-        } else {
-            Err(ApiError::failed(errors.join("; ")))
-        };
-        self.answer(call, result);
-        self.done = true;
-    }
-
     /// Handles an event of the data half; `None` means that its threads have ended, which is a bug.
     fn handle_data_event(&mut self, event: Option<Event>) {
-        match event {
-            Some(event) => self.node.handle_data(event, clock::now()),
-            None => {
-                tracing::error!(
-                    "the data half has ended: sleeve does not work until the router is restarted"
-                );
-                self.data = None;
-            }
+        if let Some(event) = event {
+            return self.node.handle_data(event, clock::now());
         }
+        tracing::error!("the data half has ended: sleeve does not work until the router is restarted");
+        self.data = None;
     }
 
     fn handle_transport_event(&mut self, event: TransportEvent) {
@@ -451,22 +419,6 @@ impl Daemon {
         let now = clock::now();
         let (id, request) = self.callers.add(call, now);
         self.node.handle_call(id, request, now);
-    }
-}
-
-/// Waits for the result of the write in progress.
-async fn written(store: &mut Option<Writer>) -> Result<(), String> {
-    match store {
-        Some(store) => store.written().await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Waits until the name server begins to answer, or cannot do so any more.
-async fn name_server_state(server: &mut Option<NameServer>) -> Result<(), String> {
-    match server {
-        Some(server) => server.changed().await,
-        None => std::future::pending().await,
     }
 }
 

@@ -36,3 +36,11 @@ pub mod visitor;
 pub mod vnet;
 
 pub use sys::WipedMemory;
+
+/// Waits for an event of something that may not exist. Without it, this never completes.
+pub(crate) async fn or_never<T>(event: Option<impl Future<Output = T>>) -> T {
+    match event {
+        Some(event) => event.await,
+        None => std::future::pending().await,
+    }
+}

@@ -6,8 +6,8 @@
 //! | part | what it knows |
 //! |---|---|
 //! | `Peers` | the other routers: how they are reached, which addresses they own, and who has left |
-//! | `LocalHost` | the containers of this host, their names and policies, the LAN, and what the kernel must look like |
-//! | `Waiting` | the calls that cannot be carried out yet |
+//! | `LocalHost` | the containers of this host, their names and policies, and the LAN |
+//! | `Wishes` | what the kernel task must hear of both, and which calls wait until it has followed |
 //! | `Durability` | what waits until the state is on disk |
 //!
 //! After each event, every part follows what has changed in the others. That is the end of a *turn*:
@@ -47,7 +47,7 @@ use std::time::Instant;
 use weft_api::{ApiError, Request, Response, Status};
 use weft_fastpath::lan::Cards;
 use weft_fastpath::lan::frames::Sign;
-use weft_fastpath::{OtherInterfaces, Part, ProbeEvent, Remote};
+use weft_fastpath::{Desired, OtherInterfaces, Part, ProbeEvent, Remote};
 use weft_gossip::{Connected, ConnectionId, Input, PeerName, Target};
 
 pub use config::{KernelConfig, NodeConfig};
@@ -56,35 +56,31 @@ pub(crate) use overview::{SPLIT_ADVICE, without_secret};
 pub use state::{Launch, State};
 pub use wishes::{Changed, DesiredHost, DesiredKernel, Outcome, Tunnel, Wish};
 
-use crate::dataplane::Event;
+use crate::dataplane::{Counters, Event};
 use crate::ipam::Allocator;
 use attachments::LinkKey;
-use calls::{Answer, Calls};
+use calls::{Answer, Attempt, Calls};
 use config::Settings;
 use containers::Wanted;
 use counters::Observed;
 use durability::Durability;
 use local::LocalHost;
-use output::done;
+use network::News;
+use output::{Reply, done};
 use overview::Overview;
 use peers::Peers;
-use waiting::{Call, Failure, Waiting};
-use wishes::Pending;
-
-/// An output that waits until the state that it depends on is on disk.
-#[derive(Debug)]
-struct Deferred {
-    output: Output,
-    /// The container that the call has attached. If the state cannot be written, it is disconnected again.
-    attached: Option<LinkKey>,
-}
+use policies::Everybody;
+use waiting::{CALL_LIMIT, Call, Failure, RETRY_INTERVAL};
+use wishes::{Pending, Wishes};
 
 /// The control half of a router.
 pub struct Node {
     peers: Peers,
     local: LocalHost,
-    waiting: Waiting,
-    durability: Durability<Deferred>,
+    wishes: Wishes,
+    /// The calls that cannot be carried out yet, oldest first, and when each is tried again at the latest.
+    waiting: Vec<(Call, Instant)>,
+    durability: Durability,
     observed: Observed,
     outputs: VecDeque<Output>,
 }
@@ -101,7 +97,8 @@ impl Node {
         Self {
             peers,
             local,
-            waiting: Waiting::default(),
+            wishes: Wishes::default(),
+            waiting: Vec::new(),
             durability: Durability::default(),
             observed,
             outputs: VecDeque::new(),
@@ -155,14 +152,17 @@ impl Node {
                 let answers = self.peers.pings.heartbeat_answered(peer, round_trip, &self.peers.network);
                 self.reply_all(answers);
             }
-            Event::Counters(counters) => {
-                self.observed.data = *counters;
-                for (call, document) in std::mem::take(&mut self.observed.counting) {
-                    self.outputs.push_back(self.overview(now).with_counters(call, document));
-                }
-            }
+            Event::Counters(counters) => self.answer_with_counters(*counters, now),
         }
         self.end_turn(now);
+    }
+
+    /// Answers the calls that have waited for the counters of the data half.
+    fn answer_with_counters(&mut self, counters: Counters, now: Instant) {
+        self.observed.data = counters;
+        for (call, document) in std::mem::take(&mut self.observed.counting) {
+            self.outputs.push_back(self.overview(now).with_counters(call, document));
+        }
     }
 
     /// Handles the answer to a probe of ours, or a probe of a peer.
@@ -188,71 +188,71 @@ impl Node {
 
     /// Carries out one call. The reply comes as an [`Output::Reply`].
     pub fn handle_call(&mut self, id: CallId, request: Request, now: Instant) {
-        self.outputs.extend(self.waiting.cancel_undone_by(&request));
+        self.cancel_calls_undone_by(&request);
         self.attempt(Call { id, request, since: now }, now);
         self.end_turn(now);
     }
 
-    /// Tries to carry out a call. It is answered, or waits for another attempt.
+    /// Tries to carry out a call. It is answered when its [`Answer`] says so, or waits for another attempt.
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Calls` looks at every other kind of request")]
     fn attempt(&mut self, call: Call, now: Instant) {
-        let settings = &self.local.settings;
+        let Self { peers, local, wishes, observed, durability, .. } = self;
         let result = match &call.request {
-            Request::Attach(attach) => self.attach(&call, Wanted::container(attach, settings), now),
-            Request::CniAdd(add) => self.attach(&call, Wanted::pod(add, settings), now),
-            _ => self.carry_out(&call, now),
+            Request::Attach(asked) => self.attach(&call, Wanted::container(asked, &self.local.settings), now),
+            Request::CniAdd(add) => self.attach(&call, Wanted::pod(add, &self.local.settings), now),
+            _ => Calls { peers, local, wishes, observed, durability, call: &call, now }.carry_out(),
         };
-        if let Err(failure) = result {
-            self.keep_or_refuse(call, failure, now);
+        match result {
+            Ok(Answer::Now(response)) => self.outputs.push_back(Output::Reply(call.id, Ok(response))),
+            Ok(Answer::Saved(response)) => self.reply(call.id, Ok(response), now),
+            Ok(Answer::Applied(pending)) => self.wishes.answer_when_applied(call.id, pending),
+            Ok(Answer::PassedOn(output)) => self.outputs.push_back(output),
+            Ok(Answer::Stop) => self.outputs.extend([Output::Reply(call.id, Ok(done())), Output::Stop]),
+            Ok(Answer::Leave) => self.defer(Output::Leave(call.id), None, now),
+            Err(failure) => self.keep_or_refuse(call, failure, now),
         }
     }
 
     /// Has the kernel task connect a container. The call is answered in [`Self::attached`].
-    fn attach(&mut self, call: &Call, wanted: Result<Wanted, ApiError>, now: Instant) -> Result<(), Failure> {
+    fn attach(&mut self, call: &Call, wanted: Result<Wanted, ApiError>, now: Instant) -> Attempt {
         let link = self.local.attach(call, wanted?, &mut self.peers, &mut self.outputs, now)?;
         // The kernel locks and isolates a container before it is connected.
         self.follow_changes(now);
-        self.local.wish(&self.peers.network, &mut self.outputs);
-        self.outputs.push_back(Output::Connect(call.id, Box::new(link)));
-        Ok(())
-    }
-
-    /// Carries out a call that attaches no container, and answers it when its [`Answer`] says so.
-    fn carry_out(&mut self, call: &Call, now: Instant) -> Result<(), Failure> {
-        let Self { peers, local, observed, durability, .. } = self;
-        let mut calls = Calls { peers, local, observed, durability };
-        match calls.carry_out(call, now)? {
-            Answer::Now(response) => self.outputs.push_back(Output::Reply(call.id, Ok(response))),
-            Answer::Saved(response) => self.reply(call.id, Ok(response), now),
-            Answer::Applied(pending) => self.local.wishes.answer_when_applied(call.id, pending),
-            Answer::PassedOn(output) => self.outputs.push_back(output),
-            Answer::Stop => self.outputs.extend([Output::Reply(call.id, Ok(done())), Output::Stop]),
-            Answer::Leave => self.defer(Output::Leave(call.id), None, now),
-        }
-        Ok(())
+        self.wish();
+        Ok(Answer::PassedOn(Output::Connect(call.id, Box::new(link))))
     }
 
     /// Keeps a call that may succeed later, unless its time is up, and refuses any other.
     fn keep_or_refuse(&mut self, call: Call, failure: Failure, now: Instant) {
-        let id = call.id;
-        match failure {
-            Failure::Refused(error) => self.reply(id, Err(self.local.containers.with_namespaces(error)), now),
+        let may_pass = matches!(failure, Failure::NotYet(_) | Failure::Undivided(_));
+        let deadline = call.since + call.request.timeout();
+        if may_pass && now < deadline && self.waiting.len() < CALL_LIMIT {
+            return self.waiting.push((call, deadline.min(now + RETRY_INTERVAL)));
+        }
+        self.refuse(&call, failure, now);
+    }
+
+    /// Tells a caller why its call has failed, and whether it should try again.
+    fn refuse(&mut self, call: &Call, failure: Failure, now: Instant) {
+        let is_for_pod = matches!(call.request, Request::CniAdd(_) | Request::CniLease(_));
+        let error = match failure {
+            Failure::Refused(error) => self.local.containers.with_namespaces(error),
             // A runtime tries again, and succeeds once another pod has released its address.
-            Failure::Exhausted(text) if matches!(call.request, Request::CniAdd(_) | Request::CniLease(_)) => {
-                self.reply(id, Err(ApiError::not_now(text)), now);
-            }
-            Failure::Exhausted(text) => self.reply(id, Err(ApiError::failed(text)), now),
-            Failure::NotYet(text) => {
-                if !self.waiting.keep(call, now) {
-                    self.reply(id, Err(ApiError::not_now(text)), now);
-                }
-            }
+            Failure::Exhausted(text) if is_for_pod => ApiError::not_now(text),
+            Failure::Exhausted(text) => ApiError::failed(text),
+            Failure::NotYet(text) => ApiError::not_now(text),
             Failure::Undivided(reason) => {
-                if !self.waiting.keep(call, now) {
-                    let text = format!("no addresses yet: {}", self.overview(now).waiting_reason(reason));
-                    self.reply(id, Err(ApiError::not_now(text)), now);
-                }
+                ApiError::not_now(format!("no addresses yet: {}", self.overview(now).waiting_reason(reason)))
             }
+        };
+        self.outputs.push_back(Output::Reply(call.id, Err(error)));
+    }
+
+    /// Refuses the waiting calls whose effect this request takes back. Nobody would release an address that they still got.
+    fn cancel_calls_undone_by(&mut self, request: &Request) {
+        for (call, _) in self.waiting.extract_if(.., |(call, _)| call.is_undone_by(request)) {
+            let refusal = ApiError::not_now("it was detached or released while this call waited");
+            self.outputs.push_back(Output::Reply(call.id, Err(refusal)));
         }
     }
 
@@ -287,7 +287,7 @@ impl Node {
     fn handle_outcome(&mut self, mut outcome: Outcome, now: Instant) {
         for (part, problem) in outcome.problems.iter().filter(|(part, _)| part.is_ours()) {
             // Whenever the links are read, what has failed was tried again.
-            if outcome.links.is_some() || !self.local.wishes.knows(problem) {
+            if outcome.links.is_some() || !self.wishes.knows(problem) {
                 self.observed.kernel_failure(part.name());
             }
         }
@@ -300,8 +300,7 @@ impl Node {
         self.handle_other_interfaces(&outcome.others);
         self.local.lan.set_cards(outcome.cards.take(), outcome.problems.check(Part::Floating).err());
         let links = outcome.links.take();
-        for (call, answer) in self.local.wishes.applied(outcome, || self.local.policies.resolved().caveats())
-        {
+        for (call, answer) in self.wishes.applied(outcome, || self.local.policies.resolved().caveats()) {
             self.reply(call, answer, now);
         }
         if let Some(links) = links {
@@ -312,7 +311,10 @@ impl Node {
 
     /// Handles the interfaces that containers have besides ours. Policies are not in force until they hold there, too.
     pub fn handle_other_interfaces(&mut self, others: &OtherInterfaces) {
-        self.local.set_other_interfaces(others);
+        if self.local.policies.set_others(others) {
+            self.wishes.postpone_policies();
+            self.local.lan.containers_changed();
+        }
     }
 
     /// Handles that the name server begins to answer, or cannot do so any more.
@@ -328,7 +330,7 @@ impl Node {
         match result {
             Ok(()) => {
                 self.peers.addresses.end_saving(&mut self.peers.network.mesh, now);
-                self.outputs.extend(self.durability.written().into_iter().map(|deferred| deferred.output));
+                self.outputs.extend(self.durability.written());
             }
             Err(error) => self.refuse_unsaved(&error, now),
         }
@@ -338,20 +340,13 @@ impl Node {
     /// Refuses the calls that needed a change of the state which could not be written.
     fn refuse_unsaved(&mut self, error: &str, now: Instant) {
         tracing::error!(%error, "the state cannot be written: new containers are refused");
-        let is_reply = |deferred: &Deferred| matches!(deferred.output, Output::Reply(..));
-        for deferred in self.durability.failed(now, is_reply) {
-            let Output::Reply(call, _) = deferred.output else { continue };
+        for (call, attached) in self.durability.failed(now) {
             let refusal = Err(ApiError::not_now(format!("the state cannot be written: {error}")));
-            match deferred.attached {
-                Some(key) => {
-                    self.local.containers.detach(
-                        |attachment| attachment.key == key,
-                        &mut self.peers.addresses,
-                        now,
-                    );
-                    self.local.wishes.answer_when_applied(call, Pending::Answer(refusal));
-                }
-                None => self.outputs.push_back(Output::Reply(call, refusal)),
+            if let Some(key) = attached {
+                self.local.containers.detach(|one| one.key == key, &mut self.peers.addresses, now);
+                self.wishes.answer_when_applied(call, Pending::Answer(refusal));
+            } else {
+                self.outputs.push_back(Output::Reply(call, refusal));
             }
         }
     }
@@ -364,43 +359,40 @@ impl Node {
         self.end_turn(now);
     }
 
-    /// Goes round until nothing changes any more. Then the daemon hears what kernel, name server and disk must have.
+    /// Goes round until nothing changes any more. Then the daemon hears what data half, name server, kernel and disk must have.
     fn end_turn(&mut self, now: Instant) {
         loop {
-            self.follow_network(now);
-            for call in self.waiting.take() {
+            let news = self.peers.network.advance(&mut self.outputs, now);
+            self.follow_cluster(&news, now);
+            for (call, _) in std::mem::take(&mut self.waiting) {
                 self.attempt(call, now);
             }
             let has_advanced = self.peers.addresses.advance(&mut self.peers.network, now);
             self.follow_changes(now);
             if self.local.follow_lan(&mut self.peers, &mut self.outputs, now) || has_advanced {
                 self.log_ready(now);
-                continue;
-            }
-            self.local.refusals.tell(&mut self.peers.network.mesh, now);
-            if self.durability.is_saved() {
-                self.peers.addresses.publish_saved(&mut self.peers.network.mesh, now);
-            }
-            if !self.peers.network.mesh.send_facts(now) {
+            } else if !self.send_record(now) {
                 break;
             }
         }
-        self.local.distribute(&mut self.peers.network, &mut self.outputs);
+        let changed = self.peers.network.distribute(&mut self.wishes, &mut self.outputs);
+        self.local.follow_names(changed, &self.peers.network, &mut self.wishes, &mut self.outputs);
+        self.wish();
+        self.outputs.extend(self.local.changed_dns_clients().map(Output::DnsClients));
         if self.durability.poll_write(now) {
             self.peers.addresses.begin_saving();
             self.outputs.push_back(Output::Persist);
         }
     }
 
-    /// Tells the parts what has changed about the other routers.
-    fn follow_network(&mut self, now: Instant) {
-        let news = self.peers.network.advance(&mut self.outputs, now);
+    /// Tells allocator, LAN, policies and removals who is in the cluster now, and what is stated about it.
+    fn follow_cluster(&mut self, news: &News, now: Instant) {
         if !news.peers.is_empty() || news.targets || news.caught_up {
             self.peers.addresses.peers_changed(&news.peers, news.caught_up, &self.peers.network.mesh, now);
         }
         self.local.lan.peers_changed(news.peers.iter().copied(), &self.peers.network.mesh);
         if news.statements {
-            self.local.follow_statements(&mut self.peers, now);
+            self.local.follow_statements(&mut self.peers, &mut self.wishes, now);
         }
         // Peers may remember a higher incarnation than ours, if our state was lost or we were removed.
         let incarnation = self.peers.network.mesh.own_record().incarnation.0;
@@ -412,14 +404,54 @@ impl Node {
 
     /// Tells disk, kernel, policies and the other routers what has changed about addresses and containers.
     fn follow_changes(&mut self, now: Instant) {
-        let addresses =
-            self.peers.addresses.allocator.as_mut().map(Allocator::take_changes).unwrap_or_default();
-        self.local.containers.cut_off(addresses.conflicts);
-        let has_changed = self.local.follow_containers(&mut self.peers.network, &mut self.outputs, now);
-        if has_changed || addresses.must_save {
+        let LocalHost { containers, policies, lan, .. } = &mut self.local;
+        let ipam = self.peers.addresses.allocator.as_mut().map(Allocator::take_changes).unwrap_or_default();
+        containers.cut_off(ipam.conflicts);
+        let changes = containers.take_changes();
+        changes.gone_links.into_iter().for_each(|port| self.wishes.remove_link(port));
+        self.outputs.extend(changes.ended.iter().map(|ended| containers.detached(ended)));
+        if changes.any {
+            self.wishes.change_host();
+            policies.containers_changed();
+            lan.host_changed();
+            self.peers.network.announce(containers.announced(), now);
+            names::publish(containers, &mut self.peers.network.mesh, now);
+        }
+        if changes.any || ipam.must_save {
             self.durability.change();
-        } else if addresses.may_save {
+        } else if ipam.may_save {
             self.durability.note(now);
+        }
+    }
+
+    /// Sends our record to the other routers, with addresses only if they are on disk. Returns whether it has changed.
+    fn send_record(&mut self, now: Instant) -> bool {
+        self.local.refusals.tell(&mut self.peers.network.mesh, now);
+        if self.durability.is_saved() {
+            self.peers.addresses.publish_saved(&mut self.peers.network.mesh, now);
+        }
+        self.peers.network.mesh.send_facts(now)
+    }
+
+    /// Tells the kernel task what has changed since the last wish.
+    fn wish(&mut self) {
+        self.local.plan_lan(&self.peers.network, &mut self.wishes);
+        let LocalHost { settings, containers, names, policies, .. } = &mut self.local;
+        if self.wishes.needs_host() && policies.is_changed() {
+            policies.update(&settings.kernel.bridge, &Everybody::new(containers, names, settings));
+        }
+        let host = self.wishes.needs_host().then(|| self.desired_host());
+        self.outputs.extend(self.wishes.take(host).map(Output::Wish));
+    }
+
+    /// Returns the desired links and firewall of this host.
+    #[must_use]
+    pub fn desired_host(&self) -> DesiredHost {
+        let LocalHost { containers, policies, lan, .. } = &self.local;
+        DesiredHost {
+            links: Desired { has_exits: lan.plan().has_exit_users, ..containers.desired_links() },
+            rules: containers.firewall(policies.other_interfaces(), lan.plan().kernel.clone()),
+            isolation: policies.isolation(),
         }
     }
 
@@ -432,16 +464,14 @@ impl Node {
     }
 
     /// Answers calls that do not depend on the state.
-    fn reply_all(&mut self, answers: Vec<(CallId, Result<Response, ApiError>)>) {
+    fn reply_all(&mut self, answers: Vec<Reply>) {
         self.outputs.extend(answers.into_iter().map(|(call, answer)| Output::Reply(call, answer)));
     }
 
     /// Releases an output when all changes so far are on disk.
     fn defer(&mut self, output: Output, attached: Option<LinkKey>, now: Instant) {
         self.follow_changes(now);
-        if let Some(deferred) = self.durability.pass(Deferred { output, attached }) {
-            self.outputs.push_back(deferred.output);
-        }
+        self.outputs.extend(self.durability.pass(output, attached));
     }
 
     /// Logs once that containers can be attached.
@@ -459,7 +489,7 @@ impl Node {
         let parts = [
             self.peers.network.poll_timeout(),
             self.peers.addresses.poll_timeout(),
-            self.waiting.poll_timeout(),
+            self.waiting.iter().map(|(_, retry_at)| *retry_at).min(),
             self.durability.poll_timeout(),
             self.peers.removals.poll_timeout(),
             self.peers.pings.poll_timeout(),
@@ -477,13 +507,8 @@ impl Node {
     /// Returns the state to write when [`Output::Persist`] asks for it.
     #[must_use]
     pub fn state(&self) -> State {
-        let launch = Launch {
-            incarnation: self.observed.incarnation,
-            launched_with: self.peers.network.joining.launched_with.clone(),
-            targets: self.targets().iter().map(ToString::to_string).collect(),
-        };
         State {
-            launch,
+            launch: self.peers.launch(self.observed.incarnation),
             ipam: self.peers.addresses.allocator.as_ref().map(Allocator::snapshot),
             attachments: self.local.containers.iter().cloned().collect(),
             host: self.local.containers.host().clone(),
@@ -506,19 +531,13 @@ impl Node {
     }
 
     fn overview(&self, now: Instant) -> Overview<'_> {
-        Overview::new(&self.peers, &self.local, &self.observed, self.durability.is_failing(), now)
+        Overview::new(&self.peers, &self.local, &self.wishes, &self.observed, &self.durability, now)
     }
 
     /// Returns the records of all peers, for the next start. If they are lost, the peers send them again.
     #[must_use]
     pub fn directory(&self) -> Vec<u8> {
         self.peers.network.mesh.directory()
-    }
-
-    /// Returns the desired links and firewall of this host.
-    #[must_use]
-    pub fn desired_host(&self) -> DesiredHost {
-        self.local.desired_host()
     }
 }
 

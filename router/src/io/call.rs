@@ -1,17 +1,112 @@
-//! The queue by which requests from the sockets reach the control loop, and the callers that wait for its answers.
+//! The way of a call to the control loop and back: the API socket, the queue that all sockets share, and the callers that wait.
+//!
+//! The API is HTTP on a unix socket. The number and the duration of its connections are limited.
 
 mod cni_times;
 
-use std::{collections::BTreeMap, time::Instant};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::timeout,
-};
-use weft_api::{ApiError, CallTimes, Descriptors, Request, Response};
+use axum::extract::{DefaultBodyLimit, State, rejection::JsonRejection};
+use axum::response::{IntoResponse, Response as HttpResponse};
+use axum::routing::{get, post};
+use axum::{Json, Router, http::StatusCode};
+use nix::sys::socket::SockType;
+use tokio::sync::{mpsc, oneshot};
+use tokio::{net::UnixListener, time::timeout};
+use weft_api::{Answer, ApiError, CALL_PATH, CallTimes, Descriptors, ErrorCode, Request, Response};
 
+use super::http::limit::Bounded;
+use super::socket::{SocketError, SocketFile, bind_private};
 use crate::node::CallId;
 use cni_times::CniTimes;
+
+/// The most connections to the API at once. A command needs one; further ones wait in the kernel's queue.
+const API_CONNECTIONS: usize = 64;
+/// The longest time that a connection to the API may last: longer than any request may take.
+const API_LIFETIME: Duration = Duration::from_secs(3_700);
+/// The longest request, in bytes. Only the policies of a large cluster come near it.
+const LARGEST_REQUEST: usize = 64 << 20;
+
+/// The API socket. It is bound and waits for [`Self::serve`].
+#[derive(Debug)]
+pub struct Api {
+    listener: UnixListener,
+    file: SocketFile,
+}
+
+impl Api {
+    /// Listens on the path. Must be called on the runtime.
+    ///
+    /// # Errors
+    ///
+    /// `Live` when another router answers there.
+    pub fn bind(path: &Path) -> Result<Self, SocketError> {
+        let (listener, file) = bind_private(path, SockType::Stream)?;
+        let listener = UnixListener::from_std(listener)
+            .map_err(|reason| SocketError::Refused { path: path.to_owned(), reason })?;
+        Ok(Self { listener, file })
+    }
+
+    /// Serves until the queue's receiver is dropped, then finishes the answers in progress and removes the socket.
+    /// The caller has to limit how long it waits for that.
+    pub async fn serve(mut self, calls: mpsc::Sender<Call>) {
+        self.file.keep_directories();
+        let end = calls.clone();
+        let router = Router::new()
+            .route(CALL_PATH, post(call).layer(DefaultBodyLimit::max(LARGEST_REQUEST)))
+            .route("/v1/status", get(status))
+            .route("/v1/report", get(report))
+            .with_state(calls);
+        let listener = Bounded::new(self.listener, API_CONNECTIONS, API_LIFETIME);
+        // axum's serve never fails.
+        let _ = axum::serve(listener, router).with_graceful_shutdown(async move { end.closed().await }).await;
+    }
+}
+
+/// The queue to the control loop, as the handler of a path gets it.
+pub(super) type Calls = State<mpsc::Sender<Call>>;
+
+/// `POST /v1/call`.
+async fn call(State(calls): Calls, request: Result<Json<Request>, JsonRejection>) -> HttpResponse {
+    let result = match request {
+        Ok(Json(Request::Attach(_) | Request::CniAdd(_))) => Err(ApiError::usage(
+            "this request needs the descriptors of a namespace: send it to the attach socket",
+        )),
+        Ok(Json(request)) => ask(&calls, request, None).await,
+        Err(rejection) => Err(ApiError::usage(format!("malformed request: {}", rejection.body_text()))),
+    };
+    let code = result.as_ref().map_or_else(http_status, |_| StatusCode::OK);
+    (code, Json(Answer::from(result))).into_response()
+}
+
+/// `GET /v1/status`, for clients such as curl.
+async fn status(State(calls): Calls) -> HttpResponse {
+    document(ask(&calls, Request::Status, None).await)
+}
+
+/// `GET /v1/report`, for clients such as curl.
+async fn report(State(calls): Calls) -> HttpResponse {
+    document(ask(&calls, Request::Report, None).await)
+}
+
+fn document(result: Result<Response, ApiError>) -> HttpResponse {
+    match result {
+        Ok(Response::Status(status)) => Json(status).into_response(),
+        Ok(Response::Report(report)) => Json(report).into_response(),
+        Ok(other) => Json(other).into_response(),
+        Err(error) => (http_status(&error), Json(error)).into_response(),
+    }
+}
+
+pub(super) fn http_status(error: &ApiError) -> StatusCode {
+    match error.code {
+        ErrorCode::Failed => StatusCode::CONFLICT,
+        ErrorCode::Usage => StatusCode::BAD_REQUEST,
+        ErrorCode::NoRouter | ErrorCode::NotNow => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}
 
 /// A request that waits for its answer. If the caller has gone away, `reply` is closed.
 #[derive(Debug)]
@@ -87,3 +182,6 @@ impl Callers {
         self.cni_times.list()
     }
 }
+
+#[cfg(test)]
+mod tests;

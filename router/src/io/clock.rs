@@ -1,9 +1,6 @@
 //! The clocks of the control half. The state machines get the time as an argument.
 
-use std::{
-    future::pending,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use tracing_subscriber::fmt::{self, time::FormatTime};
 
@@ -35,8 +32,5 @@ pub fn pause(time: Duration) {
 
 /// Waits until the deadline, or forever without one.
 pub async fn sleep_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
-        None => pending().await,
-    }
+    super::or_never(deadline.map(|deadline| tokio::time::sleep_until(deadline.into()))).await;
 }

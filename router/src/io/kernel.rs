@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use weft_api::{ApiError, Descriptors, DoctorLine, Response};
 use weft_fastpath::{
     AddressChange, ContainerLink, Error, Fastpath, Part, PortId, Problem, Problems, Shares, Underlay,
-    check_bridge_netfilter, tables,
+    check_bridge_netfilter,
 };
 
 use super::firewall_watch::{Finding, FirewallWatch};
@@ -355,18 +355,11 @@ fn shares_have_changed(fastpath: &mut Fastpath, changed: &Changed) -> bool {
 
 /// Writes what differs in our nftables tables.
 fn write_tables(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: &mut Problems) {
-    let host = &desired.local;
     let mut errors: BTreeMap<Part, Vec<Error>> = BTreeMap::new();
-    for table in tables(
-        &host.links.bridge,
-        Some(&desired.filter()),
-        &host.rules,
-        &host.isolation,
-        fastpath.firewall.shares(),
-    ) {
+    for table in desired.tables(&desired.filter(), fastpath.firewall.shares()) {
         errors.entry(table.part).or_default().extend(fastpath.firewall.converge(&table).err());
     }
-    if !host.isolation.is_empty() {
+    if !desired.local.isolation.is_empty() {
         errors.entry(Part::Policies).or_default().extend(check_bridge_netfilter().err());
     }
     for (part, errors) in errors {

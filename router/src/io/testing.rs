@@ -1,4 +1,4 @@
-//! A temporary directory for a test.
+//! What the tests of sockets and files need: a temporary directory, and a client for HTTP.
 
 use std::{
     env, fs,
@@ -6,6 +6,8 @@ use std::{
     process,
     sync::atomic::{AtomicU32, Ordering},
 };
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// A new empty directory, removed when dropped.
 #[derive(Debug)]
@@ -29,4 +31,13 @@ impl Drop for Directory {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
+}
+
+/// Asks an HTTP server for a path, and returns its whole response.
+pub(crate) async fn get_over(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, path: &str) -> String {
+    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut text = String::new();
+    stream.read_to_string(&mut text).await.unwrap();
+    text
 }

@@ -13,8 +13,10 @@
 //! [`Durability::note`] is for changes that a restart would discover by itself: nothing waits for them, and they are
 //! written with the next change or after [`SOON`].
 
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
+
+use super::attachments::LinkKey;
+use super::{CallId, Output};
 
 /// The time between a failed write and the next attempt.
 const RETRY: Duration = Duration::from_secs(1);
@@ -22,34 +24,24 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How long a noted change may stay unwritten. Several of them then share a write.
 const SOON: Duration = Duration::from_secs(1);
 
-/// Tracks what is on disk; `T` is what can be held back.
-#[derive(Debug)]
-pub(super) struct Durability<T> {
+/// An output that is held back, and the container that its call has attached.
+type Deferred = (Output, Option<LinkKey>);
+
+/// Tracks what is on disk, and keeps the outputs that wait for it.
+#[derive(Debug, Default)]
+pub(super) struct Durability {
     dirty: bool,
     writing: bool,
     retry_at: Option<Instant>,
     /// The deadline for writing a noted change.
     noted: Option<Instant>,
     /// What is released by the next write that succeeds.
-    waiting: VecDeque<T>,
+    waiting: Vec<Deferred>,
     /// What depends on changes that the write in progress does not contain.
-    next: VecDeque<T>,
+    next: Vec<Deferred>,
 }
 
-impl<T> Default for Durability<T> {
-    fn default() -> Self {
-        Self {
-            dirty: false,
-            writing: false,
-            retry_at: None,
-            noted: None,
-            waiting: VecDeque::new(),
-            next: VecDeque::new(),
-        }
-    }
-}
-
-impl<T> Durability<T> {
+impl Durability {
     /// Records a change of the state that is not on disk yet.
     pub(super) fn change(&mut self) {
         self.dirty = true;
@@ -60,12 +52,12 @@ impl<T> Durability<T> {
         self.noted.get_or_insert(now + SOON);
     }
 
-    /// Returns the thing if everything is on disk. Otherwise it is kept until the write that it depends on.
-    pub(super) fn pass(&mut self, thing: T) -> Option<T> {
+    /// Returns the output if everything is on disk. Otherwise it is kept until the write that it depends on.
+    pub(super) fn pass(&mut self, output: Output, attached: Option<LinkKey>) -> Option<Output> {
         match (self.dirty, self.writing) {
-            (false, false) => return Some(thing),
-            (true, true) => self.next.push_back(thing),
-            (true, false) | (false, true) => self.waiting.push_back(thing),
+            (false, false) => return Some(output),
+            (true, true) => self.next.push((output, attached)),
+            (true, false) | (false, true) => self.waiting.push((output, attached)),
         }
         None
     }
@@ -99,19 +91,26 @@ impl<T> Durability<T> {
     }
 
     /// The write has succeeded: returns what waited for it, in order.
-    pub(super) fn written(&mut self) -> VecDeque<T> {
+    pub(super) fn written(&mut self) -> Vec<Output> {
         self.writing = false;
-        std::mem::replace(&mut self.waiting, std::mem::take(&mut self.next))
+        let released = std::mem::replace(&mut self.waiting, std::mem::take(&mut self.next));
+        released.into_iter().map(|(output, _)| output).collect()
     }
 
-    /// The write has failed: returns the things that `takes` selects, so that their callers get an error. The rest
-    /// waits for the next attempt.
-    pub(super) fn failed(&mut self, now: Instant, takes: impl Fn(&T) -> bool) -> Vec<T> {
+    /// The write has failed: returns the calls whose replies waited, and the containers that these have attached. Other outputs
+    /// wait for the next attempt.
+    pub(super) fn failed(&mut self, now: Instant) -> Vec<(CallId, Option<LinkKey>)> {
         (self.dirty, self.writing, self.retry_at) = (true, false, Some(now + RETRY));
         self.waiting.append(&mut self.next);
-        let (taken, kept): (Vec<T>, Vec<T>) = self.waiting.drain(..).partition(takes);
-        self.waiting = kept.into();
-        taken
+        let mut calls = Vec::new();
+        for (output, attached) in std::mem::take(&mut self.waiting) {
+            if let Output::Reply(call, _) = output {
+                calls.push((call, attached));
+            } else {
+                self.waiting.push((output, attached));
+            }
+        }
+        calls
     }
 }
 
@@ -124,42 +123,56 @@ mod tests {
         Instant::now()
     }
 
+    /// Hands in the reply to a call; returns whether it passes at once.
+    fn pass(gate: &mut Durability, call: u64) -> bool {
+        gate.pass(Output::Reply(CallId(call), Ok(crate::node::done())), None).is_some()
+    }
+
+    /// Ends a write; returns the calls whose outputs it releases.
+    fn written(gate: &mut Durability) -> Vec<u64> {
+        let number = |output| {
+            let (Output::Reply(call, _) | Output::Leave(call)) = output else { panic!("{output:?}") };
+            call.0
+        };
+        gate.written().into_iter().map(number).collect()
+    }
+
     #[test]
     fn with_nothing_changed_things_pass_at_once() {
         let mut gate = Durability::default();
-        assert_eq!(gate.pass(1), Some(1));
+        assert!(pass(&mut gate, 1));
     }
 
     #[test]
     fn what_follows_a_change_waits_for_the_write() {
         let (mut gate, now) = (Durability::default(), now());
         gate.change();
-        assert_eq!(gate.pass(1), None);
+        assert!(!pass(&mut gate, 1));
         assert!(gate.poll_write(now));
         assert!(!gate.poll_write(now), "one write at a time");
-        assert_eq!(gate.written(), [1]);
-        assert_eq!(gate.pass(2), Some(2));
+        assert_eq!(written(&mut gate), [1]);
+        assert!(pass(&mut gate, 2));
     }
 
     #[test]
     fn a_change_during_a_write_holds_only_what_came_after_it() {
         let (mut gate, now) = (Durability::default(), now());
         gate.change();
-        gate.pass(1);
+        pass(&mut gate, 1);
         assert!(gate.poll_write(now));
-        gate.pass(2);
+        pass(&mut gate, 2);
         gate.change();
-        gate.pass(3);
-        assert_eq!(gate.written(), [1, 2]);
+        pass(&mut gate, 3);
+        assert_eq!(written(&mut gate), [1, 2]);
         assert!(gate.poll_write(now));
-        assert_eq!(gate.written(), [3]);
+        assert_eq!(written(&mut gate), [3]);
     }
 
     #[test]
     fn a_noted_change_delays_nothing_and_is_written_soon() {
         let (mut gate, now) = (Durability::default(), now());
         gate.note(now);
-        assert_eq!(gate.pass(1), Some(1));
+        assert!(pass(&mut gate, 1));
         assert!(!gate.poll_write(now));
         assert_eq!(gate.poll_timeout(), Some(now + SOON));
         assert!(gate.poll_write(now + SOON) && gate.poll_timeout().is_none());
@@ -167,13 +180,13 @@ mod tests {
         gate.note(now);
         gate.change();
         assert_eq!(gate.poll_timeout(), Some(now + SOON));
-        assert_eq!(gate.pass(2), None);
+        assert!(!pass(&mut gate, 2));
         assert!(gate.poll_write(now));
         gate.note(now);
         assert_eq!(gate.poll_timeout(), None, "a slow write is not asked for again and again");
-        assert_eq!((gate.written(), gate.poll_timeout()), (VecDeque::from([2]), Some(now + SOON)));
+        assert_eq!((written(&mut gate), gate.poll_timeout()), (vec![2], Some(now + SOON)));
         assert!(gate.poll_write(now + SOON));
-        assert!(gate.failed(now, |_: &i32| true).is_empty());
+        assert!(gate.failed(now).is_empty());
         assert_eq!(gate.poll_timeout(), Some(now + RETRY), "nothing is lost");
     }
 
@@ -181,13 +194,13 @@ mod tests {
     fn a_failed_write_returns_the_replies_and_is_repeated() {
         let (mut gate, now) = (Durability::default(), now());
         gate.change();
-        gate.pass(1);
-        gate.pass(2);
+        pass(&mut gate, 1);
+        gate.pass(Output::Leave(CallId(2)), None);
         assert!(gate.poll_write(now));
-        assert_eq!(gate.failed(now, |thing| *thing == 1), [1]);
+        assert_eq!(gate.failed(now), [(CallId(1), None)]);
         assert!(!gate.poll_write(now));
         assert_eq!(gate.poll_timeout(), Some(now + RETRY));
         assert!(gate.poll_write(now + RETRY));
-        assert_eq!(gate.written(), [2]);
+        assert_eq!(written(&mut gate), [2]);
     }
 }

@@ -103,6 +103,9 @@ pub enum KernelReport {
     },
 }
 
+/// A call, and its answer.
+pub(super) type Reply = (CallId, Result<Response, ApiError>);
+
 /// The reply to a call that has succeeded and returns nothing.
 pub(super) fn done() -> Response {
     Response::Done(Vec::new())

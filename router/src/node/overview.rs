@@ -13,14 +13,11 @@ use weft_fastpath::Part;
 use weft_gossip::{PeerName, Psk};
 
 use super::config::Settings;
-use super::containers::Containers;
 use super::counters::{Document, Observed};
-use super::lan::LanAccess;
+use super::durability::Durability;
 use super::local::LocalHost;
-use super::names::Directory;
 use super::network::{Network, joining, status};
 use super::peers::Peers;
-use super::policies::{PolicyKeeper, Refusals};
 use super::wishes::Wishes;
 use super::{CallId, Inspection, Output, counters};
 use crate::ipam::{self, Allocator};
@@ -41,11 +38,7 @@ pub(super) struct Overview<'a> {
     pub(super) settings: &'a Settings,
     pub(super) network: &'a Network,
     pub(super) allocator: Option<&'a Allocator>,
-    pub(super) containers: &'a Containers,
-    pub(super) names: &'a Directory,
-    pub(super) policies: &'a PolicyKeeper,
-    pub(super) refusals: &'a Refusals,
-    pub(super) lan: &'a LanAccess,
+    pub(super) local: &'a LocalHost,
     pub(super) wishes: &'a Wishes,
     pub(super) observed: &'a Observed,
     /// Whether the last write of the state has failed.
@@ -57,26 +50,14 @@ impl<'a> Overview<'a> {
     pub(super) fn new(
         peers: &'a Peers,
         local: &'a LocalHost,
+        wishes: &'a Wishes,
         observed: &'a Observed,
-        cannot_save: bool,
+        durability: &Durability,
         now: Instant,
     ) -> Self {
-        let LocalHost { settings, containers, names, policies, refusals, lan, wishes, .. } = local;
+        let (settings, cannot_save) = (&local.settings, durability.is_failing());
         let (network, allocator) = (&peers.network, peers.addresses.allocator.as_ref());
-        Self {
-            settings,
-            network,
-            allocator,
-            containers,
-            names,
-            policies,
-            refusals,
-            lan,
-            wishes,
-            observed,
-            cannot_save,
-            now,
-        }
+        Self { settings, network, allocator, local, wishes, observed, cannot_save, now }
     }
 
     /// Returns the document of `weft status`.
@@ -103,9 +84,9 @@ impl<'a> Overview<'a> {
             bridge: self.settings.kernel.bridge.to_string(),
             dns: self.answers_names().then(|| weft_api::DNS_ADDRESS.to_string()),
             bad_links: status::bad_links(self.network),
-            published: self.lan.published(self.network),
-            egress: self.lan.egress(self.network),
-            cards: self.lan.attached_cards(self.containers),
+            published: self.local.lan.published(self.network),
+            egress: self.local.lan.egress(self.network),
+            cards: self.local.lan.attached_cards(&self.local.containers),
             problems: self.doctor().into_iter().filter(|line| line.severity >= Severity::Warning).collect(),
         }
     }
@@ -151,7 +132,7 @@ impl<'a> Overview<'a> {
     fn drops(&self) -> BTreeMap<String, u64> {
         let counted = serde_json::to_value(&self.observed.data.drops).and_then(serde_json::from_value);
         let mut drops: BTreeMap<String, u64> = counted.unwrap_or_default();
-        drops.extend(self.refusals.dropped().iter().map(|(reason, count)| (reason.clone(), *count)));
+        drops.extend(self.local.refusals.dropped().iter().map(|(reason, count)| (reason.clone(), *count)));
         drops
     }
 
@@ -189,7 +170,11 @@ impl<'a> Overview<'a> {
 
     /// Returns the addresses of the host itself on the bridge.
     fn exposed(&self) -> Vec<String> {
-        self.settings.with_ipv6(&self.containers.host().exposed).iter().map(ToString::to_string).collect()
+        self.settings
+            .with_ipv6(&self.local.containers.host().exposed)
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     /// Returns every MAC address of the container network and where it is.
@@ -207,7 +192,7 @@ impl<'a> Overview<'a> {
     /// All attachments, in the order in which people look for them.
     fn attachment_list(&self) -> Vec<Attachment> {
         let mut list: Vec<_> =
-            self.containers.iter().map(|attachment| attachment.shown(self.settings)).collect();
+            self.local.containers.iter().map(|attachment| attachment.shown(self.settings)).collect();
         list.sort_by(|one, other| (&one.netns, &one.interface).cmp(&(&other.netns, &other.interface)));
         list
     }
@@ -291,7 +276,7 @@ impl<'a> Overview<'a> {
         counters::list("data", &serde_json::json!(self.observed.data), &none, &mut list);
         counters::list("mesh", &serde_json::json!(self.network.mesh.counters()), &none, &mut list);
         counters::list("node", &serde_json::json!(self.observed), &none, &mut list);
-        list.extend(self.refusals.counters());
+        list.extend(self.local.refusals.counters());
         list.sort_by(|a, b| a.name.cmp(&b.name));
         list
     }

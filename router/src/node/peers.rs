@@ -14,7 +14,7 @@ use super::output::done;
 use super::ping::Pings;
 use super::removals::{Gone, Removals};
 use super::waiting::{Call, Failure};
-use super::{NodeConfig, Output, State};
+use super::{Launch, NodeConfig, Output, State};
 use crate::carrier::Carriers;
 use crate::facts::RemoveAfter;
 use crate::ipam::Allocator;
@@ -61,6 +61,12 @@ impl Peers {
         let mut network = Network::new(Arc::clone(&settings), mesh, carriers, handshakes, launched_with, now);
         let addresses = Addresses::new(allocator, &mut network, now);
         Self { settings, network, addresses, removals: Removals::new(config.seed), pings: Pings::default() }
+    }
+
+    /// Returns what the next start must know of this one: how often the router has started, and whom it dials.
+    pub(super) fn launch(&self, incarnation: u64) -> Launch {
+        let targets = self.network.mesh.targets().iter().map(ToString::to_string).collect();
+        Launch { incarnation, launched_with: self.network.joining.launched_with.clone(), targets }
     }
 
     /// Removes the peers whose `--remove-after` is over, given those that have `changed`.

@@ -11,6 +11,7 @@ use weft_gossip::PeerName;
 
 use super::network::Network;
 use super::network::status::{Reach, microseconds};
+use super::output::Reply;
 use super::{CallId, Output};
 use crate::carrier::{Carrier, Size};
 use crate::dataplane::Command;
@@ -23,9 +24,6 @@ struct Ping {
     sent: Instant,
     deadline: Instant,
 }
-
-/// The answer to a call.
-type Answer = (CallId, Result<Response, ApiError>);
 
 /// All calls that wait for an answer.
 #[derive(Debug, Default)]
@@ -59,7 +57,7 @@ impl Pings {
     }
 
     /// Takes the answer to a probe. Returns the replies to the calls of `weft ping` that waited for this peer.
-    pub(super) fn handle_probe(&mut self, probe: ProbeEvent, network: &Network, now: Instant) -> Vec<Answer> {
+    pub(super) fn handle_probe(&mut self, probe: ProbeEvent, network: &Network, now: Instant) -> Vec<Reply> {
         let (ProbeEvent::Answer(device) | ProbeEvent::Returned(device)) = probe else { return Vec::new() };
         let answered = self.0.extract_if(.., |ping| MacAddr::vxlan_of(ping.peer.as_u64()) == device);
         answered.map(|ping| pong(&ping, now.saturating_duration_since(ping.sent), network)).collect()
@@ -71,13 +69,13 @@ impl Pings {
         peer: PeerName,
         round_trip: Duration,
         network: &Network,
-    ) -> Vec<Answer> {
+    ) -> Vec<Reply> {
         let answered = self.0.extract_if(.., |ping| ping.peer == peer);
         answered.map(|ping| pong(&ping, round_trip, network)).collect()
     }
 
     /// Ends the calls whose peer has not answered in time.
-    pub(super) fn expired(&mut self, network: &Network, now: Instant) -> Vec<Answer> {
+    pub(super) fn expired(&mut self, network: &Network, now: Instant) -> Vec<Reply> {
         let late = self.0.extract_if(.., |ping| ping.deadline <= now);
         let refusal = |ping: Ping| {
             let text = format!("{} does not answer", network.nickname(ping.peer));
@@ -92,7 +90,7 @@ impl Pings {
     }
 }
 
-fn pong(ping: &Ping, round_trip: Duration, network: &Network) -> Answer {
+fn pong(ping: &Ping, round_trip: Duration, network: &Network) -> Reply {
     let reach = Reach::of(ping.peer, &network.carriers);
     let answer = reach.carrier.map(|carrier| Pong {
         nickname: network.nickname(ping.peer),

@@ -83,6 +83,11 @@ impl Reservations {
         }
     }
 
+    /// Whether a pod is to keep its address.
+    pub(super) fn is_for(&self, pod: &str) -> bool {
+        self.pods.contains_key(pod)
+    }
+
     /// The addresses that are reserved under a name. There are several if both sides of a partition have had such a pod.
     fn named(&self, name: &str) -> impl Iterator<Item = Ipv4Addr> {
         let all = self.all.iter();

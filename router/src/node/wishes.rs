@@ -17,11 +17,12 @@ use weft_api::{ApiError, DoctorLine, Response};
 use weft_fastpath::lan::Cards;
 use weft_fastpath::{
     Card, Desired, Direct, Filter, Forwarding, HostRules, Isolation, MacAddr, Needs, News, OtherInterfaces,
-    Part, PortId, Problem, Problems, Remote, RemoteId, StandingLink, Vxlan,
+    OwnTable, Part, PortId, Problem, Problems, Remote, RemoteId, Shares, StandingLink, Vxlan, tables,
 };
 use weft_gossip::PeerName;
 
 use super::CallId;
+use super::output::Reply;
 use crate::config::Ports;
 
 /// What the kernel must look like from now on, as far as it differs from the wish before.
@@ -96,6 +97,17 @@ pub(super) enum Pending {
     Policies(Vec<String>),
 }
 
+impl Pending {
+    /// Returns the answer after this outcome. A call that has brought policies also hears the `caveats` about them.
+    fn answer(self, outcome: &Outcome, caveats: impl Fn() -> Vec<String>) -> Result<Response, ApiError> {
+        match (self, outcome.problems.check(Part::Policies)) {
+            (Self::Answer(answer), _) => answer,
+            (Self::Policies(lines), Ok(())) => Ok(Response::Done([lines, caveats()].concat())),
+            (_, Err(why)) => Err(ApiError::failed(format!("the policies are kept, but not in force: {why}"))),
+        }
+    }
+}
+
 /// The next wish, the calls that wait for one, and the last outcome.
 #[derive(Debug, Default)]
 pub(super) struct Wishes {
@@ -156,29 +168,19 @@ impl Wishes {
         Some(Wish { number: self.sent, host: host.map(Box::new), ..std::mem::take(&mut self.next) })
     }
 
-    /// Takes over an outcome and logs its new problems. Returns the answers to the calls that have waited for it.
-    /// Those that have brought policies also hear the `caveats`.
-    pub(super) fn applied(
-        &mut self,
-        outcome: Outcome,
-        caveats: impl Fn() -> Vec<String>,
-    ) -> Vec<(CallId, Result<Response, ApiError>)> {
+    /// Takes over an outcome. Returns the answers to the calls that have waited for it.
+    pub(super) fn applied(&mut self, outcome: Outcome, caveats: impl Fn() -> Vec<String>) -> Vec<Reply> {
+        self.log_new_problems(&outcome);
+        let due = self.waiting.extract_if(.., |(wish, ..)| *wish <= outcome.applied);
+        let answers = due.map(|(_, call, pending)| (call, pending.answer(&outcome, &caveats))).collect();
+        self.outcome = Some(outcome);
+        answers
+    }
+
+    fn log_new_problems(&self, outcome: &Outcome) {
         for (part, problem) in outcome.problems.iter().filter(|(_, problem)| !self.knows(problem)) {
             tracing::warn!(part = part.name(), advice = problem.advice, "{}", problem.what);
         }
-        let mut answers = Vec::new();
-        for (_, call, pending) in self.waiting.extract_if(.., |(wish, ..)| *wish <= outcome.applied) {
-            let answer = match (pending, outcome.problems.check(Part::Policies)) {
-                (Pending::Answer(answer), _) => answer,
-                (Pending::Policies(lines), Ok(())) => Ok(Response::Done([lines, caveats()].concat())),
-                (Pending::Policies(_), Err(error)) => {
-                    Err(ApiError::failed(format!("the policies are kept, but not in force: {error}")))
-                }
-            };
-            answers.push((call, answer));
-        }
-        self.outcome = Some(outcome);
-        answers
     }
 
     /// Whether the last outcome had this problem.
@@ -219,6 +221,17 @@ pub struct DesiredHost {
     pub rules: HostRules,
     /// Which connections network policies allow them.
     pub isolation: Arc<Isolation>,
+}
+
+impl DesiredHost {
+    /// Whether the bridge, its addresses or its settings differ. A container link that comes or goes needs no comparison of all others.
+    fn needs_other_bridge(&self, other: &Self) -> bool {
+        let bridge = |links: &Desired| Desired { ports: BTreeMap::new(), ..links.clone() };
+        bridge(&self.links) != bridge(&other.links)
+            || self.isolation.is_empty() != other.isolation.is_empty()
+            || self.rules.lan.leads_to_containers() != other.rules.lan.leads_to_containers()
+            || self.rules.nat.uses_loopback() != other.rules.nat.uses_loopback()
+    }
 }
 
 /// The desired state of the kernel.
@@ -294,17 +307,11 @@ impl DesiredKernel {
     }
 
     fn take_host(&mut self, host: DesiredHost, changed: &mut Changed) {
-        let before = std::mem::replace(&mut self.local, host);
-        let after = &self.local;
+        let (before, after) = (std::mem::replace(&mut self.local, host), &self.local);
         changed.tables |= before.rules != after.rules || before.isolation != after.isolation;
         changed.lan |= before.rules.lan != after.rules.lan;
-        changed.links |= before.rules.lan.leads_to_containers() != after.rules.lan.leads_to_containers();
-        // A link that comes or goes needs no comparison of all others.
-        let bridge = |links: &Desired| Desired { ports: BTreeMap::new(), ..links.clone() };
-        changed.links |= bridge(&before.links) != bridge(&after.links);
-        changed.links |= before.isolation.is_empty() != after.isolation.is_empty();
+        changed.links |= before.needs_other_bridge(after);
         changed.settings |= Needs::of(&before.links, &before.rules) != self.needs();
-        changed.links |= before.rules.nat.uses_loopback() != after.rules.nat.uses_loopback();
         let down = after.links.ports.iter().filter(|(_, port)| !port.up);
         changed.down.extend(down.map(|(id, _)| id.clone()));
     }
@@ -399,6 +406,12 @@ impl DesiredKernel {
             direct.add(RemoteId(peer.as_u64()), remote);
         }
         Some(direct)
+    }
+
+    /// Returns our nftables tables, given the source [`Self::filter`].
+    #[must_use]
+    pub fn tables<'a>(&'a self, filter: &'a Filter, shares: Option<Shares>) -> Vec<OwnTable<'a>> {
+        tables(&self.local.links.bridge, Some(filter), &self.local.rules, &self.local.isolation, shares)
     }
 
     /// Returns the source filter, which accepts VXLAN only from peers that may send unencrypted frames.

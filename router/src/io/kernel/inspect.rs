@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use weft_api::{ApiError, DoctorLine, Response};
-use weft_fastpath::{Error, Facts, Fastpath, tables};
+use weft_fastpath::{Error, Facts, Fastpath};
 
 use crate::io::host::{self, Places};
 use crate::node::{DesiredKernel, Inspection};
@@ -35,22 +35,15 @@ pub(super) async fn answer(
 
 /// Lists what the next comparison would change.
 async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String>, Error> {
-    let host = &desired.local;
     let mut lines = Vec::new();
-    for table in tables(
-        &host.links.bridge,
-        Some(&desired.filter()),
-        &host.rules,
-        &host.isolation,
-        fastpath.firewall.shares(),
-    ) {
+    for table in desired.tables(&desired.filter(), fastpath.firewall.shares()) {
         lines.extend(fastpath.firewall.plan(&table)?.iter().map(ToString::to_string));
     }
     lines.extend(fastpath.plan(&desired.links(true)).await?.iter().map(ToString::to_string));
     // If the interface of `--direct` cannot be used, there are no rules to compare. `weft status` says why.
     let direct = fastpath.direct.plan(desired.direct().as_ref()).await.unwrap_or_default();
     lines.extend(direct.iter().map(ToString::to_string));
-    lines.extend(fastpath.firewall.forward.plan(&host.rules).await?.iter().map(ToString::to_string));
+    lines.extend(fastpath.firewall.forward.plan(&desired.local.rules).await?.iter().map(ToString::to_string));
     Ok(lines)
 }
 

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use weft_fastpath::{AddressChange, AddressMonitor, Error, Fastpath, Monitor, News};
+use weft_fastpath::{AddressChange, AddressMonitor, Fastpath, Monitor, News};
 
 use crate::io::firewall_watch::{Finding, FirewallWatch};
+use crate::io::or_never;
 use crate::node::DesiredKernel;
 
 /// How often the kernel is compared with the desired state even without a notification: some changes send none.
@@ -76,15 +77,15 @@ impl Watch {
     pub(super) async fn next(&mut self, desired: &DesiredKernel) -> Event {
         loop {
             let error = tokio::select! {
-                result = next(&mut self.links) => match result {
+                result = or_never(self.links.as_mut().map(Monitor::changed)) => match result {
                     Ok(news) => return Event::News(news),
                     Err(error) => { self.links = None; error }
                 },
-                result = next(&mut self.filter) => match result {
+                result = or_never(self.filter.as_mut().map(Monitor::changed)) => match result {
                     Ok(news) => return Event::News(news),
                     Err(error) => { self.filter = None; error }
                 },
-                result = next_address(&mut self.addresses) => match result {
+                result = or_never(self.addresses.as_mut().map(AddressMonitor::next)) => match result {
                     Ok(change) => return Event::Address(change),
                     Err(error) => { self.addresses = None; error }
                 },
@@ -102,19 +103,4 @@ impl Watch {
 async fn expiry(timer: &mut Instant, interval: Duration) {
     sleep_until(*timer).await;
     *timer = Instant::now() + interval;
-}
-
-/// Waits for the next change; never returns without a monitor.
-async fn next(monitor: &mut Option<Monitor>) -> Result<BTreeSet<News>, Error> {
-    match monitor {
-        Some(open) => open.changed().await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn next_address(monitor: &mut Option<AddressMonitor>) -> Result<AddressChange, Error> {
-    match monitor {
-        Some(open) => open.next().await,
-        None => std::future::pending().await,
-    }
 }

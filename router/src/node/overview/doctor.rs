@@ -10,13 +10,14 @@ use super::{Overview, SPLIT_ADVICE, without_secret};
 use crate::carrier::Peer;
 use crate::ipam::Allocator;
 use crate::node::lan::Around;
+use crate::node::local::LocalHost;
 use crate::node::{Outcome, network};
 
 impl Overview<'_> {
     /// Checks the bridge, the addresses, the encryption, the attachments and the path to every peer.
     pub(in crate::node) fn doctor(&self) -> Vec<DoctorLine> {
         let mut lines = vec![self.bridge_line(), self.ipam_line(), self.encryption_line()];
-        lines.extend(self.containers.iter().filter(|a| !a.conflicts.is_empty()).map(|a| {
+        lines.extend(self.local.containers.iter().filter(|a| !a.conflicts.is_empty()).map(|a| {
             let text = format!("{} uses an address that belongs to another peer now", a.key.id);
             DoctorLine::error("attachment", text, "detach it and attach it again to get another address")
         }));
@@ -57,14 +58,10 @@ impl Overview<'_> {
         }));
         lines.extend(self.name_server_line());
         lines.extend(self.wishes.outcome().into_iter().flat_map(Outcome::lines));
-        lines.extend(self.policies.doctor(self.wishes.check(Part::Policies)));
-        let (network, containers, names) = (self.network, self.containers, self.names);
-        lines.extend(self.lan.doctor(&Around {
-            network,
-            containers,
-            names,
-            others: self.policies.other_interfaces(),
-        }));
+        lines.extend(self.local.policies.doctor(self.wishes.check(Part::Policies)));
+        let LocalHost { containers, names, policies, lan, .. } = self.local;
+        let others = policies.other_interfaces();
+        lines.extend(lan.doctor(&Around { network: self.network, containers, names, others }));
         lines.extend(network::doctor::lines(self.network, self.now));
         lines
     }

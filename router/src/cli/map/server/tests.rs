@@ -8,7 +8,7 @@ use tokio::{
 use weft_api::Metrics;
 
 use super::*;
-use crate::io::{http::Api, testing::Directory};
+use crate::io::{call::Api, testing::Directory};
 
 /// A server whose router is away.
 async fn lonely() -> Server {
