@@ -56,8 +56,8 @@ impl Api {
         let end = calls.clone();
         let router = Router::new()
             .route(CALL_PATH, post(call).layer(DefaultBodyLimit::max(LARGEST_REQUEST)))
-            .route("/v1/status", get(status))
-            .route("/v1/report", get(report))
+            .route("/v1/status", get(|calls: Calls| document(calls, Request::Status)))
+            .route("/v1/report", get(|calls: Calls| document(calls, Request::Report)))
             .with_state(calls);
         let listener = Bounded::new(self.listener, API_CONNECTIONS, API_LIFETIME);
         // axum's serve never fails.
@@ -81,18 +81,9 @@ async fn call(State(calls): Calls, request: Result<Json<Request>, JsonRejection>
     (code, Json(Answer::from(result))).into_response()
 }
 
-/// `GET /v1/status`, for clients such as curl.
-async fn status(State(calls): Calls) -> HttpResponse {
-    document(ask(&calls, Request::Status, None).await)
-}
-
-/// `GET /v1/report`, for clients such as curl.
-async fn report(State(calls): Calls) -> HttpResponse {
-    document(ask(&calls, Request::Report, None).await)
-}
-
-fn document(result: Result<Response, ApiError>) -> HttpResponse {
-    match result {
+/// `GET /v1/status` and `GET /v1/report`, for clients such as curl.
+async fn document(State(calls): Calls, request: Request) -> HttpResponse {
+    match ask(&calls, request, None).await {
         Ok(Response::Status(status)) => Json(status).into_response(),
         Ok(Response::Report(report)) => Json(report).into_response(),
         Ok(other) => Json(other).into_response(),
