@@ -80,7 +80,9 @@ use kernel::Kernel;
 pub use addresses::{AddressChange, AddressMonitor};
 pub use blocking::OtherFirewalls;
 pub use direct::DirectPath;
-pub use firewall::{DropCounts, Firewall, Flows, ForwardChains, ForwardReport, check_bridge_netfilter};
+pub use firewall::{
+    DropCounts, Firewall, Flows, ForwardChains, ForwardReport, OwnTable, check_bridge_netfilter, tables,
+};
 pub use lan::{LanKeeper, LanSockets, Listener};
 pub use monitor::{Monitor, News};
 pub use probe::{ProbeCarrier, ProbeEvent, ProbeSocket, Prober};

@@ -17,10 +17,10 @@
 //! isolation                       network policies: which connections containers may have
 //! surroundings                    what we rely on but did not make: settings, routes, room in the kernel's tables
 //! shares                          limits for each container while the table of connections is crowded
-//! tables problem                  the list of all our nftables tables; what is not as needed, and what helps
+//! problem                         what is not as needed, and what helps
 //! blocking                        which chains of other programs drop our packets
 //! support error container         what a host can do, what went wrong, what an attachment asks for
-//! io                              netlink, ioctl and /proc/sys: read, change, attach, watch
+//! io                              netlink, ioctl and /proc/sys: read, change, attach, watch; the list of our nftables tables
 //! ```
 //!
 //! The nftables tables are written by the crate `weft-nftables`.
@@ -48,7 +48,6 @@ pub mod problem;
 mod shares;
 pub mod support;
 mod surroundings;
-mod tables;
 pub mod vxlan;
 
 pub use actual::Actual;
@@ -63,8 +62,8 @@ pub use forwarding::{Entry, Forwarding, Hop, Remote, RemoteId, Uplink, UplinkPor
 pub use host_rules::{HostRules, LocalPorts, Lock, Masquerade};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
-    ForwardReport, LanKeeper, LanSockets, Listener, Monitor, News, OtherFirewalls, ProbeCarrier, ProbeEvent,
-    ProbeSocket, Prober, Report, Surroundings, Survey, Teardown, check_bridge_netfilter,
+    ForwardReport, LanKeeper, LanSockets, Listener, Monitor, News, OtherFirewalls, OwnTable, ProbeCarrier,
+    ProbeEvent, ProbeSocket, Prober, Report, Surroundings, Survey, Teardown, check_bridge_netfilter, tables,
 };
 pub use isolation::{Isolation, Member};
 pub use mac::MacAddr;
@@ -75,5 +74,4 @@ pub use problem::{Part, Problem, Problems};
 pub use shares::Shares;
 pub use support::{Facts, Release};
 pub use surroundings::Needs;
-pub use tables::{OwnTable, tables};
 pub use vxlan::{Underlay, Vxlan};
