@@ -4,23 +4,28 @@
 //!  this host                                                 the other host
 //!  ─────────                                                 ──────────────
 //!  1 handle_captured    frame from the bridge                5 Opener::open       decrypt
-//!  2 Switch::peer_of    for which peer?                      6 Session::accept    seen before?
-//!  3 Session::send      cut, pack                            7 Session::unpack    join what was cut
+//!  2 forward            to which peer?                       6 Session::receive   seen before?
+//!  3 Session::send      cut, pack                            7 Joiner::add        join what was cut
 //!  4 Batch::seal        encrypt                              8 deliver            frame for the bridge
 //!        │                                                         │
 //!        ╰─▶ Outputs::batches ─▶ network, perhaps relays ─▶        ╰─▶ Outputs::frames ─▶ bridge
 //! ```
 //!
+//! A frame for all, or for an unknown address, is flooded: each peer of the flood set gets a copy (between sites within `limit.rs`).
+//! While a queue is about to overflow, the frames of the busiest senders are dropped (`busiest.rs`).
+//!
 //! There is one [`Dataplane`] in each router. It knows nothing of the mesh: the control half sends it [`Command`]s and
 //! receives [`Event`]s.
 //!
-//! Several threads drive it in turn (`io/dataplane.rs`). A thread hands in all that it has read, and then calls
+//! Several threads drive it in turn (`io/dataplane.rs`). A thread hands in all that it has read between [`Dataplane::begin_turn`] and
 //! [`Dataplane::end_turn`]. Datagrams are finished only then, so small frames of one turn share them. What takes long is done
 //! outside the turn: reading, steps 4 and 5, and writing.
 
+mod busiest;
 pub mod command;
 pub mod counters;
 pub mod event;
+mod limit;
 #[cfg(test)]
 mod tests;
 
@@ -28,26 +33,30 @@ pub use command::Command;
 pub use counters::{Counters, ShellCounters, Tally};
 pub use event::Event;
 
-use crate::{
-    sleeve::{
-        Refusal, Report, Session, Settings, Turn,
-        handshake::FirstCheck,
-        keys::{Cipher, KeyLimits, SessionKeys},
-        packet::{Batch, Data, Destination, Opened, Opener},
-        piece::VnetHeader,
-        relay::RelayHeader,
-        route::{Addresses, Route, udp_overhead},
-    },
-    switch::{Switch, busiest::Busiest, drop_reason::DropReason, limit::CopyLimit},
+use crate::sleeve::{
+    Frame, Refusal, Session, Settings, Turn,
+    drop_reason::DropReason,
+    handshake::FirstCheck,
+    keys::{Cipher, KeyLimits, SessionKeys},
+    packet::{Batch, Data, Destination, Opened, Opener},
+    paths::MeasuredPaths,
+    piece::{MAX_FRAME, VnetHeader},
+    relay::RelayHeader,
+    route::{Addresses, Route, udp_overhead},
 };
+use busiest::Busiest;
+use limit::CopyLimit;
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::Arc,
     time::Instant,
 };
 use weft_fastpath::MacAddr;
 use weft_gossip::{Alarms, PeerName};
+
+/// Bytes of destination, source and ethertype.
+const ETHERNET_HEADER: usize = 14;
 
 /// What the data half is told when it begins.
 #[derive(Debug, Clone)]
@@ -94,7 +103,6 @@ pub struct Dataplane {
     /// Who sends the most flooded frames.
     flooding: Busiest,
     turn: Turn,
-    events: VecDeque<Event>,
     counters: Counters,
 }
 
@@ -112,7 +120,6 @@ impl Dataplane {
             copies: CopyLimit::new(now),
             flooding: Busiest::new(now),
             turn: Turn::new(now),
-            events: VecDeque::new(),
             counters: Counters::default(),
         }
     }
@@ -124,35 +131,38 @@ impl Dataplane {
         self
     }
 
-    /// Says who has read the input that follows.
-    pub fn set_reader(&mut self, reader: Reader) {
+    /// Begins a turn: says who has read its input, and takes back the memory of outputs that were carried out.
+    pub fn begin_turn(&mut self, reader: Reader, done: &mut Outputs) {
         self.turn.thread = reader.thread;
         self.switch.is_crowded = reader.is_crowded;
+        done.frames.drain(..).for_each(|(frame, _)| self.turn.for_frames.recycle(frame));
+        done.batches.drain(..).for_each(|batch| self.turn.for_batches.recycle(batch.into_buffer()));
     }
 
     /// A frame left this host's bridge on the sleeve port.
     pub fn handle_captured(&mut self, frame: &[u8], vnet: Option<VnetHeader>, now: Instant) {
         self.turn.now = now;
         self.counters.captured.add(frame.len());
-        if let Err(reason) = self.forward(frame, vnet.filter(|vnet| !vnet.is_plain())) {
+        let frame = Frame { bytes: frame, vnet: vnet.filter(|vnet| !vnet.is_plain()) };
+        if let Err(reason) = self.forward(frame) {
             self.counters.drop(reason);
         }
     }
 
-    /// Sends a frame to the peer that it is for.
-    fn forward(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> Result<(), DropReason> {
-        let addresses = self.switch.admit(frame, self.turn.now)?;
-        let Some(peer) = self.switch.peer_of(addresses.destination) else {
-            self.flood(addresses.source, frame, vnet);
+    /// Sends a frame to the peer that its destination is behind. A group address is behind nobody, so it is flooded like an unknown one.
+    fn forward(&mut self, frame: Frame<'_>) -> Result<(), DropReason> {
+        let (destination, source) = self.switch.admit(frame.bytes, self.turn.now)?;
+        let Some(peer) = self.switch.peers.get(&destination) else {
+            self.flood(source, frame);
             return Ok(());
         };
-        let session = self.sessions.get_mut(&peer).ok_or(DropReason::NoPath)?;
+        let session = self.sessions.get_mut(peer).ok_or(DropReason::NoPath)?;
         if session.paths.leads_to_other_site() {
-            session.send_to_other_site(frame, vnet, &mut self.turn)?;
+            session.send_to_other_site(frame, &mut self.turn)?;
         } else {
-            session.send(frame, vnet, &mut self.turn)?;
+            session.send(frame, &mut self.turn)?;
         }
-        self.counters.forwarded.add(frame.len());
+        self.counters.forwarded.add(frame.bytes.len());
         Ok(())
     }
 
@@ -178,27 +188,27 @@ impl Dataplane {
 
     /// Gives a decrypted datagram to the session with its sender.
     fn receive(&mut self, data: &Data<'_>) -> Result<(), Refusal> {
-        let mut session = self.sessions.get_mut(&data.peer).ok_or(Refusal::UnknownIndex)?;
-        let newest = session.accept(data, &mut self.turn)?;
-        // Only the newest datagram moves the address: an older one may have been held back and sent from elsewhere.
-        if newest && data.arrival.back.is_straight() && self.addresses.follow(data.peer, data.arrival.from) {
-            self.readdress();
-            session = self.sessions.get_mut(&data.peer).ok_or(Refusal::UnknownIndex)?;
+        let is_from_main_port = data.header.lane() == 0 && data.arrival.back.is_straight();
+        if is_from_main_port && !self.addresses.is_at(data.peer, data.arrival.from) {
+            self.follow_moved_peer(data);
         }
-        session.unpack(data, &mut self.turn)
+        self.sessions.get_mut(&data.peer).ok_or(Refusal::UnknownIndex)?.receive(data, &mut self.turn)
     }
 
-    /// Ends a turn: finishes the datagrams, and adds all that has to be done to `outputs`.
-    pub fn end_turn(&mut self, outputs: &mut Outputs) {
+    /// Ends a turn: finishes the datagrams, and adds all that has to be done to `outputs`. Returns whether there may be events or
+    /// another timeout, which frames seldom cause.
+    pub fn end_turn(&mut self, outputs: &mut Outputs) -> bool {
         while let Some(peer) = self.turn.packing.pop_front() {
             if let Some(session) = self.sessions.get_mut(&peer) {
                 session.flush(&mut self.turn);
             }
         }
+        let has_news = !self.turn.changed.is_empty() || self.has_events();
         self.report_changes();
         self.set_sources_for_gateways();
         outputs.batches.append(&mut self.turn.batches);
         self.deliver(outputs);
+        has_news
     }
 
     /// Lets the frames that have arrived in this turn go to the bridge, if the switch admits them.
@@ -214,24 +224,19 @@ impl Dataplane {
         }
     }
 
-    /// Takes back the memory of outputs that were carried out.
-    pub fn recycle(&mut self, done: &mut Outputs) {
-        done.frames.drain(..).for_each(|(frame, _)| self.turn.for_frames.recycle(frame));
-        done.batches.drain(..).for_each(|batch| self.turn.for_batches.recycle(batch.into_buffer()));
-    }
-
     /// Sends a copy to each peer of the flood set.
-    fn flood(&mut self, sender: MacAddr, frame: &[u8], vnet: Option<VnetHeader>) {
-        self.counters.flooded.add(frame.len());
-        let by_busiest = self.flooding.count(sender, frame.len(), self.switch.flood().len(), self.turn.now);
+    fn flood(&mut self, sender: MacAddr, frame: Frame<'_>) {
+        self.counters.flooded.add(frame.bytes.len());
+        let by_busiest =
+            self.flooding.count(sender, frame.bytes.len(), self.switch.flood.len(), self.turn.now);
         let limited = self.copies.is_reached(by_busiest, self.turn.now);
-        for peer in self.switch.flood() {
+        for peer in &self.switch.flood {
             let sent = self.sessions.get_mut(peer).ok_or(DropReason::NoPath).and_then(|session| {
                 let distant = session.paths.leads_to_other_site();
                 if distant && limited {
                     return Err(DropReason::SiteLimit);
                 }
-                session.send(frame, vnet, &mut self.turn).map(|()| distant)
+                session.send(frame, &mut self.turn).map(|()| distant)
             });
             match sent {
                 Ok(true) => self.copies.count(self.turn.now),
@@ -246,14 +251,16 @@ impl Dataplane {
         if !self.first_check.passes(message) {
             return Err(Refusal::BadHandshake);
         }
-        self.events.push_back(Event::Handshake { reply_to, bytes: message.to_vec() });
+        self.turn.events.push_back(Event::Handshake { reply_to, bytes: message.to_vec() });
         Ok(())
     }
 
     /// Passes a datagram on to its next hop, exactly as it is.
     fn pass_on(&mut self, from: SocketAddr, header: &RelayHeader, datagram: &[u8]) -> Result<(), Refusal> {
         let (next, to) = self.addresses.next_hop(header, from)?;
-        self.change_session(next, |session, _, now| session.paths.passed_on(now));
+        if let Some(session) = self.sessions.get_mut(&next) {
+            session.paths.passed_on(&mut self.turn);
+        }
         self.turn.send_datagram(Route { to, relays: Vec::new() }, datagram);
         self.counters.relayed.add(datagram.len());
         Ok(())
@@ -266,70 +273,48 @@ impl Dataplane {
         }
     }
 
-    /// Reports the paths and keys that have changed in this turn, and sets the timers of their sessions anew.
+    /// Reports the paths that have changed in this turn, and sets the timers of their sessions anew.
     fn report_changes(&mut self) {
         self.turn.changed.sort_unstable();
         self.turn.changed.dedup();
         for peer in self.turn.changed.drain(..) {
             let Some(session) = self.sessions.get_mut(&peer) else { continue };
-            for report in session.reports(self.turn.now) {
-                match report {
-                    Report::Path(path, state) => self.events.push_back(Event::Path { peer, path, state }),
-                    Report::Answered(round_trip) => {
-                        self.events.push_back(Event::Answered { peer, round_trip })
-                    }
-                    Report::KeysWanted => self.events.push_back(Event::KeysWanted { peer }),
-                    Report::IndexFree(index) => drop(Arc::make_mut(&mut self.opener).keys.remove(&index)),
-                }
-            }
+            session.paths.report(&mut self.turn.events, self.turn.now);
             self.alarms.set(peer, session.deadline());
         }
     }
 
     /// The next report to the control half. There may be more after each turn.
     pub fn poll_event(&mut self) -> Option<Event> {
-        self.events.pop_front()
+        self.turn.events.pop_front()
     }
 
     /// Whether there is anything to report.
     pub fn has_events(&self) -> bool {
-        !self.events.is_empty()
+        !self.turn.events.is_empty()
     }
 
     /// Takes an instruction of the control half.
     pub fn handle_command(&mut self, command: Command, now: Instant) {
         self.turn.now = now;
         match command {
-            Command::Address { peer, address } => {
-                if self.addresses.configure(peer, address) {
-                    self.readdress();
-                }
-            }
-            Command::Source { peer, source } => self.addresses.set_source(peer, source),
-            Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
-            Command::Install { peer, keys } => self.install(peer, &keys),
-            Command::EndSession { peer } => self.end_session(peer),
+            Command::Ask { peer } | Command::Use { peer, path: None }
+                if !self.sessions.contains_key(&peer) => {}
             Command::Measure { peer, paths, other_site } => {
-                self.begin_session(peer);
-                self.change_session(peer, |session, addresses, now| {
-                    session.paths.measure(paths, other_site, addresses, now)
-                });
+                self.change_paths(peer, |all, addresses| all.measure(paths, other_site, addresses, now))
             }
             Command::Use { peer, path } => {
-                if path.is_some() {
-                    self.begin_session(peer);
-                }
-                self.change_session(peer, |session, addresses, now| {
-                    session.paths.use_path(path, addresses, now)
-                });
+                self.change_paths(peer, |all, addresses| all.use_path(path, addresses, now))
             }
+            Command::Ask { peer } => self.change_paths(peer, |all, _| all.ask(now)),
+            Command::Install { peer, keys } => self.install(peer, &keys, now),
+            Command::EndSession { peer } => self.end_session(peer),
             Command::Endpoints { peer, macs } => self.switch.set_endpoints(peer, macs),
-            Command::Flood { peers } => self.switch.set_flood(peers),
-            Command::Ask { peer } => self.change_session(peer, |session, _, now| session.paths.ask(now)),
-            Command::Counters => {
-                let counters = Box::new(self.counters());
-                self.events.push_back(Event::Counters(counters));
-            }
+            Command::Flood { peers } => self.switch.flood = peers,
+            Command::Address { peer, address } => self.set_address(peer, address),
+            Command::Source { peer, source } => self.addresses.set_source(peer, source),
+            Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
+            Command::Counters => self.turn.events.push_back(Event::Counters(Box::new(self.counters()))),
         }
     }
 
@@ -344,35 +329,47 @@ impl Dataplane {
         }
     }
 
-    /// Takes the keys of a handshake.
-    fn install(&mut self, peer: PeerName, keys: &SessionKeys) {
-        self.begin_session(peer);
-        if let Some(session) = self.sessions.get_mut(&peer) {
-            session.install(keys, self.turn.now);
-            self.turn.note_change(peer);
-            let cipher = Cipher::new(keys.suite, &keys.receive);
-            Arc::make_mut(&mut self.opener).keys.insert(keys.receive_index, (peer, cipher));
-        }
+    /// Changes the paths to a peer. The session begins now if there is none.
+    fn change_paths(&mut self, peer: PeerName, change: impl FnOnce(&mut MeasuredPaths, &Addresses)) {
+        let begin = || Session::new(peer, &self.settings, self.turn.now);
+        change(&mut self.sessions.entry(peer).or_insert_with(begin).paths, &self.addresses);
+        self.turn.note_change(peer);
     }
 
-    fn begin_session(&mut self, peer: PeerName) {
-        if peer != self.settings.me {
-            self.sessions.entry(peer).or_insert_with(|| Session::new(peer, &self.settings, self.turn.now));
-        }
+    /// Takes the keys of a handshake. The opener gets the one that decrypts.
+    fn install(&mut self, peer: PeerName, keys: &SessionKeys, now: Instant) {
+        let session = self.sessions.entry(peer).or_insert_with(|| Session::new(peer, &self.settings, now));
+        let dropped = session.install(keys, now);
+        self.turn.note_change(peer);
+        self.forget_keys(dropped);
+        let cipher = Cipher::new(keys.suite, &keys.receive);
+        Arc::make_mut(&mut self.opener).keys.insert(keys.receive_index, (peer, cipher));
     }
 
-    /// Changes the paths or timers of the session with a peer, if there is one.
-    fn change_session(&mut self, peer: PeerName, change: impl FnOnce(&mut Session, &Addresses, Instant)) {
-        if let Some(session) = self.sessions.get_mut(&peer) {
-            change(session, &self.addresses, self.turn.now);
-            self.turn.note_change(peer);
+    /// Takes the keys that a session has dropped away from the opener.
+    fn forget_keys(&mut self, receive_indices: Vec<u32>) {
+        for index in receive_indices {
+            Arc::make_mut(&mut self.opener).keys.remove(&index);
         }
     }
 
     fn end_session(&mut self, peer: PeerName) {
-        if self.sessions.remove(&peer).is_some() {
-            Arc::make_mut(&mut self.opener).keys.retain(|_, (owner, _)| *owner != peer);
-            self.alarms.set(peer, None);
+        self.sessions.remove(&peer);
+        self.alarms.set(peer, None);
+        Arc::make_mut(&mut self.opener).keys.retain(|_, (owner, _)| *owner != peer);
+    }
+
+    /// Only the newest datagram moves the address of a peer: an older one may have been held back and sent from elsewhere.
+    fn follow_moved_peer(&mut self, data: &Data<'_>) {
+        if self.sessions.get(&data.peer).is_some_and(|session| session.keys.is_newest(data.header)) {
+            self.addresses.follow(data.peer, data.arrival.from);
+            self.readdress();
+        }
+    }
+
+    fn set_address(&mut self, peer: PeerName, address: Option<SocketAddr>) {
+        if self.addresses.configure(peer, address) {
+            self.readdress();
         }
     }
 
@@ -394,11 +391,10 @@ impl Dataplane {
     pub fn handle_timeout(&mut self, now: Instant) {
         self.turn.now = now;
         for peer in self.alarms.due(now) {
-            self.turn.note_change(peer);
-            match self.sessions.get_mut(&peer) {
-                Some(session) => session.timeout(&mut self.turn),
-                None => self.alarms.set(peer, None),
-            }
+            let session = self.sessions.get_mut(&peer).expect("a timer ends with its session");
+            let expired = session.expire(now);
+            session.timeout(&mut self.turn);
+            self.forget_keys(expired);
         }
     }
 
@@ -431,9 +427,81 @@ impl Dataplane {
         self.switch.crowding.senders()
     }
 
+    /// Where the threads count what happens to their sockets.
+    pub fn shell_counters(&mut self) -> &mut ShellCounters {
+        &mut self.counters.shell
+    }
+
     /// Everything counted so far.
     pub fn counters(&self) -> Counters {
         let sessions = self.sessions.iter().map(|(peer, session)| (*peer, session.counters())).collect();
-        Counters { macs: self.switch.known(), sessions, ..self.counters.clone() }
+        Counters { macs: self.switch.peers.len(), sessions, ..self.counters.clone() }
     }
+}
+
+/// Decides whether a frame is carried, and knows which peer it is for.
+///
+/// The control half says which addresses are behind which peer, because every router announces its own. Nothing is
+/// ever learned from a frame, so no late or forged frame can turn traffic elsewhere.
+struct Switch {
+    /// Which peer an address is behind.
+    peers: BTreeMap<MacAddr, PeerName>,
+    /// The same the other way round, as the control half said it.
+    endpoints: BTreeMap<PeerName, BTreeSet<MacAddr>>,
+    /// Who gets a copy of broadcasts, multicasts and frames for unknown addresses.
+    flood: BTreeSet<PeerName>,
+    /// Whether the queue that the frames come from is about to overflow.
+    is_crowded: bool,
+    /// Who sends the most frames to crowded queues.
+    crowding: Busiest,
+}
+
+impl Switch {
+    fn new(now: Instant) -> Self {
+        Self {
+            peers: BTreeMap::new(),
+            endpoints: BTreeMap::new(),
+            flood: BTreeSet::new(),
+            is_crowded: false,
+            crowding: Busiest::new(now),
+        }
+    }
+
+    /// Returns the destination and the source of a frame that leaves or enters this host, or why it is not carried.
+    fn admit(&mut self, bytes: &[u8], now: Instant) -> Result<(MacAddr, MacAddr), DropReason> {
+        let header: &[u8; ETHERNET_HEADER] = bytes.first_chunk().ok_or(DropReason::Malformed)?;
+        let (addresses, _) = header.as_chunks();
+        let (destination, source) = (MacAddr::new(addresses[0]), MacAddr::new(addresses[1]));
+        if bytes.len() > MAX_FRAME {
+            return Err(DropReason::Oversized);
+        }
+        if source.is_multicast() || source == MacAddr::ZERO {
+            return Err(DropReason::BadSource);
+        }
+        if is_link_local(destination) {
+            return Err(DropReason::LinkLocal);
+        }
+        if self.is_crowded && self.crowding.count(source, bytes.len(), 1, now) {
+            return Err(DropReason::BusiestSender);
+        }
+        Ok((destination, source))
+    }
+
+    /// Replaces what is known to be behind a peer. An address that was behind another one has moved.
+    fn set_endpoints(&mut self, peer: PeerName, macs: BTreeSet<MacAddr>) {
+        for mac in self.endpoints.remove(&peer).unwrap_or_default().difference(&macs) {
+            if self.peers.get(mac) == Some(&peer) {
+                self.peers.remove(mac);
+            }
+        }
+        self.peers.extend(macs.iter().filter(|mac| !mac.is_multicast()).map(|mac| (*mac, peer)));
+        if !macs.is_empty() {
+            self.endpoints.insert(peer, macs);
+        }
+    }
+}
+
+/// Whether bridges keep frames for this address on their link (IEEE 802.1Q: spanning tree, pause frames, LLDP).
+fn is_link_local(mac: MacAddr) -> bool {
+    matches!(mac.octets(), [0x01, 0x80, 0xc2, 0, 0, 0..0x10])
 }

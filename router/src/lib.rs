@@ -5,8 +5,7 @@
 //! | [`node`] | the control machine: who is there, who owns what, which carrier, which container |
 //! | [`ipam`] | who owns which address, and which is free |
 //! | [`carrier`] | for each peer: what works, what is allowed, what is used, and why |
-//! | [`dataplane`] | the hot machine: from a captured frame to a datagram, and back |
-//! | [`switch`] | one look-up: forward, flood or drop |
+//! | [`dataplane`] | the hot machine: it forwards, floods or drops each frame, and gives what arrives to the bridge |
 //! | [`sleeve`] | datagrams that are encrypted from end to end: keys, pieces, heartbeats, path MTU |
 //! | [`floating`] | which host has an address of the LAN |
 //! | [`dns`] | which address has a name, and which name an address |
@@ -26,4 +25,3 @@ pub mod io;
 pub mod ipam;
 pub mod node;
 pub mod sleeve;
-pub mod switch;

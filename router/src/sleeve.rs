@@ -8,28 +8,27 @@
 //!
 //!  relay            reads the names in front, passes the datagram on as it is (relay.rs)
 //!
-//!  Session::accept  datagram that Opener::open has decrypted ─▶ seen before?
-//!                                 (packet.rs)                    (keys.rs)
-//!
-//!  Session::unpack  pieces ───▶ join what was cut ─▶ frame
-//!                   (piece.rs)  (join.rs)
+//!  Session::receive datagram that Opener::open has decrypted ─▶ seen before? ─▶ pieces ───▶ join what was cut ─▶ frame
+//!                                 (packet.rs)                    (keys.rs)       (piece.rs)  (join.rs)
 //!
 //!  datagram:  [relay header] · kind, key index, counter · encrypted: piece, piece, … · tag
 //!  piece:     a frame, a part of one, a heartbeat, an MTU probe, or an answer to these
 //! ```
 //!
-//! The keys come from a handshake (`handshake.rs`), which the control half makes. Heartbeats (`liveness.rs`) and MTU
+//! The keys come from a handshake (`handshake.rs`), which the control half makes. Heartbeats (`paths/measured.rs`) and MTU
 //! probes (`pmtu.rs`) measure every path of a session separately (`paths.rs`). On the straight path, each thread has a lane.
 //!
 //! A container's MTU never depends on the path, because every frame can be cut to what the path takes.
 
 pub mod counters;
+pub mod distance;
+pub mod drop_reason;
 pub mod echo;
 pub mod handshake;
 pub mod history;
 pub mod join;
 pub mod keys;
-pub mod liveness;
+pub mod offload;
 pub mod packet;
 pub mod path;
 pub mod paths;
@@ -38,17 +37,18 @@ pub mod pmtu;
 pub mod refusal;
 pub mod relay;
 pub mod route;
+pub mod segment;
 pub mod suite;
 
 pub use counters::{PathCounters, SessionCounters};
 pub use refusal::Refusal;
 
-use crate::switch::{distance::prepare, drop_reason::DropReason};
-use echo::Arrival;
+use crate::dataplane::Event;
+use distance::prepare;
+use drop_reason::DropReason;
 use join::Joiner;
 use keys::{KeyLimits, Keys, SessionKeys};
 use packet::{Batch, Data};
-use path::{Path, PathState};
 use paths::{MeasuredPath, MeasuredPaths};
 use piece::{Control, Piece, Pieces, VnetHeader};
 use route::Route;
@@ -80,34 +80,31 @@ pub struct Settings {
     pub epoch: Instant,
 }
 
-/// What the owner of a session has to know.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Report {
-    /// A path changed.
-    Path(Path, PathState),
-    /// The peer has answered a heartbeat on the path in use, for the first time since [`MeasuredPaths::ask`].
-    Answered(Duration),
-    /// The session needs new keys.
-    KeysWanted,
-    /// This receive index is free again.
-    IndexFree(u32),
+/// A frame that has left the bridge.
+#[derive(Debug, Clone, Copy)]
+pub struct Frame<'a> {
+    /// It begins with the Ethernet header.
+    pub bytes: &'a [u8],
+    /// What the kernel left undone.
+    pub vnet: Option<VnetHeader>,
 }
 
 /// The encrypted session with one peer.
 pub struct Session {
     peer: PeerName,
-    keys: Keys,
+    /// Its keys, except for those that decrypt.
+    pub keys: Keys,
     /// The ways to the peer.
     pub paths: MeasuredPaths,
     /// The frames of this turn.
     batch: Option<Batch>,
     /// The frames of the peer that still lack parts.
     joiner: Joiner,
-    /// The number of the last frame that was sent.
+    /// The number of the last frame that was sent. It starts at the index of the first keys and not at 0, in case this router
+    /// was restarted and the peer still waits for parts of an older frame.
     frame_id: u32,
     /// The earliest time for the next request for keys.
     ask_at: Instant,
-    reports: Vec<Report>,
     counters: SessionCounters,
 }
 
@@ -122,7 +119,6 @@ impl Session {
             joiner: Joiner::default(),
             frame_id: 0,
             ask_at: now,
-            reports: Vec::new(),
             counters: SessionCounters::default(),
         }
     }
@@ -131,19 +127,14 @@ impl Session {
     ///
     /// # Errors
     /// Why it cannot be sent.
-    pub fn send(
-        &mut self,
-        frame: &[u8],
-        vnet: Option<VnetHeader>,
-        turn: &mut Turn,
-    ) -> Result<(), DropReason> {
+    pub fn send(&mut self, frame: Frame<'_>, turn: &mut Turn) -> Result<(), DropReason> {
         let path = self.paths.in_use().ok_or(DropReason::NoPath)?;
         let route = path.route.as_ref().ok_or(DropReason::NoPath)?;
         self.keys.sending().ok_or(DropReason::NoKey)?;
         self.frame_id = self.frame_id.wrapping_add(1);
         self.counters.sent_frames += 1;
         let batch = self.batch.get_or_insert_with(|| turn.begin_batch(self.peer, route));
-        batch.add_frame(frame, vnet, self.frame_id, path.mtu.room());
+        batch.add_frame(frame.bytes, frame.vnet, self.frame_id, path.mtu.room());
         Ok(())
     }
 
@@ -151,16 +142,10 @@ impl Session {
     ///
     /// # Errors
     /// Why it cannot be sent.
-    pub fn send_to_other_site(
-        &mut self,
-        frame: &[u8],
-        vnet: Option<VnetHeader>,
-        turn: &mut Turn,
-    ) -> Result<(), DropReason> {
-        let Some(distance) = self.paths.distance() else { return self.send(frame, vnet, turn) };
+    pub fn send_to_other_site(&mut self, frame: Frame<'_>, turn: &mut Turn) -> Result<(), DropReason> {
+        let Some(distance) = self.paths.distance() else { return self.send(frame, turn) };
         let mut scratch = std::mem::take(&mut turn.scratch);
-        let sent =
-            prepare(frame, vnet, distance, &mut scratch, &mut |frame, vnet| self.send(frame, vnet, turn));
+        let sent = prepare(frame, distance, &mut scratch, &mut |frame| self.send(frame, turn));
         turn.scratch = scratch;
         sent
     }
@@ -176,58 +161,43 @@ impl Session {
         turn.batches.push(batch);
     }
 
-    /// Takes a decrypted datagram, unless it has come before. Returns whether it is the newest from the peer's own port.
+    /// Takes a decrypted datagram, unless it has come before. The frames that are complete go to [`Turn::frames`].
     ///
     /// # Errors
-    /// Why it is not taken.
-    pub fn accept(&mut self, data: &Data<'_>, turn: &mut Turn) -> Result<bool, Refusal> {
-        let accepted = self.keys.accept(data.header, turn.now)?;
+    /// Why the datagram, or the rest of it, is not taken.
+    pub fn receive(&mut self, data: &Data<'_>, turn: &mut Turn) -> Result<(), Refusal> {
+        let confirms_keys = self.keys.accept(data.header, turn.now)?;
         self.counters.received_datagrams += 1;
         self.counters.received_bytes += data.length as u64;
-        if accepted.confirms {
+        if confirms_keys {
             self.paths.ask_all(turn.now);
             turn.note_change(self.peer);
         }
         self.paths.repeat_echo(&data.arrival, &mut self.keys, turn);
-        Ok(accepted.newest)
-    }
-
-    /// Takes what an accepted datagram holds. The frames that are complete go to [`Turn::frames`].
-    ///
-    /// # Errors
-    /// Why the rest of the datagram is not taken.
-    pub fn unpack(&mut self, data: &Data<'_>, turn: &mut Turn) -> Result<(), Refusal> {
         for piece in Pieces::new(data.pieces) {
             match piece? {
                 Piece::Frame(head, bytes) => self.joiner.add(data.header.lane(), head, bytes, turn)?,
-                Piece::Control(control) => self.control(control, &data.arrival, turn),
+                Piece::Control(control) => self.paths.control(control, &data.arrival, &mut self.keys, turn),
             }
         }
         Ok(())
     }
 
-    /// Takes a heartbeat, a probe or an answer to one.
-    fn control(&mut self, control: Control, arrival: &Arrival, turn: &mut Turn) {
-        let round_trip = self.paths.control(control, arrival, &mut self.keys, turn);
-        self.reports.extend(round_trip.map(Report::Answered));
-        turn.note_change(self.peer);
-    }
-
-    /// Takes the keys of a handshake. Its initiator uses them at once, so that the responder can do so, too.
-    pub fn install(&mut self, keys: &SessionKeys, now: Instant) {
-        self.reports.extend(self.keys.install(keys, now).into_iter().map(Report::IndexFree));
+    /// Takes the keys of a handshake. Its initiator uses them at once, so that the responder can do so, too. Returns the receive
+    /// indices of keys that had to make room.
+    pub fn install(&mut self, keys: &SessionKeys, now: Instant) -> Vec<u32> {
         self.counters.handshakes += 1;
         self.ask_at = now + CONFIRM_TIMEOUT;
         if self.frame_id == 0 {
-            // Not 0, in case this router was restarted and the peer still waits for parts of an older frame.
             self.frame_id = keys.receive_index;
         }
         if keys.initiator {
             self.paths.ask_all(now);
         }
+        self.keys.install(keys, now)
     }
 
-    /// When [`Session::timeout`] is due.
+    /// When [`Session::expire`] and [`Session::timeout`] are due.
     pub fn deadline(&self) -> Option<Instant> {
         let next = match self.keys.suite() {
             Some(_) => self.paths.deadline(),
@@ -236,14 +206,18 @@ impl Session {
         next.into_iter().chain(self.keys.end()).min()
     }
 
+    /// Gives up the incomplete frames and the keys whose time is over. Returns the receive indices of these keys.
+    pub fn expire(&mut self, now: Instant) -> Vec<u32> {
+        self.joiner.expire(now);
+        self.keys.expire(now)
+    }
+
     /// Sends the heartbeats and probes that are due, and asks for keys when they are needed.
     pub fn timeout(&mut self, turn: &mut Turn) {
-        let now = turn.now;
-        self.joiner.expire(now);
-        self.reports.extend(self.keys.expire(now).into_iter().map(Report::IndexFree));
-        if now >= self.ask_at && self.needs_keys(now) {
-            self.ask_at = now + ASK_INTERVAL;
-            self.reports.push(Report::KeysWanted);
+        turn.note_change(self.peer);
+        if turn.now >= self.ask_at && self.needs_keys(turn.now) {
+            self.ask_at = turn.now + ASK_INTERVAL;
+            turn.events.push_back(Event::KeysWanted { peer: self.peer });
         }
         if self.keys.suite().is_some() {
             self.paths.timeout(&mut self.keys, turn);
@@ -253,13 +227,6 @@ impl Session {
     fn needs_keys(&self, now: Instant) -> bool {
         let Some(installed) = self.keys.installed() else { return self.paths.iter().next().is_some() };
         self.keys.are_worn(now) || (self.paths.are_down() && now >= installed + DOUBT_KEYS_AFTER)
-    }
-
-    /// What the owner has to know since the last call.
-    pub fn reports(&mut self, now: Instant) -> impl Iterator<Item = Report> {
-        let paths = self.paths.iter_mut().filter_map(|path| Some(Report::Path(path.path, path.report(now)?)));
-        self.reports.extend(paths);
-        self.reports.drain(..)
     }
 
     /// What the session did, and what is known of its paths.
@@ -287,7 +254,9 @@ pub struct Turn {
     pub batches: Vec<Batch>,
     /// Frames that have arrived, with what their kernel left undone.
     pub frames: Vec<(Vec<u8>, Option<VnetHeader>)>,
-    /// The peers whose sessions may have [`Session::reports`] or another deadline. Frames seldom cause that.
+    /// Reports to the control half. They stay here until they are fetched.
+    pub events: VecDeque<Event>,
+    /// The peers whose sessions may have a path to report, or another deadline. Frames seldom cause that.
     pub changed: Vec<PeerName>,
     /// Memory for batches, which grows larger than that for frames.
     pub for_batches: Buffers,
@@ -313,6 +282,7 @@ impl Turn {
             packing: VecDeque::new(),
             batches: Vec::new(),
             frames: Vec::new(),
+            events: VecDeque::new(),
             changed: Vec::new(),
             for_batches: Buffers::default(),
             for_frames: Buffers::default(),
@@ -326,7 +296,7 @@ impl Turn {
         Batch::new(route.clone(), self.for_batches.take())
     }
 
-    /// The session with this peer may have reports or another deadline.
+    /// The session with this peer may have a path to report, or another deadline.
     pub fn note_change(&mut self, peer: PeerName) {
         if self.changed.last() != Some(&peer) {
             self.changed.push(peer);

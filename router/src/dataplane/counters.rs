@@ -1,9 +1,6 @@
 //! Everything that the data half counts.
 
-use crate::{
-    sleeve::{Refusal, SessionCounters},
-    switch::drop_reason::DropReason,
-};
+use crate::sleeve::{Refusal, SessionCounters, drop_reason::DropReason};
 use std::collections::BTreeMap;
 use weft_gossip::PeerName;
 
@@ -47,7 +44,7 @@ pub struct Counters {
     pub macs: usize,
     /// The session with each peer.
     pub sessions: BTreeMap<PeerName, SessionCounters>,
-    /// What happened to the sockets; filled in by the threads that own them.
+    /// What happened to the sockets; counted by the threads that own them.
     pub shell: ShellCounters,
 }
 

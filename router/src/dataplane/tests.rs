@@ -7,3 +7,4 @@ mod relays;
 mod scenarios;
 mod security;
 mod sites;
+mod switch;

@@ -12,7 +12,7 @@ use super::{
     vnet::VnetCapture,
 };
 use crate::sleeve::piece::VnetHeader;
-use std::{fmt, io, os::fd::BorrowedFd, str::FromStr};
+use std::{fmt, io, os::fd::BorrowedFd};
 use weft_fastpath::MacAddr;
 
 /// What sleeve carries, in the language of libpcap. It leaves out
@@ -86,19 +86,6 @@ pub enum CaptureMode {
     Pcap,
     /// Packet sockets with virtio headers.
     Vnet,
-}
-
-impl FromStr for CaptureMode {
-    type Err = String;
-
-    fn from_str(word: &str) -> Result<Self, String> {
-        match word {
-            "auto" => Ok(Self::Auto),
-            "pcap" => Ok(Self::Pcap),
-            "vnet" => Ok(Self::Vnet),
-            other => Err(format!("`{other}` is not a capture mode: auto, pcap or vnet")),
-        }
-    }
 }
 
 /// What is used. With `pcap`, the bridge's end of the sleeve port must have its offloads off.

@@ -19,33 +19,24 @@
 mod coordinator;
 mod worker;
 
-use super::{
-    capture::{CaptureKind, CaptureMode},
-    udp::Sockets,
-};
+pub use coordinator::{DataplaneHandle, SendError};
+
+use super::{capture::CaptureMode, udp::Sockets};
 use crate::{
-    dataplane::{Command, Dataplane, Event, Setup, ShellCounters},
+    dataplane::{Dataplane, Event, Setup},
     sleeve::{keys::KeyLimits, suite::Suites},
 };
 use coordinator::Coordinator;
-use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::{
     io,
     num::NonZero,
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-        mpsc::{Sender, channel},
-    },
-    thread::JoinHandle,
+    sync::{Arc, mpsc::channel},
     time::Instant,
 };
 use tokio::sync::mpsc;
 use weft_gossip::PeerName;
-use worker::{Turns, Worker};
+use worker::{Shared, Turns, Worker};
 
-/// Commands that may wait: several for each of ten thousand peers.
-const COMMANDS: usize = 100_000;
 /// More threads than this would mostly wait for their turns.
 const MOST_THREADS: u8 = 8;
 
@@ -69,122 +60,6 @@ pub struct DataplaneConfig {
     pub threads: NonZero<u8>,
 }
 
-/// The running data half; it ends when this is dropped.
-pub struct DataplaneHandle {
-    shared: Arc<Shared>,
-    threads: Vec<JoinHandle<()>>,
-    port: u16,
-    capture: CaptureKind,
-}
-
-/// What the threads share.
-struct Shared {
-    machine: Mutex<Machine>,
-    sockets: Sockets,
-    /// To the coordinator.
-    messages: Sender<Message>,
-    /// How many commands wait there.
-    waiting: AtomicUsize,
-    /// Wakes each of the workers.
-    wakes: Vec<EventFd>,
-    stop: AtomicBool,
-}
-
-/// What the coordinator is told.
-enum Message {
-    Command(Command),
-    /// Something is due earlier than it has planned.
-    Wake,
-    /// A worker has lost its capture.
-    CaptureLost(io::Error),
-}
-
-/// What the threads take turns with.
-struct Machine {
-    data: Dataplane,
-    counters: ShellCounters,
-    /// When the coordinator wakes up by itself.
-    wakes_at: Instant,
-}
-
-impl Machine {
-    /// Returns whether the coordinator must be woken, because a report or a timer cannot wait until it wakes up by itself.
-    fn plan_wake(&mut self, now: Instant) -> bool {
-        let due = if self.data.has_events() { Some(now) } else { self.data.poll_timeout() };
-        let earlier = due.filter(|due| *due < self.wakes_at);
-        self.wakes_at = earlier.unwrap_or(self.wakes_at);
-        earlier.is_some()
-    }
-}
-
-impl Shared {
-    fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock().expect("the data half ends when one of its threads panics")
-    }
-
-    fn tell(&self, message: Message) {
-        // If the coordinator has ended, all threads do.
-        let _ = self.messages.send(message);
-    }
-
-    fn wake_workers(&self) {
-        for wake in &self.wakes {
-            // A full counter means that it is awake already.
-            let _ = wake.write(1);
-        }
-    }
-
-    fn end(&self) {
-        self.stop.store(true, Ordering::Release);
-        self.tell(Message::Wake);
-        self.wake_workers();
-    }
-}
-
-/// The command was not taken.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum SendError {
-    /// The data half does not keep up.
-    #[error("the data half has {COMMANDS} commands waiting")]
-    Full,
-    /// The data half has ended.
-    #[error("the data half has ended")]
-    Ended,
-}
-
-impl DataplaneHandle {
-    /// Hands over a command; never blocks.
-    ///
-    /// # Errors
-    /// When the queue is full or the data half has ended; the command is dropped then.
-    pub fn send(&self, command: Command) -> Result<(), SendError> {
-        if self.shared.waiting.load(Ordering::Relaxed) >= COMMANDS {
-            return Err(SendError::Full);
-        }
-        self.shared.waiting.fetch_add(1, Ordering::Relaxed);
-        self.shared.messages.send(Message::Command(command)).map_err(|_| SendError::Ended)
-    }
-
-    /// The UDP port of the sleeve.
-    pub fn port(&self) -> u16 {
-        self.port
-    }
-
-    /// How frames are captured.
-    pub fn capture(&self) -> CaptureKind {
-        self.capture
-    }
-}
-
-impl Drop for DataplaneHandle {
-    fn drop(&mut self) {
-        self.shared.end();
-        for thread in self.threads.drain(..) {
-            let _ = thread.join();
-        }
-    }
-}
-
 /// Opens the captures and starts the threads. The channel closes when the data half ends.
 ///
 /// # Errors
@@ -197,21 +72,11 @@ pub fn spawn(
     let kind = config.capture.resolve();
     let count = config.threads.get().min(kind.most());
     let lanes = sockets.share(count)?;
-    let port = sockets.port()?;
     let setup = Setup { me: config.me, noise_key: config.noise_key, limits: KeyLimits::default() };
     let data = Dataplane::new(&setup, now()).with_lanes(lanes);
-    let eventfd = |_| EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC);
     let (messages, inbox) = channel();
-    let shared = Arc::new(Shared {
-        machine: Mutex::new(Machine { data, counters: ShellCounters::default(), wakes_at: now() }),
-        sockets,
-        messages,
-        waiting: AtomicUsize::new(0),
-        wakes: (0..count).map(eventfd).collect::<nix::Result<_>>()?,
-        stop: AtomicBool::new(false),
-    });
-    let mut handle =
-        DataplaneHandle { shared: Arc::clone(&shared), threads: Vec::new(), port, capture: kind };
+    let shared = Arc::new(Shared::new(data, sockets, messages, count)?);
+    let mut handle = DataplaneHandle { shared: Arc::clone(&shared), threads: Vec::new() };
     let thread = |name: &str| std::thread::Builder::new().name(name.into()).stack_size(STACK);
     let mut workers = Vec::new();
     for number in 0..count {

@@ -73,17 +73,11 @@ pub(super) fn never_fragment(socket: impl AsFd, ipv4: bool) -> io::Result<()> {
     }
 }
 
-fn set_at(socket: impl AsFd, level: libc::c_int, option: libc::c_int, value: u32) -> io::Result<()> {
+/// Sets an option of a socket. `T` must be the plain C structure or number that the kernel expects.
+fn set_at<T>(socket: impl AsFd, level: libc::c_int, option: libc::c_int, value: T) -> io::Result<()> {
+    let fd = socket.as_fd().as_raw_fd();
     // SAFETY: the pointer and length describe `value`, which outlives the call; the descriptor is borrowed.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_fd().as_raw_fd(),
-            level,
-            option,
-            (&raw const value).cast(),
-            length_of::<u32>(),
-        )
-    };
+    let result = unsafe { libc::setsockopt(fd, level, option, (&raw const value).cast(), length_of::<T>()) };
     check(result.into()).map(drop)
 }
 
@@ -133,19 +127,8 @@ fn attach(
     let mut filter: Vec<_> =
         instructions.map(|(code, jt, jf, k)| libc::sock_filter { code, jt, jf, k }).collect();
     let len = u16::try_from(filter.len()).map_err(io::Error::other)?;
-    let program = libc::sock_fprog { len, filter: filter.as_mut_ptr() };
-    // SAFETY: the pointer and length describe `program`, which points to `filter` and names its length; the kernel
-    // copies both before the call returns.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_fd().as_raw_fd(),
-            libc::SOL_SOCKET,
-            option,
-            (&raw const program).cast(),
-            length_of::<libc::sock_fprog>(),
-        )
-    };
-    check(result.into()).map(drop)
+    // The kernel copies `filter` before the call returns.
+    set_at(socket, libc::SOL_SOCKET, option, libc::sock_fprog { len, filter: filter.as_mut_ptr() })
 }
 
 /// A packet socket that receives nothing yet.

@@ -279,20 +279,16 @@ impl Socket {
         socket::sendmsg(fd, &[IoSlice::new(run.bytes)], control, MsgFlags::empty(), Some(&to)).map(drop)
     }
 
-    /// The datagrams that were just read from this socket, each with its sender. Those of QUIC are handed to it instead.
+    /// The datagrams that were just read from this socket, each with its sender. On a gateway, those of QUIC are handed to it instead.
     pub(super) fn datagrams<'a>(&'a self, inbox: &'a mut Inbox) -> impl Iterator<Item = Datagram<'a>> {
         let all = inbox.messages().flat_map(|(run, notes)| split(run, notes));
-        let of_sleeve = all.filter(|(datagram, notes)| !self.hand_to_quic(datagram, notes));
-        of_sleeve.filter_map(|(datagram, notes)| Some((notes.from?, datagram)))
-    }
-
-    /// On a gateway, hands a datagram to QUIC if it belongs there. Returns whether it does.
-    fn hand_to_quic(&self, datagram: &[u8], notes: &Notes) -> bool {
-        let Some(quic) = self.quic.as_ref().filter(|_| is_quic(datagram)) else { return false };
-        if let Some(from) = notes.from {
-            quic.deliver(from, notes.to, datagram);
-        }
-        true
+        all.filter_map(|(datagram, notes)| match &self.quic {
+            Some(quic) if is_quic(datagram) => {
+                quic.deliver(notes.from?, notes.to, datagram);
+                None
+            }
+            _ => Some((notes.from?, datagram)),
+        })
     }
 
     /// Whether the datagrams that wait fill more than half of the room for them.

@@ -8,9 +8,9 @@ use super::{
     capture::{Capture, Take, filter, ignore_own},
     sys::{self, Inbox, PacketOption},
 };
-use crate::{
-    sleeve::piece::{NEEDS_CHECKSUM, VnetHeader},
-    switch::offload::Offload,
+use crate::sleeve::{
+    offload::Offload,
+    piece::{NEEDS_CHECKSUM, VnetHeader},
 };
 use nix::sys::{
     socket::{setsockopt, sockopt},

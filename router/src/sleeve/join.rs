@@ -8,8 +8,8 @@
 use super::{
     Refusal, Turn,
     piece::{FrameHead, Part, VnetHeader},
+    segment::rescue,
 };
-use crate::switch::segment::rescue;
 use std::time::{Duration, Instant};
 
 /// How long a frame may wait for its missing parts.
@@ -43,11 +43,6 @@ impl Joiner {
     /// How many frames were given up since the start.
     pub fn lost(&self) -> u64 {
         self.lost
-    }
-
-    /// Whether no frame is incomplete.
-    pub fn is_empty(&self) -> bool {
-        self.frames.is_empty()
     }
 
     /// Takes a frame, or a part of one, that came on this lane. A frame that is complete goes to [`Turn::frames`].
@@ -163,7 +158,7 @@ fn length(bytes: &[u8]) -> u32 {
 #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
 mod tests {
     use super::*;
-    use crate::switch::segment::tests::packet;
+    use crate::sleeve::segment::tests::packet;
     use proptest::prelude::*;
 
     /// Adds a part, and returns the frames that this has completed.
@@ -210,7 +205,7 @@ mod tests {
             let part = Part { id: 1, total, offset: last.0 };
             let whole = join(&mut joiner, 0, part, &last.1, now);
             prop_assert_eq!(whole, Ok(vec![frame]));
-            prop_assert!(joiner.is_empty());
+            prop_assert!(joiner.frames.is_empty());
         }
     }
 
@@ -237,7 +232,7 @@ mod tests {
         assert_eq!(add(2, 0, b"123", now), Ok(vec![]));
         assert_eq!(add(3, 0, b"abcdef", now), Ok(vec![b"abcdef".to_vec()]));
         assert_eq!(add(2, 3, b"456", later), Ok(vec![b"123456".to_vec()]), "it was only overtaken");
-        assert!(joiner.is_empty() && joiner.lost() == 1);
+        assert!(joiner.frames.is_empty() && joiner.lost() == 1);
     }
 
     #[test]

@@ -119,15 +119,6 @@ struct KeyPair {
     received: Instant,
 }
 
-/// A datagram that was taken.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Accepted {
-    /// It came from the peer's own port, which is lane 0, and nothing newer has come from there yet.
-    pub newest: bool,
-    /// It is the first under this pair, which is sent with from now on.
-    pub confirms: bool,
-}
-
 /// The keys of one session, the newest last.
 pub struct Keys {
     limits: KeyLimits,
@@ -194,23 +185,28 @@ impl Keys {
         (pair.total_sent <= self.limits.datagrams.saturating_mul(8)).then(|| (header, pair.sealer.clone()))
     }
 
-    /// Takes a datagram that the key of its index has decrypted.
+    /// Takes a datagram that the key of its index has decrypted. Returns whether it is the first under a pair that the peer was
+    /// not known to have, which is sent with from now on.
     ///
     /// # Errors
     /// Why it is not taken; nothing has changed then.
-    pub fn accept(&mut self, header: Header, now: Instant) -> Result<Accepted, Refusal> {
-        let found = self.pairs.iter().position(|pair| pair.receive_index == header.index);
-        let at = found.ok_or(Refusal::UnknownIndex)?;
-        let newest = self.sending().is_none_or(|sending| at >= sending);
-        let pair = &mut self.pairs[at];
+    pub fn accept(&mut self, header: Header, now: Instant) -> Result<bool, Refusal> {
+        let found = self.pairs.iter_mut().find(|pair| pair.receive_index == header.index);
+        let pair = found.ok_or(Refusal::UnknownIndex)?;
         let window = pair.replay[usize::from(header.lane())].get_or_insert_default();
-        let newest = newest && header.lane() == 0 && header.counter >= window.next;
         if !window.accept(header.counter) {
             return Err(Refusal::Replayed);
         }
         pair.total_taken += 1;
         pair.received = now;
-        Ok(Accepted { newest, confirms: !std::mem::replace(&mut pair.confirmed, true) })
+        Ok(!std::mem::replace(&mut pair.confirmed, true))
+    }
+
+    /// Whether a datagram is newer than all that were taken on its lane, and not under an older pair than the one that is sent with.
+    pub fn is_newest(&self, header: Header) -> bool {
+        let mut current = self.pairs.iter().skip(self.sending().unwrap_or(0));
+        let Some(pair) = current.find(|pair| pair.receive_index == header.index) else { return false };
+        pair.replay[usize::from(header.lane())].as_ref().is_none_or(|window| header.counter >= window.next)
     }
 
     /// Drops pairs that are no longer needed and returns their receive indices.

@@ -185,9 +185,9 @@ impl Batch {
         }
     }
 
-    /// Adds a question or an answer in a datagram of its own, padded to `length` bytes.
+    /// Adds a question or an answer to an empty batch, in a datagram that is padded to `length` bytes.
     pub fn add_control(&mut self, control: Control, length: usize) {
-        self.begin();
+        self.make_room(length, length);
         control.write(&mut self.bytes);
         self.bytes.resize(self.bytes.len().max(self.open + length.saturating_sub(TAG)), 0);
         self.close();
@@ -207,14 +207,10 @@ impl Batch {
         if self.bytes.len() > self.open && self.bytes.len() + needed <= full {
             return full - self.bytes.len();
         }
-        self.begin();
-        limit
-    }
-
-    fn begin(&mut self) {
         self.close();
         self.bytes.extend_from_slice(&self.route.relays);
         self.bytes.extend_from_slice(&[0; HEADER]);
+        limit
     }
 
     fn close(&mut self) {
@@ -335,16 +331,17 @@ impl Opener {
     /// # Errors
     /// Why it is of no use; its bytes mean nothing then.
     pub fn open<'a>(&self, from: SocketAddr, datagram: &'a mut [u8]) -> Result<Opened<'a>, Refusal> {
-        match Kind::of(datagram)? {
-            Kind::Data => self.decrypt(Arrival { from, back: Path::STRAIGHT }, datagram, 0).map(Opened::Data),
-            Kind::Relayed => self.open_relayed(from, datagram),
-            Kind::Initiation | Kind::Response | Kind::Cookie => {
-                Ok(Opened::Handshake(Destination::Address(from), datagram))
-            }
+        if datagram.first() != Some(&Kind::Data.byte()) {
+            return self.open_other(from, datagram);
         }
+        self.decrypt(Arrival { from, back: Path::STRAIGHT }, datagram, 0).map(Opened::Data)
     }
 
-    fn open_relayed<'a>(&self, from: SocketAddr, datagram: &'a mut [u8]) -> Result<Opened<'a>, Refusal> {
+    /// Opens what is not data on a straight path: a handshake message, or a datagram with a relay header.
+    fn open_other<'a>(&self, from: SocketAddr, datagram: &'a mut [u8]) -> Result<Opened<'a>, Refusal> {
+        if Kind::of(datagram)? != Kind::Relayed {
+            return Ok(Opened::Handshake(Destination::Address(from), datagram));
+        }
         let relay = RelayHeader::parse(datagram)?;
         if relay.receiver != self.me {
             return Ok(Opened::ForOthers(from, relay, datagram));

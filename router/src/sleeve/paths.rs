@@ -6,16 +6,18 @@ pub use measured::MeasuredPath;
 
 use super::{
     Settings, Turn,
+    distance::Distance,
     echo::{Arrival, LastHeartbeat},
     keys::Keys,
-    liveness::Stage,
     packet::Batch,
     path::Path,
     piece::{Control, Heartbeat, Probe, VNET_HEADER},
     route::{Addresses, Route, udp_overhead},
 };
-use crate::switch::distance::Distance;
+use crate::dataplane::Event;
+use measured::Stage;
 use std::{
+    collections::VecDeque,
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -92,12 +94,13 @@ impl MeasuredPaths {
 
     /// Datagrams of others are sent to this peer. If a NAT gives us a new address, a gateway of another site refuses them until
     /// one of our own heartbeats has shown that address. So the path counts as busy, which makes heartbeats frequent.
-    pub fn passed_on(&mut self, now: Instant) {
+    pub fn passed_on(&mut self, turn: &mut Turn) {
         if self.other_site
             && let Some(path) = self.straight()
         {
-            path.live.frame_sent(now);
+            path.live.frame_sent(turn.now);
         }
+        turn.note_change(self.peer);
     }
 
     /// Whether the peer is in another site.
@@ -130,14 +133,13 @@ impl MeasuredPaths {
         let changed = std::mem::replace(&mut self.used, path) != path;
         self.arrange(addresses, now);
         if let Some(used) = self.in_use().filter(|used| changed && used.mtu.is_settled()) {
-            used.mtu.restart(used.route.as_ref().map_or(0, Route::overhead), now);
+            used.search_mtu(now);
         }
     }
 
     fn arrange(&mut self, addresses: &Addresses, now: Instant) {
-        let Self { measured, used, .. } = self;
-        self.all.retain(|known| measured.contains(&known.path) || *used == Some(known.path));
-        for path in measured.iter().copied().chain(*used) {
+        self.all.retain(|known| self.measured.contains(&known.path) || self.used == Some(known.path));
+        for path in self.measured.iter().copied().chain(self.used) {
             if !self.all.iter().any(|known| known.path == path) {
                 self.next_number = self.next_number.wrapping_add(1);
                 self.all.push(MeasuredPath::new(path, self.next_number, self.epoch, now));
@@ -153,8 +155,8 @@ impl MeasuredPaths {
         for known in &mut self.all {
             let route = addresses.route(known.path, self.peer);
             if known.route != route {
-                known.mtu.restart(route.as_ref().map_or(0, Route::overhead), now);
                 known.route = route;
+                known.search_mtu(now);
                 changed = true;
             }
         }
@@ -176,11 +178,6 @@ impl MeasuredPaths {
         self.all.iter()
     }
 
-    /// All paths, to be changed.
-    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut MeasuredPath> {
-        self.all.iter_mut()
-    }
-
     /// How many lanes are open, with lane 0.
     pub fn open_lanes(&self) -> usize {
         self.lanes.open()
@@ -196,7 +193,7 @@ impl MeasuredPaths {
         self.all.iter_mut().for_each(|known| known.live.ask(now));
     }
 
-    /// Sends a heartbeat on the path in use. [`MeasuredPaths::control`] returns the round trip of its answer.
+    /// Sends a heartbeat on the path in use. Its answer is reported with [`Event::Answered`].
     pub fn ask(&mut self, now: Instant) {
         if let Some(path) = self.in_use() {
             path.live.ask(now);
@@ -211,53 +208,19 @@ impl MeasuredPaths {
         }
     }
 
-    /// Takes a heartbeat, a probe or an answer to one. Returns the round trip that [`MeasuredPaths::ask`] has asked for.
-    pub fn control(
-        &mut self,
-        control: Control,
-        arrival: &Arrival,
-        keys: &mut Keys,
-        turn: &mut Turn,
-    ) -> Option<Duration> {
+    /// Takes a heartbeat, a probe or an answer to one.
+    pub fn control(&mut self, control: Control, arrival: &Arrival, keys: &mut Keys, turn: &mut Turn) {
+        turn.note_change(self.peer);
         match control {
             Control::Heartbeat(heartbeat) => {
                 self.last_heartbeat = Some(LastHeartbeat::new(heartbeat, *arrival, turn.now));
                 self.answer(Control::Echo(heartbeat), arrival, keys, turn);
             }
+            Control::Echo(heartbeat) => self.echoed(heartbeat, keys, turn),
             Control::Probe(probe) => self.answer(Control::ProbeEcho(probe), arrival, keys, turn),
-            Control::LaneProbe(lane) => {
-                // Nobody listens at the port of a lane. Its probe follows a heartbeat, and the answer goes where that came from.
-                let heartbeat = self.last_heartbeat.as_ref()?.arrival();
-                self.answer(Control::LaneEcho(lane), &heartbeat, keys, turn);
-            }
-            Control::Echo(heartbeat) => {
-                let round_trip = self.echoed(heartbeat, turn.now);
-                self.probe_lanes(heartbeat, keys, turn);
-                return round_trip.filter(|_| std::mem::take(&mut self.asked));
-            }
-            Control::ProbeEcho(Probe { path, round, size }) => {
-                self.numbered(path)?.mtu.answered(round, size, turn.now)
-            }
+            Control::ProbeEcho(probe) => self.mtu_probe_echoed(probe, turn.now),
+            Control::LaneProbe(lane) => self.answer_lane_probe(lane, keys, turn),
             Control::LaneEcho(lane) => self.lanes.answered(lane),
-        }
-        None
-    }
-
-    /// The peer has answered a heartbeat. Returns the round trip if that was on the path in use.
-    fn echoed(&mut self, heartbeat: Heartbeat, now: Instant) -> Option<Duration> {
-        let used = self.used;
-        let known = self.numbered(heartbeat.path)?;
-        known.live.echoed(heartbeat.sequence, now).filter(|_| Some(known.path) == used)
-    }
-
-    /// Probes the lanes if it is the straight path that has answered this heartbeat.
-    fn probe_lanes(&mut self, answered: Heartbeat, keys: &mut Keys, turn: &mut Turn) {
-        let straight = self.all.iter().find(|known| known.path.is_straight());
-        let straight = straight.filter(|path| path.number == answered.path && !self.other_site);
-        let Some(MeasuredPath { route: Some(route), live, mtu, .. }) = straight else { return };
-        let length = mtu.usable().saturating_sub(udp_overhead(route.to)).into();
-        for lane in self.lanes.probe(live.is_busy(turn.now), turn.now) {
-            turn.send_control(keys, route, lane, Control::LaneProbe(lane), length);
         }
     }
 
@@ -276,8 +239,39 @@ impl MeasuredPaths {
         }
     }
 
-    fn numbered(&mut self, number: u8) -> Option<&mut MeasuredPath> {
-        self.all.iter_mut().find(|known| known.number == number)
+    /// The peer has answered a heartbeat.
+    fn echoed(&mut self, heartbeat: Heartbeat, keys: &mut Keys, turn: &mut Turn) {
+        let Some(known) = self.all.iter_mut().find(|known| known.number == heartbeat.path) else { return };
+        let round_trip = known.live.echoed(heartbeat.sequence, turn.now);
+        if let Some(round_trip) = round_trip.filter(|_| self.asked && Some(known.path) == self.used) {
+            self.asked = false;
+            turn.events.push_back(Event::Answered { peer: self.peer, round_trip });
+        }
+        self.probe_lanes(heartbeat, keys, turn);
+    }
+
+    fn mtu_probe_echoed(&mut self, probe: Probe, now: Instant) {
+        if let Some(known) = self.all.iter_mut().find(|known| known.number == probe.path) {
+            known.mtu.answered(probe.round, probe.size, now);
+        }
+    }
+
+    /// Nobody listens at the port of a lane. Its probe follows a heartbeat, and the answer goes where that came from.
+    fn answer_lane_probe(&mut self, lane: u8, keys: &mut Keys, turn: &mut Turn) {
+        if let Some(heartbeat) = self.last_heartbeat.as_ref().map(LastHeartbeat::arrival) {
+            self.answer(Control::LaneEcho(lane), &heartbeat, keys, turn);
+        }
+    }
+
+    /// Probes the lanes if it is the straight path that has answered this heartbeat.
+    fn probe_lanes(&mut self, answered: Heartbeat, keys: &mut Keys, turn: &mut Turn) {
+        let straight = self.all.iter().find(|known| known.path.is_straight());
+        let straight = straight.filter(|path| path.number == answered.path && !self.other_site);
+        let Some(MeasuredPath { route: Some(route), live, mtu, .. }) = straight else { return };
+        let length = mtu.usable().saturating_sub(udp_overhead(route.to)).into();
+        for lane in self.lanes.probe(live.is_busy(turn.now), turn.now) {
+            turn.send_control(keys, route, lane, Control::LaneProbe(lane), length);
+        }
     }
 
     /// An IP packet of this size to this hop was refused as too large.
@@ -294,19 +288,18 @@ impl MeasuredPaths {
 
     /// Sends the heartbeats and probes that are due.
     pub fn timeout(&mut self, keys: &mut Keys, turn: &mut Turn) {
-        let mut failing = false;
-        if let Some(known) = self.in_use() {
-            let before = known.live.stage();
-            known.timeout(keys, turn);
-            failing = before == Stage::Up && known.live.stage() == Stage::Suspect;
+        if self.in_use().is_some_and(|used| used.live.has_missed(turn.now)) {
+            // By the time the path in use is down, it is known which of the others work.
+            self.ask_all(turn.now);
         }
-        let used = self.used;
-        for known in self.all.iter_mut().filter(|known| Some(known.path) != used) {
-            if failing {
-                // By the time the path in use is down, it is known which of the others work.
-                known.live.ask(turn.now);
-            }
-            known.timeout(keys, turn);
+        self.all.iter_mut().for_each(|known| known.timeout(keys, turn));
+    }
+
+    /// Reports the paths that have changed since they were last reported.
+    pub fn report(&mut self, events: &mut VecDeque<Event>, now: Instant) {
+        for known in &mut self.all {
+            let Some(state) = known.report(now) else { continue };
+            events.push_back(Event::Path { peer: self.peer, path: known.path, state });
         }
     }
 }

@@ -97,7 +97,7 @@ pub struct Part {
 }
 
 /// What a kernel left undone in a frame, as its packet sockets read and write it: the virtio-net header. With it, 64 KiB of TCP
-/// cross user space whole. It is carried unread to the other kernel; `switch/offload.rs` is for those who must look inside.
+/// cross user space whole. It is carried unread to the other kernel; `offload.rs` is for those who must look inside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct VnetHeader(pub [u8; VNET_HEADER]);
 
@@ -258,7 +258,7 @@ impl<'a> Iterator for Pieces<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::switch::offload::Offload;
+    use crate::sleeve::offload::Offload;
     use proptest::prelude::*;
 
     proptest! {

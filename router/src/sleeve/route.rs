@@ -82,9 +82,14 @@ impl Addresses {
         true
     }
 
-    /// The newest authentic datagram of a peer came from this address. Returns whether that changes anything.
-    pub fn follow(&mut self, peer: PeerName, from: SocketAddr) -> bool {
-        self.current.get(&peer) != Some(&from) && self.current.insert(peer, from) != Some(from)
+    /// Whether datagrams for the peer go to this address.
+    pub fn is_at(&self, peer: PeerName, address: SocketAddr) -> bool {
+        self.current.get(&peer) == Some(&address)
+    }
+
+    /// The newest authentic datagram of a peer came from this address.
+    pub fn follow(&mut self, peer: PeerName, from: SocketAddr) {
+        self.current.insert(peer, from);
     }
 
     /// Datagrams for this peer must leave from there; `None` lets the kernel choose.
@@ -117,7 +122,7 @@ impl Addresses {
         from: SocketAddr,
     ) -> Result<(PeerName, SocketAddr), Refusal> {
         let (before, after) = header.beside(self.me).ok_or(Refusal::NotForUs)?;
-        if self.current.get(&before) != Some(&from) {
+        if !self.is_at(before, from) {
             return Err(Refusal::WrongHop);
         }
         self.current.get(&after).map(|to| (after, *to)).ok_or(Refusal::NextHopUnknown)
@@ -134,8 +139,9 @@ mod tests {
         let [one, two, three] = [1, 2, 3].map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
         let mut addresses = Addresses::new(me);
         let to = |addresses: &Addresses| addresses.route(Path::STRAIGHT, peer).map(|route| route.to);
-        assert!(addresses.configure(peer, Some(one)) && addresses.follow(peer, two));
-        assert!(!addresses.configure(peer, Some(one)) && !addresses.follow(peer, two));
+        assert!(addresses.configure(peer, Some(one)));
+        addresses.follow(peer, two);
+        assert!(!addresses.configure(peer, Some(one)) && addresses.is_at(peer, two));
         assert_eq!(to(&addresses), Some(two));
         assert!(addresses.configure(peer, Some(three)));
         assert_eq!(to(&addresses), Some(three));

@@ -4,12 +4,13 @@ use super::net::{Fate, LATENCY, MILLI, Net, SECOND, frame, is_up, mac, name};
 use crate::{
     dataplane::{Command, Event},
     sleeve::{
+        drop_reason::DropReason,
         keys::KeyLimits,
+        offload::Offload,
         path::{Path, PathState},
         pmtu,
         suite::Suite,
     },
-    switch::{drop_reason::DropReason, offload::Offload},
 };
 use std::{cell::Cell, collections::BTreeSet, rc::Rc, time::Duration};
 use weft_fastpath::MacAddr;

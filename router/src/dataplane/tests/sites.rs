@@ -11,12 +11,12 @@ use crate::{
     carrier::{Carrier, Carriers, ClearText, Config, Fastpath, Offer, Output, Profile},
     dataplane::{Command, Event},
     sleeve::{
+        drop_reason::DropReason,
         keys::KeyLimits,
         packet::Kind,
         path::{Path, PathState},
         relay::RelayHeader,
     },
-    switch::drop_reason::DropReason,
 };
 use std::{collections::BTreeSet, time::Duration};
 use weft_fastpath::MacAddr;

@@ -1,21 +1,29 @@
 //! The thread that has everything that is there only once: commands, timers, reports, and opening the captures.
 //!
-//! It carries no frames. So the other threads sleep without a timer, and no frame waits for any of this.
+//! It carries no frames. So the other threads sleep without a timer, and no frame waits for any of this. The control half reaches it
+//! through the [`DataplaneHandle`].
 
-use super::{DataplaneConfig, Event, Message, ShellCounters, Turns, now};
-use crate::io::capture::{Capture, CaptureKind, filter};
+use super::{DataplaneConfig, Shared, Turns, now};
+use crate::{
+    dataplane::{Command, Event, Reader},
+    io::capture::{Capture, CaptureKind, filter},
+};
 use std::{
     collections::VecDeque,
     io,
     os::fd::{AsFd, OwnedFd},
     sync::{
+        Arc,
         atomic::Ordering,
         mpsc::{Receiver, Sender},
     },
+    thread::JoinHandle,
     time::{Duration, Instant},
 };
 use tokio::sync::mpsc;
 
+/// Commands that may wait: several for each of ten thousand peers.
+const COMMANDS: usize = 100_000;
 /// Messages that are taken before the timers are looked at.
 const MESSAGES_AT_ONCE: usize = 1000;
 /// Reports that may wait for a control half that is busy, beyond what the channel holds.
@@ -23,6 +31,55 @@ const BACKLOG: usize = 4096;
 const BACKLOG_RETRY: Duration = Duration::from_millis(20);
 const REOPEN: std::ops::Range<Duration> = Duration::from_millis(50)..Duration::from_secs(1);
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
+
+/// The running data half; it ends when this is dropped.
+pub struct DataplaneHandle {
+    pub(super) shared: Arc<Shared>,
+    pub(super) threads: Vec<JoinHandle<()>>,
+}
+
+/// The command was not taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SendError {
+    /// The data half does not keep up.
+    #[error("the data half has {COMMANDS} commands waiting")]
+    Full,
+    /// The data half has ended.
+    #[error("the data half has ended")]
+    Ended,
+}
+
+impl DataplaneHandle {
+    /// Hands over a command; never blocks.
+    ///
+    /// # Errors
+    /// When the queue is full or the data half has ended; the command is dropped then.
+    pub fn send(&self, command: Command) -> Result<(), SendError> {
+        if self.shared.waiting.load(Ordering::Relaxed) >= COMMANDS {
+            return Err(SendError::Full);
+        }
+        self.shared.waiting.fetch_add(1, Ordering::Relaxed);
+        self.shared.messages.send(Message::Command(command)).map_err(|_| SendError::Ended)
+    }
+}
+
+impl Drop for DataplaneHandle {
+    fn drop(&mut self) {
+        self.shared.end();
+        for thread in self.threads.drain(..) {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// What the coordinator is told.
+pub(super) enum Message {
+    Command(Command),
+    /// Something is due earlier than it has planned.
+    Wake,
+    /// A worker has lost its capture.
+    CaptureLost(io::Error),
+}
 
 /// The coordinator.
 pub(super) struct Coordinator {
@@ -68,9 +125,16 @@ impl Coordinator {
         while !self.turns.shared.stop.load(Ordering::Acquire) && !self.events.is_closed() {
             let first = messages.recv_timeout(self.pause());
             for message in first.into_iter().chain(messages.try_iter().take(MESSAGES_AT_ONCE)) {
-                self.take(message);
+                match message {
+                    Message::Command(command) => {
+                        self.turns.shared.waiting.fetch_sub(1, Ordering::Relaxed);
+                        self.turns.take(Reader::default(), |data, now| data.handle_command(command, now));
+                    }
+                    Message::CaptureLost(error) => self.lose_captures(&error),
+                    Message::Wake => {}
+                }
             }
-            self.turns.take(|data, now| data.handle_timeout(now));
+            self.turns.take(Reader::default(), |data, now| data.handle_timeout(now));
             self.reopen_captures();
             self.set_filter();
             self.report();
@@ -88,55 +152,36 @@ impl Coordinator {
         machine.wakes_at.saturating_duration_since(now)
     }
 
-    fn take(&mut self, message: Message) {
-        match message {
-            Message::Command(command) => {
-                self.turns.shared.waiting.fetch_sub(1, Ordering::Relaxed);
-                self.turns.take(|data, now| data.handle_command(command, now));
-            }
-            Message::CaptureLost(error) => self.lose_captures(&error),
-            Message::Wake => {}
-        }
-    }
-
     /// Captures frames only while some peer is on sleeve.
     fn set_filter(&mut self) {
         let wanted = self.turns.shared.machine().data.wants_frames();
-        if wanted == self.frames || self.sockets.is_empty() {
-            return;
-        }
-        match self.sockets.iter().try_for_each(|socket| filter(socket.as_fd(), wanted)) {
-            Ok(()) => self.frames = wanted,
-            Err(error) => self.lose_captures(&error),
+        if std::mem::replace(&mut self.frames, wanted) != wanted
+            && let Err(error) = self.sockets.iter().try_for_each(|socket| filter(socket.as_fd(), wanted))
+        {
+            self.lose_captures(&error);
         }
     }
 
-    /// Hands reports over as long as the control half takes them.
+    /// Hands over as many reports as the channel takes. The others wait, and the oldest are lost if too many do.
     fn report(&mut self) {
         let mut machine = self.turns.shared.machine();
-        while let Some(mut event) = machine.data.poll_event() {
-            let is_handshake = matches!(event, Event::Handshake { .. });
-            if is_handshake && self.backlog.len() + self.events.max_capacity() / 2 >= self.events.capacity() {
+        while let Some(event) = machine.data.poll_event() {
+            if matches!(event, Event::Handshake { .. }) && self.is_channel_half_full() {
                 machine.data.handle_handshake_dropped();
-                continue;
+            } else {
+                self.backlog.push_back(event);
             }
-            if let Event::Counters(counters) = &mut event {
-                let capture = if self.sockets.is_empty() { String::new() } else { self.kind.to_string() };
-                counters.shell = ShellCounters { capture, ..machine.counters.clone() };
-            }
-            if self.backlog.len() >= BACKLOG {
-                self.backlog.pop_front();
-                machine.counters.events_lost += 1;
-            }
-            self.backlog.push_back(event);
         }
+        let lost = self.backlog.drain(..self.backlog.len().saturating_sub(BACKLOG)).count();
+        machine.data.shell_counters().events_lost += lost as u64;
         drop(machine);
-        while let Some(event) = self.backlog.pop_front() {
-            if let Err(mpsc::error::TrySendError::Full(event)) = self.events.try_send(event) {
-                self.backlog.push_front(event);
-                return;
-            }
+        for event in self.backlog.drain(..self.backlog.len().min(self.events.capacity())) {
+            let _ = self.events.try_send(event); // Nobody else sends, so this fails only when the control half has ended.
         }
+    }
+
+    fn is_channel_half_full(&self) -> bool {
+        self.backlog.len() + self.events.max_capacity() / 2 >= self.events.capacity()
     }
 
     fn lose_captures(&mut self, error: &io::Error) {
@@ -144,6 +189,7 @@ impl Coordinator {
         if !self.sockets.is_empty() {
             tracing::warn!(interface = self.config.interface, %error, "the capture interface is gone");
             self.sockets.clear();
+            self.turns.shared.machine().data.shell_counters().capture.clear();
             self.reopen_at = now() + self.reopen;
         }
     }
@@ -180,7 +226,10 @@ impl Coordinator {
             // A thread that has ended takes the others with it.
             let _ = worker.send(capture);
         }
-        self.turns.shared.machine().counters.capture_opened += 1;
+        let mut machine = self.turns.shared.machine();
+        machine.data.shell_counters().capture = self.kind.to_string();
+        machine.data.shell_counters().capture_opened += 1;
+        drop(machine);
         self.turns.shared.wake_workers();
         Ok(())
     }

@@ -6,19 +6,20 @@
 //!
 //! `ca` and `cb` stand for the bridges: the test writes and reads frames there. It plays the control half of both.
 
-use super::*;
+use super::{coordinator::Message, *};
 use crate::{
-    dataplane::Counters,
+    dataplane::{Command, Counters},
     io::{
-        capture::{Capture, Take, filter},
+        capture::{Capture, CaptureKind, Take, filter},
         vnet::VnetCapture,
     },
     sleeve::{
+        drop_reason::DropReason,
         handshake::{HandshakeConfig, Handshakes},
+        offload::Offload,
         path::{Path, PathState},
         piece::VnetHeader,
     },
-    switch::{drop_reason::DropReason, offload::Offload},
 };
 use nix::poll::poll;
 use std::{collections::BTreeMap, net::SocketAddr, process::Command as Process, time::Duration};
@@ -60,6 +61,7 @@ struct Host {
     identity: Identity,
     handshakes: Handshakes,
     handle: DataplaneHandle,
+    port: u16,
     events: mpsc::Receiver<Event>,
     seen: Vec<Event>,
 }
@@ -75,11 +77,13 @@ impl Host {
         let listen = "127.0.0.1:0".parse().unwrap();
         let threads = NonZero::new(threads).unwrap();
         let config = DataplaneConfig { threads, ..config(&identity, interface, capture) };
-        let handle = spawn(config, Sockets::bind(listen).unwrap(), sender).unwrap();
+        let sockets = Sockets::bind(listen).unwrap();
+        let port = sockets.port().unwrap();
+        let handle = spawn(config, sockets, sender).unwrap();
         let (psk, incarnation, suites) = (Psk::open(), Incarnation(1), accepted_suites());
         let config = HandshakeConfig { identity: identity.clone(), psk, incarnation, suites };
         let handshakes = Handshakes::new(config, Entropy::seeded(number.into()));
-        Self { identity, handshakes, handle, events, seen: Vec::new() }
+        Self { identity, handshakes, handle, port, events, seen: Vec::new() }
     }
 
     fn send(&self, command: Command) {
@@ -87,8 +91,7 @@ impl Host {
     }
 
     fn connect(&self, other: &Self) {
-        let (peer, address) =
-            (other.identity.name(), SocketAddr::from(([127, 0, 0, 1], other.handle.port())));
+        let (peer, address) = (other.identity.name(), SocketAddr::from(([127, 0, 0, 1], other.port)));
         self.send(Command::Address { peer, address: Some(address) });
         self.send(Command::Flood { peers: [peer].into() });
         self.send(Command::Measure { peer, paths: vec![Path::STRAIGHT], other_site: false });
@@ -364,8 +367,7 @@ fn the_port_is_free_again_when_the_handle_is_dropped_and_not_before() {
     in_namespace(|| {
         port("a");
         let host = Host::start(1, "sa", CaptureMode::Pcap);
-        let (identity, listen) =
-            (host.identity.clone(), SocketAddr::from(([127, 0, 0, 1], host.handle.port())));
+        let (identity, listen) = (host.identity.clone(), SocketAddr::from(([127, 0, 0, 1], host.port)));
         let again = |interface: &str| {
             let (sender, _events) = mpsc::channel(1);
             spawn(config(&identity, interface, CaptureMode::Auto), Sockets::bind(listen)?, sender)
@@ -373,8 +375,8 @@ fn the_port_is_free_again_when_the_handle_is_dropped_and_not_before() {
         assert_eq!(again("sa").err().map(|error| error.kind()), Some(io::ErrorKind::AddrInUse));
         drop(host);
         // A process that another test is starting holds a copy of the socket until it runs its program.
-        let handle = until(|| again("not-there-yet").ok());
-        assert_eq!(handle.port(), listen.port());
+        let _handle = until(|| again("not-there-yet").ok());
+        assert_eq!(again("sa").err().map(|error| error.kind()), Some(io::ErrorKind::AddrInUse));
     });
 }
 

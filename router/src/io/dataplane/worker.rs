@@ -1,24 +1,30 @@
 //! One thread with its share of the traffic. It sleeps until its capture or one of its sockets has something, and reads that once.
 //!
-//! Then it takes its turn with the data half ([`Turns`]), and afterwards does what the data half wants done.
+//! Then it takes its turn with the data half ([`Turns`]), and afterwards does what the data half wants done. The data half and
+//! all else that the threads have in common is in [`Shared`].
 
-use super::{Message, Shared, now};
+use super::{coordinator::Message, now};
 use crate::{
     dataplane::{Dataplane, Outputs, Reader},
     io::{
         capture::{Capture, filter, filter_without},
         sys::Inbox,
-        udp::Socket,
+        udp::{Socket, Sockets},
     },
     sleeve::packet::{Batch, Run},
 };
 use nix::sys::{
     epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout},
+    eventfd::{EfdFlags, EventFd},
     socket::{getsockopt, sockopt::SocketError},
 };
 use std::{
     io,
-    sync::{Arc, atomic::Ordering, mpsc::Receiver},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+        mpsc::{Receiver, Sender},
+    },
     time::Instant,
 };
 use weft_fastpath::MacAddr;
@@ -39,7 +45,9 @@ pub(super) struct Worker {
     epoll: Epoll,
     turns: Turns,
     inbox: Inbox,
-    /// The coordinator sends new captures here. The current one is in `turns`.
+    /// The way from and to the bridge; `None` while the interface is missing.
+    capture: Option<Box<dyn Capture>>,
+    /// The coordinator sends new captures here.
     captures: Receiver<Box<dyn Capture>>,
     /// Whether the capture was about to overflow after the last read.
     is_crowded: bool,
@@ -68,6 +76,7 @@ impl Worker {
             epoll,
             turns,
             inbox: Inbox::new(),
+            capture: None,
             captures,
             is_crowded: false,
             excluded: Vec::new(),
@@ -99,13 +108,11 @@ impl Worker {
 
     /// Takes frames from the bridge to the network.
     fn read_capture(&mut self, only_one: bool) {
-        let Some(mut capture) = self.turns.capture.take() else { return };
+        let Some(capture) = &mut self.capture else { return };
         let read = capture.read(only_one);
-        self.turns.take(|data, now| {
-            data.set_reader(Reader { thread: self.number, is_crowded: self.is_crowded });
+        self.turns.take(Reader { thread: self.number, is_crowded: self.is_crowded }, |data, now| {
             capture.hand_over(&mut |frame, vnet| data.handle_captured(frame, vnet, now));
         });
-        self.turns.capture = Some(capture);
         match read {
             Ok(false) if !self.is_crowded => {}
             Ok(may_have_more) => self.make_room(may_have_more),
@@ -127,10 +134,10 @@ impl Worker {
             if opened.is_empty() {
                 return;
             }
-            self.turns.take(|data, now| {
-                data.set_reader(reader);
+            self.turns.take(reader, |data, now| {
                 opened.drain(..).for_each(|datagram| data.handle_datagram(&datagram, now));
             });
+            self.turns.inject(&mut self.capture);
         }
     }
 
@@ -143,14 +150,14 @@ impl Worker {
     /// Counts what the capture has lost, and has the kernel drop the frames of the busiest senders while it is crowded. With
     /// segmentation offload, a container can make frames faster than this thread can read them.
     fn make_room(&mut self, may_have_more: bool) {
-        let Some(capture) = &mut self.turns.capture else { return };
+        let Some(capture) = &mut self.capture else { return };
         self.is_crowded = may_have_more && capture.is_crowded();
         if !self.is_crowded && self.excluded.is_empty() {
             return;
         }
         let dropped = capture.dropped();
         let mut machine = self.turns.shared.machine();
-        machine.counters.capture_dropped += dropped;
+        machine.data.shell_counters().capture_dropped += dropped;
         let busiest = machine.data.busiest_senders().take(if self.is_crowded { MOST_EXCLUDED } else { 0 });
         let busiest: Vec<MacAddr> = busiest.collect();
         if busiest == self.excluded {
@@ -170,8 +177,7 @@ impl Worker {
 
     /// Fetches the error that the kernel has noted for the capture.
     fn take_error(&mut self) {
-        let error =
-            self.turns.capture.as_ref().and_then(|capture| getsockopt(&capture.fd(), SocketError).ok());
+        let error = self.capture.as_ref().and_then(|capture| getsockopt(&capture.fd(), SocketError).ok());
         if let Some(number @ 1..) = error {
             self.capture_failed(io::Error::from_raw_os_error(number));
         }
@@ -179,7 +185,7 @@ impl Worker {
 
     /// A datagram with a wrong checksum wakes the thread, and is then not there.
     fn socket_failed(&self, error: &io::Error) {
-        self.turns.shared.machine().counters.receive_failed +=
+        self.turns.shared.machine().data.shell_counters().receive_failed +=
             u64::from(error.kind() != io::ErrorKind::WouldBlock);
     }
 
@@ -189,7 +195,7 @@ impl Worker {
         }
         if error.raw_os_error() == Some(libc::EINVAL) {
             // The virtio header cannot describe a frame, and the kernel has dropped it. An empty one is counted in its place.
-            return self.turns.take(|data, now| data.handle_captured(&[], None, now));
+            return self.turns.take(Reader::default(), |data, now| data.handle_captured(&[], None, now));
         }
         self.close_capture();
         // The kernel still gives this thread its share of the flows, so all captures are opened again.
@@ -201,13 +207,13 @@ impl Worker {
         let Some(capture) = self.captures.try_iter().last() else { return };
         self.close_capture();
         match self.epoll.add(capture.fd(), readable(CAPTURE)) {
-            Ok(()) => self.turns.capture = Some(capture),
+            Ok(()) => self.capture = Some(capture),
             Err(errno) => self.turns.shared.tell(Message::CaptureLost(errno.into())),
         }
     }
 
     fn close_capture(&mut self) {
-        if let Some(capture) = self.turns.capture.take() {
+        if let Some(capture) = self.capture.take() {
             // Closing it would not remove it from epoll, because the coordinator has a copy of the descriptor.
             let _ = self.epoll.delete(capture.fd());
         }
@@ -223,37 +229,34 @@ fn readable(source: u64) -> EpollEvent {
 /// The turns of one thread with the data half. The coordinator takes turns, too.
 pub(super) struct Turns {
     pub(super) shared: Arc<Shared>,
-    /// Where frames go to the bridge. `None` while the interface is missing, and in threads that receive nothing.
-    capture: Option<Box<dyn Capture>>,
     /// What the last turn wanted done. Its memory goes back to the data half in the next.
     outputs: Outputs,
 }
 
 impl Turns {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, capture: None, outputs: Outputs::default() }
+        Self { shared, outputs: Outputs::default() }
     }
 
-    /// Waits for this thread's turn, lets the data half work, ends the turn, and carries out what follows from it.
-    pub(super) fn take(&mut self, work: impl FnOnce(&mut Dataplane, Instant)) {
+    /// Waits for this thread's turn, lets the data half work, ends the turn, and sends the datagrams that follow from it.
+    pub(super) fn take(&mut self, reader: Reader, work: impl FnOnce(&mut Dataplane, Instant)) {
         let mut machine = self.shared.machine();
         let now = now(); // Read within the turn, so that time never goes back for the data half.
-        machine.data.recycle(&mut self.outputs);
+        machine.data.begin_turn(reader, &mut self.outputs);
         work(&mut machine.data, now);
-        machine.data.end_turn(&mut self.outputs);
-        let is_due_earlier = machine.plan_wake(now);
+        let has_news = machine.data.end_turn(&mut self.outputs);
+        let is_due_earlier = has_news && machine.plan_wake(now);
         drop(machine);
-        self.inject();
         self.outputs.batches.iter_mut().for_each(|batch| transmit(&self.shared, batch));
         if is_due_earlier {
             self.shared.tell(Message::Wake);
         }
     }
 
-    /// Hands the frames that have arrived to the bridge.
-    fn inject(&mut self) {
+    /// Hands the frames that have arrived in the last turn to the bridge.
+    fn inject(&self, capture: &mut Option<Box<dyn Capture>>) {
         for (frame, vnet) in &self.outputs.frames {
-            if self.capture.as_mut().is_none_or(|capture| capture.inject(frame, *vnet).is_err()) {
+            if capture.as_mut().is_none_or(|capture| capture.inject(frame, *vnet).is_err()) {
                 self.shared.machine().data.handle_inject_failed();
             }
         }
@@ -275,12 +278,12 @@ fn send_failed(shared: &Shared, error: &io::Error, run: Run<'_>) {
     let mut machine = shared.machine();
     match error.raw_os_error() {
         Some(libc::EMSGSIZE) => {
-            machine.counters.send_too_large += 1;
+            machine.data.shell_counters().send_too_large += 1;
             machine.data.handle_too_large(run.to, run.segment, now());
             shared.tell(Message::Wake);
         }
-        Some(libc::ENOBUFS | libc::EAGAIN) => machine.counters.send_full += 1,
-        _ => machine.counters.send_failed += 1,
+        Some(libc::ENOBUFS | libc::EAGAIN) => machine.data.shell_counters().send_full += 1,
+        _ => machine.data.shell_counters().send_failed += 1,
     }
 }
 
@@ -288,5 +291,76 @@ impl Drop for Turns {
     /// No thread goes on without the others: each has its share of the flows.
     fn drop(&mut self) {
         self.shared.end();
+    }
+}
+
+/// What the threads share.
+pub(super) struct Shared {
+    machine: Mutex<Machine>,
+    sockets: Sockets,
+    /// To the coordinator.
+    pub(super) messages: Sender<Message>,
+    /// How many commands wait there.
+    pub(super) waiting: AtomicUsize,
+    /// Wakes each of the workers.
+    wakes: Vec<EventFd>,
+    pub(super) stop: AtomicBool,
+}
+
+impl Shared {
+    pub(super) fn new(
+        data: Dataplane,
+        sockets: Sockets,
+        messages: Sender<Message>,
+        workers: u8,
+    ) -> io::Result<Self> {
+        let eventfd = |_| EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC);
+        Ok(Self {
+            machine: Mutex::new(Machine { data, wakes_at: now() }),
+            sockets,
+            messages,
+            waiting: AtomicUsize::new(0),
+            wakes: (0..workers).map(eventfd).collect::<nix::Result<_>>()?,
+            stop: AtomicBool::new(false),
+        })
+    }
+
+    pub(super) fn machine(&self) -> MutexGuard<'_, Machine> {
+        self.machine.lock().expect("the data half ends when one of its threads panics")
+    }
+
+    pub(super) fn tell(&self, message: Message) {
+        // If the coordinator has ended, all threads do.
+        let _ = self.messages.send(message);
+    }
+
+    pub(super) fn wake_workers(&self) {
+        for wake in &self.wakes {
+            // A full counter means that it is awake already.
+            let _ = wake.write(1);
+        }
+    }
+
+    pub(super) fn end(&self) {
+        self.stop.store(true, Ordering::Release);
+        self.tell(Message::Wake);
+        self.wake_workers();
+    }
+}
+
+/// What the threads take turns with.
+pub(super) struct Machine {
+    pub(super) data: Dataplane,
+    /// When the coordinator wakes up by itself.
+    pub(super) wakes_at: Instant,
+}
+
+impl Machine {
+    /// Returns whether the coordinator must be woken, because a report or a timer cannot wait until it wakes up by itself.
+    pub(super) fn plan_wake(&mut self, now: Instant) -> bool {
+        let due = if self.data.has_events() { Some(now) } else { self.data.poll_timeout() };
+        let earlier = due.filter(|due| *due < self.wakes_at);
+        self.wakes_at = earlier.unwrap_or(self.wakes_at);
+        earlier.is_some()
     }
 }

@@ -69,7 +69,9 @@ fn a_lane_that_is_held_up_does_not_fall_out_of_the_replay_window() {
     for lane in [0, 5] {
         two.accept(Header { counter: Header::first_counter(lane) + 1_000_000, ..late }, now).unwrap();
     }
+    assert!(two.is_newest(late) && !two.is_newest(Header { counter: 999_999, ..late }));
     assert!(two.accept(late, now).is_ok());
+    assert!(!two.is_newest(late), "a datagram that comes again must not move the address of its sender");
     assert_eq!(two.accept(late, now), Err(Refusal::Replayed));
 }
 

@@ -13,25 +13,25 @@ const BURST: Duration = Duration::from_secs(1);
 
 /// Counts copies.
 #[derive(Debug)]
-pub struct CopyLimit {
+pub(super) struct CopyLimit {
     /// The copies sent so far have used up the time until then.
     used_until: Instant,
 }
 
 impl CopyLimit {
     /// Nothing has been sent yet.
-    pub fn new(now: Instant) -> Self {
+    pub(super) fn new(now: Instant) -> Self {
         Self { used_until: now }
     }
 
     /// Whether the next frame must not be copied. One that may be is copied for every peer, so that all see the same frames.
     /// The busiest senders reach the limit first, which leaves room for the others.
-    pub fn is_reached(&self, by_busiest: bool, now: Instant) -> bool {
+    pub(super) fn is_reached(&self, by_busiest: bool, now: Instant) -> bool {
         self.used_until >= now + if by_busiest { BURST } else { 2 * BURST }
     }
 
     /// Counts one copy.
-    pub fn count(&mut self, now: Instant) {
+    pub(super) fn count(&mut self, now: Instant) {
         self.used_until = self.used_until.max(now) + PER_COPY;
     }
 }

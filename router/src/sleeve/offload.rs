@@ -1,6 +1,6 @@
 //! What a kernel left undone in a frame, for those who have to do it themselves: the fields of the virtio-net header.
 
-use crate::sleeve::piece::VnetHeader;
+use super::piece::VnetHeader;
 
 /// The fields of the virtio-net header of one frame (virtio 1.2, section 5.1.6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

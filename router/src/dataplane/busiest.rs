@@ -17,7 +17,7 @@ const MODEST: usize = 128 << 10;
 
 /// What each container has sent in the current period.
 #[derive(Debug)]
-pub struct Busiest {
+pub(super) struct Busiest {
     since: Instant,
     costs: BTreeMap<MacAddr, usize>,
     highest: usize,
@@ -25,13 +25,13 @@ pub struct Busiest {
 
 impl Busiest {
     /// Nobody has sent anything yet.
-    pub fn new(now: Instant) -> Self {
+    pub(super) fn new(now: Instant) -> Self {
         Self { since: now, costs: BTreeMap::new(), highest: 0 }
     }
 
     /// Counts copies of a frame of `length` bytes. Returns whether its sender is among the busiest: it has sent more than half
     /// as much as any other, and more than a modest amount.
-    pub fn count(&mut self, sender: MacAddr, length: usize, copies: usize, now: Instant) -> bool {
+    pub(super) fn count(&mut self, sender: MacAddr, length: usize, copies: usize, now: Instant) -> bool {
         if now >= self.since + PERIOD {
             *self = Self::new(now);
         }
@@ -42,7 +42,7 @@ impl Busiest {
     }
 
     /// The senders that are among the busiest now.
-    pub fn senders(&self) -> impl Iterator<Item = MacAddr> {
+    pub(super) fn senders(&self) -> impl Iterator<Item = MacAddr> {
         self.costs.iter().filter(|(_, cost)| **cost > threshold(self.highest)).map(|(sender, _)| *sender)
     }
 }

@@ -7,8 +7,7 @@
 
 use std::ops::Range;
 
-use super::offload::Offload;
-use crate::sleeve::piece::NEEDS_CHECKSUM;
+use super::{offload::Offload, piece::NEEDS_CHECKSUM};
 
 const NONE: u8 = 0;
 const TCP4: u8 = 1;
@@ -286,7 +285,7 @@ pub(crate) mod tests {
         (frame, vnet)
     }
 
-    pub(in crate::switch) fn transport_sum(
+    pub(in crate::sleeve) fn transport_sum(
         segment: &[u8],
         ipv6: bool,
         udp: bool,

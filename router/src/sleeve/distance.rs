@@ -6,11 +6,12 @@
 //! told when it begins how large a segment may be.
 
 use super::{
+    Frame,
     drop_reason::DropReason,
     offload::Offload,
+    piece::NEEDS_CHECKSUM,
     segment::{Unfinishable, finish, fold, get, network_offset, put},
 };
-use crate::sleeve::piece::{NEEDS_CHECKSUM, VnetHeader};
 
 /// The way to a peer in another site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,29 +30,29 @@ const NO_OPERATION: u8 = 1;
 const SEGMENT_SIZE: u8 = 2;
 
 /// Takes a frame that is to be sent.
-pub type Send<'a> = &'a mut dyn FnMut(&[u8], Option<VnetHeader>) -> Result<(), DropReason>;
+pub type Send<'a> = &'a mut dyn FnMut(Frame<'_>) -> Result<(), DropReason>;
 
 /// Hands a frame to `send` as the frames that it is sent as. `scratch` is where frames are made.
 ///
 /// # Errors
 /// The first of `send`.
 pub fn prepare(
-    frame: &[u8],
-    vnet: Option<VnetHeader>,
+    frame: Frame<'_>,
     distance: Distance,
     scratch: &mut Vec<u8>,
     send: Send<'_>,
 ) -> Result<(), DropReason> {
-    let offload = vnet.map(Offload::from);
+    let offload = frame.vnet.map(Offload::from);
     let mut sent = Ok(());
+    let mut send_segment = |bytes: &[u8]| sent = sent.and(send(Frame { bytes, vnet: None }));
     if let Some(offload) = offload.filter(|offload| offload.segmentation != 0 && distance.is_long)
-        && finish(frame, &offload, scratch, &mut |segment| sent = sent.and(send(segment, None))).is_ok()
+        && finish(frame.bytes, &offload, scratch, &mut send_segment).is_ok()
     {
         return sent;
     }
-    match limit_segments(frame, offload, distance.room, scratch) {
-        Ok(true) => send(scratch, vnet),
-        Ok(false) | Err(Unfinishable) => send(frame, vnet),
+    match limit_segments(frame.bytes, offload, distance.room, scratch) {
+        Ok(true) => send(Frame { bytes: scratch, ..frame }),
+        Ok(false) | Err(Unfinishable) => send(frame),
     }
 }
 
@@ -115,7 +116,10 @@ fn segment_size(options: &[u8]) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::switch::segment::tests::{packet, transport_sum};
+    use crate::sleeve::{
+        piece::VnetHeader,
+        segment::tests::{packet, transport_sum},
+    };
     use proptest::prelude::*;
 
     fn prepared(frame: &[u8], vnet: Option<VnetHeader>, room: usize) -> Vec<(Vec<u8>, Option<VnetHeader>)> {
@@ -128,11 +132,11 @@ mod tests {
         vnet: Option<VnetHeader>,
     ) -> Vec<(Vec<u8>, Option<VnetHeader>)> {
         let mut all = Vec::new();
-        let mut send = |frame: &[u8], vnet| {
-            all.push((frame.to_vec(), vnet));
+        let mut send = |frame: Frame<'_>| {
+            all.push((frame.bytes.to_vec(), frame.vnet));
             Ok(())
         };
-        prepare(frame, vnet, distance, &mut Vec::new(), &mut send).unwrap();
+        prepare(Frame { bytes: frame, vnet }, distance, &mut Vec::new(), &mut send).unwrap();
         all
     }
 

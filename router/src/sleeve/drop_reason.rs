@@ -16,9 +16,9 @@ pub enum DropReason {
     NoPath,
     /// There is no session with that peer yet.
     NoKey,
-    /// A copy of a broadcast for another site, beyond the limit (`switch/limit.rs`).
+    /// A copy of a broadcast for another site, beyond the limit (`dataplane/limit.rs`).
     SiteLimit,
-    /// The router does not keep up, and this container sends most (`switch/busiest.rs`).
+    /// The router does not keep up, and this container sends most (`dataplane/busiest.rs`).
     BusiestSender,
     /// The capture interface did not take it.
     InjectFailed,

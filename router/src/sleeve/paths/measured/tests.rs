@@ -1,0 +1,200 @@
+//! The heartbeats of one path, in virtual time.
+
+#![expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
+
+use super::*;
+
+const RTT: Duration = Duration::from_micros(200);
+const MILLI: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A path in virtual time, and every stage it entered.
+struct Path {
+    live: Liveness,
+    start: Instant,
+    now: Instant,
+    stages: Vec<(Duration, Stage)>,
+    sent: usize,
+}
+
+impl Path {
+    fn new() -> Self {
+        let start = Instant::now();
+        Self { live: Liveness::new(false, start, start), start, now: start, stages: Vec::new(), sent: 0 }
+    }
+
+    fn note(&mut self, before: Stage) {
+        let stage = self.live.stage();
+        if stage != before {
+            self.stages.push((self.now - self.start, stage));
+        }
+    }
+
+    /// Lets time pass. Heartbeats are answered if `answered`; a frame is sent every 20 ms if `busy`.
+    fn run(&mut self, time: Duration, busy: bool, answered: bool) {
+        let end = self.now + time;
+        let mut frame = self.now;
+        while self.now < end {
+            if busy && self.now >= frame {
+                self.live.frame_sent(self.now);
+                frame += MILLI * 20;
+            }
+            let before = self.live.stage();
+            let beat = self.live.timeout(self.now);
+            self.note(before);
+            self.sent += usize::from(beat.is_some());
+            if let Some(sequence) = beat.filter(|_| answered) {
+                let before = self.live.stage();
+                self.live.echoed(sequence, self.now + RTT);
+                self.note(before);
+            }
+            let next = if busy { self.live.deadline().min(frame) } else { self.live.deadline() };
+            self.now = next.max(self.now + RTT * 2).min(end);
+        }
+    }
+}
+
+#[test]
+fn a_busy_path_that_falls_silent_is_suspect_after_the_first_miss_and_down_within_700_ms() {
+    for offset in (0..300).step_by(20) {
+        let mut path = Path::new();
+        path.run(SECOND * 2 + MILLI * offset, true, true);
+        let silent = path.now - path.start;
+        path.run(SECOND * 3, true, false);
+        path.run(SECOND * 2, true, true);
+        let [(_, Stage::Up), (suspect, Stage::Suspect), (down, Stage::Down), (up, Stage::Up)] =
+            path.stages[..]
+        else {
+            panic!("{:?}", path.stages)
+        };
+        assert!(suspect - silent <= MILLI * 401, "{:?}", suspect - silent);
+        assert!(down - silent <= MILLI * 702, "{:?}", down - silent);
+        assert!(up - silent <= SECOND * 4 + MILLI);
+    }
+}
+
+#[test]
+fn the_first_frame_after_a_pause_finds_out_whether_the_path_still_works() {
+    let mut path = Path::new();
+    path.run(SECOND * 35, false, true);
+    let silent = path.now - path.start;
+    path.run(SECOND, true, false);
+    assert_eq!(path.stages[2].1, Stage::Down);
+    assert!(path.stages[2].0 - silent <= MILLI * 455, "{:?}", path.stages[2].0 - silent);
+}
+
+#[test]
+fn idle_paths_have_six_heartbeats_a_minute_all_at_the_same_moment() {
+    let mut path = Path::new();
+    path.run(SECOND * 2, false, true);
+    let mut other = Liveness::new(false, path.start, path.now);
+    for at in [path.now, path.now + RETRY_INTERVAL] {
+        let sequence = other.timeout(at).unwrap();
+        other.echoed(sequence, at + RTT);
+    }
+    assert_eq!(other.deadline(), path.live.deadline());
+    path.sent = 0;
+    path.run(SECOND * 60, false, true);
+    assert_eq!(path.sent, 6);
+}
+
+#[test]
+fn a_path_through_relays_is_asked_less_often_the_longer_it_is_idle_or_down() {
+    let mut path = Path::new();
+    path.live = Liveness::new(true, path.start, path.start);
+    path.run(SECOND * 61, false, true);
+    path.sent = 0;
+    path.run(SECOND * 600, false, true);
+    assert_eq!(path.sent, 10);
+    path.run(SECOND * 100, true, false);
+    path.sent = 0;
+    path.run(SECOND * 100, true, false);
+    assert!((9..=11).contains(&path.sent), "{}", path.sent);
+}
+
+#[test]
+fn a_path_that_never_answers_is_down_once() {
+    let mut path = Path::new();
+    path.run(SECOND * 20, true, false);
+    assert_eq!(path.stages, [(TRYING_FOR, Stage::Down)]);
+}
+
+#[test]
+fn one_lost_heartbeat_is_a_suspicion_and_no_more() {
+    let mut path = Path::new();
+    path.run(SECOND * 2, true, true);
+    path.run(MILLI * 400, true, false);
+    path.run(SECOND, true, true);
+    let stages: Vec<_> = path.stages.iter().map(|(_, stage)| *stage).collect();
+    assert_eq!(stages, [Stage::Up, Stage::Suspect, Stage::Up]);
+    path.run(SECOND * 2, true, true);
+    assert!((3..10).contains(&path.live.loss()), "{}", path.live.loss());
+    path.run(SECOND * 30, true, true);
+    assert_eq!(path.live.loss(), 0);
+}
+
+#[test]
+fn a_path_that_is_back_shows_no_loss() {
+    let mut path = Path::new();
+    path.run(SECOND * 2, true, true);
+    path.run(SECOND * 20, true, false);
+    path.run(SECOND * 2, false, true);
+    assert_eq!((path.live.stage(), path.live.loss()), (Stage::Up, 0));
+}
+
+/// How long a busy link between sites takes to show a loss of 10 %, if it does within five minutes.
+fn time_to_show_ten_per_cent(loss: f64, seed: u64) -> Option<Duration> {
+    use rand::{RngExt as _, SeedableRng as _};
+    let mut random = rand::rngs::StdRng::seed_from_u64(seed);
+    let mut path = Path::new();
+    path.live.is_site_link = true;
+    path.run(SECOND * 30, true, true);
+    let (mut live, mut now) = (path.live, path.now);
+    while live.loss() < 10 && now < path.now + SECOND * 300 {
+        now = live.deadline();
+        live.frame_sent(now);
+        if let Some(sequence) = live.timeout(now).filter(|_| !random.random_bool(loss)) {
+            live.echoed(sequence, now + RTT);
+        }
+    }
+    (live.loss() >= 10).then(|| now - path.now)
+}
+
+#[test]
+fn a_link_between_sites_tells_much_loss_from_little() {
+    let shown = |loss, within| {
+        let times = (0..50).filter_map(|seed| time_to_show_ten_per_cent(loss, seed));
+        times.filter(|time| *time <= within).count()
+    };
+    assert_eq!(shown(0.28, SECOND * 5), 50, "15 % each way");
+    assert!(shown(0.15, SECOND * 7) >= 48, "15 % one way");
+    assert!(shown(0.04, SECOND * 300) <= 1, "2 % each way");
+}
+
+#[test]
+fn while_a_peer_takes_our_frames_lost_heartbeats_do_not_matter() {
+    let mut path = Path::new();
+    path.run(SECOND, true, true);
+    let last = u32::try_from(path.sent).unwrap();
+    for _ in 0..100 {
+        path.run(MILLI * 50, true, false);
+        path.live.echoed(last, path.now);
+    }
+    assert_eq!(path.stages.len(), 1, "{:?}", path.stages);
+    path.run(SECOND, true, false);
+    path.live.echoed(last, path.now);
+    assert_eq!(path.live.stage(), Stage::Down, "an old echo does not bring a path back");
+}
+
+#[test]
+fn an_echo_that_was_held_up_is_forgotten_with_the_next_one() {
+    let mut now = Instant::now();
+    let mut live = Liveness::new(false, now, now);
+    for delay in [RTT, SECOND * 3, RTT] {
+        live.ask(now);
+        let sequence = live.timeout(now).unwrap();
+        now += delay;
+        live.echoed(sequence, now);
+    }
+    assert_eq!(live.shown_rtt(), RTT);
+}
