@@ -20,26 +20,24 @@ mod io;
 
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
-use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::{Parser, Subcommand};
-use futures_util::StreamExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing_subscriber::{filter::Targets, fmt, prelude::*};
+use weft_api::Request;
 use weft_kube::companion::{Action, Companion};
 use weft_kube::node::{Nodes, Settings};
 use weft_kube::services::{Assigner, Pool};
 
-use io::api_server::{self, ApiServer};
+use io::api_server::ApiServer;
 use io::complaint::Complaint;
 use io::files::{self, Files};
 use io::range::RangeKeeper;
 use io::router::Router;
-use io::watched::Watched;
 
 /// The time between two questions to an API server that does not answer.
 const RETRY: Duration = Duration::from_secs(1);
@@ -154,8 +152,9 @@ async fn run(args: Args) -> Result<()> {
                 prepare(&node, &settings, &range, &files).await?;
             }
             let companion = Companion::new(node.clone(), settings, files.settings()?, files.members()?);
+            let policies =
+                io::policies::serve(api.client(), node.clone(), weft_api::Client::new(&args.socket));
             let router = Router::new(args.socket);
-            let policies = io::policies::serve(api.client(), node.clone(), router.clone());
             let range = range.serve(router.clone());
             let assigner = Assigner { pool: args.service_pool, needs_class: args.service_class_only };
             let services = io::services::serve(api.client(), node.clone(), assigner, router.clone());
@@ -224,18 +223,13 @@ struct Shell {
 impl Shell {
     async fn serve(mut self) -> Result<()> {
         let mut terminated = signal(SignalKind::terminate())?;
-        let mut events = pin!(self.api.watch());
-        let mut watched = Watched::default();
+        let mut watched = self.api.watch();
         let mut next = Instant::now();
         loop {
             tokio::select! {
                 _ = terminated.recv() => return Ok(()),
-                Some(event) = events.next() => match event {
-                    Ok(event) => {
-                        if watched.handle(event, api_server::node) {
-                            next = next.min(Instant::now() + GATHERING);
-                        }
-                    }
+                changed = watched.changed() => match changed {
+                    Ok(()) => next = next.min(Instant::now() + GATHERING),
                     Err(error) => self.complaint.log(format!("the API server: {error}")),
                 },
                 () = sleep_until(next) => {
@@ -270,11 +264,11 @@ impl Shell {
             Action::SaveMembers(members) => self.files.save_members(&members)?,
             Action::RestartRouter => {
                 tracing::info!("site or gateway changed: the router is restarted");
-                self.router.stop().await?;
+                self.router.call(Request::Stop).await?;
             }
             Action::SetTargets(targets) => {
                 tracing::info!(targets = targets.join(" "), "these are the router's peers");
-                self.router.set_targets(targets).await?;
+                self.router.call(Request::PeerAdd { peers: targets, replace: true }).await?;
             }
             Action::Describe { peer, available } => self.api.describe(&self.node, &peer, available).await?,
             Action::RemoveLost(names) => {

@@ -91,29 +91,6 @@ pub fn fixed_address(pod: &Pod, annotation: Option<&str>, is_of_stateful_set: bo
     Some(FixedAddress { name: format!("{}/{name:.253}", pod.namespace), insists: annotation.is_some() })
 }
 
-/// The part of a Node that says how it is reached.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub struct NodeStatus {
-    addresses: Vec<NodeAddress>,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-struct NodeAddress {
-    address: String,
-}
-
-/// Returns what policies must know of a node.
-pub fn node(name: &str, its_labels: &BTreeMap<String, String>, status: &NodeStatus) -> Pod {
-    Pod {
-        name: format!("node {name}"),
-        labels: labels(its_labels.clone()),
-        // The list also has host names, which are skipped.
-        addresses: status.addresses.iter().filter_map(|one| one.address.parse().ok()).collect(),
-        ..Pod::default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -146,18 +123,6 @@ mod tests {
         assert_eq!(fixed(None, true), Some(("default/web".into(), false)));
         assert_eq!(fixed(Some("true"), false), Some(("default/web".into(), true)));
         assert_eq!(fixed(Some("cache"), false), Some(("default/cache".into(), true)));
-    }
-
-    #[test]
-    fn a_node_has_the_addresses_that_are_no_names() {
-        let list =
-            json!([{"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "a"}]);
-        let status = serde_json::from_value(json!({"addresses": list, "phase": "?"})).unwrap();
-        let found = node("a", &BTreeMap::new(), &status);
-        assert_eq!(
-            (found.full_name(), found.addresses),
-            ("node a".to_owned(), [[192, 0, 2, 1].into()].into())
-        );
     }
 
     #[test]

@@ -4,17 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use futures_util::Stream;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ApiResource, ListParams, Object, Patch, PatchParams};
-use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, Config, ResourceExt as _};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use weft_kube::node::{Node, Nodes, PEER_ANNOTATION};
 
-use super::watched::watch;
+use super::watched::Watched;
 
 /// The condition that network plugins clear. Some clouds set it on new nodes, and nothing is scheduled there meanwhile.
 const CONDITION: &str = "NetworkUnavailable";
@@ -47,7 +45,7 @@ struct Condition {
 }
 
 /// Takes from a Node object what matters here.
-pub(crate) fn node(object: &NodeObject) -> Node {
+fn node(object: &NodeObject) -> Node {
     let mut status = object.status.clone().unwrap_or_default();
     if object.labels().get("kubernetes.io/os").is_some_and(|system| system != "linux") {
         status.addresses.clear(); // no router runs there
@@ -68,6 +66,18 @@ pub(crate) fn node(object: &NodeObject) -> Node {
     }
 }
 
+/// Returns what policies must know of a node.
+pub(crate) fn endpoint(object: &NodeObject) -> weft_policy::Pod {
+    let addresses = object.status.iter().flat_map(|status| &status.addresses);
+    weft_policy::Pod {
+        name: format!("node {}", object.name_any()),
+        labels: weft_policy::labels(object.labels().clone()),
+        // The list also has host names, which are skipped.
+        addresses: addresses.filter_map(|one| one.address.parse().ok()).collect(),
+        ..weft_policy::Pod::default()
+    }
+}
+
 /// The Node objects of the cluster in which this runs, or of the one that `KUBECONFIG` names.
 #[derive(Clone)]
 pub(crate) struct ApiServer(Api<NodeObject>);
@@ -84,9 +94,9 @@ impl ApiServer {
         Ok(Self(Api::all_with(client, &resource)))
     }
 
-    /// Reports every change of the nodes.
-    pub(crate) fn watch(&self) -> impl Stream<Item = Result<Event<NodeObject>, watcher::Error>> + use<> {
-        watch(self.0.clone())
+    /// Returns a copy of the nodes that follows every change.
+    pub(crate) fn watch(&self) -> Watched<NodeObject, Node> {
+        Watched::new(self.0.clone(), node)
     }
 
     /// The connection, for other kinds of objects.
@@ -139,4 +149,22 @@ impl ApiServer {
 pub(crate) async fn within<T>(call: impl Future<Output = kube::Result<T>>) -> Result<T> {
     let answer = tokio::time::timeout(CALL_TIMEOUT, call).await;
     answer.context("the API server does not answer")?.context("the API server")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_has_the_addresses_that_are_no_names() {
+        let list =
+            json!([{"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "a"}]);
+        let object =
+            json!({"metadata": {"name": "a"}, "spec": {}, "status": {"addresses": list, "phase": "?"}});
+        let found = endpoint(&serde_json::from_value(object).unwrap());
+        assert_eq!(
+            (found.full_name(), found.addresses),
+            ("node a".to_owned(), [[192, 0, 2, 1].into()].into())
+        );
+    }
 }

@@ -3,33 +3,29 @@
 //! The router gets everything whenever something has changed. So nothing can be missed, and its last word is the right one.
 //! With the policies, it learns which new pods may start ([`weft_kube::confirmation`]), and just before, what addresses they are to have.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use futures_util::future::try_join3;
-use futures_util::stream::{Stream, StreamExt as _, select};
 use k8s_openapi::api::core::v1::{self, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::api::{ApiResource, ListParams, Object as ApiObject};
-use kube::runtime::watcher::{Error, Event};
+use kube::api::{ApiResource, GroupVersionKind, ListParams, Object as ApiObject};
+use kube::runtime::watcher;
 use kube::{Api, Client, Resource, ResourceExt as _};
 use serde::de::IgnoredAny;
 use serde_json::Value;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 use weft_api::{FixedAddress, PodAddresses, Request};
 use weft_kube::confirmation::{Confirmations, LocalPod, Namespace, Snapshot};
 use weft_kube::exits;
-use weft_kube::pods::{self, NodeStatus, PodSpec, PodStatus};
+use weft_kube::pods::{self, PodSpec, PodStatus};
 use weft_policy::{Kind, Object, Objects, Policies, labels};
 
-use super::api_server::within;
+use super::api_server::{self, NodeObject, within};
 use super::complaint::Complaint;
-use super::router::Router;
-use super::watched::{Watched, is_missing, watch};
+use super::watched::{Watched, is_missing};
 
 /// Changes that come together are told together.
 const GATHERING: Duration = Duration::from_millis(30);
@@ -44,17 +40,7 @@ const REPEAT: Duration = Duration::from_secs(60);
 
 type PodObject = ApiObject<PodSpec, PodStatus>;
 type NamespaceObject = ApiObject<IgnoredAny, IgnoredAny>;
-type NodeObject = ApiObject<IgnoredAny, NodeStatus>;
 type PolicyObject = ApiObject<Value, IgnoredAny>;
-
-/// News of the API server.
-enum News {
-    Pod(Result<Event<PodObject>, Error>),
-    Namespace(Result<Event<NamespaceObject>, Error>),
-    Node(Result<Event<NodeObject>, Error>),
-    Policy(Result<Event<PolicyObject>, Error>),
-    ClusterPolicy(Result<Event<PolicyObject>, Error>),
-}
 
 /// A pod with an address of its own.
 #[derive(Debug, PartialEq)]
@@ -66,30 +52,25 @@ struct KnownPod {
 }
 
 /// All objects that matter.
-#[derive(Debug, Default)]
 struct Known {
-    /// The name of our node.
-    node: String,
-    pods: Watched<Option<KnownPod>>,
-    namespaces: Watched<Namespace>,
-    nodes: Watched<weft_policy::Pod>,
-    policies: Watched<Object>,
-    cluster_policies: Watched<Object>,
+    pods: Watched<PodObject, Option<KnownPod>>,
+    namespaces: Watched<NamespaceObject, Namespace>,
+    nodes: Watched<NodeObject, weft_policy::Pod>,
+    policies: Watched<PolicyObject, Object>,
+    cluster_policies: Watched<PolicyObject, Object>,
 }
 
 /// Tells the router of this node all policies for as long as this runs.
-pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infallible {
-    let mut news = pin!(watch_all(&client));
-    let mut known = Known { node, ..Known::default() };
-    let (mut confirmations, mut reads) =
-        (Confirmations::default(), JoinSet::<(String, Result<Snapshot>)>::new());
+pub(crate) async fn serve(client: Client, node: String, router: weft_api::Client) -> Infallible {
+    let mut known = Known::watch(&client, node);
+    let mut confirmations = Confirmations::default();
+    let mut reads = JoinSet::<(String, Result<Snapshot>)>::new();
     let (mut told, mut complaint) = (None, Complaint::default());
     let (mut next, mut rested) = (Instant::now() + REPEAT, Instant::now());
     loop {
         tokio::select! {
-            Some(news) = news.next() => match known.handle(news) {
-                Ok(false) => {}
-                Ok(true) => next = next.min(rested.max(Instant::now() + GATHERING)),
+            changed = known.changed() => match changed {
+                Ok(()) => next = next.min(rested.max(Instant::now() + GATHERING)),
                 Err(error) => complaint.log(format!("network policies: the API server: {error:#}")),
             },
             Some(Ok((namespace, read))) = reads.join_next() => {
@@ -113,8 +94,8 @@ pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infal
                 if told.as_ref().is_some_and(|(at, before)| *before == calls && begin < *at + REPEAT) {
                     continue;
                 }
-                match router.call_each(&calls).await {
-                    Ok(()) => {
+                match tell(router.clone(), calls).await {
+                    Ok(calls) => {
                         told = Some((begin, calls));
                         complaint.clear();
                     }
@@ -129,14 +110,15 @@ pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infal
     }
 }
 
-/// Reports every change of the five kinds of objects.
-fn watch_all(client: &Client) -> impl Stream<Item = News> + use<> {
-    let pods = watch(all(client, &ApiResource::erase::<Pod>(&()))).map(News::Pod);
-    let namespaces = watch(all(client, &ApiResource::erase::<v1::Namespace>(&()))).map(News::Namespace);
-    let nodes = watch(all(client, &ApiResource::erase::<Node>(&()))).map(News::Node);
-    let policies = watch(all(client, &ApiResource::erase::<NetworkPolicy>(&()))).map(News::Policy);
-    let cluster_policies = watch(all(client, &cluster_network_policy())).map(News::ClusterPolicy);
-    select(select(select(pods, namespaces), nodes), select(policies, cluster_policies))
+/// Makes these calls in order, and gives them back. The client blocks its thread, which is then not that of the watches.
+async fn tell(router: weft_api::Client, calls: [Request; 2]) -> Result<[Request; 2]> {
+    let call_each = move || {
+        for call in &calls {
+            router.call(call)?;
+        }
+        Ok(calls)
+    };
+    spawn_blocking(call_each).await.context("the call was given up")?
 }
 
 /// The objects of one kind in all namespaces.
@@ -146,30 +128,34 @@ fn all<K: Resource<DynamicType = ApiResource>>(client: &Client, kind: &ApiResour
 
 /// The kind of object that exists only where somebody has installed its definition.
 fn cluster_network_policy() -> ApiResource {
-    ApiResource {
-        group: "policy.networking.k8s.io".to_owned(),
-        version: "v1alpha2".to_owned(),
-        api_version: "policy.networking.k8s.io/v1alpha2".to_owned(),
-        kind: "ClusterNetworkPolicy".to_owned(),
-        plural: "clusternetworkpolicies".to_owned(),
-    }
+    let kind = GroupVersionKind::gvk("policy.networking.k8s.io", "v1alpha2", "ClusterNetworkPolicy");
+    ApiResource::from_gvk_with_plural(&kind, "clusternetworkpolicies")
 }
 
 impl Known {
-    /// Takes news; returns whether anything has changed that policies depend on.
-    fn handle(&mut self, news: News) -> Result<bool, Error> {
-        Ok(match news {
-            News::Pod(event) => self.pods.handle(event?, |object| read_pod(object, &self.node)),
-            News::Namespace(event) => self.namespaces.handle(event?, read_namespace),
-            News::Node(event) => self.nodes.handle(event?, read_node),
-            News::Policy(event) => self.policies.handle(event?, |object| policy(Kind::NetworkPolicy, object)),
-            News::ClusterPolicy(Err(Error::InitialListFailed(error))) if is_missing(&error) => {
-                self.cluster_policies.all.replace(BTreeMap::new()).is_none_or(|before| !before.is_empty())
-            }
-            News::ClusterPolicy(event) => {
-                self.cluster_policies.handle(event?, |object| policy(Kind::ClusterNetworkPolicy, object))
-            }
-        })
+    /// Watches the five kinds of objects. `node` is the name of our node.
+    fn watch(client: &Client, node: String) -> Self {
+        let pods = all(client, &ApiResource::erase::<Pod>(&()));
+        let policies = all(client, &ApiResource::erase::<NetworkPolicy>(&()));
+        let cluster = all(client, &cluster_network_policy());
+        Self {
+            pods: Watched::new(pods, move |pod| read_pod(pod, &node)),
+            namespaces: Watched::new(all(client, &ApiResource::erase::<v1::Namespace>(&())), read_namespace),
+            nodes: Watched::new(all(client, &ApiResource::erase::<Node>(&())), api_server::endpoint),
+            policies: Watched::new(policies, |one| policy(Kind::NetworkPolicy, one)),
+            cluster_policies: Watched::new(cluster, |one| policy(Kind::ClusterNetworkPolicy, one)).optional(),
+        }
+    }
+
+    /// Waits until anything has changed that policies depend on.
+    async fn changed(&mut self) -> Result<(), watcher::Error> {
+        tokio::select! {
+            changed = self.pods.changed() => changed,
+            changed = self.namespaces.changed() => changed,
+            changed = self.nodes.changed() => changed,
+            changed = self.policies.changed() => changed,
+            changed = self.cluster_policies.changed() => changed,
+        }
     }
 
     /// What the router is told; `None` until every list is complete.
@@ -258,10 +244,6 @@ fn read_pod(object: &PodObject, node: &str) -> Option<KnownPod> {
     let is_stateful = object.owner_references().iter().any(|owner| owner.kind == "StatefulSet");
     let fixed = pods::fixed_address(&pod, annotation, is_stateful);
     Some(KnownPod { pod, local_uid: object.uid().filter(|_| object.spec.node_name == node), fixed })
-}
-
-fn read_node(object: &NodeObject) -> weft_policy::Pod {
-    pods::node(&object.name_any(), object.labels(), &object.status.clone().unwrap_or_default())
 }
 
 fn read_namespace(object: &NamespaceObject) -> Namespace {

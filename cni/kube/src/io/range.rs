@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
-use weft_api::DoctorLine;
+use weft_api::{DoctorLine, Request};
 use weft_kube::node::Nodes;
 use weft_kube::range::{self, Networks, Services};
 
@@ -109,7 +109,8 @@ impl RangeKeeper {
                 problems.push(DoctorLine::warning("range", text, advice));
             }
         }
-        router.set_problems(problems).await
+        router.call(Request::SetProblems { problems }).await?;
+        Ok(())
     }
 
     async fn choose(&self, nodes: &Nodes) -> Result<Ipv4Net> {

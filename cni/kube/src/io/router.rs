@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
-use weft_api::{ApiError, Client, DoctorLine, ErrorCode, Request, Response, ServiceAddress, Status};
+use weft_api::{ApiError, Client, ErrorCode, Request, Response, Status};
 
 /// The router behind a socket.
 #[derive(Clone, Debug)]
@@ -21,11 +21,6 @@ impl Router {
         Ok(*status)
     }
 
-    pub(crate) async fn set_targets(&self, peers: Vec<String>) -> Result<()> {
-        self.call(Request::PeerAdd { peers, replace: true }).await?;
-        Ok(())
-    }
-
     /// Returns a line for each removed peer; none if that was not possible now.
     pub(crate) async fn remove_lost(&self, names: Vec<String>) -> Result<Vec<String>> {
         match self.call(Request::PeerRemoveLost { names }).await {
@@ -39,32 +34,8 @@ impl Router {
         }
     }
 
-    /// Makes these calls in order, and stops at the first that fails.
-    pub(crate) async fn call_each(&self, requests: &[Request]) -> Result<()> {
-        for request in requests {
-            self.call(request.clone()).await?;
-        }
-        Ok(())
-    }
-
-    pub(crate) async fn set_services(&self, services: Vec<ServiceAddress>) -> Result<()> {
-        self.call(Request::SetServices { services }).await?;
-        Ok(())
-    }
-
-    /// Has `weft status` and `weft doctor` show these problems.
-    pub(crate) async fn set_problems(&self, problems: Vec<DoctorLine>) -> Result<()> {
-        self.call(Request::SetProblems { problems }).await?;
-        Ok(())
-    }
-
-    pub(crate) async fn stop(&self) -> Result<()> {
-        self.call(Request::Stop).await?;
-        Ok(())
-    }
-
     /// The client blocks its thread, which is then not that of the watch.
-    async fn call(&self, request: Request) -> Result<Response, ApiError> {
+    pub(crate) async fn call(&self, request: Request) -> Result<Response, ApiError> {
         let client = self.0.clone();
         let called = tokio::task::spawn_blocking(move || client.call(&request)).await;
         called.unwrap_or_else(|error| Err(ApiError::failed(format!("the call was given up: {error}"))))

@@ -2,26 +2,23 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::Result;
-use futures_util::stream::{Stream, StreamExt as _, empty};
 use k8s_openapi::api::core::v1::{self, ServiceSpec, ServiceStatus};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ApiResource, Object, Patch, PatchParams};
-use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
-use weft_api::ServiceAddress;
+use weft_api::{Request, ServiceAddress};
 use weft_kube::services::{ANNOTATION, Assigner, Assignment, Service};
 
 use super::api_server::within;
 use super::complaint::Complaint;
 use super::router::Router;
-use super::watched::{Watched, watch};
+use super::watched::Watched;
 
 /// The condition by which a service shows that it is Weft's, and what it lacks.
 const CONDITION: &str = "weft.dev/Address";
@@ -45,33 +42,33 @@ struct Known {
 }
 
 /// All objects that matter.
-#[derive(Default)]
 struct Objects {
-    services: Watched<Option<Known>>,
+    services: Watched<ServiceObject, Option<Known>>,
     /// For each slice with a ready pod of our node: `NAMESPACE/NAME` of its service.
-    slices: Watched<Option<String>>,
+    slices: Watched<EndpointSlice, Option<String>>,
 }
 
 /// Serves the services for as long as this runs. Without a pool it only tells the router that there are none.
 pub(crate) async fn serve(client: Client, node: String, assigner: Assigner, router: Router) -> Infallible {
-    let mut objects = Objects::default();
+    let mut objects = Objects {
+        services: Watched::new(Api::all_with(client.clone(), &kind()), read_service),
+        slices: Watched::new(Api::all(client.clone()), move |slice| served_here(slice, &node)),
+    };
     let is_off = assigner.pool.is_empty();
     if is_off {
         (objects.services.all, objects.slices.all) = (Some([].into()), Some([].into()));
     }
-    let mut services = pin!(unless(is_off, watch(Api::<ServiceObject>::all_with(client.clone(), &kind()))));
-    let mut slices = pin!(unless(is_off, watch(Api::<EndpointSlice>::all(client.clone()))));
     let (mut tell_at, mut write_at, mut complaint) = (Instant::now(), Instant::now(), Complaint::default());
     loop {
         let changed = tokio::select! {
-            Some(event) = services.next() => event.map(|event| objects.services.handle(event, read_service)),
-            Some(event) = slices.next() => event.map(|event| objects.slices.handle(event, |slice| served_here(slice, &node))),
+            changed = objects.services.changed(), if !is_off => changed,
+            changed = objects.slices.changed(), if !is_off => changed,
             () = sleep_until(tell_at) => {
                 let told = match objects.held(&assigner) {
-                    Some(held) => router.set_services(held).await,
+                    Some(services) => router.call(Request::SetServices { services }).await.map(drop),
                     None => Ok(()),
                 };
-                tell_at = next_time(told, &mut complaint);
+                tell_at = next_time(told.map_err(Into::into), &mut complaint);
                 continue;
             }
             () = sleep_until(write_at) => {
@@ -80,8 +77,7 @@ pub(crate) async fn serve(client: Client, node: String, assigner: Assigner, rout
             }
         };
         match changed {
-            Ok(false) => {}
-            Ok(true) => {
+            Ok(()) => {
                 tell_at = Instant::now();
                 write_at = write_at.min(Instant::now() + WRITE_SPREAD.mul_f64(rand::random()));
             }
@@ -92,14 +88,6 @@ pub(crate) async fn serve(client: Client, node: String, assigner: Assigner, rout
 
 fn kind() -> ApiResource {
     ApiResource::erase::<v1::Service>(&())
-}
-
-/// Returns the events of a watch, or none at all. A watch that is not read asks nothing of the API server.
-fn unless<K>(
-    is_off: bool,
-    events: impl Stream<Item = Result<Event<K>, watcher::Error>>,
-) -> impl Stream<Item = Result<Event<K>, watcher::Error>> {
-    if is_off { empty().left_stream() } else { events.right_stream() }
 }
 
 /// Returns when to do something again, which has just had this result.

@@ -1,13 +1,14 @@
-//! Objects of the API server as a watch reports them, one after the other.
+//! A copy of all objects of one kind, which follows the API server over expired watches and restarts.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
 
-use futures_util::stream::{Stream, StreamExt as _, unfold};
-use kube::runtime::watcher::{self, Event};
+use futures_util::stream::{BoxStream, StreamExt as _};
+use kube::runtime::watcher::{Config, Error, Event, watcher};
 use kube::{Api, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep_until};
 
 /// How long one watch lasts. A connection that died in silence is noticed a little later.
 const WATCH_SECONDS: u32 = 30;
@@ -16,37 +17,67 @@ const RETRY: Duration = Duration::from_secs(2);
 /// How often the API server is asked for a kind of object that it does not know.
 const UNKNOWN_KIND_RETRY: Duration = Duration::from_secs(20);
 
-/// What is known of all objects of one kind, by name; one in a namespace is called `NAMESPACE/NAME`.
-#[derive(Debug)]
-pub(crate) struct Watched<T> {
-    /// All objects; `None` before the first list is complete.
+/// Keeps a `T` for each object of the kind `K`. It asks the API server only while somebody waits for [`Self::changed`].
+pub(crate) struct Watched<K, T> {
+    /// All objects by name; one in a namespace is called `NAMESPACE/NAME`. `None` before the first list is complete.
     pub(crate) all: Option<BTreeMap<String, T>>,
+    /// The objects of a list that is not complete yet.
     listed: BTreeMap<String, T>,
+    events: BoxStream<'static, Result<Event<K>, Error>>,
+    read: Box<dyn Fn(&K) -> T>,
+    is_optional: bool,
+    paused_until: Instant,
 }
 
-impl<T> Default for Watched<T> {
-    fn default() -> Self {
-        Self { all: None, listed: BTreeMap::new() }
+impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: PartialEq> Watched<K, T> {
+    /// Watches these objects. `read` takes from each what matters here.
+    pub(crate) fn new(api: Api<K>, read: impl Fn(&K) -> T + 'static) -> Self {
+        Self {
+            all: None,
+            listed: BTreeMap::new(),
+            events: watcher(api, Config::default().timeout(WATCH_SECONDS)).boxed(),
+            read: Box::new(read),
+            is_optional: false,
+            paused_until: Instant::now(),
+        }
     }
-}
 
-impl<T: PartialEq> Watched<T> {
+    /// Makes it no error if the API server does not know this kind. There are no such objects then.
+    pub(crate) fn optional(self) -> Self {
+        Self { is_optional: true, ..self }
+    }
+
     /// All objects; none before the first list is complete.
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
         self.all.iter().flat_map(BTreeMap::values)
     }
 
-    /// Takes an event; `read` takes from an object what matters here. Returns whether anything of that has changed.
-    pub(crate) fn handle<K: Resource>(&mut self, event: Event<K>, read: impl Fn(&K) -> T) -> bool {
+    /// Waits until [`Self::all`] has changed. Nothing is lost if the wait is given up, and the watch goes on after an error.
+    pub(crate) async fn changed(&mut self) -> Result<(), Error> {
+        loop {
+            sleep_until(self.paused_until).await;
+            let has_changed = match self.events.next().await {
+                Some(Ok(event)) => self.handle_event(event),
+                Some(Err(error)) => self.handle_error(error)?,
+                None => std::future::pending().await,
+            };
+            if has_changed {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns whether [`Self::all`] has changed.
+    fn handle_event(&mut self, event: Event<K>) -> bool {
         match event {
             Event::Init => self.listed.clear(),
-            Event::InitApply(object) => drop(self.listed.insert(full_name(&object), read(&object))),
+            Event::InitApply(object) => drop(self.listed.insert(full_name(&object), (self.read)(&object))),
             Event::InitDone => {
                 let listed = Some(std::mem::take(&mut self.listed));
                 return std::mem::replace(&mut self.all, listed) != self.all;
             }
             Event::Apply(object) => {
-                let (name, new) = (full_name(&object), read(&object));
+                let (name, new) = (full_name(&object), (self.read)(&object));
                 let all = self.all.get_or_insert_default();
                 return all.insert(name.clone(), new).as_ref() != all.get(&name);
             }
@@ -55,6 +86,16 @@ impl<T: PartialEq> Watched<T> {
             }
         }
         false
+    }
+
+    /// Pauses the watch. Returns the error, or whether the objects of an optional kind have gone with it.
+    fn handle_error(&mut self, error: Error) -> Result<bool, Error> {
+        let is_unknown = matches!(&error, Error::InitialListFailed(error) if is_missing(error));
+        self.paused_until = Instant::now() + if is_unknown { UNKNOWN_KIND_RETRY } else { RETRY };
+        if is_unknown && self.is_optional {
+            return Ok(self.all.replace(BTreeMap::new()).is_none_or(|before| !before.is_empty()));
+        }
+        Err(error)
     }
 }
 
@@ -68,24 +109,4 @@ fn full_name(object: &impl Resource) -> String {
 /// Whether the API server does not know a kind of object, or has no such object.
 pub(crate) fn is_missing(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 404)
-}
-
-/// Reports every change of the objects of one kind, over expired watches and restarts of the API server.
-pub(crate) fn watch<K>(api: Api<K>) -> impl Stream<Item = Result<Event<K>, watcher::Error>>
-where
-    K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
-{
-    let events = watcher::watcher(api, watcher::Config::default().timeout(WATCH_SECONDS)).boxed();
-    unfold((events, None), async |(mut events, pause)| {
-        if let Some(pause) = pause {
-            tokio::time::sleep(pause).await;
-        }
-        let event = events.next().await?;
-        let pause = match &event {
-            Ok(_) => None,
-            Err(watcher::Error::InitialListFailed(error)) if is_missing(error) => Some(UNKNOWN_KIND_RETRY),
-            Err(_) => Some(RETRY),
-        };
-        Some((event, (events, pause)))
-    })
 }
