@@ -1,38 +1,87 @@
 //! Network policies in the kernel: which connections the containers of this host may have.
 //!
-//! `weft-policy` knows what the policies say. Here that becomes two nftables tables of our own, which exist only while a policy
-//! selects a container of this host:
+//! `weft-policy` knows what the policies say. Here that becomes two nftables tables called `weftpolicy-<bridge>`, which exist only
+//! while a policy selects a container of this host. The table of the family `inet` leads each packet to the chains of its two ends,
+//! which `isolation/chains` writes. The one of the family `bridge` drops what the first cannot judge (see `isolation/frames`).
 //!
 //! ```text
-//! table inet   weftpolicy-<bridge>   judges connections from, to and between containers (see `isolation/packets`)
-//! table bridge weftpolicy-<bridge>   drops what the first one cannot judge (see `isolation/frames`)
+//! map egress-4-to    { type ipv4_addr : verdict }     the address of each isolated container and the chain that judges what
+//! map ingress-4-to   …                                it sends to servers, or what clients send to it
+//! map egress-4-back  …                                the same for the answers of servers, and for answers to clients
+//! map ingress-4-back …                                (and four more maps for IPv6)
+//!
+//! chain forward {
+//!   type filter hook forward priority 0; policy accept;
+//!   jump judge                                        once for each connection that is allowed (see `marks`)
+//! }
+//! chain output {
+//!   type filter hook output priority 0; policy accept;
+//!   fib saddr type local accept
+//!   ct state new,established ct direction original jump ends-to                       IPVS passes it on
+//! }
+//! chain judge {
+//!   iifname != @bridges oifname != @bridges accept    ours, and others on which isolated containers are
+//!   icmpv6 ct state untracked accept                  neighbour discovery
+//!   icmp ct state related goto error-4                errors about connections (see `icmp`)
+//!   ct label 127 goto doubt                           nobody knows who has begun it (see `doubt`)
+//!   ct direction reply goto ends-back
+//!   goto ends-to
+//! }
+//! chain ends-to {
+//!   ip saddr vmap @egress-4-to
+//!   ip daddr vmap @ingress-4-to
+//! }
+//! chain ends-back {
+//!   ip daddr vmap @egress-4-back
+//!   ip saddr vmap @ingress-4-back
+//! }
+//! chain refuse-4-to {                                 every rule that denies a connection continues here
+//!   …                                                 notes who was refused (see `refused`)
+//!   drop
+//! }
 //! ```
 //!
-//! `isolation/chains` writes the rules of the policies, and `isolation/packets` leads each packet to those of its two ends.
+//! **Every connection is judged** again after each change, also an established one. So a new policy ends the connections that it
+//! forbids, and nothing else has to be told. A packet from the server is judged like one from the client: may this client
+//! connect to this server? The two look-ups cost the same with one policy and with a thousand.
 //!
-//! The first table sees packets between containers only because the bridge passes them to the host's firewall
+//! **The host.** The table sees packets between containers only because the bridge passes them to the host's firewall
 //! ([`Flag::Netfilter`](crate::link::Flag::Netfilter)). What the host itself sends to its containers, or they to it, passes
 //! neither table, so a node always reaches its own pods.
+//!
+//! **Services.** This hook comes after destinations were translated and before sources are, in both directions. So a packet shows
+//! the containers that talk to each other, and not the address of a service. IPVS takes another way: the host receives what a client
+//! sends to a service, and sends it on as if it were its own, but with the client's address. The chain `output` judges that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::{Family, Place, Table, TableChange};
+use weft_nftables::words::{Hook, IpVersion, accept, goto, is, rule, take};
+use weft_nftables::{
+    Chain, Element, Expression, Family, Header, Key, Meta, Place, Rule, Set, Table, TableChange, Tracked,
+    state,
+};
 use weft_policy::{Direction, Policies};
 
 use crate::names::BridgeName;
 use crate::other_interfaces::BridgePort;
+pub use marks::Marks;
 
 mod chains;
+mod conditions;
 mod doubt;
 mod frames;
 mod icmp;
-mod packets;
+mod marks;
 pub(crate) mod refused;
-mod version;
 
 const PACKETS: &str = "network policies";
 const FRAMES: &str = "network policies for broadcasts";
+/// `NF_IP_PRI_FILTER`.
+const PRIORITY: i32 = 0;
+const FORWARD: &str = "forward";
+const JUDGE: &str = "judge";
+const BRIDGES: &str = "bridges";
 
 /// A container of this host, as policies see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,13 +98,14 @@ pub struct Member {
 /// What the kernel must enforce. The default is nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Isolation {
+    /// The table that judges packets, and the one that judges frames.
     tables: Option<[Table; 2]>,
     /// The host ends of the containers that are not free.
     isolated: BTreeSet<String>,
     /// How many policies there are.
     policies: usize,
     bridge: BridgeName,
-    version: version::Version,
+    marks: Marks,
     /// Whether the tables that the kernel has stay as they are.
     as_found: bool,
 }
@@ -85,8 +135,7 @@ impl<'a> Isolated<'a> {
 }
 
 impl Isolation {
-    /// Makes the tables for the containers of this host, which are given by their host ends. The kernel remembers with which version it
-    /// has allowed a connection, and judges it again when the version is another one. So each change needs its own.
+    /// Makes the tables for the containers of this host, which are given by their host ends.
     ///
     /// `backends` are containers of other hosts to which this one leads the clients of a published address. Their own hosts cannot tell
     /// these clients apart, so they are judged here.
@@ -95,7 +144,7 @@ impl Isolation {
         policies: &Policies,
         members: &BTreeMap<String, Member>,
         backends: &[Member],
-        version: u64,
+        marks: &Marks,
     ) -> Self {
         let mut chains = chains::Chains::new(policies);
         let mut isolated: Vec<_> = members.iter().map(|(port, one)| Isolated::new(Some(port), one)).collect();
@@ -108,13 +157,13 @@ impl Isolation {
         if isolated.is_empty() {
             return Self::default();
         }
-        let packets = packets::table(bridge, &isolated, chains.table, version);
+        let packets = packets_table(bridge, &isolated, chains.into_table());
         Self {
             tables: Some([packets, frames::table(bridge, &isolated)]),
             isolated: isolated.iter().filter_map(|one| one.port).map(str::to_owned).collect(),
             policies: policies.policies.len(),
             bridge: bridge.clone(),
-            version: version::Version::new(version),
+            marks: marks.clone(),
             as_found: false,
         }
     }
@@ -124,19 +173,9 @@ impl Isolation {
         Self { as_found: true, ..Self::default() }
     }
 
-    /// The table that judges packets, and the one that judges frames; `None` if there is nothing to enforce.
-    pub fn tables(&self) -> Option<&[Table; 2]> {
-        self.tables.as_ref()
-    }
-
-    /// Whether both allow the same connections, whatever their versions.
-    pub fn judges_like(&self, other: &Self) -> bool {
-        match (&self.tables, &other.tables) {
-            (Some([packets, frames]), Some([other_packets, other_frames])) => {
-                version::judge_alike(packets, other_packets) && frames == other_frames
-            }
-            _ => self.is_empty() && other.is_empty(),
-        }
+    /// Returns the table that judges packets, with a new mark; `None` if there is nothing to enforce.
+    pub fn packets_to_write(&self) -> Option<Table> {
+        self.tables.as_ref().map(|[packets, _]| self.marks.add_to(packets, &self.bridge))
     }
 
     /// Whether there is nothing to enforce.
@@ -154,17 +193,14 @@ impl Isolation {
         self.isolated.len()
     }
 
-    /// The changes to the table that judges packets; empty when it is as wanted. Any change brings a new version, so that all
-    /// connections are judged again.
+    /// The changes to the table that judges packets; empty when it is as wanted.
     pub(crate) fn plan_packets(&self, found: Option<&Table>) -> Vec<TableChange> {
-        let Some([wanted, _]) = &self.tables else { return self.plan(None, found, PACKETS) };
-        if found.is_some_and(|found| {
-            self.version.is_in(found, &self.bridge) && version::judge_alike(found, wanted)
-        }) {
-            return Vec::new();
+        match (&self.tables, found) {
+            (Some([wanted, _]), Some(found)) if self.marks.is_written(found, wanted, &self.bridge) => {
+                Vec::new()
+            }
+            _ => self.plan(self.packets_to_write().as_ref(), found, PACKETS),
         }
-        let wanted = packets::with_version(wanted.clone(), &self.bridge, self.version.advance());
-        self.plan(Some(&wanted), found, PACKETS)
     }
 
     /// The changes to the table that judges frames; empty when it is as wanted.
@@ -189,6 +225,185 @@ pub(crate) fn packets_place(bridge: &BridgeName) -> Place {
 /// Where the table that judges frames is.
 pub(crate) fn frames_place(bridge: &BridgeName) -> Place {
     Place { family: Family::Bridge, what: FRAMES, ..packets_place(bridge) }
+}
+
+/// Makes the table that judges packets out of one that has only the chains of these containers.
+fn packets_table(bridge: &BridgeName, isolated: &[Isolated<'_>], mut table: Table) -> Table {
+    let forward = vec![rule("not known yet", vec![Expression::Jump(JUDGE.to_owned())])];
+    table.chains.insert(FORWARD.to_owned(), Hook::Forward.filter(PRIORITY, forward));
+    table.sets.insert(BRIDGES.to_owned(), bridges(bridge, isolated));
+    add_chain(&mut table, JUDGE, judge());
+    for way in PacketDirection::ALL {
+        let rules = [look_up(Direction::Egress, way), look_up(Direction::Ingress, way)].concat();
+        add_chain(&mut table, &way.chain(), rules);
+    }
+    for kind in PacketKind::ALL {
+        for direction in Direction::ALL {
+            table.sets.insert(kind.name(direction.as_str()), map(isolated, direction, kind));
+        }
+        let mut rules = refused::note(&mut table, kind);
+        rules.push(rule("refused", vec![Expression::Drop]));
+        add_chain(&mut table, &kind.name("refuse"), rules);
+    }
+    for ip in IpVersion::ALL {
+        table.sets.insert(ip.name("itself"), itself(isolated, ip));
+    }
+    icmp::add_to(&mut table);
+    doubt::add_to(&mut table, isolated);
+    table.chains.insert("output".to_owned(), Hook::Output.filter(PRIORITY, passed_on()));
+    table
+}
+
+/// The rules of the chain `judge`, which find out what kind of packet this is.
+fn judge() -> Vec<Rule> {
+    let elsewhere = accept("another network", interfaces(&Expression::NotIn(BRIDGES.to_owned())));
+    let [to, back] = PacketDirection::ALL.map(|way| goto(&way.chain()));
+    let answer = rule("an answer", vec![Expression::Tracked(Tracked::Direction), is(&[1]), back]);
+    [vec![elsewhere], icmp::sort_out(), doubt::sort_out(), vec![answer, rule("to the server", vec![to])]]
+        .concat()
+}
+
+/// The rules that find the chain of the client (egress) or of the server (ingress) by its address.
+fn look_up(direction: Direction, way: PacketDirection) -> [Rule; 2] {
+    IpVersion::ALL.map(|ip| {
+        let (kind, name) = (PacketKind { ip, way }, direction.as_str());
+        ip.restrict(rule(name, vec![kind.address(End::own(direction)), Expression::ChainOf(kind.name(name))]))
+    })
+}
+
+/// From each address of a container to its chain. An address has one chain, also if two containers should have the same.
+fn map(isolated: &[Isolated<'_>], direction: Direction, kind: PacketKind) -> Set {
+    let mut chains = BTreeMap::new();
+    for one in isolated {
+        let Some(chain) = one.chains.get(&direction) else { continue };
+        for address in one.member.addresses.iter().filter(|address| IpVersion::of(**address) == kind.ip) {
+            chains.insert(*address, kind.name(chain));
+        }
+    }
+    Set::chains(kind.ip.key(), chains.into_iter().map(|(address, to)| Element::Chain(address, to)).collect())
+}
+
+/// Our bridge, and the others on which isolated containers are.
+fn bridges(ours: &BridgeName, isolated: &[Isolated<'_>]) -> Set {
+    let others = isolated.iter().flat_map(|one| &one.member.other_ports).map(|port| port.bridge.clone());
+    Set::new(Key::Interface, others.chain([ours.to_string()]).map(Element::Interface).collect())
+}
+
+/// The addresses of isolated containers, each as a pair with itself.
+fn itself(isolated: &[Isolated<'_>], ip: IpVersion) -> Set {
+    let addresses = isolated.iter().flat_map(|one| &one.member.addresses);
+    let pair = |address: &IpAddr| match (ip, address) {
+        (IpVersion::V4, IpAddr::V4(four)) => Some(Element::Ipv4Pair(*four, *four)),
+        (IpVersion::V6, IpAddr::V6(six)) => Some(Element::Ipv6Pair(*six, *six)),
+        _ => None,
+    };
+    Set::new(ip.pair(), addresses.filter_map(pair).collect())
+}
+
+/// The rules of the chain `output`. Answers need none, because IPVS lets them pass the chain `forward`.
+fn passed_on() -> Vec<Rule> {
+    let to_server = vec![
+        Expression::Tracked(Tracked::Direction),
+        Expression::Is(vec![0]),
+        Expression::Jump(PacketDirection::To.chain()),
+    ];
+    vec![
+        rule("from this host", vec![Expression::SourceKind, Expression::this_host(), Expression::Accept]),
+        rule("passed on by IPVS", [is_state(state::NEW | state::ESTABLISHED), to_server].concat()),
+    ]
+}
+
+/// Holds when both interfaces, by which a packet comes and goes, meet a condition.
+fn interfaces(condition: &Expression) -> Vec<Expression> {
+    let both = [Meta::InterfaceIn, Meta::InterfaceOut];
+    both.map(|interface| [Expression::Meta(interface), condition.clone()]).concat()
+}
+
+/// Holds for packets in one of these states.
+fn is_state(states: u32) -> Vec<Expression> {
+    let mask = Expression::Masked(states.to_ne_bytes().to_vec());
+    vec![Expression::Tracked(Tracked::State), mask, Expression::IsNot(vec![0; 4])]
+}
+
+/// Adds a chain that packets enter only from other chains.
+fn add_chain(table: &mut Table, name: &str, rules: Vec<Rule>) {
+    table.chains.insert(name.to_owned(), Chain { base: None, rules });
+}
+
+/// A kind of packet. Each has the two ends of its connection at other places, so each has chains and maps of its own.
+#[derive(Clone, Copy, Debug)]
+struct PacketKind {
+    ip: IpVersion,
+    way: PacketDirection,
+}
+
+impl PacketKind {
+    const ALL: [Self; 4] = [
+        Self { ip: IpVersion::V4, way: PacketDirection::To },
+        Self { ip: IpVersion::V4, way: PacketDirection::Back },
+        Self { ip: IpVersion::V6, way: PacketDirection::To },
+        Self { ip: IpVersion::V6, way: PacketDirection::Back },
+    ];
+
+    /// The name of a chain or a map for this kind, such as `ingress-4-to`.
+    fn name(self, stem: &str) -> String {
+        format!("{}-{}", self.ip.name(stem), self.way.word())
+    }
+
+    /// Takes the address of one end.
+    fn address(self, end: End) -> Expression {
+        if end == self.way.sender() { self.ip.source() } else { self.ip.destination() }
+    }
+}
+
+/// Which way a packet goes on its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PacketDirection {
+    /// To the server.
+    To,
+    /// Back to the client.
+    Back,
+}
+
+impl PacketDirection {
+    const ALL: [Self; 2] = [Self::To, Self::Back];
+
+    fn word(self) -> &'static str {
+        if self == Self::To { "to" } else { "back" }
+    }
+
+    /// The name of the chain that judges both ends of the connection.
+    fn chain(self) -> String {
+        format!("ends-{}", self.word())
+    }
+
+    fn sender(self) -> End {
+        if self == Self::To { End::Client } else { End::Server }
+    }
+
+    /// Takes the port of one end.
+    fn port(self, end: End) -> Expression {
+        take(Header::Transport, if end == self.sender() { 0 } else { 2 }, 2)
+    }
+}
+
+/// One end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum End {
+    Client,
+    Server,
+}
+
+impl End {
+    /// The end that a policy selects, for its rules of this direction.
+    fn own(direction: Direction) -> Self {
+        if direction == Direction::Ingress { Self::Server } else { Self::Client }
+    }
+
+    /// The end that these rules name.
+    fn peer(direction: Direction) -> Self {
+        if direction == Direction::Ingress { Self::Client } else { Self::Server }
+    }
 }
 
 #[cfg(test)]

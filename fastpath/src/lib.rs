@@ -66,7 +66,7 @@ pub use io::{
     ForwardReport, LanKeeper, LanSockets, Listener, Monitor, News, OtherFirewalls, ProbeCarrier, ProbeEvent,
     ProbeSocket, Prober, Report, Surroundings, Survey, Teardown, check_bridge_netfilter,
 };
-pub use isolation::{Isolation, Member};
+pub use isolation::{Isolation, Marks, Member};
 pub use mac::MacAddr;
 pub use names::{BridgeName, PortId};
 pub use other_interfaces::{BridgePort, OtherInterface, OtherInterfaces};

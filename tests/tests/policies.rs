@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use rayon::prelude::*;
-use weft_fastpath::{BridgeName, Isolation, Member};
-use weft_nftables::state;
+use weft_fastpath::{BridgeName, Isolation, Marks, Member};
+use weft_nftables::{Table, state};
 use weft_policy::{Connection, Kind, Object, Objects, Protocol};
 
 use weft_tests::policies::firewall::{Packet, passes};
@@ -27,8 +27,8 @@ fn seeds() -> Vec<u64> {
     number("WEFT_SEED").map_or_else(|| (0..number("WEFT_SEEDS").unwrap_or(2000)).collect(), |seed| vec![seed])
 }
 
-/// What two hosts must enforce. The first five pods are on one, the others on the other.
-fn hosts(objects: &Objects, version: u64) -> [Isolation; 2] {
+/// The tables with which two hosts judge packets. The first five pods are on one, the others on the other.
+fn hosts(objects: &Objects, version: u64) -> [Option<Table>; 2] {
     let policies = objects.resolve();
     assert!(policies.is_sound() && policies.problems.is_empty(), "{:?}", policies.problems);
     [0..5, 5..9].map(|here| {
@@ -37,7 +37,8 @@ fn hosts(objects: &Objects, version: u64) -> [Isolation; 2] {
             (format!("wv{at}"), Member { addresses, other_ports: Vec::new(), endpoints: Some(vec![at]) })
         };
         let members: BTreeMap<_, _> = here.map(member).collect();
-        Isolation::new(&BridgeName::default(), &policies, &members, &[], version)
+        Isolation::new(&BridgeName::default(), &policies, &members, &[], &Marks::new(version))
+            .packets_to_write()
     })
 }
 
@@ -72,12 +73,12 @@ fn answer(to: Packet) -> Packet {
 }
 
 /// Whether a host lets a packet pass.
-fn lets(host: &Isolation, packet: &mut Packet) -> bool {
-    host.tables().is_none_or(|[packets, _]| passes(packets, packet))
+fn lets(host: &Option<Table>, packet: &mut Packet) -> bool {
+    host.as_ref().is_none_or(|packets| passes(packets, packet))
 }
 
 /// Whether both hosts let a packet to the server pass, and one back to the client.
-fn both_ways(hosts: &[Isolation; 2], to: Packet) -> [bool; 2] {
+fn both_ways(hosts: &[Option<Table>; 2], to: Packet) -> [bool; 2] {
     [to, answer(to)].map(|packet| hosts.iter().all(|host| lets(host, &mut packet.clone())))
 }
 
@@ -99,7 +100,7 @@ fn check(seed: u64, ipv4: bool) {
             for port in PORTS {
                 let expected = allowed(&objects, &situation.policies, client, server, port);
                 let [from, to] = [client, server].map(|pod| *pod.addresses.first().expect("each has one"));
-                let judged = policies.judge(&Connection { client: from, server: to, port });
+                let judged = Connection { client: from, server: to, port }.judge(&policies);
                 let what = || {
                     let (client, server) = (client.full_name(), server.full_name());
                     format!("WEFT_SEED={seed}: {client} to {server}, {port:?}: {:#?}", situation.policies)

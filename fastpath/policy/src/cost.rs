@@ -1,12 +1,10 @@
-//! The sets that a rule needs in a kernel, and how much of a host's kernel the policies may fill.
+//! Limits on how much of a host's kernel the policies may fill. Policies below the limits pass unchanged.
 //!
 //! The unit of cost is one element of a set. Only policies that select a container of the host cost anything there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rangemap::RangeInclusiveSet;
-
-use crate::model::{Peers, Policies, Policy, Protocol, Rule, Tier};
+use crate::model::{Peers, Policies, Policy, Tier};
 
 /// What one policy may cost, all of one namespace, and all on one host.
 const POLICY_LIMIT: usize = 40_000;
@@ -14,56 +12,6 @@ const NAMESPACE_LIMIT: usize = 60_000;
 const HOST_LIMIT: usize = 200_000;
 /// The cost of a rule in the kernel, which is written for both address families and both ways.
 const RULE: usize = 50;
-/// Up to this many groups of a rule keep a set each, which they share with other rules. A group may have all pods of a cluster.
-const SHARED_GROUPS: usize = 3;
-
-/// Ports of a rule that are found with one look-up.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PortSet {
-    /// Their protocol.
-    pub protocol: Protocol,
-    /// The group of the servers on which they count; `None`: on all.
-    pub at: Option<usize>,
-    /// The first and the last port of each range, in order. No two ranges touch each other.
-    pub ranges: Vec<(u16, u16)>,
-}
-
-impl Peers {
-    /// Divides the groups among at most three sets of addresses.
-    pub fn group_sets(&self) -> Vec<Vec<usize>> {
-        let groups = self.groups.iter().copied();
-        if self.groups.len() <= SHARED_GROUPS {
-            groups.map(|group| vec![group]).collect()
-        } else {
-            vec![groups.collect()]
-        }
-    }
-}
-
-impl Rule {
-    /// How many rules it is in the kernel: one for each pair of a set of addresses and a set of ports.
-    pub fn look_ups(&self) -> usize {
-        let peers = self
-            .peers
-            .as_ref()
-            .map_or(0, |peers| peers.group_sets().len() + usize::from(!peers.blocks.is_empty()));
-        peers.max(1) * self.port_sets().map_or(1, |sets| sets.len().max(1))
-    }
-
-    /// Its ports: one set for each protocol, and one for each number that a named port has. `None`: any port.
-    pub fn port_sets(&self) -> Option<Vec<PortSet>> {
-        let mut sets = BTreeMap::<_, RangeInclusiveSet<u16>>::new();
-        for ports in self.ports.as_ref()?.iter().filter(|ports| ports.first <= ports.last) {
-            sets.entry((ports.protocol, ports.at)).or_default().insert(ports.first..=ports.last);
-        }
-        let sets = sets.into_iter().map(|((protocol, at), ranges)| PortSet {
-            protocol,
-            at,
-            ranges: ranges.into_iter().map(|range| range.into_inner()).collect(),
-        });
-        Some(sets.collect())
-    }
-}
 
 /// The cost of one policy or of several. A set of groups counts once, however many rules use it.
 #[derive(Default)]
@@ -112,46 +60,44 @@ impl Cost {
     }
 }
 
-impl Policies {
-    /// Takes the rules from each `NetworkPolicy` that would cost too much on the host with these endpoints, and names it in
-    /// [`Self::too_large`]. Modest namespaces are served first, and in each of them the small policies.
-    pub fn fit_into_kernel<'a>(&mut self, here: impl IntoIterator<Item = &'a u32>) {
-        let here: BTreeSet<u32> = here.into_iter().copied().collect();
-        let mut namespaces = BTreeMap::<&str, Vec<(usize, Cost)>>::new();
-        for (at, policy) in
-            self.policies.iter().enumerate().filter(|(_, policy)| policy.tier == Tier::Network)
-        {
-            let selected =
-                self.groups.get(policy.selects).map_or(0, |group| group.members.intersection(&here).count());
-            if selected > 0 {
-                namespaces
-                    .entry(policy.namespace())
-                    .or_default()
-                    .push((at, Cost::of(policy, selected, self)));
-            }
+/// Takes the rules from each `NetworkPolicy` that would cost too much on the host with these endpoints, and names it in
+/// [`Policies::too_large`]. Modest namespaces are served first, and in each of them the small policies.
+pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item = &'a u32>) {
+    let here: BTreeSet<u32> = here.into_iter().copied().collect();
+    let mut namespaces = BTreeMap::<&str, Vec<(usize, Cost)>>::new();
+    for (at, policy) in
+        policies.policies.iter().enumerate().filter(|(_, policy)| policy.tier == Tier::Network)
+    {
+        let selected =
+            policies.groups.get(policy.selects).map_or(0, |group| group.members.intersection(&here).count());
+        if selected > 0 {
+            namespaces
+                .entry(policy.namespace())
+                .or_default()
+                .push((at, Cost::of(policy, selected, policies)));
         }
-        let mut namespaces: Vec<_> = namespaces.into_values().collect();
-        namespaces.sort_by_cached_key(|costs| costs.iter().map(|(_, cost)| cost.total).sum::<usize>());
-        let mut host = Cost::default();
-        for mut costs in namespaces {
-            costs.sort_by_key(|(_, cost)| cost.total);
-            let mut namespace = Cost::default();
-            for (at, cost) in costs {
-                let reason = if cost.total > POLICY_LIMIT {
-                    "it is too large"
-                } else if namespace.with(&cost) > NAMESPACE_LIMIT {
-                    "it is too large together with the others of its namespace or file"
-                } else if host.with(&cost) > HOST_LIMIT {
-                    "it is too large together with all others on this host"
-                } else {
-                    namespace.add(&cost);
-                    host.add(&cost);
-                    continue;
-                };
-                let policy = &mut self.policies[at];
-                policy.allow_nothing();
-                self.too_large.push(format!("policy {} allows nothing: {reason}", policy.name));
-            }
+    }
+    let mut namespaces: Vec<_> = namespaces.into_values().collect();
+    namespaces.sort_by_cached_key(|costs| costs.iter().map(|(_, cost)| cost.total).sum::<usize>());
+    let mut host = Cost::default();
+    for mut costs in namespaces {
+        costs.sort_by_key(|(_, cost)| cost.total);
+        let mut namespace = Cost::default();
+        for (at, cost) in costs {
+            let reason = if cost.total > POLICY_LIMIT {
+                "it is too large"
+            } else if namespace.with(&cost) > NAMESPACE_LIMIT {
+                "it is too large together with the others of its namespace or file"
+            } else if host.with(&cost) > HOST_LIMIT {
+                "it is too large together with all others on this host"
+            } else {
+                namespace.add(&cost);
+                host.add(&cost);
+                continue;
+            };
+            let policy = &mut policies.policies[at];
+            policy.allow_nothing();
+            policies.too_large.push(format!("policy {} allows nothing: {reason}", policy.name));
         }
     }
 }

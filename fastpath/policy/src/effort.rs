@@ -1,15 +1,15 @@
 //! Limits on the time and memory that it takes to resolve the policies of one namespace.
 //!
-//! The unit is one comparison of a label. Policies for the whole cluster have no limit: only its operator writes them.
+//! The unit is one comparison of a label.
 
 use serde_json::Value;
 
 /// What one policy may take, and what all of one namespace may take together.
-pub(crate) const POLICY_LIMIT: usize = 12_000_000;
-pub(crate) const NAMESPACE_LIMIT: usize = 32_000_000;
+const POLICY_LIMIT: usize = 12_000_000;
+const NAMESPACE_LIMIT: usize = 32_000_000;
 
 /// The effort for a policy as such, for each value and each byte of text in it, and for each pod that a selector finds.
-pub(crate) const POLICY: usize = 8192;
+const POLICY: usize = 8192;
 pub(crate) const VALUE: usize = 512;
 pub(crate) const BYTE: usize = 16;
 pub(crate) const MEMBER: usize = 64;
@@ -25,25 +25,36 @@ pub(crate) fn of(value: &Value) -> usize {
     VALUE + inside
 }
 
-/// What has been spent on one policy.
-#[derive(Default)]
+/// How much effort is left.
 pub(crate) struct Effort {
-    limit: usize,
-    pub(crate) spent: usize,
-    /// Whether something was left undone.
+    for_namespace: usize,
+    for_policy: usize,
+    /// Whether something of the current policy was left undone.
     pub(crate) exceeded: bool,
 }
 
 impl Effort {
-    pub(crate) fn up_to(limit: usize) -> Self {
-        Self { limit, ..Self::default() }
+    pub(crate) fn unlimited() -> Self {
+        Self { for_namespace: usize::MAX, for_policy: usize::MAX, exceeded: false }
+    }
+
+    pub(crate) fn for_namespace() -> Self {
+        Self { for_namespace: NAMESPACE_LIMIT, for_policy: 0, exceeded: false }
+    }
+
+    /// Goes on to the next policy of the namespace. Returns whether enough is left to read its spec.
+    pub(crate) fn begin_policy(&mut self, spec: &Value) -> bool {
+        self.for_policy = self.for_namespace.min(POLICY_LIMIT);
+        self.exceeded = false;
+        self.spend(POLICY + of(spec))
     }
 
     /// Returns whether this much more may be done, and counts it if so. After the first refusal, nothing may.
     pub(crate) fn spend(&mut self, more: usize) -> bool {
-        self.exceeded |= more > self.limit - self.spent;
+        self.exceeded |= more > self.for_policy;
         if !self.exceeded {
-            self.spent += more;
+            self.for_policy -= more;
+            self.for_namespace -= more;
         }
         !self.exceeded
     }

@@ -31,33 +31,34 @@ impl fmt::Display for Refusal<'_> {
     }
 }
 
-impl Policies {
-    /// Judges a connection.
+impl Connection {
+    /// Judges it by these policies.
     ///
     /// # Errors
     /// Who forbids it.
-    pub fn judge(&self, connection: &Connection) -> Result<(), Refusal<'_>> {
-        if connection.client == connection.server {
+    pub fn judge<'a>(&self, policies: &'a Policies) -> Result<(), Refusal<'a>> {
+        if self.client == self.server {
             return Ok(()); // No policy keeps a container from reaching itself.
         }
-        self.judge_end(connection, Direction::Egress)?;
-        self.judge_end(connection, Direction::Ingress)
+        self.judge_end(policies, Direction::Egress)?;
+        self.judge_end(policies, Direction::Ingress)
     }
 
-    /// Asks the policies about one end of a connection.
-    fn judge_end(&self, connection: &Connection, direction: Direction) -> Result<(), Refusal<'_>> {
-        let ends = [self.at(connection.client), self.at(connection.server)];
+    /// Asks the policies about one of its ends.
+    fn judge_end<'a>(&self, policies: &'a Policies, direction: Direction) -> Result<(), Refusal<'a>> {
+        let ends = [policies.at(self.client), policies.at(self.server)];
         let own = match direction {
             Direction::Ingress => &ends[1],
             Direction::Egress => &ends[0],
         };
-        let about: Vec<&Policy> = self.about(own, direction).map(|(_, policy)| policy).collect();
+        let about: Vec<&Policy> =
+            policies.about(own, direction).into_iter().map(|(_, policy)| policy).collect();
         let of = |tier| about.iter().copied().filter(move |policy| policy.tier == tier);
         let decide = |tier| {
             let rules = |policy| -> Vec<(&Policy, &Rule)> {
                 Policy::rules(policy, direction).into_iter().flatten().map(|rule| (policy, rule)).collect()
             };
-            of(tier).flat_map(rules).find(|(_, rule)| self.fits(rule, connection, &ends, direction))
+            of(tier).flat_map(rules).find(|(_, rule)| self.fits(rule, policies, &ends, direction))
         };
         let refuse = |policies| Err(Refusal { direction, policies });
         match decide(Tier::Admin).map(|(policy, rule)| (policy, rule.action)) {
@@ -77,28 +78,26 @@ impl Policies {
         }
     }
 
-    /// Whether a rule fits a connection between these endpoints.
+    /// Whether a rule fits it. Its two ends are these endpoints.
     fn fits(
         &self,
         rule: &Rule,
-        connection: &Connection,
+        policies: &Policies,
         [client, server]: &[Vec<u32>; 2],
         direction: Direction,
     ) -> bool {
         let (other, endpoints) = match direction {
-            Direction::Ingress => (connection.client, client),
-            Direction::Egress => (connection.server, server),
+            Direction::Ingress => (self.client, client),
+            Direction::Egress => (self.server, server),
         };
         let peer = |peers: &Peers| {
-            peers.groups.iter().any(|group| self.is_member(endpoints, *group))
+            peers.groups.iter().any(|group| policies.is_member(endpoints, *group))
                 || peers.blocks.iter().any(|block| block.contains(other))
         };
         let port = |ports: &Ports| {
             let numbers = ports.first..=ports.last;
-            connection
-                .port
-                .is_some_and(|(protocol, port)| protocol == ports.protocol && numbers.contains(&port))
-                && ports.at.is_none_or(|group| self.is_member(server, group))
+            self.port.is_some_and(|(protocol, port)| protocol == ports.protocol && numbers.contains(&port))
+                && ports.at.is_none_or(|group| policies.is_member(server, group))
         };
         rule.peers.as_ref().is_none_or(peer) && rule.ports.as_ref().is_none_or(|ports| ports.iter().any(port))
     }

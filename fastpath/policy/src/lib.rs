@@ -14,12 +14,11 @@
 //! model      endpoints, groups, policies and their rules
 //! judge      what they say about one connection, and who forbids it
 //! blocks     address blocks with exceptions, as ranges of addresses
-//! selector   label selectors
+//! selector   label selectors, and the groups that they select
 //! object     the policy objects of Kubernetes, and what is known of pods
-//! rules      the rules in them, in the form of the model
 //! resolve    objects → model
 //! effort     limits on the work of resolving
-//! cost       the sets that a rule needs in a kernel, and limits on them
+//! cost       limits on what policies take in a kernel
 //! words      rules for people
 //! ```
 //!
@@ -34,15 +33,17 @@ mod judge;
 mod model;
 mod object;
 mod resolve;
-mod rules;
 mod selector;
 mod words;
 
 pub use blocks::{Block, ranges};
-pub use cost::PortSet;
+pub use cost::fit_into_kernel;
 pub use judge::{Connection, Refusal};
-pub use model::{Action, Direction, Endpoint, Group, Peers, Policies, Policy, Ports, Protocol, Rule, Tier};
+pub use model::{
+    Action, Direction, Endpoint, Group, Peers, Policies, Policy, PortSet, Ports, Protocol, Rule, Tier,
+};
 pub use object::{Kind, Labels, NamedPort, Object, Objects, Pod, labels};
+pub use words::describe;
 
 #[cfg(test)]
 mod tests;

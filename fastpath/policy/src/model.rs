@@ -9,13 +9,17 @@
 //! Baseline   as Admin, for endpoints that no policy of the tier before selects; what no rule fits is accepted
 //! ```
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
+use rangemap::RangeInclusiveSet;
 use serde::{Deserialize, Serialize};
 
 use crate::blocks::Block;
+
+/// Up to this many groups of a rule keep a set each, which they share with other rules. A group may have all pods of a cluster.
+const SHARED_GROUPS: usize = 3;
 
 /// All policies, and whom they are about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,6 +93,31 @@ pub struct Rule {
     pub ports: Option<Vec<Ports>>,
 }
 
+impl Rule {
+    /// How many rules it is in the kernel: one for each pair of a set of addresses and a set of ports.
+    pub fn look_ups(&self) -> usize {
+        let peers = self
+            .peers
+            .as_ref()
+            .map_or(0, |peers| peers.group_sets().len() + usize::from(!peers.blocks.is_empty()));
+        peers.max(1) * self.port_sets().map_or(1, |sets| sets.len().max(1))
+    }
+
+    /// Its ports: one set for each protocol, and one for each number that a named port has. `None`: any port.
+    pub fn port_sets(&self) -> Option<Vec<PortSet>> {
+        let mut sets = BTreeMap::<_, RangeInclusiveSet<u16>>::new();
+        for ports in self.ports.as_ref()?.iter().filter(|ports| ports.first <= ports.last) {
+            sets.entry((ports.protocol, ports.at)).or_default().insert(ports.first..=ports.last);
+        }
+        let sets = sets.into_iter().map(|((protocol, at), ranges)| PortSet {
+            protocol,
+            at,
+            ranges: ranges.into_iter().map(|range| range.into_inner()).collect(),
+        });
+        Some(sets.collect())
+    }
+}
+
 /// What happens to a connection that a rule fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
@@ -109,6 +138,18 @@ pub struct Peers {
     pub blocks: BTreeSet<Block>,
 }
 
+impl Peers {
+    /// Divides the groups among at most three sets of addresses.
+    pub fn group_sets(&self) -> Vec<Vec<usize>> {
+        let groups = self.groups.iter().copied();
+        if self.groups.len() <= SHARED_GROUPS {
+            groups.map(|group| vec![group]).collect()
+        } else {
+            vec![groups.collect()]
+        }
+    }
+}
+
 /// A range of ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ports {
@@ -120,6 +161,17 @@ pub struct Ports {
     pub last: u16,
     /// Only where the connection leads to a member of this group, because only there the port has the name that was given.
     pub at: Option<usize>,
+}
+
+/// Ports of a rule that are found with one look-up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortSet {
+    /// Their protocol.
+    pub protocol: Protocol,
+    /// The group of the servers on which they count; `None`: on all.
+    pub at: Option<usize>,
+    /// The first and the last port of each range, in order. No two ranges touch each other.
+    pub ranges: Vec<(u16, u16)>,
 }
 
 /// A protocol with ports.
@@ -206,15 +258,10 @@ impl Policy {
 impl Policies {
     /// The policies that say something about a container in this direction, with their positions. The container is given by the
     /// positions of its endpoints: it has one for each source of policies.
-    pub fn about<'a, 'e>(
-        &'a self,
-        endpoints: &'e [u32],
-        direction: Direction,
-    ) -> impl Iterator<Item = (usize, &'a Policy)> + use<'a, 'e> {
-        let says = move |(_, policy): &(usize, &Policy)| {
-            policy.rules(direction).is_some() && self.is_member(endpoints, policy.selects)
-        };
-        self.policies.iter().enumerate().filter(says)
+    pub fn about(&self, endpoints: &[u32], direction: Direction) -> Vec<(usize, &Policy)> {
+        let all = self.policies.iter().enumerate();
+        let speaking = all.filter(|(_, policy)| policy.rules(direction).is_some());
+        speaking.filter(|(_, policy)| self.is_member(endpoints, policy.selects)).collect()
     }
 
     /// Whether one of these endpoints is in a group.

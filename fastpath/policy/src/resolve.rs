@@ -1,238 +1,305 @@
-//! Looks up whom each selector means, and puts the policies in order.
+//! Turns policy objects into the model: reads their rules, and has `selector.rs` look up whom each selector means.
+//!
+//! An object may have fields that this version does not know. Such a part must never let anything through that the whole would
+//! not, so a rule or a peer that is not understood fits nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod cluster;
 
+use std::collections::BTreeMap;
+
+use ipnet::IpNet;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::blocks::Block;
 use crate::effort::{self, Effort};
-use crate::model::{Endpoint, Group, Policies, Policy, Protocol, Tier};
-use crate::object::{Kind, NamedPort, Object, Objects, Pod};
-use crate::rules;
-use crate::selector::Selector;
+use crate::model::{Action, Direction, Endpoint, Peers, Policies, Policy, Ports, Protocol, Rule, Tier};
+use crate::object::{Kind, Object, Objects, Pod};
+use crate::selector::{Groups, Selector, Within, or_nothing};
+
+/// What is wrong with a rule that has `to` in place of `from`, or the other way round.
+const WRONG_END: &str = "ingress rules have `from`, egress rules have `to`";
+/// How many problems of one policy are reported.
+const PROBLEMS: usize = 8;
 
 impl Objects {
     /// Makes policies that need no labels any more. What is not understood is reported in [`Policies::problems`].
     pub fn resolve(&self) -> Policies {
-        let mut resolver = Resolver {
-            groups: Groups::new(self),
-            policies: Vec::new(),
-            problems: Vec::new(),
-            too_large: Vec::new(),
-        };
+        let mut resolver = Resolver { groups: Groups::new(self), read: Policies::default() };
+        let of_cluster = cluster::read_all(&self.policies, &mut resolver.groups, &mut resolver.read.problems);
         let mut namespaces = BTreeMap::<&str, Vec<&Object>>::new();
-        for object in &self.policies {
-            match object.kind {
-                Kind::NetworkPolicy => namespaces.entry(&object.namespace).or_default().push(object),
-                Kind::ClusterNetworkPolicy => drop(resolver.read(object, usize::MAX)),
-            }
+        for object in self.policies.iter().filter(|object| object.kind == Kind::NetworkPolicy) {
+            namespaces.entry(&object.namespace).or_default().push(object);
         }
         namespaces.into_values().for_each(|objects| resolver.namespace(objects));
-        let Resolver { groups, mut policies, problems, too_large } = resolver;
-        policies.sort_by(|(one, a), (other, b)| (a.tier, one, &a.name).cmp(&(b.tier, other, &b.name)));
+        let Resolver { groups, mut read } = resolver;
+        read.policies.sort_by(|one, other| one.name.cmp(&other.name));
+        read.policies.extend(of_cluster);
+        read.policies.sort_by_key(|policy| policy.tier); // stable, so each tier keeps its order
         let endpoint = |pod: &Pod| Endpoint { name: pod.full_name(), addresses: pod.addresses.clone() };
-        Policies {
-            endpoints: self.pods.iter().chain(&self.nodes).map(endpoint).collect(),
-            groups: groups.all,
-            policies: policies.into_iter().map(|(_, policy)| policy).collect(),
-            problems,
-            too_large,
-        }
+        let endpoints = self.pods.iter().chain(&self.nodes).map(endpoint).collect();
+        Policies { endpoints, groups: groups.all, ..read }
     }
 }
 
-/// The policies that have been read so far, each with its place in its tier.
+/// Reads each `NetworkPolicy` within the limits of `effort.rs`.
 struct Resolver<'a> {
     groups: Groups<'a>,
-    policies: Vec<(u32, Policy)>,
-    problems: Vec<String>,
-    too_large: Vec<String>,
+    /// The policies so far, and what was wrong with them.
+    read: Policies,
 }
 
 impl Resolver<'_> {
     /// Reads the policies of one namespace, the small ones first, as far as its limit allows.
     fn namespace(&mut self, mut objects: Vec<&Object>) {
         objects.sort_by_cached_key(|object| effort::of(&object.spec));
-        let mut left = effort::NAMESPACE_LIMIT;
+        self.groups.effort = Effort::for_namespace();
         for (at, object) in objects.iter().enumerate() {
-            let effort = self.read(object, left.min(effort::POLICY_LIMIT));
-            left -= effort.spent;
-            if effort.exceeded && !self.read_without_rules(object, &mut left) {
+            if !self.read(object) && !self.read_without_rules(object) {
                 return self.isolate_namespace(object, objects.len() - at - 1);
             }
         }
     }
 
-    /// Reads a policy. If that takes more effort than the limit, nothing of it is kept.
-    fn read(&mut self, object: &Object, limit: usize) -> Effort {
-        let (before, mut problems) = (self.groups.all.len(), Vec::new());
-        self.groups.effort = Effort::up_to(limit);
-        if self.groups.effort.spend(effort::POLICY + effort::of(&object.spec)) {
-            let policy = rules::read(object, &mut self.groups, &mut problems);
-            if self.groups.effort.exceeded {
-                self.groups.truncate(before);
-            } else {
-                self.policies.push(policy);
-                self.problems.append(&mut problems);
-            }
+    /// Reads a policy. If that takes too much effort, keeps nothing of it and returns `false`.
+    fn read(&mut self, object: &Object) -> bool {
+        if !self.groups.effort.begin_policy(&object.spec) {
+            return false;
         }
-        std::mem::take(&mut self.groups.effort)
+        let (before, mut problems) = (self.groups.all.len(), Vec::new());
+        let policy = Reader { object, groups: &mut self.groups, problems: &mut problems }.network_policy();
+        if self.groups.effort.exceeded {
+            self.groups.truncate(before);
+            return false;
+        }
+        self.read.policies.push(policy);
+        self.read.problems.append(&mut problems);
+        true
     }
 
-    /// Lets a policy that is too large only isolate what it selects. Returns whether enough effort was `left` for that.
-    fn read_without_rules(&mut self, object: &Object, left: &mut usize) -> bool {
-        let effort = self.read(&rules::without_rules(object), effort::POLICY_LIMIT.min(*left));
-        *left -= effort.spent;
-        if !effort.exceeded {
+    /// Lets a policy that is too large only isolate what it selects. Returns whether enough effort was left for that.
+    fn read_without_rules(&mut self, object: &Object) -> bool {
+        let fits = self.read(&without_rules(object));
+        if fits {
             let name = object.full_name();
-            self.too_large.push(format!("policy {name} allows nothing: it is too large, alone or with the others of its namespace or file"));
+            self.read.too_large.push(format!("policy {name} allows nothing: it is too large, alone or with the others of its namespace or file"));
         }
-        !effort.exceeded
+        fits
     }
 
     /// Stands in for a policy and `more` others of which not even the selector can be looked up. They may be about any pod of
     /// their namespace.
     fn isolate_namespace(&mut self, first: &Object, more: usize) {
-        self.groups.effort = Effort::up_to(usize::MAX);
-        let selects = self.groups.pods(&Within::Namespace(&first.namespace), &Selector::default());
+        self.groups.effort = Effort::unlimited();
         let name = first.full_name();
-        self.too_large.push(format!("policy {name} and {more} more allow nothing and select everything in their namespace or file: together they are too large"));
-        self.policies.push((
-            0,
-            Policy {
-                name,
-                tier: Tier::Network,
-                selects,
-                ingress: Some(Vec::new()),
-                egress: Some(Vec::new()),
-            },
-        ));
+        self.read.too_large.push(format!("policy {name} and {more} more allow nothing and select everything in their namespace or file: together they are too large"));
+        self.read.policies.push(isolate_all(first, &mut self.groups));
     }
 }
 
-/// The namespaces in which pods are selected.
-pub(crate) enum Within<'a> {
-    /// This one.
-    Namespace(&'a str),
-    /// Those with these labels.
-    Selected(&'a Selector),
+/// Returns a policy with the name of this object, which allows nothing to any pod of its namespace.
+fn isolate_all(object: &Object, groups: &mut Groups<'_>) -> Policy {
+    let selects = groups.pods(&Within::Namespace(&object.namespace), &Selector::default());
+    let (ingress, egress) = (Some(Vec::new()), Some(Vec::new()));
+    Policy { name: object.full_name(), tier: Tier::Network, selects, ingress, egress }
 }
 
-/// The groups so far. Each selector is looked up once.
-pub(crate) struct Groups<'a> {
-    objects: &'a Objects,
-    /// The positions of the pods in each namespace.
-    pods: BTreeMap<&'a str, Vec<u32>>,
-    /// Each named port, by its name and the position of its pod.
-    ports: BTreeMap<&'a str, BTreeMap<u32, Vec<&'a NamedPort>>>,
-    all: Vec<Group>,
-    known: BTreeMap<String, usize>,
-    /// What the policy that is being read has taken. Above its limit, selectors find nothing.
-    effort: Effort,
+/// Returns a `NetworkPolicy` that isolates the same pods in the same directions, and allows nothing.
+fn without_rules(object: &Object) -> Object {
+    let spec = &object.spec;
+    let types = match (spec["policyTypes"].get(0), spec["egress"].get(0)) {
+        (None, Some(_)) => &json!(["Ingress", "Egress"]),
+        _ => &spec["policyTypes"],
+    };
+    let spec = json!({"podSelector": spec["podSelector"], "policyTypes": types});
+    Object { kind: object.kind, namespace: object.namespace.clone(), name: object.name.clone(), spec }
 }
 
-impl<'a> Groups<'a> {
-    fn new(objects: &'a Objects) -> Self {
-        let (mut pods, mut ports) =
-            (BTreeMap::<_, Vec<u32>>::new(), BTreeMap::<_, BTreeMap<_, Vec<_>>>::new());
-        for (at, pod) in (0..).zip(&objects.pods) {
-            pods.entry(pod.namespace.as_str()).or_default().push(at);
-            for port in &pod.ports {
-                ports.entry(port.name.as_str()).or_default().entry(at).or_default().push(port);
-            }
+/// The spec of a `NetworkPolicy`. Its parts are read one by one.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct NetworkPolicy {
+    pod_selector: Value,
+    #[serde(deserialize_with = "or_nothing")]
+    policy_types: Vec<String>,
+    #[serde(deserialize_with = "or_nothing")]
+    ingress: Vec<Value>,
+    #[serde(deserialize_with = "or_nothing")]
+    egress: Vec<Value>,
+}
+
+impl NetworkPolicy {
+    /// Whether it isolates its pods in this direction. A type that is not known isolates both.
+    fn isolates(&self, direction: Direction) -> bool {
+        if self.policy_types.is_empty() {
+            return direction == Direction::Ingress || !self.egress.is_empty();
         }
-        Self { objects, pods, ports, all: Vec::new(), known: BTreeMap::new(), effort: Effort::default() }
+        let opposite = if direction == Direction::Ingress { "Egress" } else { "Ingress" };
+        self.policy_types.iter().any(|kind| kind != opposite)
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NetworkRule {
+    #[serde(default, deserialize_with = "or_nothing")]
+    from: Vec<Value>,
+    #[serde(default, deserialize_with = "or_nothing")]
+    to: Vec<Value>,
+    #[serde(default, deserialize_with = "or_nothing")]
+    ports: Vec<Value>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct NetworkPeer {
+    pod_selector: Option<Selector>,
+    namespace_selector: Option<Selector>,
+    ip_block: Option<IpBlock>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct IpBlock {
+    cidr: IpNet,
+    #[serde(default, deserialize_with = "or_nothing")]
+    except: Vec<IpNet>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct NetworkPort {
+    protocol: Option<Protocol>,
+    port: Option<PortNumber>,
+    end_port: Option<u16>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum PortNumber {
+    Number(u16),
+    Name(String),
+}
+
+/// Reads one object.
+struct Reader<'r, 'o> {
+    object: &'r Object,
+    groups: &'r mut Groups<'o>,
+    /// What was not understood in it.
+    problems: &'r mut Vec<String>,
+}
+
+impl Reader<'_, '_> {
+    /// Reads one part of the object. One that is not understood is reported.
+    fn part<T: DeserializeOwned>(&mut self, part: &str, value: &Value) -> Option<T> {
+        let read = T::deserialize(value);
+        read.map_err(|error| self.problem(format!("{part}: {error}"))).ok()
     }
 
-    /// Whether there are namespaces at all.
-    pub(crate) fn is_kubernetes(&self) -> bool {
-        !self.objects.namespaces.is_empty()
+    fn problem(&mut self, text: String) {
+        if self.problems.len() < PROBLEMS {
+            self.problems.push(format!("policy {}: {text}", self.object.full_name()));
+        }
     }
 
-    /// The group of the pods that a selector means.
-    pub(crate) fn pods(&mut self, within: &Within<'_>, selector: &Selector) -> usize {
-        let name = match within {
-            Within::Namespace("") => format!("containers {selector}"),
-            Within::Namespace(namespace) => format!("pods {selector} of namespace {namespace}"),
-            Within::Selected(namespaces) => format!("pods {selector} of namespaces {namespaces}"),
+    fn network_policy(&mut self) -> Policy {
+        let Some(spec) = self.part::<NetworkPolicy>("spec", &self.object.spec) else {
+            return isolate_all(self.object, self.groups);
         };
-        if let Some(known) = self.known.get(&name) {
-            return *known;
+        let selector = self.part::<Option<Selector>>("podSelector", &spec.pod_selector).flatten();
+        let selects =
+            self.groups.pods(&Within::Namespace(&self.object.namespace), &selector.unwrap_or_default());
+        if let Some(strange) = spec.policy_types.iter().find(|kind| *kind != "Ingress" && *kind != "Egress") {
+            self.problem(format!("policyTypes: unknown type {strange}"));
         }
-        let namespaces: Vec<&str> = match within {
-            Within::Namespace(namespace) => vec![*namespace],
-            Within::Selected(selector) => self.namespaces(selector),
-        };
-        let pods = namespaces.iter().filter_map(|namespace| self.pods.get(namespace)).flatten().copied();
-        let selected = |at: &u32| selector.selects(&self.objects.pods[*at as usize].labels);
-        let comparisons = selector.comparisons();
-        let members = pods.take_while(|_| self.effort.spend(comparisons)).filter(selected).collect();
-        self.add(name, members)
+        let ingress = self.network_rules(&spec, Direction::Ingress, selects);
+        let egress = self.network_rules(&spec, Direction::Egress, selects);
+        Policy { name: self.object.full_name(), tier: Tier::Network, selects, ingress, egress }
     }
 
-    /// The namespaces that a selector means.
-    fn namespaces(&mut self, selector: &Selector) -> Vec<&'a str> {
-        let all = &self.objects.namespaces;
-        if !self.effort.spend(all.len() * selector.comparisons()) {
-            return Vec::new();
-        }
-        all.iter().filter(|(_, labels)| selector.selects(labels)).map(|(name, _)| name.as_str()).collect()
-    }
-
-    /// Returns the group of the nodes that a selector matches. In the list of endpoints, the nodes come after all pods.
-    pub(crate) fn nodes(&mut self, selector: &Selector) -> usize {
-        let name = format!("nodes {selector}");
-        if let Some(known) = self.known.get(&name) {
-            return *known;
-        }
-        let all = self.objects.pods.iter().chain(&self.objects.nodes);
-        let nodes = (0..).zip(all).skip(self.objects.pods.len());
-        let members = nodes.filter(|(_, node)| selector.selects(&node.labels)).map(|(at, _)| at).collect();
-        self.add(name, members)
-    }
-
-    /// The protocols and numbers that a named port has in a group of servers (`None`: on any pod), each with the group of the
-    /// pods that it has them on. The ports of other pods cost nothing, so their owners cannot bring a policy above its limit.
-    pub(crate) fn named_port(
+    /// Reads the rules of one direction; `None` if the policy says nothing about it.
+    fn network_rules(
         &mut self,
-        name: &str,
-        protocol: Option<Protocol>,
-        servers: Option<usize>,
-    ) -> Vec<(Protocol, u16, usize)> {
-        let servers = servers.and_then(|at| self.all.get(at));
-        let Some(pods) = self.ports.get(name).filter(|pods| self.effort.spend(pods.len())) else {
-            return Vec::new();
+        spec: &NetworkPolicy,
+        direction: Direction,
+        selects: usize,
+    ) -> Option<Vec<Rule>> {
+        let rules = if direction == Direction::Ingress { &spec.ingress } else { &spec.egress };
+        let read = |(at, rule)| self.network_rule(direction, at, rule, selects);
+        spec.isolates(direction).then(|| (1..).zip(rules).filter_map(read).collect())
+    }
+
+    fn network_rule(&mut self, direction: Direction, at: u32, value: &Value, selects: usize) -> Option<Rule> {
+        let part = &format!("{} rule {at}", direction.as_str());
+        let rule: NetworkRule = self.part(part, value)?;
+        let (others, strange) = match direction {
+            Direction::Ingress => (&rule.from, &rule.to),
+            Direction::Egress => (&rule.to, &rule.from),
         };
-        let mut found = BTreeMap::<_, BTreeSet<u32>>::new();
-        for (pod, ports) in
-            pods.iter().filter(|(pod, _)| servers.is_none_or(|group| group.members.contains(pod)))
-        {
-            for port in ports.iter().take_while(|_| self.effort.spend(1)) {
-                found.entry((port.protocol, port.port)).or_default().insert(*pod);
+        if !strange.is_empty() {
+            self.problem(format!("{part}: {WRONG_END}"));
+            return None;
+        }
+        let peers = (!others.is_empty()).then(|| {
+            let mut peers = Peers::default();
+            others.iter().for_each(|peer| self.network_peer(part, peer, &mut peers));
+            peers
+        });
+        let servers =
+            if direction == Direction::Ingress { Some(selects) } else { peers.as_ref().and_then(only_group) };
+        let ports = (!rule.ports.is_empty())
+            .then(|| rule.ports.iter().flat_map(|port| self.network_port(part, port, servers)).collect());
+        Some(Rule { action: Action::Accept, peers, ports })
+    }
+
+    fn network_peer(&mut self, part: &str, value: &Value, into: &mut Peers) {
+        let Some(peer) = self.part::<NetworkPeer>(part, value) else { return };
+        let pods = peer.pod_selector.unwrap_or_default();
+        match (value.get("podSelector"), peer.namespace_selector, peer.ip_block) {
+            (None, None, Some(block)) => {
+                into.blocks.insert(Block { net: block.cidr, except: block.except });
+            }
+            (_, Some(_), None) if !self.groups.is_kubernetes() => {
+                self.problem(format!("{part}: containers have no namespaces, only Kubernetes has"));
+            }
+            (_, Some(namespaces), None) => {
+                into.groups.insert(self.groups.pods(&Within::Selected(&namespaces), &pods));
+            }
+            (Some(_), None, None) => {
+                into.groups.insert(self.groups.pods(&Within::Namespace(&self.object.namespace), &pods));
+            }
+            (_, _, Some(_)) | (None, None, None) => {
+                self.problem(format!("{part}: a peer has either selectors or an ipBlock"));
             }
         }
-        found.retain(|(one, _), _| protocol.is_none_or(|protocol| protocol == *one));
-        let among = servers.map_or("pods", |group| &group.name).to_owned();
-        if !self.effort.spend(found.len() * (effort::VALUE + effort::BYTE * among.len())) {
-            return Vec::new();
-        }
-        let group = |((protocol, port), members)| {
-            let text = format!("port {name} {port}/{protocol} of {among}");
-            let known = self.known.get(&text).copied();
-            (protocol, port, known.unwrap_or_else(|| self.add(text, members)))
-        };
-        found.into_iter().map(group).collect()
     }
 
-    fn add(&mut self, name: String, members: BTreeSet<u32>) -> usize {
-        self.effort.spend(effort::MEMBER * members.len());
-        let at = self.all.len();
-        self.known.insert(name.clone(), at);
-        self.all.push(Group { name, members });
-        at
-    }
-
-    /// Forgets all groups but the first `count`.
-    fn truncate(&mut self, count: usize) {
-        for group in self.all.drain(count..) {
-            self.known.remove(&group.name);
+    fn network_port(&mut self, part: &str, value: &Value, servers: Option<usize>) -> Vec<Ports> {
+        let Some(port) = self.part::<NetworkPort>(part, value) else { return Vec::new() };
+        let protocol = port.protocol.unwrap_or(Protocol::Tcp);
+        let range = |first, last| vec![Ports { protocol, first, last, at: None }];
+        match (port.port, port.end_port) {
+            (None, None) => range(0, u16::MAX),
+            (Some(PortNumber::Number(first)), last) if last.is_none_or(|last| first <= last) => {
+                range(first, last.unwrap_or(first))
+            }
+            (Some(PortNumber::Name(name)), None) => self.named_port(&name, Some(protocol), servers),
+            (_, Some(last)) => {
+                self.problem(format!("{part}: endPort {last} needs a port with a number that is not larger"));
+                Vec::new()
+            }
+            (Some(PortNumber::Number(_)), None) => Vec::new(), // a port is never larger than itself
         }
     }
+
+    fn named_port(&mut self, name: &str, protocol: Option<Protocol>, servers: Option<usize>) -> Vec<Ports> {
+        let found = self.groups.named_port(name, protocol, servers).into_iter();
+        found.map(|(protocol, port, at)| Ports { protocol, first: port, last: port, at: Some(at) }).collect()
+    }
+}
+
+/// Returns the group of these peers, if they are nothing but one group.
+fn only_group(peers: &Peers) -> Option<usize> {
+    peers.groups.first().copied().filter(|_| peers.groups.len() == 1 && peers.blocks.is_empty())
 }

@@ -1,11 +1,13 @@
-//! Label selectors, as Kubernetes defines them.
+//! Label selectors as Kubernetes defines them, and the groups of pods that they select.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Deserializer};
 
-use crate::object::Labels;
+use crate::effort::{self, Effort};
+use crate::model::{Group, Protocol};
+use crate::object::{Labels, NamedPort, Objects};
 
 /// Which labels a pod or a namespace must have. An empty selector selects all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -43,13 +45,13 @@ pub(crate) fn or_nothing<'de, D: Deserializer<'de>, T: Default + Deserialize<'de
 
 impl Selector {
     /// How many comparisons [`Self::selects`] makes at most; never zero.
-    pub(crate) fn comparisons(&self) -> usize {
+    fn comparisons(&self) -> usize {
         let expressions: usize = self.match_expressions.iter().map(|one| 1 + one.values.len()).sum();
         (self.match_labels.len() + expressions).max(1)
     }
 
     /// Whether it selects something with these labels.
-    pub(crate) fn selects(&self, labels: &Labels) -> bool {
+    fn selects(&self, labels: &Labels) -> bool {
         let is =
             |(key, value): (&String, &String)| labels.get(key).is_some_and(|values| values.contains(value));
         self.match_labels.iter().all(is) && self.match_expressions.iter().all(|one| one.is_met(labels))
@@ -87,6 +89,136 @@ impl fmt::Display for Requirement {
             Operator::NotIn => write!(f, "{key} not in ({values})"),
             Operator::Exists => write!(f, "with {key}"),
             Operator::DoesNotExist => write!(f, "without {key}"),
+        }
+    }
+}
+
+/// The namespaces in which pods are selected.
+pub(crate) enum Within<'a> {
+    /// This one.
+    Namespace(&'a str),
+    /// Those with these labels.
+    Selected(&'a Selector),
+}
+
+/// The groups so far. Each selector is looked up once.
+pub(crate) struct Groups<'a> {
+    objects: &'a Objects,
+    /// The positions of the pods in each namespace.
+    pods: BTreeMap<&'a str, Vec<u32>>,
+    /// Each named port, by its name and the position of its pod.
+    ports: BTreeMap<&'a str, BTreeMap<u32, Vec<&'a NamedPort>>>,
+    pub(crate) all: Vec<Group>,
+    known: BTreeMap<String, usize>,
+    /// What the policy that is being read may still take. Above its limit, selectors find nothing.
+    pub(crate) effort: Effort,
+}
+
+impl<'a> Groups<'a> {
+    pub(crate) fn new(objects: &'a Objects) -> Self {
+        let (mut pods, mut ports) =
+            (BTreeMap::<_, Vec<u32>>::new(), BTreeMap::<_, BTreeMap<_, Vec<_>>>::new());
+        for (at, pod) in (0..).zip(&objects.pods) {
+            pods.entry(pod.namespace.as_str()).or_default().push(at);
+            for port in &pod.ports {
+                ports.entry(port.name.as_str()).or_default().entry(at).or_default().push(port);
+            }
+        }
+        Self { objects, pods, ports, all: Vec::new(), known: BTreeMap::new(), effort: Effort::unlimited() }
+    }
+
+    /// Whether there are namespaces at all.
+    pub(crate) fn is_kubernetes(&self) -> bool {
+        !self.objects.namespaces.is_empty()
+    }
+
+    /// The group of the pods that a selector means.
+    pub(crate) fn pods(&mut self, within: &Within<'_>, selector: &Selector) -> usize {
+        let name = match within {
+            Within::Namespace("") => format!("containers {selector}"),
+            Within::Namespace(namespace) => format!("pods {selector} of namespace {namespace}"),
+            Within::Selected(namespaces) => format!("pods {selector} of namespaces {namespaces}"),
+        };
+        if let Some(known) = self.known.get(&name) {
+            return *known;
+        }
+        let namespaces: Vec<&str> = match within {
+            Within::Namespace(namespace) => vec![*namespace],
+            Within::Selected(selector) => self.namespaces(selector),
+        };
+        let pods = namespaces.iter().filter_map(|namespace| self.pods.get(namespace)).flatten().copied();
+        let selected = |at: &u32| selector.selects(&self.objects.pods[*at as usize].labels);
+        let comparisons = selector.comparisons();
+        let members = pods.take_while(|_| self.effort.spend(comparisons)).filter(selected).collect();
+        self.add(name, members)
+    }
+
+    /// The namespaces that a selector means.
+    fn namespaces(&mut self, selector: &Selector) -> Vec<&'a str> {
+        let all = &self.objects.namespaces;
+        if !self.effort.spend(all.len() * selector.comparisons()) {
+            return Vec::new();
+        }
+        all.iter().filter(|(_, labels)| selector.selects(labels)).map(|(name, _)| name.as_str()).collect()
+    }
+
+    /// Returns the group of the nodes that a selector matches. In the list of endpoints, the nodes come after all pods.
+    pub(crate) fn nodes(&mut self, selector: &Selector) -> usize {
+        let name = format!("nodes {selector}");
+        if let Some(known) = self.known.get(&name) {
+            return *known;
+        }
+        let all = self.objects.pods.iter().chain(&self.objects.nodes);
+        let nodes = (0..).zip(all).skip(self.objects.pods.len());
+        let members = nodes.filter(|(_, node)| selector.selects(&node.labels)).map(|(at, _)| at).collect();
+        self.add(name, members)
+    }
+
+    /// The protocols and numbers that a named port has in a group of servers (`None`: on any pod), each with the group of the
+    /// pods that it has them on. The ports of other pods cost nothing, so their owners cannot bring a policy above its limit.
+    pub(crate) fn named_port(
+        &mut self,
+        name: &str,
+        protocol: Option<Protocol>,
+        servers: Option<usize>,
+    ) -> Vec<(Protocol, u16, usize)> {
+        let servers = servers.and_then(|at| self.all.get(at));
+        let Some(pods) = self.ports.get(name).filter(|pods| self.effort.spend(pods.len())) else {
+            return Vec::new();
+        };
+        let mut found = BTreeMap::<_, BTreeSet<u32>>::new();
+        for (pod, ports) in
+            pods.iter().filter(|(pod, _)| servers.is_none_or(|group| group.members.contains(pod)))
+        {
+            for port in ports.iter().take_while(|_| self.effort.spend(1)) {
+                found.entry((port.protocol, port.port)).or_default().insert(*pod);
+            }
+        }
+        found.retain(|(one, _), _| protocol.is_none_or(|protocol| protocol == *one));
+        let among = servers.map_or("pods", |group| &group.name).to_owned();
+        if !self.effort.spend(found.len() * (effort::VALUE + effort::BYTE * among.len())) {
+            return Vec::new();
+        }
+        let group = |((protocol, port), members)| {
+            let text = format!("port {name} {port}/{protocol} of {among}");
+            let known = self.known.get(&text).copied();
+            (protocol, port, known.unwrap_or_else(|| self.add(text, members)))
+        };
+        found.into_iter().map(group).collect()
+    }
+
+    fn add(&mut self, name: String, members: BTreeSet<u32>) -> usize {
+        self.effort.spend(effort::MEMBER * members.len());
+        let at = self.all.len();
+        self.known.insert(name.clone(), at);
+        self.all.push(Group { name, members });
+        at
+    }
+
+    /// Forgets all groups but the first `count`.
+    pub(crate) fn truncate(&mut self, count: usize) {
+        for group in self.all.drain(count..) {
+            self.known.remove(&group.name);
         }
     }
 }

@@ -37,7 +37,7 @@ fn ask(policies: &Policies, from: u8, to: u8, port: u16) -> String {
         server: [10, 0, 0, to].into(),
         port: Some((Protocol::Tcp, port)),
     };
-    policies.judge(&connection).map_or_else(|refusal| refusal.to_string(), |()| "yes".to_owned())
+    connection.judge(policies).map_or_else(|refusal| refusal.to_string(), |()| "yes".to_owned())
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn a_rule_is_described_as_people_would_say_it() {
     ]});
     let policies = objects(&[(Kind::NetworkPolicy, "out", spec)]).resolve();
     let words: Vec<String> =
-        policies.policies[0].egress.iter().flatten().map(|rule| policies.describe(rule)).collect();
+        policies.policies[0].egress.iter().flatten().map(|rule| describe(&policies, rule)).collect();
     assert_eq!(
         words,
         ["pods pod=a of namespace x, 10.0.0.0/8 except 10.1.0.0/16: UDP 53, SCTP, TCP 1-9", "anybody",]
@@ -217,6 +217,6 @@ fn named_ports_of_another_namespace_cost_a_policy_nothing() {
         .map(|port| NamedPort { name: "http".to_owned(), protocol: Protocol::Tcp, port })
         .collect();
     let mut policies = objects.resolve();
-    policies.fit_into_kernel(&[0, 3]);
+    fit_into_kernel(&mut policies, &[0, 3]);
     assert_eq!(ask(&policies, 3, 1, 8001), "yes");
 }

@@ -2,29 +2,27 @@
 
 use crate::model::{Action, Peers, Policies, Ports, Rule};
 
-impl Policies {
-    /// Says what a rule accepts, denies or passes on: the other ends, and the ports.
-    pub fn describe(&self, rule: &Rule) -> String {
-        let action = match rule.action {
-            Action::Accept => "",
-            Action::Deny => "deny ",
-            Action::Pass => "pass ",
-        };
-        let peers = rule.peers.as_ref().map_or_else(|| "anybody".to_owned(), |peers| self.peers(peers));
-        let ports = rule.ports.as_ref().map(|ports| list(ports.iter().map(port).collect(), "no port"));
-        format!("{action}{peers}{}", ports.map(|ports| format!(": {ports}")).unwrap_or_default())
-    }
+/// Says what a rule of these policies accepts, denies or passes on: the other ends, and the ports.
+pub fn describe(policies: &Policies, rule: &Rule) -> String {
+    let action = match rule.action {
+        Action::Accept => "",
+        Action::Deny => "deny ",
+        Action::Pass => "pass ",
+    };
+    let peers = rule.peers.as_ref().map_or_else(|| "anybody".to_owned(), |peers| others(policies, peers));
+    let ports = rule.ports.as_ref().map(|ports| list(ports.iter().map(port).collect(), "no port"));
+    format!("{action}{peers}{}", ports.map(|ports| format!(": {ports}")).unwrap_or_default())
+}
 
-    fn peers(&self, peers: &Peers) -> String {
-        let groups = peers.groups.iter().filter_map(|group| Some(self.groups.get(*group)?.name.clone()));
-        let blocks = peers.blocks.iter().map(|block| {
-            let except: Vec<String> = block.except.iter().map(ToString::to_string).collect();
-            let except =
-                if except.is_empty() { String::new() } else { format!(" except {}", except.join(" and ")) };
-            format!("{}{except}", block.net)
-        });
-        list(groups.chain(blocks).collect(), "nobody")
-    }
+fn others(policies: &Policies, peers: &Peers) -> String {
+    let groups = peers.groups.iter().filter_map(|group| Some(policies.groups.get(*group)?.name.clone()));
+    let blocks = peers.blocks.iter().map(|block| {
+        let except: Vec<String> = block.except.iter().map(ToString::to_string).collect();
+        let except =
+            if except.is_empty() { String::new() } else { format!(" except {}", except.join(" and ")) };
+        format!("{}{except}", block.net)
+    });
+    list(groups.chain(blocks).collect(), "nobody")
 }
 
 fn port(ports: &Ports) -> String {

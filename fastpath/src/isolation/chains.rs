@@ -13,22 +13,20 @@
 //! ```
 //!
 //! `return` leads back to where the other end of the connection is judged. A chain is named after its content, so it never
-//! changes: other rules are another chain. What changes often are the members of groups, which are elements of sets.
-//! Ports are elements, too, so the costs add up: 300 selectors with 300 ports are one rule and two sets.
+//! changes: other rules are another chain.
 //!
 //! Containers with many rules do not get a copy for each set of policies, because that would multiply rules and containers. All
 //! such containers of a namespace share one chain, in which each rule first asks whether its policy selects the container.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 
-use weft_nftables::words::{IpVersion, goto, is_protocol, rule};
-use weft_nftables::{Element, Expression, Rule, Set, Table};
-use weft_policy::{Action, Block, Direction, Peers, Policies, Policy, PortSet, Tier, ranges};
+use weft_nftables::words::{IpVersion, goto, rule};
+use weft_nftables::{Expression, Rule, Table};
+use weft_policy::{Action, Direction, Policies, Policy, Tier};
 
-use super::packets::{End, PacketKind, add_chain};
-use super::{Isolated, Member};
+use super::conditions::{Encoder, add_addresses, hash};
+use super::{End, Isolated, Member, PacketKind, add_chain};
 
 /// A container with more rules than this in the kernel shares a chain with the others of its namespace.
 const COPIED_RULES: usize = 8;
@@ -41,9 +39,6 @@ type Selection = Vec<usize>;
 /// The containers that share a chain: their addresses, by the policies that select them.
 type Sharing = BTreeMap<Selection, BTreeSet<IpAddr>>;
 
-/// Conditions that must all hold for a packet.
-type Conditions = Vec<Expression>;
-
 /// The policies of each tier that say something about a container.
 struct Tiers {
     admin: Selection,
@@ -51,21 +46,24 @@ struct Tiers {
     baseline: Selection,
 }
 
-/// Writes chains, and the sets in which their rules look up addresses and ports.
+/// Writes the chains of containers.
 pub(super) struct Chains<'a> {
     policies: &'a Policies,
-    /// Whether any endpoint has an IPv6 address.
-    ipv6: bool,
+    conditions: Encoder<'a>,
     /// The name of the chain for some policies of one tier and the chain after them, without the kind of packet.
     known: BTreeMap<(Direction, Selection, Option<String>), String>,
-    /// All chains and sets so far.
-    pub(super) table: Table,
+    /// All chains so far.
+    table: Table,
 }
 
 impl<'a> Chains<'a> {
     pub(super) fn new(policies: &'a Policies) -> Self {
-        let ipv6 = policies.endpoints.iter().any(|endpoint| endpoint.addresses.iter().any(IpAddr::is_ipv6));
-        Self { policies, ipv6, known: BTreeMap::new(), table: Table::default() }
+        Self { policies, conditions: Encoder::new(policies), known: BTreeMap::new(), table: Table::default() }
+    }
+
+    /// Returns all chains, with the sets that their rules need.
+    pub(super) fn into_table(self) -> Table {
+        Table { sets: self.conditions.sets, ..self.table }
     }
 
     /// Gives each container the chain that judges its connections in one direction, unless all are allowed.
@@ -89,7 +87,7 @@ impl<'a> Chains<'a> {
 
     /// Finds the policies about a container; `None` if they are not known.
     fn tiers(&self, member: &Member, direction: Direction) -> Option<Tiers> {
-        let about: Vec<_> = self.policies.about(member.endpoints.as_ref()?, direction).collect();
+        let about = self.policies.about(member.endpoints.as_ref()?, direction);
         let of = |tier| about.iter().filter(|(_, policy)| policy.tier == tier).map(|(at, _)| *at).collect();
         Some(Tiers { admin: of(Tier::Admin), network: of(Tier::Network), baseline: of(Tier::Baseline) })
     }
@@ -119,8 +117,7 @@ impl<'a> Chains<'a> {
         Some(chain)
     }
 
-    /// The rules of a policy for one kind of packet: one for each pair of a set of peers and a set of ports. `pass` leads to the
-    /// next tier.
+    /// The rules of a policy for one kind of packet. `pass` leads to the next tier.
     fn rules(
         &mut self,
         policy: &Policy,
@@ -135,15 +132,8 @@ impl<'a> Chains<'a> {
                 Action::Deny => refuse(&format!("denied by {}", policy.name), kind),
                 Action::Pass => rule(&shortened(&policy.name), vec![pass.clone()]),
             };
-            let peers = self.peers(one.peers.as_ref(), End::peer(direction), kind);
-            let ports = match one.port_sets() {
-                Some(sets) => sets.iter().filter_map(|ports| self.ports(ports, kind)).collect(),
-                None => vec![Conditions::new()],
-            };
-            for peer in &peers {
-                for port in &ports {
-                    rules.push(rule(&verdict.comment, [&peer[..], port, &verdict.expressions].concat()));
-                }
+            for conditions in self.conditions.encode(one, direction, kind) {
+                rules.push(rule(&verdict.comment, [&conditions[..], &verdict.expressions].concat()));
             }
         }
         rules
@@ -154,59 +144,6 @@ impl<'a> Chains<'a> {
         let names: Vec<&str> =
             self.each(selection).take(COMMENT_LIMIT).map(|policy| policy.name.as_str()).collect();
         refuse(&format!("isolated by {}", names.join(", ")), kind)
-    }
-
-    /// The conditions for each set of these peers, who are at this end of the connection. `None` stands for anybody.
-    fn peers(&mut self, peers: Option<&Peers>, end: End, kind: PacketKind) -> Vec<Conditions> {
-        let Some(peers) = peers else { return vec![Conditions::new()] };
-        let blocks = self.blocks(&peers.blocks, kind.ip);
-        let groups = peers.group_sets().into_iter().filter_map(|groups| self.groups(&groups, kind.ip));
-        groups.chain(blocks).map(|set| vec![kind.address(end), Expression::In(set)]).collect()
-    }
-
-    /// The set with the members of these groups, named after their selectors; `None` if none can be of this family.
-    fn groups(&mut self, groups: &[usize], ip: IpVersion) -> Option<String> {
-        if ip == IpVersion::V6 && !self.ipv6 {
-            return None;
-        }
-        let policies = self.policies;
-        let groups = groups.iter().filter_map(|at| policies.groups.get(*at));
-        let names: BTreeSet<&str> = groups.clone().map(|group| group.name.as_str()).collect();
-        let members =
-            groups.flat_map(|group| &group.members).filter_map(|at| policies.endpoints.get(*at as usize));
-        let addresses = members.flat_map(|endpoint| &endpoint.addresses);
-        Some(add_addresses(&mut self.table, &format!("group-{}", hash(&names)), ip, addresses))
-    }
-
-    /// The set of these address blocks; `None` if there are none of this family.
-    fn blocks(&mut self, blocks: &BTreeSet<Block>, ip: IpVersion) -> Option<String> {
-        let ranges = Some(ranges(blocks.iter(), ip == IpVersion::V4)).filter(|ranges| !ranges.is_empty())?;
-        let name = ip.name(&format!("blocks-{}", hash(&ranges)));
-        self.table.sets.entry(name.clone()).or_insert_with(|| Set::ranges(ip.key(), &ranges));
-        Some(name)
-    }
-
-    /// The conditions for these ports of the server; `None` if no server of this family has them.
-    fn ports(&mut self, ports: &PortSet, kind: PacketKind) -> Option<Conditions> {
-        let mut conditions = Vec::new();
-        if let Some(at) = ports.at {
-            conditions.extend([kind.address(End::Server), Expression::In(self.groups(&[at], kind.ip)?)]);
-        }
-        conditions.extend(is_protocol(ports.protocol.number()));
-        let (port, bytes) = (kind.way.port(End::Server), |port: u16| port.to_be_bytes().to_vec());
-        match ports.ranges[..] {
-            [(0, u16::MAX)] => {}
-            [(first, last)] if first == last => conditions.extend([port, Expression::Is(bytes(first))]),
-            [(first, last)] => {
-                conditions.extend([port, Expression::AtLeast(bytes(first)), Expression::AtMost(bytes(last))])
-            }
-            _ => {
-                let name = format!("ports-{}", hash(&ports.ranges));
-                self.table.sets.entry(name.clone()).or_insert_with(|| Set::port_ranges(&ports.ranges));
-                conditions.extend([port, Expression::In(name)]);
-            }
-        }
-        Some(conditions)
     }
 
     /// Adds a chain for each kind of packet, and returns the name that they have in common.
@@ -261,8 +198,13 @@ impl<'a> Chains<'a> {
 
     /// The rules for containers with different policies of the tier `Network`. Those of each policy are there once.
     fn shared_rules(&mut self, sharing: &Sharing, direction: Direction, kind: PacketKind) -> Vec<Rule> {
-        let only_for = |table: &mut Table, addresses: Vec<&IpAddr>, mut rules: Vec<Rule>| {
-            let set = add_addresses(table, &format!("selected-{}", hash(&addresses)), kind.ip, addresses);
+        let only_for = |encoder: &mut Encoder<'_>, addresses: Vec<&IpAddr>, mut rules: Vec<Rule>| {
+            let set = add_addresses(
+                &mut encoder.sets,
+                &format!("selected-{}", hash(&addresses)),
+                kind.ip,
+                addresses,
+            );
             let is_selected = [kind.address(End::own(direction)), Expression::In(set)];
             for rule in &mut rules {
                 rule.expressions = [&is_selected, &rule.expressions[..]].concat();
@@ -276,12 +218,12 @@ impl<'a> Chains<'a> {
             if !allowed.is_empty() {
                 let selected = sharing.iter().filter(|(selection, _)| selection.binary_search(at).is_ok());
                 let addresses = selected.flat_map(|(_, addresses)| addresses).collect();
-                rules.extend(only_for(&mut self.table, addresses, allowed));
+                rules.extend(only_for(&mut self.conditions, addresses, allowed));
             }
         }
         for (selection, addresses) in sharing {
             let dropped = vec![self.isolated_by(selection, kind)];
-            rules.extend(only_for(&mut self.table, addresses.iter().collect(), dropped));
+            rules.extend(only_for(&mut self.conditions, addresses.iter().collect(), dropped));
         }
         rules
     }
@@ -298,29 +240,9 @@ fn itself(ip: IpVersion) -> Rule {
     rule("itself", vec![ip.source(), ip.with_destination(), both, Expression::Return])
 }
 
-/// Adds a set with the addresses of one family, unless it exists. Returns its full name.
-pub(super) fn add_addresses<'a>(
-    table: &mut Table,
-    stem: &str,
-    ip: IpVersion,
-    addresses: impl IntoIterator<Item = &'a IpAddr>,
-) -> String {
-    let elements =
-        addresses.into_iter().filter(|address| IpVersion::of(**address) == ip).copied().map(Element::Address);
-    table.sets.entry(ip.name(stem)).or_insert_with(|| Set::new(ip.key(), elements.collect()));
-    ip.name(stem)
-}
-
-fn hash(value: &impl Hash) -> String {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    format!("{:016x}", hasher.finish())
-}
-
 fn shortened(comment: &str) -> String {
     if comment.len() <= COMMENT_LIMIT {
         return comment.to_owned();
     }
-    let end = (0..=COMMENT_LIMIT).rev().find(|at| comment.is_char_boundary(*at)).unwrap_or_default();
-    format!("{}…", &comment[..end])
+    format!("{}…", &comment[..comment.floor_char_boundary(COMMENT_LIMIT)])
 }

@@ -17,9 +17,8 @@ use weft_nftables::words::{IpVersion, goto, is_protocol, rule, take, within};
 use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set, Table, Tracked, state};
 use weft_policy::Direction;
 
-use super::Isolated;
-use super::chains::add_addresses;
-use super::packets::{End, PacketDirection, PacketKind, add_chain, is_state, look_up};
+use super::conditions::add_addresses;
+use super::{End, Isolated, PacketDirection, PacketKind, add_chain, is_state, look_up};
 
 /// `IPPROTO_TCP` and `IPPROTO_UDP`.
 const TCP: u8 = 6;
@@ -67,7 +66,10 @@ pub(super) fn add_to(table: &mut Table, isolated: &[Isolated<'_>]) {
     let mut doubt = Vec::new();
     for way in PacketDirection::ALL {
         let servers = IpVersion::ALL.map(|ip| {
-            is_server(PacketKind { ip, way }, add_addresses(table, "both-ways", ip, guarded.clone()))
+            is_server(
+                PacketKind { ip, way },
+                add_addresses(&mut table.sets, "both-ways", ip, guarded.clone()),
+            )
         });
         let as_client = format!("{DOUBT}-{}", way.word());
         add_chain(table, &as_client, [servers, look_up(Direction::Egress, way)].concat());

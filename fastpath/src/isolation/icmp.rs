@@ -6,7 +6,7 @@
 use weft_nftables::words::{IpVersion, accept, goto, is, is_protocol, rule, take, within};
 use weft_nftables::{Expression, Header, Meta, Rule, Set, Table, Tracked, state};
 
-use super::packets::{BRIDGES, PacketDirection, add_chain, is_state};
+use super::{BRIDGES, PacketDirection, add_chain, is_state};
 
 /// `IPPROTO_ICMP` and `IPPROTO_ICMPV6`.
 const ICMP: u8 = 1;

@@ -17,7 +17,7 @@
 use weft_nftables::words::{IpVersion, rule};
 use weft_nftables::{Expression, Key, Limit, Meta, Rule, Set, Table};
 
-use super::packets::{End, PacketKind};
+use super::{End, PacketKind};
 
 /// How long a connection is remembered, in seconds: longer than the longest pause between two attempts of TCP.
 const TIMEOUT: u64 = 70;

@@ -6,6 +6,11 @@ use weft_policy::{Kind, Object, Objects, Pod, labels};
 
 use super::*;
 
+thread_local! {
+    /// Each test is one router.
+    static MARKS: Marks = Marks::new(1);
+}
+
 /// The containers 10.0.0.1 and so on. Half of them are called "even", the others "odd".
 fn objects(count: u8, policies: &[(&str, Value)]) -> Objects {
     let pod = |at: u8| Pod {
@@ -27,7 +32,7 @@ fn objects(count: u8, policies: &[(&str, Value)]) -> Objects {
     }
 }
 
-/// What must be enforced where these of them are. The version is the number of containers and policies.
+/// What must be enforced where these of them are.
 fn isolation(objects: &Objects, here: &[u8]) -> Isolation {
     let member = |at: &u8| {
         let addresses = [[10, 0, 0, *at].into()].into();
@@ -36,14 +41,8 @@ fn isolation(objects: &Objects, here: &[u8]) -> Isolation {
             Member { other_ports: Vec::new(), addresses, endpoints: Some(vec![u32::from(*at) - 1]) },
         )
     };
-    let version = (10 * objects.policies.len() + objects.pods.len() + 100 * here.len()) as u64;
-    Isolation::new(
-        &BridgeName::default(),
-        &objects.resolve(),
-        &here.iter().map(member).collect(),
-        &[],
-        version,
-    )
+    let members = here.iter().map(member).collect();
+    Isolation::new(&BridgeName::default(), &objects.resolve(), &members, &[], &MARKS.with(Marks::clone))
 }
 
 /// Carries out the plan on a picture of the kernel, and returns it as text, without the new version that each change has.
@@ -105,6 +104,18 @@ fn a_new_container_is_a_few_elements_and_a_policy_is_a_few_chains() {
 }
 
 #[test]
+fn policies_that_come_back_do_not_trust_what_they_have_allowed_before() {
+    let objects = objects(2, &[("odd", isolate("odd", "even"))]);
+    let mut found = <[TableState; 2]>::default();
+    step(&mut found, &isolation(&objects, &[1]));
+    let first = found[0].table.clone().unwrap();
+    assert_eq!(isolation(&objects, &[1]).plan_packets(Some(&first)), [], "the same policies keep their mark");
+    step(&mut found, &Isolation::default());
+    step(&mut found, &isolation(&objects, &[1]));
+    assert_ne!(found[0].table.as_ref().unwrap().sets["current"], first.sets["current"]);
+}
+
+#[test]
 fn a_container_whose_policies_are_not_known_yet_is_cut_off() {
     let addresses: BTreeSet<IpAddr> = [[10, 0, 0, 9].into()].into();
     let member = |endpoints| {
@@ -113,8 +124,9 @@ fn a_container_whose_policies_are_not_known_yet_is_cut_off() {
             Member { other_ports: Vec::new(), addresses: addresses.clone(), endpoints },
         )])
     };
-    let new =
-        |endpoints| Isolation::new(&BridgeName::default(), &Policies::default(), &member(endpoints), &[], 1);
+    let new = |endpoints| {
+        Isolation::new(&BridgeName::default(), &Policies::default(), &member(endpoints), &[], &Marks::new(1))
+    };
     assert!(new(Some(Vec::new())).is_empty() && new(None).isolates("wv9"));
 }
 
@@ -125,6 +137,7 @@ fn rules_are_not_copied_for_each_container_with_other_policies() {
     let mut objects = objects(50, &own.chain([("all", json!({"ingress": rules}))]).collect::<Vec<_>>());
     objects.pods.iter_mut().for_each(|pod| pod.labels = labels([("name", pod.name.clone())]));
     let isolation = isolation(&objects, &(1..=50).collect::<Vec<_>>());
-    let rules = isolation.tables().unwrap()[0].chains.values().flat_map(|chain| &chain.rules);
+    let table = isolation.packets_to_write().unwrap();
+    let rules = table.chains.values().flat_map(|chain| &chain.rules);
     assert_eq!(rules.filter(|rule| rule.comment == "all").count(), 4 * 200, "once for each family and way");
 }

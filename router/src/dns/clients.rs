@@ -66,7 +66,7 @@ impl Clients {
         let allows = |(address, client): (&IpAddr, &Arc<Client>)| {
             let port = Some((protocol, resolver.port()));
             let connection = Connection { client: *address, server: resolver.ip(), port };
-            !client.awaits_policies && self.policies.judge(&connection).is_ok()
+            !client.awaits_policies && connection.judge(&self.policies).is_ok()
         };
         *self.verdicts.entry(key).or_insert_with(|| match self.by_address.get_key_value(&sender) {
             Some(known) => allows(known),

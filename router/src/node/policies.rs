@@ -10,7 +10,6 @@
 //! because it gives it out. So the policies name pods, and the router adds the addresses of its own. A new pod waits until its
 //! policies are known (`local.rs`), and is refused after a moment. The kubelet then tries again.
 
-mod everybody;
 mod others;
 mod passages;
 mod refusals;
@@ -24,14 +23,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{ApiError, DoctorLine, PodName};
-use weft_fastpath::{BridgeName, Isolation, Member, OtherInterfaces};
+use weft_fastpath::{BridgeName, Isolation, Marks, Member, OtherInterfaces};
 use weft_gossip::Statements;
 use weft_gossip::codec::Blob;
-use weft_policy::Policies;
+use weft_policy::{Policies, fit_into_kernel};
 
+use super::attachments::Attachment;
+use super::config::Settings;
+use super::containers::Containers;
+use super::names::{Directory, Listed};
 use super::state::SavedPolicies;
-pub(super) use everybody::Everybody;
-use everybody::Local;
 pub(super) use passages::{Passage, Passages};
 pub(super) use refusals::Refusals;
 use resolved::Resolved;
@@ -40,8 +41,8 @@ use sets::Sets;
 /// What is known of policies, and what the kernel was told.
 #[derive(Debug, Default)]
 pub(super) struct PolicyKeeper {
-    /// The next version of what the kernel must enforce.
-    version: u64,
+    /// How the kernel remembers the connections that it has allowed.
+    marks: Marks,
     sets: Sets,
     passages: Passages,
     given: Given,
@@ -89,9 +90,47 @@ impl Given {
     }
 }
 
+/// All containers that policies can be about.
+pub(super) struct Everybody<'a> {
+    here: Vec<Local>,
+    /// The containers on other hosts. Kubernetes tells of its pods itself.
+    elsewhere: Vec<&'a Listed>,
+}
+
+impl<'a> Everybody<'a> {
+    pub(super) fn new(containers: &Containers, names: &'a Directory, settings: &Settings) -> Self {
+        let local = |attachment: &Attachment| Local {
+            id: attachment.key.id.clone(),
+            names: attachment.names.iter().cloned().collect(),
+            pod: attachment.pod_name().cloned(),
+            host_end: settings.host_end(&attachment.key),
+            addresses: containers.all_addresses(attachment),
+            link_local: attachment.mac.link_local().into(),
+        };
+        Self {
+            here: containers.connected().map(local).collect(),
+            elsewhere: names.elsewhere().map(|(_, one)| one).collect(),
+        }
+    }
+}
+
+/// A container of this host.
+#[derive(Debug)]
+struct Local {
+    id: String,
+    names: Vec<String>,
+    /// What Kubernetes calls it.
+    pod: Option<PodName>,
+    /// The name of its interface on the host.
+    host_end: Option<String>,
+    addresses: BTreeSet<IpAddr>,
+    /// The address that its kernel makes by itself.
+    link_local: IpAddr,
+}
+
 impl PolicyKeeper {
-    /// Begins with the policies of the last run, and with a random version: the kernel still knows connections that the last run has
-    /// allowed. If the policies are left out, the kernel keeps the rules that it has until others are given.
+    /// Begins with the policies of the last run, and with a random `version` for its marks. If the policies are left out, the
+    /// kernel keeps the rules that it has until others are given.
     pub(super) fn new(
         saved: Option<SavedPolicies>,
         statements: &Statements,
@@ -105,7 +144,7 @@ impl PolicyKeeper {
             None => Given::default(),
         };
         let isolation = Arc::new(if given.left_out { Isolation::as_found() } else { Isolation::default() });
-        let mut keeper = Self { version, given, isolation, ..Self::default() };
+        let mut keeper = Self { marks: Marks::new(version), given, isolation, ..Self::default() };
         keeper.sets.read(statements);
         keeper.lacks_names = !keeper.sets.is_empty() && keeper.given.cluster.is_none();
         keeper.containers_changed();
@@ -241,36 +280,34 @@ impl PolicyKeeper {
     /// Finds out what the kernel must enforce for these containers.
     pub(super) fn update(&mut self, bridge: &BridgeName, everybody: &Everybody<'_>) {
         self.changed = false;
-        let (mut policies, members) = self.members(everybody);
+        let mut policies = self.given.cluster.clone().unwrap_or_default();
+        let mut members = self.members(&mut policies, &everybody.here);
+        if !self.sets.is_empty() {
+            self.sets.add_to(&mut policies, &mut members, everybody, self.given.cluster.is_some());
+        }
+        others::add_ports(&mut members, &self.others);
         let backends = self.passages.backends(&policies, &members);
         let judged = members.values().chain(&backends);
-        policies.fit_into_kernel(judged.flat_map(|one| one.endpoints.iter().flatten()));
+        fit_into_kernel(&mut policies, judged.flat_map(|one| one.endpoints.iter().flatten()));
         let isolation =
-            Isolation::new(bridge, &self.passages.open(&policies), &members, &backends, self.version);
+            Isolation::new(bridge, &self.passages.open(&policies), &members, &backends, &self.marks);
         let gaps = others::gaps(&everybody.here, &isolation, &self.others);
         self.resolved = Resolved::new(policies, gaps, self.given.unknown_pods(&everybody.here));
-        if !isolation.judges_like(&self.isolation) {
-            self.version = self.version.wrapping_add(1);
-            self.isolation = Arc::new(isolation);
-        }
+        self.isolation = Arc::new(isolation);
     }
 
-    /// Returns all policies with the addresses of our containers in them, and our containers by their host ends.
-    fn members(&self, everybody: &Everybody<'_>) -> (Policies, BTreeMap<String, Member>) {
-        let mut policies = self.given.cluster.clone().unwrap_or_default();
-        let in_cluster = place(&mut policies, &everybody.here);
-        let in_sets = self.sets.add_to(&mut policies, everybody, self.given.cluster.is_some());
+    /// Gives our containers their places in the policies of Kubernetes, and returns them by their host ends.
+    fn members(&self, policies: &mut Policies, here: &[Local]) -> BTreeMap<String, Member> {
         let mut members = BTreeMap::new();
-        for ((one, in_cluster), in_sets) in everybody.here.iter().zip(in_cluster).zip(in_sets) {
+        for (one, position) in here.iter().zip(place(policies, here)) {
             let Some(host_end) = one.host_end.clone() else { continue };
-            let is_known = in_cluster.is_some() || one.pod.as_ref().is_none_or(|pod| self.knows(pod));
-            let endpoints = is_known.then(|| in_cluster.into_iter().chain(in_sets).collect());
+            let is_known = position.is_some() || one.pod.as_ref().is_none_or(|pod| self.knows(pod));
+            let endpoints = is_known.then(|| Vec::from_iter(position));
             let mut addresses = one.addresses.clone();
             addresses.insert(one.link_local);
             members.insert(host_end, Member { addresses, other_ports: Vec::new(), endpoints });
         }
-        others::add_ports(&mut members, &self.others);
-        (policies, members)
+        members
     }
 
     /// Checks that policies are in force and understood; `result` is what the kernel task has said about them.

@@ -45,10 +45,8 @@ impl Passages {
         let mut opened = Cow::Borrowed(policies);
         for (number, passage) in self.trusted.iter().enumerate() {
             let ends = passage.containers.iter().map(|address| policies.at(*address));
-            let members: BTreeSet<u32> = ends
-                .filter(|ends| policies.about(ends, Direction::Ingress).next().is_some())
-                .flatten()
-                .collect();
+            let members: BTreeSet<u32> =
+                ends.filter(|ends| !policies.about(ends, Direction::Ingress).is_empty()).flatten().collect();
             let protocol = Protocol::ALL.into_iter().find(|known| known.number() == passage.protocol);
             let Some(protocol) = protocol.filter(|_| !members.is_empty()) else { continue };
             let blocks = passage.hosts.iter().map(|host| Block { net: (*host).into(), except: Vec::new() });

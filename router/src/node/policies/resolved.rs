@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use weft_api::{ApiError, DoctorLine, Judgement, PolicyView};
-use weft_policy::{Connection, Direction, Policies, Protocol};
+use weft_api::{ApiError, DoctorLine, Judgement, PodName, PolicyView};
+use weft_policy::{Connection, Direction, Policies, Protocol, describe};
 
-use super::Everybody;
 use super::others::Gap;
+use super::{Everybody, Listed, Local};
 
 /// The policies that the kernel's tables were made of, and where they do not hold.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl Resolved {
         let view = |policy: &weft_policy::Policy| {
             let rules = |direction| {
                 let rules = policy.rules(direction)?;
-                Some(rules.iter().map(|rule| policies.describe(rule)).collect())
+                Some(rules.iter().map(|rule| describe(policies, rule)).collect())
             };
             let selected = |all: &[(Vec<u32>, String)]| {
                 let selected =
@@ -118,7 +118,7 @@ impl Resolved {
             .iter()
             .find_map(pair)
             .ok_or_else(|| ApiError::usage(format!("{from} and {to} have no addresses of the same kind")))?;
-        Ok(match self.policies.judge(&Connection { client, server, port }) {
+        Ok(match (Connection { client, server, port }).judge(&self.policies) {
             Ok(()) => Judgement { allowed: true, reason: "allowed".to_owned() },
             Err(refusal) => {
                 let isolated = if refusal.direction == Direction::Egress { client } else { server };
@@ -169,6 +169,27 @@ impl Resolved {
         };
         here.or_else(elsewhere).or_else(pod).unwrap_or_else(|| address.to_string())
     }
+}
+
+impl Local {
+    /// Returns its name for people: that of its pod, one of its names, or its id.
+    pub(super) fn shown(&self) -> String {
+        let pod = self.pod.as_ref().map(PodName::to_string);
+        pod.or_else(|| best_name(&self.names)).unwrap_or_else(|| self.id.clone())
+    }
+}
+
+impl Listed {
+    /// Returns its name for people.
+    pub(super) fn shown(&self) -> String {
+        best_name(&self.named.names).or_else(|| self.id.clone()).unwrap_or_default()
+    }
+}
+
+/// Returns the shortest name. Docker gives a container that of its service, its own, and its id.
+fn best_name<'a>(names: impl IntoIterator<Item = &'a String>) -> Option<String> {
+    let is_id = |name: &str| name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    names.into_iter().min_by_key(|name| (is_id(weft_api::split_name(name).0), name.len())).cloned()
 }
 
 /// Reads `80`, `53/udp` or `icmp`.

@@ -1,13 +1,16 @@
 //! The policies of the whole cluster: the sets that `weft policy apply` has stated on any host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use weft_api::{ApiError, DEFAULT_POLICY_SET, container_name};
+use weft_fastpath::Member;
 use weft_gossip::Statements;
-use weft_policy::{Kind, Object, Policies, Policy};
+use weft_policy::{Kind, Object, Objects, Pod, Policies, Policy, labels};
 
 use super::Everybody;
 use crate::facts::PolicySet;
+use crate::node::names;
 
 /// All sets by their names: as they were stated, and their policies.
 #[derive(Debug, Default)]
@@ -34,18 +37,15 @@ impl Sets {
         self.0.values().all(|(_, objects)| objects.is_empty())
     }
 
-    /// Adds the policies of all sets to those of Kubernetes. Returns the position of each of our containers among the endpoints
-    /// that this adds; without sets, there are none.
+    /// Adds the policies of all sets to those of Kubernetes. Each of our containers gets one more endpoint by that.
     pub(super) fn add_to(
         &self,
         policies: &mut Policies,
+        members: &mut BTreeMap<String, Member>,
         everybody: &Everybody<'_>,
         has_kubernetes: bool,
-    ) -> Vec<Option<u32>> {
-        if self.is_empty() {
-            return vec![None; everybody.here.len()];
-        }
-        let mut objects = everybody.objects(self.objects(None));
+    ) {
+        let mut objects = with_containers(self.objects(None), everybody);
         for (pod, container) in objects.pods.iter_mut().zip(&everybody.here) {
             // Any host can apply policies, and these must not open what Kubernetes has closed.
             if has_kubernetes && container.pod.is_some() {
@@ -54,7 +54,12 @@ impl Sets {
         }
         let first = u32::try_from(policies.endpoints.len()).unwrap_or(u32::MAX);
         *policies = std::mem::take(policies).join(objects.resolve());
-        (first..).take(everybody.here.len()).map(Some).collect()
+        for (container, position) in everybody.here.iter().zip(first..) {
+            let member = container.host_end.as_ref().and_then(|host_end| members.get_mut(host_end));
+            if let Some(endpoints) = member.and_then(|member| member.endpoints.as_mut()) {
+                endpoints.push(position);
+            }
+        }
     }
 
     /// Returns the policies of all sets, but not those of the one that is named.
@@ -78,8 +83,8 @@ impl Sets {
                 .collect());
         };
         let (new, others) = (objects(name, set)?, self.objects(Some(name)));
-        let alone = everybody.objects(new.clone()).resolve();
-        let together = everybody.objects([others, new].concat()).resolve();
+        let alone = with_containers(new.clone(), everybody).resolve();
+        let together = with_containers([others, new].concat(), everybody).resolve();
         if let Some(problem) = alone.problems.first().or(together.too_large.first()) {
             return Err(ApiError::failed(problem.clone()));
         }
@@ -91,13 +96,45 @@ impl Sets {
             .filter(is_idle)
             .map(|policy| format!("{} selects no container yet", policy.name))
             .collect();
-        if !lines.is_empty() && everybody.has_groups() {
+        if !lines.is_empty() && has_groups(everybody) {
             lines.push(
                 "to select a container of a group or Compose project, write name: NAME.GROUP".to_owned(),
             );
         }
         Ok(lines)
     }
+}
+
+/// Returns these policies together with all containers. Our own containers come first, in order.
+fn with_containers(policies: Vec<Object>, everybody: &Everybody<'_>) -> Objects {
+    let ours =
+        everybody.here.iter().map(|one| pod(one.id.clone(), Some(&one.id), &one.names, &one.addresses));
+    let others = everybody
+        .elsewhere
+        .iter()
+        .map(|one| pod(one.shown(), one.id.as_ref(), &one.named.names, &one.named.addresses));
+    Objects { pods: ours.chain(others).collect(), policies, ..Objects::default() }
+}
+
+/// Returns a container with the labels by which policies select it: its id, its names, and their groups.
+fn pod<'a>(
+    name: String,
+    id: Option<&String>,
+    names: impl IntoIterator<Item = &'a String>,
+    addresses: &BTreeSet<IpAddr>,
+) -> Pod {
+    let mut pairs = Vec::from_iter(id.map(|id| ("id", id.as_str())));
+    for full in names {
+        pairs.push(("name", full));
+        pairs.extend(weft_api::split_name(full).1.map(|group| ("group", group)));
+    }
+    Pod { name, labels: labels(pairs), addresses: addresses.clone(), ..Pod::default() }
+}
+
+/// Whether any container is in a group.
+fn has_groups(everybody: &Everybody<'_>) -> bool {
+    everybody.here.iter().any(|one| names::group(&one.names).is_some())
+        || everybody.elsewhere.iter().any(|one| names::group(&one.named.names).is_some())
 }
 
 /// Reads the policies of a set. Their names begin with that of the set, so two teams can use the same.

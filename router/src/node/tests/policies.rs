@@ -173,21 +173,7 @@ fn policies_are_enforced_from_the_first_moment_after_a_restart() {
     let state = State::decode(&bench.node.state().encode()).unwrap();
     let again = Bench::with(state);
     let isolation = again.node.desired_host().isolation;
-    assert!(!isolation.is_empty() && isolation.judges_like(&bench.node.desired_host().isolation));
-}
-
-#[test]
-fn policies_that_come_back_do_not_trust_what_they_have_allowed_before() {
-    let mut bench = Bench::new();
-    let (call, _) = bench.pod(named("default", "web"));
-    bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
-    let mut in_force = |names: &[&str]| {
-        bench.set_policies(&isolate(names));
-        bench.quiet();
-        bench.node.desired_host().isolation
-    };
-    let [first, _, again] = [&["web"][..], &[], &["web"]].map(&mut in_force);
-    assert!(again.judges_like(&first) && again != first);
+    assert!(!isolation.is_empty() && isolation == bench.node.desired_host().isolation);
 }
 
 #[test]

@@ -1,0 +1,202 @@
+//! Reads each `ClusterNetworkPolicy`. These have no limit, because only the operator of a cluster writes them.
+//!
+//! A rule that is not understood fits nothing if it accepts, and otherwise denies everything. The specification calls this
+//! "fail closed".
+
+use std::collections::BTreeMap;
+
+use ipnet::IpNet;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use super::{Reader, WRONG_END};
+use crate::blocks::Block;
+use crate::model::{Action, Direction, Peers, Policy, Ports, Protocol, Rule, Tier};
+use crate::object::{Kind, Object};
+use crate::selector::{Groups, Selector, Within, or_nothing};
+
+const NO_NAMES: &str = "domainNames are not enforced, so they allow nothing: use networks";
+
+/// The spec of a `ClusterNetworkPolicy`. Its parts are read one by one, so that a strange one does not hide the rules that deny.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ClusterPolicy {
+    tier: Value,
+    priority: Value,
+    subject: Value,
+    ingress: Value,
+    egress: Value,
+    #[serde(flatten)]
+    unknown: BTreeMap<String, IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ClusterRule {
+    #[serde(default, rename = "name")]
+    _name: String,
+    action: Action,
+    #[serde(default)]
+    from: Vec<ClusterPeer>,
+    #[serde(default)]
+    to: Vec<ClusterPeer>,
+    #[serde(default, deserialize_with = "or_nothing")]
+    protocols: Vec<ClusterPorts>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+enum ClusterPeer {
+    Namespaces(Selector),
+    Pods(NamespacedPods),
+    Nodes(Selector),
+    Networks(Vec<IpNet>),
+    DomainNames(IgnoredAny),
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct NamespacedPods {
+    #[serde(default)]
+    namespace_selector: Selector,
+    pod_selector: Selector,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum ClusterPorts {
+    Tcp(Destination),
+    Udp(Destination),
+    Sctp(Destination),
+    DestinationNamedPort(String),
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct Destination {
+    destination_port: Numbers,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Numbers {
+    Number(u16),
+    Range { start: u16, end: u16 },
+}
+
+/// Returns the policies for the whole cluster that are among these objects, in the order of their priorities.
+pub(super) fn read_all(
+    objects: &[Object],
+    groups: &mut Groups<'_>,
+    problems: &mut Vec<String>,
+) -> Vec<Policy> {
+    let mut policies = Vec::new();
+    for object in objects.iter().filter(|object| object.kind == Kind::ClusterNetworkPolicy) {
+        let mut found = Vec::new();
+        policies.push(read(&mut Reader { object, groups, problems: &mut found }));
+        problems.append(&mut found);
+    }
+    policies.sort_by(|(one, a), (other, b)| (one, &a.name).cmp(&(other, &b.name)));
+    policies.into_iter().map(|(_, policy)| policy).collect()
+}
+
+/// Returns the priority of a policy, and the policy.
+fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
+    let spec: ClusterPolicy = reader.part("spec", &reader.object.spec).unwrap_or_default();
+    spec.unknown.keys().for_each(|field| reader.problem(format!("spec: unknown field `{field}`")));
+    let tier = if spec.tier == "Baseline" { Tier::Baseline } else { Tier::Admin };
+    let known_tier = spec.tier == "Baseline" || spec.tier == "Admin";
+    if !known_tier {
+        reader.problem(format!("tier: unknown tier {}", spec.tier));
+    }
+    let priority = reader.part::<Option<u32>>("priority", &spec.priority);
+    let subject = reader.part::<ClusterPeer>("subject", &spec.subject);
+    let subject = subject.and_then(|subject| selected_pods(reader, &subject));
+    let all = Selector::default();
+    let selects = subject.unwrap_or_else(|| reader.groups.pods(&Within::Selected(&all), &all));
+    let understood = spec.unknown.is_empty() && known_tier && priority.is_some() && subject.is_some();
+    let mut rules = |direction, rules: &Value| -> Option<Vec<Rule>> {
+        let Some(rules) = reader.part::<Option<Vec<Value>>>("rules", rules) else {
+            return Some(vec![Rule { action: Action::Deny, peers: None, ports: None }]);
+        };
+        let read = |(at, rule)| cluster_rule(reader, direction, at, rule);
+        let mut rules: Vec<Rule> = (1..).zip(rules.iter().flatten()).map(read).collect();
+        // A policy that is not understood may forbid too much, but must not allow too much.
+        rules.retain(|rule| understood || rule.action == Action::Deny);
+        (!rules.is_empty()).then_some(rules)
+    };
+    let ingress = rules(Direction::Ingress, &spec.ingress);
+    let egress = rules(Direction::Egress, &spec.egress);
+    (
+        priority.flatten().unwrap_or_default(),
+        Policy { name: reader.object.full_name(), tier, selects, ingress, egress },
+    )
+}
+
+/// The group of the pods that are meant; `None` if something else is.
+fn selected_pods(reader: &mut Reader<'_, '_>, peer: &ClusterPeer) -> Option<usize> {
+    let all = &Selector::default();
+    let (namespaces, pods) = match peer {
+        ClusterPeer::Namespaces(selector) => (selector, all),
+        ClusterPeer::Pods(pods) => (&pods.namespace_selector, &pods.pod_selector),
+        ClusterPeer::Nodes(_) | ClusterPeer::Networks(_) | ClusterPeer::DomainNames(_) => return None,
+    };
+    Some(reader.groups.pods(&Within::Selected(namespaces), pods))
+}
+
+fn cluster_rule(reader: &mut Reader<'_, '_>, direction: Direction, at: u32, value: &Value) -> Rule {
+    let part = &format!("{} rule {at}", direction.as_str());
+    let read = reader.part::<ClusterRule>(part, value).and_then(|rule| {
+        let (others, strange) = match direction {
+            Direction::Ingress => (rule.from, rule.to),
+            Direction::Egress => (rule.to, rule.from),
+        };
+        let right = !others.is_empty() && strange.is_empty();
+        if !right {
+            reader.problem(format!("{part}: {WRONG_END}"));
+        }
+        let has_names = others.iter().any(|peer| matches!(peer, ClusterPeer::DomainNames(_)));
+        if has_names {
+            reader.problem(format!("{part}: {NO_NAMES}"));
+        }
+        let understood = right && (!has_names || rule.action == Action::Accept);
+        understood.then_some((rule.action, others, rule.protocols))
+    });
+    let Some((action, others, protocols)) = read else {
+        let accepts = value.get("action").and_then(Value::as_str) == Some("Accept");
+        let peers = accepts.then(Peers::default);
+        return Rule { action: if accepts { Action::Accept } else { Action::Deny }, peers, ports: None };
+    };
+    let mut peers = Peers::default();
+    for peer in &others {
+        match peer {
+            ClusterPeer::Namespaces(_) | ClusterPeer::Pods(_) => {
+                peers.groups.extend(selected_pods(reader, peer));
+            }
+            ClusterPeer::Nodes(nodes) => {
+                peers.groups.insert(reader.groups.nodes(nodes));
+            }
+            ClusterPeer::Networks(nets) => {
+                peers.blocks.extend(nets.iter().map(|net| Block { net: *net, except: Vec::new() }));
+            }
+            ClusterPeer::DomainNames(_) => {} // nobody is allowed by them
+        }
+    }
+    let ports = protocols.iter().flat_map(|ports| cluster_ports(reader, ports)).collect();
+    Rule { action, peers: Some(peers), ports: (!protocols.is_empty()).then_some(ports) }
+}
+
+fn cluster_ports(reader: &mut Reader<'_, '_>, ports: &ClusterPorts) -> Vec<Ports> {
+    let (protocol, numbers) = match ports {
+        ClusterPorts::Tcp(to) => (Protocol::Tcp, &to.destination_port),
+        ClusterPorts::Udp(to) => (Protocol::Udp, &to.destination_port),
+        ClusterPorts::Sctp(to) => (Protocol::Sctp, &to.destination_port),
+        ClusterPorts::DestinationNamedPort(name) => return reader.named_port(name, None, None),
+    };
+    let (first, last) = match numbers {
+        Numbers::Number(port) => (*port, *port),
+        Numbers::Range { start, end } => (*start, *end),
+    };
+    vec![Ports { protocol, first, last, at: None }]
+}

@@ -1,0 +1,123 @@
+//! How nftables says "from these peers to these ports".
+//!
+//! ```text
+//! pods that a selector finds    ip saddr @group-<hash>-4
+//! address blocks                ip saddr @blocks-<hash>-4
+//! one port, or one range        tcp dport 80
+//! several of them               tcp dport @ports-<hash>
+//! a named port                  ip daddr @group-<hash>-4 tcp dport 8080
+//! ```
+//!
+//! What changes often are the members of groups, which are elements of sets. Ports are elements, too, so the costs add up:
+//! 300 selectors with 300 ports are one rule and two sets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::IpAddr;
+
+use weft_nftables::words::{IpVersion, is_protocol};
+use weft_nftables::{Element, Expression, Set};
+use weft_policy::{Block, Direction, Peers, Policies, PortSet, Rule, ranges};
+
+use super::{End, PacketKind};
+
+/// Conditions that must all hold for a packet.
+type Conditions = Vec<Expression>;
+
+/// Encodes the peers and ports of rules, and makes the sets in which they are looked up.
+pub(super) struct Encoder<'a> {
+    policies: &'a Policies,
+    /// Whether any endpoint has an IPv6 address.
+    ipv6: bool,
+    /// All sets so far, by name.
+    pub(super) sets: BTreeMap<String, Set>,
+}
+
+impl<'a> Encoder<'a> {
+    pub(super) fn new(policies: &'a Policies) -> Self {
+        let ipv6 = policies.endpoints.iter().any(|endpoint| endpoint.addresses.iter().any(IpAddr::is_ipv6));
+        Self { policies, ipv6, sets: BTreeMap::new() }
+    }
+
+    /// Returns alternatives, of which one holds exactly if the rule fits a packet of this kind.
+    pub(super) fn encode(&mut self, rule: &Rule, direction: Direction, kind: PacketKind) -> Vec<Conditions> {
+        let peers = self.peers(rule.peers.as_ref(), End::peer(direction), kind);
+        let ports = match rule.port_sets() {
+            Some(sets) => sets.iter().filter_map(|ports| self.ports(ports, kind)).collect(),
+            None => vec![Conditions::new()],
+        };
+        peers.iter().flat_map(|peer| ports.iter().map(move |port| [&peer[..], port].concat())).collect()
+    }
+
+    /// The conditions for each set of these peers, who are at this end of the connection. `None` stands for anybody.
+    fn peers(&mut self, peers: Option<&Peers>, end: End, kind: PacketKind) -> Vec<Conditions> {
+        let Some(peers) = peers else { return vec![Conditions::new()] };
+        let blocks = self.blocks(&peers.blocks, kind.ip);
+        let groups = peers.group_sets().into_iter().filter_map(|groups| self.groups(&groups, kind.ip));
+        groups.chain(blocks).map(|set| vec![kind.address(end), Expression::In(set)]).collect()
+    }
+
+    /// The set with the members of these groups, named after their selectors; `None` if none can be of this family.
+    fn groups(&mut self, groups: &[usize], ip: IpVersion) -> Option<String> {
+        if ip == IpVersion::V6 && !self.ipv6 {
+            return None;
+        }
+        let policies = self.policies;
+        let groups = groups.iter().filter_map(|at| policies.groups.get(*at));
+        let names: BTreeSet<&str> = groups.clone().map(|group| group.name.as_str()).collect();
+        let members =
+            groups.flat_map(|group| &group.members).filter_map(|at| policies.endpoints.get(*at as usize));
+        let addresses = members.flat_map(|endpoint| &endpoint.addresses);
+        Some(add_addresses(&mut self.sets, &format!("group-{}", hash(&names)), ip, addresses))
+    }
+
+    /// The set of these address blocks; `None` if there are none of this family.
+    fn blocks(&mut self, blocks: &BTreeSet<Block>, ip: IpVersion) -> Option<String> {
+        let ranges = Some(ranges(blocks.iter(), ip == IpVersion::V4)).filter(|ranges| !ranges.is_empty())?;
+        let name = ip.name(&format!("blocks-{}", hash(&ranges)));
+        self.sets.entry(name.clone()).or_insert_with(|| Set::ranges(ip.key(), &ranges));
+        Some(name)
+    }
+
+    /// The conditions for these ports of the server; `None` if no server of this family has them.
+    fn ports(&mut self, ports: &PortSet, kind: PacketKind) -> Option<Conditions> {
+        let mut conditions = Vec::new();
+        if let Some(at) = ports.at {
+            conditions.extend([kind.address(End::Server), Expression::In(self.groups(&[at], kind.ip)?)]);
+        }
+        conditions.extend(is_protocol(ports.protocol.number()));
+        let (port, bytes) = (kind.way.port(End::Server), |port: u16| port.to_be_bytes().to_vec());
+        match ports.ranges[..] {
+            [(0, u16::MAX)] => {}
+            [(first, last)] if first == last => conditions.extend([port, Expression::Is(bytes(first))]),
+            [(first, last)] => {
+                conditions.extend([port, Expression::AtLeast(bytes(first)), Expression::AtMost(bytes(last))])
+            }
+            _ => {
+                let name = format!("ports-{}", hash(&ports.ranges));
+                self.sets.entry(name.clone()).or_insert_with(|| Set::port_ranges(&ports.ranges));
+                conditions.extend([port, Expression::In(name)]);
+            }
+        }
+        Some(conditions)
+    }
+}
+
+/// Adds a set with the addresses of one family, unless it exists. Returns its full name.
+pub(super) fn add_addresses<'a>(
+    sets: &mut BTreeMap<String, Set>,
+    stem: &str,
+    ip: IpVersion,
+    addresses: impl IntoIterator<Item = &'a IpAddr>,
+) -> String {
+    let elements =
+        addresses.into_iter().filter(|address| IpVersion::of(**address) == ip).copied().map(Element::Address);
+    sets.entry(ip.name(stem)).or_insert_with(|| Set::new(ip.key(), elements.collect()));
+    ip.name(stem)
+}
+
+pub(super) fn hash(value: &impl Hash) -> String {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    format!("{:016x}", hasher.finish())
+}
