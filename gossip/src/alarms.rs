@@ -16,33 +16,39 @@ impl<K> Default for Alarms<K> {
     }
 }
 
-impl<K: Copy + Ord> Alarms<K> {
+impl<K: Clone + Ord> Alarms<K> {
     /// Sets the timer of a key, or clears it with `None`.
     pub fn set(&mut self, key: K, when: Option<Instant>) {
         let before = match when {
-            Some(when) => self.by_key.insert(key, when),
+            Some(when) => self.by_key.insert(key.clone(), when),
             None => self.by_key.remove(&key),
         };
         if before == when {
             return;
         }
         if let Some(before) = before {
-            self.queue.remove(&(before, key));
+            self.queue.remove(&(before, key.clone()));
         }
         if let Some(when) = when {
             self.queue.insert((when, key));
         }
     }
 
+    /// When the timer of a key expires.
+    pub(crate) fn get(&self, key: &K) -> Option<Instant> {
+        self.by_key.get(key).copied()
+    }
+
     /// Sets the timer of a key, unless it expires earlier already.
     pub fn set_no_later(&mut self, key: K, when: Instant) {
-        self.set(key, Some(self.by_key.get(&key).map_or(when, |before| when.min(*before))));
+        let when = self.get(&key).map_or(when, |before| when.min(before));
+        self.set(key, Some(when));
     }
 
     /// Clears the first timer that has expired, and returns its key.
     pub fn take_due(&mut self, now: Instant) -> Option<K> {
-        let (_, key) = *self.queue.first().filter(|(when, _)| *when <= now)?;
-        self.set(key, None);
+        let (_, key) = self.queue.first().filter(|(when, _)| *when <= now)?.clone();
+        self.set(key.clone(), None);
         Some(key)
     }
 
@@ -56,7 +62,7 @@ impl<K: Copy + Ord> Alarms<K> {
     #[must_use]
     pub fn due(&self, now: Instant) -> Vec<K> {
         let mut due: Vec<K> =
-            self.queue.iter().take_while(|(when, _)| *when <= now).map(|(_, key)| *key).collect();
+            self.queue.iter().take_while(|(when, _)| *when <= now).map(|(_, key)| key.clone()).collect();
         due.sort_unstable();
         due
     }

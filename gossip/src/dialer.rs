@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use crate::alarms::Alarms;
 use crate::event::ConnectionId;
 use crate::identity::Entropy;
 use crate::peer::PeerName;
@@ -47,48 +48,22 @@ pub(crate) struct Candidate {
     /// Where: one place for a target; for a peer any number, which are tried in turn.
     places: Vec<Target>,
     turn: usize,
-    attempt: Option<ConnectionId>,
-    due: Option<Instant>,
+    pub(crate) attempt: Option<ConnectionId>,
     backoff: Backoff,
-    error: Option<String>,
+    pub(crate) error: Option<String>,
     /// When the first of the dials began that have failed since the last session.
     tried_since: Option<Instant>,
     /// The error that was reported since then.
-    reported: Option<String>,
+    pub(crate) reported: Option<String>,
     /// Who answered there last, and at which address.
-    peer: Option<PeerName>,
+    pub(crate) peer: Option<PeerName>,
     address: Option<SocketAddr>,
-    ourselves: bool,
+    pub(crate) ourselves: bool,
     /// How often the other side did not know the secret. Where several are valid, the next dial uses another.
     wrong_secrets: usize,
 }
 
 impl Candidate {
-    pub(crate) fn attempt(&self) -> Option<ConnectionId> {
-        self.attempt
-    }
-
-    pub(crate) fn due(&self) -> Option<Instant> {
-        self.due
-    }
-
-    pub(crate) fn error(&self) -> Option<&str> {
-        self.error.as_deref()
-    }
-
-    /// Says whether it could not be reached for so long that this was reported.
-    pub(crate) fn is_unreachable(&self) -> bool {
-        self.reported.is_some()
-    }
-
-    pub(crate) fn peer(&self) -> Option<PeerName> {
-        self.peer
-    }
-
-    pub(crate) fn is_ourselves(&self) -> bool {
-        self.ourselves
-    }
-
     /// The place that is tried now or next.
     pub(crate) fn place(&self) -> Option<&Target> {
         self.places.get(self.turn % self.places.len().max(1))
@@ -109,11 +84,11 @@ impl Candidate {
 pub(crate) struct Dialer {
     me: PeerName,
     candidates: BTreeMap<Key, Candidate>,
-    /// The candidates that wait, by the time they are due.
-    waiting: BTreeSet<(Instant, Key)>,
+    /// The candidates that wait, and when each is due.
+    waiting: Alarms<Key>,
     /// How many are being dialled.
     attempts: usize,
-    window: Window,
+    pub(crate) window: Window,
     /// Peers that have a session.
     connected: BTreeSet<PeerName>,
 }
@@ -123,7 +98,7 @@ impl Dialer {
         Self {
             me,
             candidates: BTreeMap::new(),
-            waiting: BTreeSet::new(),
+            waiting: Alarms::default(),
             attempts: 0,
             window: Window::default(),
             connected: BTreeSet::new(),
@@ -149,7 +124,7 @@ impl Dialer {
         candidate.ourselves = false;
         let rests = candidate.peer.is_some_and(|peer| self.connected.contains(&peer));
         if candidate.attempt.is_none() && !rests {
-            self.wait(&key, Some(now));
+            self.waiting.set(key, Some(now));
         }
     }
 
@@ -159,7 +134,7 @@ impl Dialer {
     }
 
     fn drop_key(&mut self, key: &Key) -> Option<ConnectionId> {
-        self.wait(key, None);
+        self.waiting.set(key.clone(), None);
         let attempt = self.candidates.remove(key)?.attempt;
         self.attempts -= usize::from(attempt.is_some());
         attempt
@@ -190,8 +165,7 @@ impl Dialer {
         candidate.places.truncate(ADDRESS_LIMIT);
         if changed && candidate.attempt.is_none() && !self.connected.contains(&peer) {
             candidate.backoff.reset();
-            let (before, soon) = (candidate.due, now + self.first_delay(peer, entropy));
-            self.wait(&key, Some(before.map_or(soon, |before| before.min(soon))));
+            self.waiting.set_no_later(key, now + self.first_delay(peer, entropy));
         }
     }
 
@@ -206,24 +180,24 @@ impl Dialer {
 
     /// When the next dial is due; none while as many as may be are in progress.
     pub(crate) fn due(&self) -> Option<Instant> {
-        self.waiting.first().filter(|_| self.attempts < self.window.size()).map(|(due, _)| *due)
+        self.waiting.next().filter(|_| self.attempts < self.window.size())
     }
 
-    /// The next dial that is due, if any: the one that has waited longest. To be confirmed with `started`.
-    pub(crate) fn next_dial(&self, now: Instant) -> Option<(Key, Target)> {
-        self.due().filter(|due| *due <= now)?;
-        let (_, key) = self.waiting.first()?;
-        Some((key.clone(), self.candidates.get(key)?.place()?.clone()))
+    /// When a candidate is dialled next.
+    pub(crate) fn due_of(&self, key: &Key) -> Option<Instant> {
+        self.waiting.get(key)
     }
 
-    /// A dial was begun.
-    pub(crate) fn started(&mut self, key: &Key, connection: ConnectionId, now: Instant) {
-        self.wait(key, None);
-        if let Some(candidate) = self.candidates.get_mut(key) {
-            candidate.attempt = Some(connection);
-            candidate.tried_since.get_or_insert(now);
-            self.attempts += 1;
-        }
+    /// Begins the dial that has been due for the longest time, if there is one, and gives it this id.
+    pub(crate) fn start_next(&mut self, id: ConnectionId, now: Instant) -> Option<(Key, Target)> {
+        self.due()?;
+        let key = self.waiting.take_due(now)?;
+        let candidate = self.candidates.get_mut(&key)?;
+        let target = candidate.place()?.clone();
+        candidate.attempt = Some(id);
+        candidate.tried_since.get_or_insert(now);
+        self.attempts += 1;
+        Some((key, target))
     }
 
     /// Somebody answered at this address; who it is will be known later.
@@ -231,16 +205,6 @@ impl Dialer {
         if let Some(candidate) = self.candidates.get_mut(key) {
             candidate.address = Some(address);
         }
-    }
-
-    /// Nobody answered a dial.
-    pub(crate) fn unanswered(&mut self) {
-        self.window.widen();
-    }
-
-    /// A handshake ended, or timed out, after `handshake`; the connection before it took `connect`.
-    pub(crate) fn handshake_took(&mut self, handshake: Duration, connect: Duration, now: Instant) {
-        self.window.handshake_took(handshake, connect, now);
     }
 
     /// A dial, or the handshake after it, failed. Returns whether somebody should know that.
@@ -255,7 +219,7 @@ impl Dialer {
         candidate.turn = candidate.turn.wrapping_add(1);
         let (peer, retry) = (candidate.peer, now + candidate.backoff.next(now, entropy));
         let rests = peer.is_some_and(|peer| self.connected.contains(&peer));
-        self.wait(key, Some(retry).filter(|_| !rests));
+        self.waiting.set(key.clone(), Some(retry).filter(|_| !rests));
         news && !rests
     }
 
@@ -283,7 +247,7 @@ impl Dialer {
         let Some(candidate) = self.end_attempt(key) else { return };
         candidate.ourselves = true;
         candidate.error = Some("this is the router itself".into());
-        self.wait(key, Some(now + OURSELVES_INTERVAL));
+        self.waiting.set(key.clone(), Some(now + OURSELVES_INTERVAL));
     }
 
     /// A dial led to this peer, which has a session now: this one or another.
@@ -304,11 +268,12 @@ impl Dialer {
     pub(crate) fn peer_connected(&mut self, peer: PeerName, now: Instant) {
         self.connected.insert(peer);
         for key in self.leading_to(peer) {
-            self.wait(&key, None);
+            self.waiting.set(key.clone(), None);
             if let Some(candidate) = self.candidates.get_mut(&key) {
                 candidate.error = None;
                 (candidate.tried_since, candidate.reported) = (None, None);
-                candidate.backoff.succeeded(now);
+                candidate.backoff.reset();
+                candidate.backoff.expect_soon(now);
             }
         }
     }
@@ -321,7 +286,7 @@ impl Dialer {
             let Some(candidate) = self.candidates.get_mut(&key) else { continue };
             candidate.backoff.reset();
             if candidate.attempt.is_none() {
-                self.wait(&key, Some(due));
+                self.waiting.set(key, Some(due));
             }
         }
     }
@@ -330,15 +295,6 @@ impl Dialer {
         let targets = self.candidates.range(..Key::Peer(PeerName::from_u64(0)));
         let targets = targets.filter(|(_, candidate)| candidate.peer == Some(peer));
         targets.map(|(key, _)| key.clone()).chain([Key::Peer(peer)]).collect()
-    }
-
-    /// Sets when a candidate is to be dialled; none: not for now.
-    fn wait(&mut self, key: &Key, due: Option<Instant>) {
-        let Some(candidate) = self.candidates.get_mut(key) else { return };
-        if let Some(before) = std::mem::replace(&mut candidate.due, due) {
-            self.waiting.remove(&(before, key.clone()));
-        }
-        self.waiting.extend(due.map(|due| (due, key.clone())));
     }
 
     fn first_delay(&self, peer: PeerName, entropy: &mut Entropy) -> Duration {

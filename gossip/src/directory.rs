@@ -18,6 +18,7 @@ use crate::codec;
 use crate::identity::{Identity, Scheme};
 use crate::peer::{Incarnation, PeerName};
 use crate::record::{NAME_LIMIT, Record, Signature};
+use crate::wire::Update;
 
 /// The most peers that are kept, removed ones included.
 pub(crate) const PEER_LIMIT: usize = 32_768;
@@ -36,6 +37,12 @@ pub(crate) struct Stamp {
     pub(crate) incarnation: Incarnation,
     pub(crate) removed: bool,
     pub(crate) version: u64,
+}
+
+impl Stamp {
+    pub(crate) fn of_record(incarnation: Incarnation, version: u64) -> Self {
+        Self { incarnation, removed: false, version }
+    }
 }
 
 /// What the owner of a record signs: its counters and the digest of everything in it.
@@ -71,14 +78,6 @@ impl Signed {
         Self { record, signature }
     }
 
-    fn fingerprint(&self) -> Fingerprint {
-        Fingerprint::new(&self.record)
-    }
-
-    fn stamp(&self) -> Stamp {
-        Stamp { incarnation: self.record.incarnation, removed: false, version: self.record.version }
-    }
-
     /// Says whether the owner signed exactly this, and every part is within its limits.
     fn is_valid(&self, scheme: Scheme) -> bool {
         let record = &self.record;
@@ -87,7 +86,7 @@ impl Signed {
             && record.site.len() <= NAME_LIMIT
             && record.incarnation.0 < COUNTER_LIMIT
             && record.version < COUNTER_LIMIT
-            && self.signature.verifies(scheme, &record.signing_key, &self.fingerprint().bytes())
+            && self.signature.verifies(scheme, &record.signing_key, &Fingerprint::new(record).bytes())
     }
 }
 
@@ -107,7 +106,7 @@ pub(crate) struct Removal {
 
 impl Removal {
     fn new(removed: &Signed, remover: &Identity, number: u64) -> Self {
-        let (signing_key, fingerprint) = (removed.record.signing_key, removed.fingerprint());
+        let (signing_key, fingerprint) = (removed.record.signing_key, Fingerprint::new(&removed.record));
         let remover_signature = Signature::new(remover, &Self::bytes(&signing_key, &fingerprint));
         Self {
             signing_key,
@@ -165,7 +164,7 @@ impl Entry {
 
     pub(crate) fn stamp(&self) -> Stamp {
         match self {
-            Self::Record(signed) => signed.stamp(),
+            Self::Record(Signed { record, .. }) => Stamp::of_record(record.incarnation, record.version),
             Self::Removed(removal) => {
                 Stamp { incarnation: removal.fingerprint.incarnation, removed: true, version: 0 }
             }
@@ -176,13 +175,6 @@ impl Entry {
     pub(crate) fn size(&self) -> usize {
         let Self::Record(Signed { record, .. }) = self else { return 300 };
         300 + record.facts.size()
-    }
-
-    fn is_valid(&self, scheme: Scheme) -> bool {
-        match self {
-            Self::Record(signed) => signed.is_valid(scheme),
-            Self::Removed(removal) => removal.is_valid(scheme),
-        }
     }
 }
 
@@ -217,17 +209,35 @@ impl Directory {
         Self { scheme, entries: BTreeMap::new(), gateways, removals, hash: 0, size: 0 }
     }
 
+    /// Whether everything that is known of a peer is older than this.
+    pub(crate) fn lacks(&self, peer: PeerName, stamp: Stamp) -> bool {
+        self.stamp(peer) < Some(stamp)
+    }
+
+    /// The record that an update leads to; none if the version that it is based on is not here. Its signature is not verified yet.
+    pub(crate) fn apply(&self, update: &Update) -> Option<Signed> {
+        let base = Stamp::of_record(update.incarnation, update.base);
+        let mut record =
+            self.record(update.owner).filter(|_| self.stamp(update.owner) == Some(base))?.clone();
+        update.changes.iter().for_each(|(key, value)| record.facts.change(key.clone(), value.clone()));
+        record.version = update.version;
+        Some(Signed { record, signature: update.signature })
+    }
+
     /// Keeps an entry if it is newer than what is known and its signature is good.
     pub(crate) fn merge(&mut self, entry: Entry) -> Merge {
-        if self.stamp(entry.name()).is_some_and(|known| known >= entry.stamp()) {
+        if !self.lacks(entry.name(), entry.stamp()) {
             return Merge::Known; // before the signature is verified, which is what costs time
         }
-        if entry.is_valid(self.scheme) { self.keep(entry) } else { Merge::Refused }
+        if self.is_valid(&entry) { self.keep(entry) } else { Merge::Refused }
     }
 
     /// Says whether an entry is what its owner signed.
     pub(crate) fn is_valid(&self, entry: &Entry) -> bool {
-        entry.is_valid(self.scheme)
+        match entry {
+            Entry::Record(signed) => signed.is_valid(self.scheme),
+            Entry::Removed(removal) => removal.is_valid(self.scheme),
+        }
     }
 
     /// Keeps an entry that is known to be good.
@@ -333,7 +343,7 @@ impl Directory {
 
     /// Which of these entries are newer than ours.
     pub(crate) fn outdated(&self, summary: Vec<(PeerName, Stamp)>) -> Vec<PeerName> {
-        let newer = summary.into_iter().filter(|(name, stamp)| self.stamp(*name) < Some(*stamp));
+        let newer = summary.into_iter().filter(|(name, stamp)| self.lacks(*name, *stamp));
         newer.map(|(name, _)| name).take(PEER_LIMIT).collect()
     }
 

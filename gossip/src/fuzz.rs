@@ -30,9 +30,9 @@ pub fn hello(bytes: &[u8]) {
 
 /// One message, as it comes out of an encrypted record.
 pub fn message(bytes: &[u8]) {
-    if let Ok(Some(message)) = Message::decode(bytes) {
+    if let Some(message) = Message::decode(bytes) {
         let again = Message::decode(&message.encode());
-        assert_eq!(again.ok().flatten(), Some(message));
+        assert_eq!(again, Some(message));
     }
 }
 
@@ -64,7 +64,7 @@ pub fn insider(bytes: &[u8], start: Instant) {
     let mut visit = Visit::new(start);
     for part in parts(bytes) {
         match (Message::decode(part), part) {
-            (Ok(Some(message)), _) => visit.say(&message),
+            (Some(message), _) => visit.say(&message),
             (_, [wait, ..]) => visit.wait(Duration::from_millis(u64::from(*wait) * 20)),
             (_, []) => {}
         }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::{Identity, Scheme};
 use crate::peer::{BootId, PeerName};
-use crate::record::{Place, Record, Signature};
+use crate::record::{Place, Record, Signature, keep_session};
 use crate::statements::Statement;
 
 /// The length of a clear hello.
@@ -158,6 +158,30 @@ impl Introduction {
         (&self.site, self.gateway)
     }
 
+    /// Says why this router gives another one no session, if so. `objection` is what the operator has against the other.
+    pub(crate) fn refusal_of(&self, other: &Self, objection: Option<String>) -> Option<Refusal> {
+        let refusal = |code, text| Some(Refusal { code, text });
+        if other.name() == self.name() && other.boot == self.boot {
+            return refusal(RefusalCode::Ourselves, "this is the router itself".to_owned());
+        }
+        if other.name() == self.name() {
+            return Some(Refusal::of_copy(other.name()));
+        }
+        if let Some(text) = objection {
+            return refusal(RefusalCode::NotAdmitted, text);
+        }
+        if !keep_session(other.place(), self.place()) {
+            let (one, two) = (&self.site, &other.site);
+            let text = format!(
+                "the sites {one:?} and {two:?} are joined only by gateways: launch one router of each site with \
+                 --gateway, and one of these with quic:// and the address of the other"
+            );
+            return refusal(RefusalCode::OtherSite, text);
+        }
+        let conflict = self.cluster.as_ref()?.conflict(other.cluster.as_ref()?)?;
+        refusal(RefusalCode::OtherCluster, conflict)
+    }
+
     /// Says whether it comes from the holder of this Noise key.
     pub(crate) fn is_valid(&self, scheme: Scheme, noise_key: &[u8; 32]) -> bool {
         self.signature.verifies(scheme, &self.signing_key, &session_key(noise_key))
@@ -189,6 +213,22 @@ pub(crate) enum RefusalCode {
 pub(crate) struct Refusal {
     pub(crate) code: RefusalCode,
     pub(crate) text: String,
+}
+
+impl Refusal {
+    /// For a machine that uses the identity of a running router.
+    pub(crate) fn of_copy(name: PeerName) -> Self {
+        let text = format!(
+            "cloned machine: the identity {name} is in use by a router that is alive; \
+             give one of them a new state directory"
+        );
+        Self { code: RefusalCode::Clone, text }
+    }
+
+    /// Why the connection has ended.
+    pub(crate) fn reason(&self) -> String {
+        format!("refused: {}", self.text)
+    }
 }
 
 #[cfg(test)]

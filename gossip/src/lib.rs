@@ -12,7 +12,7 @@
 //! io/transport.rs   bytes arrive on a socket
 //! session.rs        they are decrypted and become a wire::Message
 //! connections.rs    reports it, with the peer that sent it
-//! mesh/news.rs      takes each record in it
+//! mesh.rs           take_record takes each record, in whatever form it has come
 //! directory.rs      checks the signature, and keeps the newest record of each peer
 //! event.rs          Output::RecordChanged tells the application
 //! ```
@@ -57,8 +57,9 @@ pub use event::{Connected, ConnectionId, Input, Output, UNREPORTED};
 pub use facts::{Fact, Facts};
 pub use hello::Cluster;
 pub use identity::{Entropy, Identity, Psk};
-pub use mesh::{Counters, Mesh, MeshConfig, is_majority};
+pub use mesh::{Counters, Mesh, MeshConfig};
 pub use peer::{BootId, Incarnation, PeerName, PeerNameError};
+pub use reachability::is_majority;
 pub use record::Record;
 #[cfg(feature = "sim")]
 pub use script::{SampleFact, ScriptedPeer};

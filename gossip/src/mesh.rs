@@ -1,21 +1,24 @@
 //! The mesh: what a router drives, and asks about its peers.
 //!
-//! Feed it each [`Input`](crate::Input) (and each inbound connection through [`Mesh::accept`]), call [`Mesh::handle_timeout`] when
+//! Feed it each [`Input`] (and each inbound connection through [`Mesh::accept`]), call [`Mesh::handle_timeout`] when
 //! [`Mesh::poll_timeout`] says so, and after every call take all of [`Mesh::poll_output`]. It reads no clock, opens no
 //! socket and never calls back.
 //!
 //! | part | what it knows |
 //! |---|---|
-//! | `Connections` | whom to dial, and the session with each peer |
+//! | `Connections`, `Connector` | the session with each peer; whom to dial, and the handshakes in progress |
 //! | `Directory`, `Statements` | the newest record of each router, and what is stated about the whole cluster |
 //! | `OwnRecord` | our own facts, and when they are published |
 //! | `Reachability` | who can be reached, and through whom |
-//! | `Repair` | when to compare with whom |
+//! | `Repair` | when to compare with whom, and what is still to be fetched |
 //!
-//! This file has what the application asks of the mesh and tells it. `news.rs` has what drives it: inputs and timers.
+//! The owner of a record sends each change to every peer of its site: directly if there is a session, otherwise in two copies
+//! through others. Gateways pass it on to other sites. So each change costs each peer one message. However a record arrives (whole or
+//! as an update, directly or relayed), it enters through `take_record`.
+//!
+//! This file has first what drives the mesh, in the order in which news travels, and then what the application asks and tells it.
 
 mod config;
-mod news;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -23,25 +26,25 @@ use std::time::{Duration, Instant};
 
 pub use config::{Counters, MeshConfig};
 
-use crate::connections::{ConnectionView, Connections};
-use crate::directory::{Directory, Entry, Merge, Signed};
-use crate::event::Output;
+use crate::connections::{ConnectionView, Connections, Connector, Event, Sender};
+use crate::directory::{Directory, Entry, Merge, Signed, Stamp};
+use crate::event::{Connected, ConnectionId, Input, Output};
 use crate::facts::{Fact, Facts};
 use crate::hello::{Cluster, Hello, Introduction};
 use crate::identity::Entropy;
 use crate::load::Load;
 use crate::own_record::OwnRecord;
-use crate::peer::{Incarnation, PeerName};
-use crate::reachability::{Reachability, site};
-use crate::record::{MeshAddresses, NAME_LIMIT, Record};
-use crate::repair::Repair;
+use crate::peer::PeerName;
+use crate::reachability::Reachability;
+use crate::record::Record;
+use crate::repair::{Known, Repair, give};
 use crate::session::Credentials;
 use crate::statements::{Statement, Statements};
 use crate::target::Target;
-use crate::wire::News;
+use crate::wire::{Content, Hashes, Message, News, Relayed, Update};
 
-/// Where there is an operator, a peer counts as lost when it was silent for this long: a restart takes less.
-const LOST_AFTER: Duration = Duration::from_secs(30);
+/// A peer known only from its record is given this long to get a session before it is asked through others.
+const DIAL_TIME: Duration = Duration::from_secs(3);
 
 /// The mesh as one router sees it.
 pub struct Mesh {
@@ -64,50 +67,325 @@ impl Mesh {
 
     /// A mesh that speaks other versions of the protocol than this build usually does.
     pub(crate) fn speaking(hello: Hello, config: MeshConfig, entropy: Entropy, now: Instant) -> Self {
-        let identity = config.identity;
-        let me = identity.name();
-        let mut directory = Directory::new(identity.scheme());
+        let mut directory = Directory::new(config.identity.scheme());
         directory.load(&config.directory);
-        // The directory remembers more starts than the configuration if the state was lost or is older.
-        let remembered = directory.stamp(me).map_or(0, |stamp| stamp.incarnation.0 + 1);
-        let mut record = Record {
-            name: me,
-            signing_key: *identity.signing_key(),
-            noise_key: *identity.noise_key(),
-            incarnation: config.incarnation.max(Incarnation(remembered)),
-            version: 1,
-            boot: config.boot,
-            nickname: cut(config.nickname),
-            site: cut(config.site),
-            gateway: config.gateway,
-            facts: Facts::default(),
-        };
-        record.facts.set(&(), Some(&MeshAddresses(config.addresses)));
-        directory.keep(Entry::Record(Signed::new(record.clone(), &identity)));
-        let introduction = Introduction::new(&identity, &record, config.listen_port);
-        let statements = Statements::new(identity.scheme(), config.operator, config.statements);
-        let credentials = Credentials { identity, psk: config.psk, hello, introduction };
+        let own = OwnRecord::new(&config, &mut directory);
+        let introduction = Introduction::new(&config.identity, &own.record, config.listen_port);
+        let statements = Statements::new(config.identity.scheme(), config.operator, config.statements);
+        let credentials = Credentials { identity: config.identity, psk: config.psk, hello, introduction };
         let mut mesh = Self {
-            me,
-            connections: Connections::new(credentials, config.discovery, entropy),
+            me: own.record.name,
+            connections: Connections::new(Connector::new(credentials, config.discovery, entropy)),
             directory,
             statements,
-            reachability: Reachability::new(&record),
-            own: OwnRecord::new(record, config.listen_port),
+            reachability: Reachability::new(&own.record),
+            own,
             repair: Repair::new(now),
             load: Load::default(),
             outputs: VecDeque::new(),
         };
         mesh.obey_operator(now);
-        let known: Vec<_> = mesh.records().map(|record| record.name).collect();
-        known.into_iter().for_each(|peer| mesh.seek_session(peer, false, now));
+        for peer in mesh.records().map(|record| record.name).collect::<Vec<_>>() {
+            mesh.reachability.mark(peer);
+            mesh.seek_session(peer, false, now);
+        }
         mesh.add_targets(config.targets, now);
         mesh
     }
 
+    /// Takes an inbound connection, or none if there are too many that have not proved who they are.
+    pub fn accept(&mut self, connected: Connected, now: Instant) -> Option<ConnectionId> {
+        let connection = if self.has_left() { None } else { self.connections.accept(connected, now) };
+        self.advance(now);
+        connection
+    }
+
+    /// Takes what the shell has to say.
+    pub fn handle_input(&mut self, input: Input, now: Instant) {
+        self.connections.handle_input(input, now);
+        self.advance(now);
+    }
+
+    /// Does what is due.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        self.connections.handle_timeout(now);
+        self.reachability.question_peers(&self.directory, &mut self.connections, now);
+        self.repair.handle_timeout(self.hashes(), &mut self.connections, now);
+        self.advance(now);
+    }
+
+    /// When `handle_timeout` wants to be called.
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let repair = self.connections.sessions().next().map(|_| self.repair.due());
+        let due = [self.connections.due(), self.own.due(), self.reachability.relayed.due(), repair];
+        due.into_iter().flatten().min().filter(|_| !self.has_left())
+    }
+
+    /// The next thing the mesh wants done or has to report.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    /// Ends each call from outside: handles what the connections report, publishes our record, and dials whom it is time to dial.
+    fn advance(&mut self, now: Instant) {
+        self.handle_events(now);
+        if self.has_left() {
+            return;
+        }
+        self.reachability.update(&self.directory, &mut self.outputs, now);
+        self.publish_record(now);
+        self.connections.dial(now);
+        self.handle_events(now);
+    }
+
+    fn handle_events(&mut self, now: Instant) {
+        while let Some(event) = self.connections.reports.events.pop_front() {
+            match event {
+                Event::Message(from, _) if !self.connections.is_open(from.connection) => {}
+                Event::Message(from, Message::News(news)) => self.take_news(from, news, now),
+                Event::Message(from, Message::Relayed(relayed)) => self.take_relayed(from, relayed, now),
+                Event::Message(from, message) => self.take_repair_message(from, message, now),
+                Event::Introduced(connection, who) => self.introduced(connection, *who, now),
+                Event::Opened(session, local) => self.opened(session, local, now),
+                Event::Behind(connection) => self.help_to_catch_up(connection),
+                Event::Output(output) => self.report(output, now),
+            }
+        }
+    }
+
+    /// A relayed message has arrived: to be passed on, or for us.
+    fn take_relayed(&mut self, from: Sender, relayed: Relayed, now: Instant) {
+        match relayed.content {
+            _ if !relayed.is_hop(from.peer, self.me) => self.connections.reports.counters.unroutable += 1,
+            _ if usize::from(relayed.at) + 1 < relayed.path.len() => self.connections.forward(relayed),
+            Content::News(news) => self.take_news(from, news, now),
+            Content::Question => self.connections.forward(relayed.answer()),
+            Content::Answer => self.take_answer(relayed.path[0], now),
+        }
+    }
+
+    fn take_news(&mut self, from: Sender, news: News, now: Instant) {
+        match news {
+            News::Entries(entries) => self.take_entries(from, entries, now),
+            News::Update(update) => self.take_update(from, update, now),
+            News::Statements(statements) => self.take_statements(statements, false, now),
+        }
+    }
+
+    /// Takes whole records and removals. A repair may have asked for them.
+    fn take_entries(&mut self, from: Sender, entries: Vec<Entry>, now: Instant) {
+        let (names, before): (Vec<_>, _) = (entries.iter().map(Entry::name).collect(), self.hashes());
+        for entry in entries {
+            match entry {
+                _ if !self.is_new(entry.name(), entry.stamp()) => self.notice_lost_state(from, &entry, now),
+                Entry::Record(signed) => _ = self.take_record(from, signed, None, now),
+                Entry::Removed(_) => self.take_removal(from, entry, now),
+            }
+        }
+        self.repair.handle_entries(from, &names, [before, self.hashes()], &mut self.connections, now);
+    }
+
+    /// Makes the whole record from an update. If that is not what its owner has signed, the sender is asked for it.
+    fn take_update(&mut self, from: Sender, update: Update, now: Instant) {
+        let owner = update.owner;
+        if self.is_new(owner, Stamp::of_record(update.incarnation, update.version)) {
+            let signed = self.directory.apply(&update);
+            if !signed.is_some_and(|signed| self.take_record(from, signed, Some(update), now)) {
+                self.connections.send(from.connection, &Message::Want(vec![owner]));
+            }
+        }
+    }
+
+    fn is_new(&self, peer: PeerName, stamp: Stamp) -> bool {
+        peer != self.me && self.directory.lacks(peer, stamp)
+    }
+
+    /// Keeps a new record if its owner is admitted and has signed it, and returns whether it did. A gateway passes it on in the form
+    /// in which it has come: whole, or as this `update`.
+    fn take_record(&mut self, from: Sender, signed: Signed, update: Option<Update>, now: Instant) -> bool {
+        let Record { name, incarnation, boot, .. } = signed.record;
+        let restarted = self.directory.stamp(name).is_none_or(|known| known.incarnation < incarnation);
+        let (entry, is_whole) = (Entry::Record(signed), update.is_none());
+        let news = update.map_or_else(|| News::Entries(vec![entry.clone()]), News::Update);
+        if !self.keep(entry, is_whole) {
+            return false;
+        }
+        self.reachability.mark(name);
+        self.outputs.push_back(Output::RecordChanged { peer: name });
+        if self.is_gateway() {
+            self.pass_on(name, from.elsewhere, news, now);
+        }
+        if is_whole {
+            self.connections.confirm(name, boot);
+            self.seek_session(name, restarted, now);
+        }
+        true
+    }
+
+    /// Offers an entry to the directory, and returns whether it was kept. Only what has come whole is counted as refused.
+    fn keep(&mut self, entry: Entry, is_whole: bool) -> bool {
+        let is_admitted = self.statements.admits(entry.signing_key());
+        let merged = if is_admitted { self.directory.merge(entry) } else { Merge::Refused };
+        self.connections.reports.counters.records_refused += u64::from(is_whole && merged == Merge::Refused);
+        merged == Merge::Newer
+    }
+
+    /// Sends news of `origin` to the sites that get it from this router, and with `to_our_site` to all peers here.
+    fn pass_on(&mut self, origin: PeerName, to_our_site: bool, news: News, now: Instant) {
+        let gateways = self.reachability.next_gateways(&self.directory, origin, now);
+        if to_our_site {
+            self.reachability.relay_to_all(&self.directory, &news, &mut self.connections);
+        }
+        let chosen = |to: &Sender| if to.elsewhere { gateways.contains(&to.peer) } else { to_our_site };
+        self.connections.send_to_all(&Message::News(news), chosen);
+    }
+
+    /// Looks for a peer whose record is known: it is dialled, and asked through others if it gets no session.
+    fn seek_session(&mut self, peer: PeerName, restarted: bool, now: Instant) {
+        let Some(record) = self.reachability.lacking_session(&self.directory, peer) else { return };
+        let has_connected = self.connections.session(peer).is_some();
+        if restarted && !has_connected {
+            self.load.count(now);
+        }
+        let is_dialled = has_connected || self.connections.connector.discover(record, restarted, now);
+        self.reachability.relayed.watch(peer, if is_dialled { now + DIAL_TIME } else { now });
+    }
+
+    /// Takes a new removal, unless the peer runs and must not be removed by others. A later repair brings it again.
+    fn take_removal(&mut self, from: Sender, removal: Entry, now: Instant) {
+        let (name, origin, places) = (removal.name(), removal.origin(), self.places(removal.name()));
+        let is_allowed =
+            origin == name || self.directory.record(name).is_none() || self.may_be_removed(name, now);
+        if is_allowed && self.keep(removal.clone(), true) {
+            if self.is_gateway() {
+                self.pass_on(origin, from.elsewhere, News::Entries(vec![removal]), now);
+            }
+            self.forget_peer(name, &places, now);
+        }
+    }
+
+    /// An entry that is not new may show that we, or its sender, have forgotten an earlier life and must raise the incarnation.
+    fn notice_lost_state(&mut self, from: Sender, entry: &Entry, now: Instant) {
+        if entry.name() == self.me {
+            self.own.outdo(entry, &self.directory, &mut self.connections.reports.counters, now);
+        } else if entry.name() == from.peer && self.directory.entry(from.peer) != Some(entry) {
+            give(&self.directory, &[from.peer], from.connection, &mut self.connections);
+        }
+    }
+
+    fn places(&self, peer: PeerName) -> Vec<Target> {
+        self.directory.record(peer).map(|record| record.places(&self.own.record.site)).unwrap_or_default()
+    }
+
+    /// Drops everything that belongs to a removed peer, which could be dialled at these places.
+    fn forget_peer(&mut self, peer: PeerName, places: &[Target], now: Instant) {
+        self.connections.forget_peer(peer, places, now);
+        self.reachability.stop_questioning(peer);
+        self.outputs.push_back(Output::Removed { peer });
+    }
+
+    fn take_statements(&mut self, statements: Vec<Statement>, is_first: bool, now: Instant) {
+        let (new, was_refused) = self.statements.merge_all(statements);
+        self.connections.reports.counters.records_refused += u64::from(was_refused);
+        if !new.is_empty() {
+            self.repair.note_change();
+            self.pass_on_statements(new, is_first, now);
+        }
+    }
+
+    /// Obeys new statements. The first router that has them tells its site, and every gateway tells all its peers.
+    fn pass_on_statements(&mut self, new: Vec<Statement>, is_first: bool, now: Instant) {
+        if is_first || self.is_gateway() {
+            let news = News::Statements(new);
+            self.reachability.relay_to_all(&self.directory, &news, &mut self.connections);
+            self.connections.send_to_all(&Message::News(news), |_| true);
+        }
+        self.obey_operator(now);
+        self.outputs.push_back(Output::StatementsChanged);
+    }
+
+    /// Forgets the routers that the operator has not admitted, and shows our own admission to the others.
+    fn obey_operator(&mut self, now: Instant) {
+        self.connections.connector.introduction_mut().admission =
+            self.statements.admission(&self.own.record.signing_key);
+        let strangers = self.directory.entries().filter(|entry| !self.statements.admits(entry.signing_key()));
+        for peer in strangers.map(Entry::name).filter(|peer| *peer != self.me).collect::<Vec<_>>() {
+            let places = self.places(peer);
+            self.directory.forget(peer);
+            self.forget_peer(peer, &places, now);
+        }
+    }
+
+    /// Publishes what has changed in our record, if it is time to.
+    fn publish_record(&mut self, now: Instant) {
+        let Some(news) = self.own.publish(&mut self.directory, &mut self.reachability.relayed, now) else {
+            return;
+        };
+        // The pause between records begins only when a peer gets one. So the first that anybody gets after a start is complete.
+        if self.connections.sessions().next().is_some() {
+            self.own.sent(now);
+            self.pass_on(self.me, true, news, now);
+        }
+    }
+
+    /// A router has proved who it is. It may bring the statement that admits it.
+    fn introduced(&mut self, connection: ConnectionId, mut who: Introduction, now: Instant) {
+        self.take_statements(who.admission.take().into_iter().collect(), true, now);
+        let objection = self.statements.objection(who.signing_key());
+        self.connections.judge(connection, who, objection, now);
+    }
+
+    /// Each end of a new session sends its own record first.
+    fn opened(&mut self, session: Sender, local: Option<SocketAddr>, now: Instant) {
+        if let Some(local) = local {
+            self.own.seen_at(local, now);
+        }
+        self.publish_record(now);
+        give(&self.directory, &[self.me], session.connection, &mut self.connections);
+        if let Some(record) = self.directory.record(session.peer) {
+            self.connections.confirm(session.peer, record.boot);
+        }
+    }
+
+    /// Passes on an output of the connections, and notes which peers have a session.
+    fn report(&mut self, output: Output, now: Instant) {
+        if let Output::Established { peer, .. } = output
+            && self.reachability.session_began(peer)
+        {
+            self.load.count(now);
+            self.repair.prefer(peer, now);
+        } else if let Output::Lost { peer, .. } = output {
+            self.reachability.session_ended(&self.directory, peer, now);
+        }
+        self.outputs.push_back(output);
+    }
+
+    /// A peer may have missed messages: it gets our record, and our hashes to compare with.
+    fn help_to_catch_up(&mut self, connection: ConnectionId) {
+        give(&self.directory, &[self.me], connection, &mut self.connections);
+        self.connections.send(connection, &Message::Repaired(self.hashes()));
+    }
+
+    fn take_answer(&mut self, peer: PeerName, now: Instant) {
+        self.reachability.take_answer(&self.directory, peer, &mut self.connections, now);
+    }
+
+    fn take_repair_message(&mut self, from: Sender, message: Message, now: Instant) {
+        let known = Known { directory: &self.directory, statements: &self.statements };
+        self.repair.handle_message(from, message, known, &mut self.connections, now);
+    }
+
+    fn hashes(&self) -> Hashes {
+        Known { directory: &self.directory, statements: &self.statements }.hashes()
+    }
+
+    fn is_gateway(&self) -> bool {
+        self.own.record.gateway.is_some()
+    }
+
     /// Adds targets and dials them now; those that are there already are dialled now instead of later.
     pub fn add_targets(&mut self, targets: Vec<Target>, now: Instant) {
-        targets.into_iter().for_each(|target| self.connections.add_target(target, now));
+        targets.into_iter().for_each(|target| self.connections.connector.dialer.add_target(target, now));
         self.advance(now);
     }
 
@@ -119,7 +397,7 @@ impl Mesh {
 
     /// The list of targets.
     pub fn targets(&self) -> Vec<Target> {
-        self.connections.targets()
+        self.connections.connector.dialer.targets()
     }
 
     /// All sessions, and everything that is being dialled or waits to be dialled.
@@ -140,7 +418,7 @@ impl Mesh {
 
     /// What happened so far.
     pub fn counters(&self) -> &Counters {
-        &self.connections.counters
+        &self.connections.reports.counters
     }
 
     /// Tells all routers a fact about this one; `None` withdraws it. Facts that are set together are sent together, by
@@ -195,18 +473,8 @@ impl Mesh {
     /// # Errors
     /// Why it has no effect, as a text for people.
     pub fn state(&mut self, statement: Statement, now: Instant) -> Result<(), &'static str> {
-        if !self.statements.obeys(&statement) {
-            return Err("the statement is not signed by the operator of this cluster");
-        }
-        let statement = self.statements.outbid(statement);
-        match self.statements.merge(&statement) {
-            Merge::Refused => {
-                return Err(
-                    "the statement was altered, or the cluster has no room for more than 6 MiB of them",
-                );
-            }
-            Merge::Known => {}
-            Merge::Newer => self.pass_on_statements(vec![statement], true, now),
+        if let Some(new) = self.statements.state(statement)? {
+            self.pass_on_statements(vec![new], true, now);
         }
         self.advance(now);
         Ok(())
@@ -215,7 +483,7 @@ impl Mesh {
     /// Sets the cluster of this router, once that has given out addresses. Routers of clusters that cannot be joined are
     /// refused from now on; sessions that exist stay.
     pub fn set_cluster(&mut self, cluster: Option<Cluster>) {
-        self.connections.introduction_mut().cluster = cluster;
+        self.connections.connector.introduction_mut().cluster = cluster;
     }
 
     /// Says whether a peer has a session with us or can be reached through others.
@@ -225,14 +493,12 @@ impl Mesh {
 
     /// Since when a peer cannot be reached; none if it can, or was not reached since the start.
     pub fn lost_since(&self, peer: PeerName) -> Option<Instant> {
-        self.reachability.silence(peer).filter(|silence| silence.was_reached).map(|silence| silence.since)
+        self.reachability.lost_since(peer)
     }
 
     /// How long a peer has not been reached, at most since its record has arrived.
     pub fn silent_for(&self, peer: PeerName, now: Instant) -> Duration {
-        self.reachability
-            .silence(peer)
-            .map_or(Duration::ZERO, |silence| now.saturating_duration_since(silence.since))
+        self.reachability.silent_for(peer, now)
     }
 
     /// Says whether two routers have a session with each other, as far as their records tell. One of them may be this one.
@@ -271,11 +537,7 @@ impl Mesh {
         avoid: BTreeSet<PeerName>,
         usable: impl Fn(PeerName, PeerName) -> bool,
     ) -> impl Iterator<Item = Vec<PeerName>> {
-        self.reachability.paths(&self.directory, to, avoid, 0, move |one, two| {
-            // Between sites, frames go where sessions go; within one, a session is not needed.
-            let is_one_site = site(&self.directory, one) == site(&self.directory, two);
-            (is_one_site || self.connected(one, two)) && usable(one, two)
-        })
+        self.reachability.frame_paths(&self.directory, to, avoid, usable)
     }
 
     /// Asks a peer for a sign of life: if it does not answer soon, its session ends.
@@ -301,7 +563,7 @@ impl Mesh {
             return;
         }
         let places = self.places(peer);
-        if let Some(removal) = self.directory.remove(peer, self.connections.identity()) {
+        if let Some(removal) = self.directory.remove(peer, &self.own.identity) {
             self.pass_on(self.me, true, News::Entries(vec![removal]), now);
             self.forget_peer(peer, &places, now);
         }
@@ -311,11 +573,7 @@ impl Mesh {
     /// Whether this router agrees that a peer is removed by another one. Without an operator, everybody who knows the secret is
     /// trusted. With one, neither a single router nor the smaller part of a divided cluster can remove a peer that runs.
     fn may_be_removed(&self, peer: PeerName, now: Instant) -> bool {
-        if !self.statements.has_operator() {
-            return true;
-        }
-        let reached = self.records().filter(|record| self.reaches(record.name)).count();
-        self.silent_for(peer, now) >= LOST_AFTER && is_majority(1 + reached, 1 + self.records().count())
+        !self.statements.has_operator() || self.reachability.is_lost_to_majority(&self.directory, peer, now)
     }
 
     /// The router that has removed a peer; the peer itself if it has left.
@@ -325,7 +583,7 @@ impl Mesh {
 
     /// Leaves the mesh for good: tells everybody, and closes all connections. Nobody dials us afterwards.
     pub fn leave(&mut self, now: Instant) {
-        if let Some(removal) = self.directory.remove(self.me, self.connections.identity()) {
+        if let Some(removal) = self.directory.remove(self.me, &self.own.identity) {
             self.pass_on(self.me, true, News::Entries(vec![removal]), now);
         }
         self.connections.close_all("this router left the mesh", now);
@@ -335,17 +593,6 @@ impl Mesh {
     fn has_left(&self) -> bool {
         self.directory.record(self.me).is_none()
     }
-}
-
-/// Whether `part` is more than half of `all`. Two groups without a common member cannot both be.
-pub fn is_majority<N: Copy + Ord + std::ops::Add<Output = N>>(part: N, all: N) -> bool {
-    part + part > all
-}
-
-/// Shortens a name to its limit, between two characters.
-fn cut(mut text: String) -> String {
-    text.truncate(text.floor_char_boundary(NAME_LIMIT));
-    text
 }
 
 #[cfg(test)]

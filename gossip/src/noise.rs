@@ -5,16 +5,15 @@
 //! | `XXpsk3` | sessions: the two ends do not know each other yet | 3 |
 //! | `IKpsk2` | sleeve: the initiator knows the other's key from its record | 2 |
 //!
-//! After a session's handshake, [`Sealer`] encrypts its records: `u16 length (big endian) ‖ ciphertext`. Each record has a key
-//! of its own, which is derived from the key before it and then forgotten. So replayed, reordered or reflected records do
-//! not open, and whoever takes a host cannot read what its sessions said before.
+//! After a session's handshake, a [`Sealer`] encrypts its records.
 
 use snow::params::{CipherChoice, DHChoice, HashChoice};
 use snow::resolvers::{CryptoResolver, DefaultResolver, RingResolver};
 use snow::types::{Cipher, Dh, Hash, Random};
-use snow::{Builder, HandshakeState, TransportState};
+use snow::{Builder, HandshakeState};
 
 use crate::identity::{Identity, Psk, Scheme};
+pub use crate::session::Sealer;
 #[cfg(feature = "sim")]
 use crate::simulated;
 
@@ -203,39 +202,6 @@ impl Handshake {
     pub fn split(mut self) -> SplitKeys {
         let (initiator, responder) = self.0[0].dangerously_get_raw_split();
         SplitKeys { initiator, responder }
-    }
-}
-
-/// Encrypts and decrypts the records of one session, each with the next key.
-pub struct Sealer(Box<TransportState>);
-
-impl Sealer {
-    /// Appends one record to `out`; `plain` has at most [`MESSAGE_LIMIT`] − [`TAG`] bytes.
-    ///
-    /// # Panics
-    /// If `plain` is longer.
-    pub fn seal(&mut self, plain: &[u8], out: &mut Vec<u8>) {
-        let sealed = plain.len() + TAG;
-        let length = u16::try_from(sealed).expect("the caller divides what is longer than a Noise message");
-        let start = out.len() + 2;
-        out.extend_from_slice(&length.to_be_bytes());
-        out.resize(start + sealed, 0);
-        self.0
-            .write_message(plain, &mut out[start..])
-            .expect("the buffer is large enough and 2^64 records are never reached");
-        self.0.rekey_outgoing();
-    }
-
-    /// Decrypts one record, without its length.
-    ///
-    /// # Errors
-    /// [`Unopened`]; the session must then end.
-    pub fn open(&mut self, record: &[u8]) -> Result<Vec<u8>, Unopened> {
-        let mut plain = vec![0; record.len()];
-        let length = self.0.read_message(record, &mut plain).map_err(|_| Unopened)?;
-        self.0.rekey_incoming();
-        plain.truncate(length);
-        Ok(plain)
     }
 }
 

@@ -12,26 +12,33 @@ mod paths;
 mod relayed;
 mod sites;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 pub(crate) use paths::RELAY_LIMIT;
-pub(crate) use relayed::{RelayedPeers, SILENT_AFTER, Step};
+pub(crate) use relayed::RelayedPeers;
 
+use crate::connections::Connections;
 use crate::directory::Directory;
+use crate::event::Output;
 use crate::peer::PeerName;
 use crate::record::{Record, keep_session};
+use crate::wire::{Content, News, Relayed};
+use relayed::Step;
 use sites::Sites;
 
 /// After a change of gateways or their sessions, everybody knows within this time.
 const SETTLED_AFTER: Duration = Duration::from_secs(3);
+/// Where there is an operator, a peer counts as lost when it was silent for this long: a restart takes less.
+const LOST_AFTER: Duration = Duration::from_secs(30);
+/// What must not get lost is sent through this many relays at once.
+const COPIES: usize = 2;
 
 /// Since when a peer cannot be reached.
-#[derive(Clone, Copy)]
-pub(crate) struct Silence {
-    pub(crate) since: Instant,
+struct Silence {
+    since: Instant,
     /// Whether it was reached before that. Otherwise its record has arrived then.
-    pub(crate) was_reached: bool,
+    was_reached: bool,
 }
 
 /// What is known of the paths to all peers.
@@ -79,14 +86,44 @@ impl Reachability {
         self.sessions.contains(&peer)
     }
 
-    pub(crate) fn silence(&self, peer: PeerName) -> Option<Silence> {
-        self.silent.get(&peer).copied()
+    pub(crate) fn lost_since(&self, peer: PeerName) -> Option<Instant> {
+        self.silent.get(&peer).filter(|silence| silence.was_reached).map(|silence| silence.since)
     }
 
-    /// Notes that a peer has a session with us now, or has none any more. Returns whether that is a change.
-    pub(crate) fn set_session(&mut self, peer: PeerName, has_session: bool) -> bool {
+    pub(crate) fn silent_for(&self, peer: PeerName, now: Instant) -> Duration {
+        self.silent.get(&peer).map_or(Duration::ZERO, |silence| now.saturating_duration_since(silence.since))
+    }
+
+    /// Whether a peer has been silent for long, while this router is among most of the routers.
+    pub(crate) fn is_lost_to_majority(&self, directory: &Directory, peer: PeerName, now: Instant) -> bool {
+        let others = directory.records().filter(|record| record.name != self.me);
+        let reached = others.clone().filter(|record| self.reaches(record.name)).count();
+        self.silent_for(peer, now) >= LOST_AFTER && is_majority(1 + reached, 1 + others.count())
+    }
+
+    /// Notes that a peer has a session with us. Returns whether it had none before.
+    pub(crate) fn session_began(&mut self, peer: PeerName) -> bool {
+        self.stop_questioning(peer);
+        self.sessions.insert(peer)
+    }
+
+    /// Notes that the last session with a peer has ended. It is asked through others now, unless it was removed.
+    pub(crate) fn session_ended(&mut self, directory: &Directory, peer: PeerName, now: Instant) {
         self.mark(peer);
-        if has_session { self.sessions.insert(peer) } else { self.sessions.remove(&peer) }
+        self.sessions.remove(&peer);
+        if directory.record(peer).is_some() {
+            self.relayed.watch(peer, now);
+        }
+    }
+
+    pub(crate) fn stop_questioning(&mut self, peer: PeerName) {
+        self.mark(peer);
+        self.relayed.forget(peer);
+    }
+
+    /// The record of a peer that should have a session with us, and has none.
+    pub(crate) fn lacking_session<'a>(&self, directory: &'a Directory, peer: PeerName) -> Option<&'a Record> {
+        directory.record(peer).filter(|_| needs_session(directory, self.me, peer) && !self.has_session(peer))
     }
 
     /// Notes that the record of a peer has changed, or whether it answers through others.
@@ -94,19 +131,18 @@ impl Reachability {
         self.changed.insert(peer);
     }
 
-    /// Follows all changes since the last call. Returns the peers that have become reachable or unreachable.
-    pub(crate) fn update(&mut self, directory: &Directory, now: Instant) -> Vec<PeerName> {
+    /// Follows all changes since the last call. Reports the peers that have become reachable or unreachable.
+    pub(crate) fn update(&mut self, directory: &Directory, outputs: &mut VecDeque<Output>, now: Instant) {
         let mut peers = std::mem::take(&mut self.changed);
         if peers.iter().any(|peer| directory.is_gateway(*peer) || self.gateways.contains(peer)) {
             self.update_sites(directory, now);
             peers.extend(directory.records().map(|record| record.name));
         }
-        let mut changed = Vec::new();
         for peer in peers {
             let reached = self.answers(peer) || self.is_entered(directory, peer);
             let was_reached = if reached { !self.reached.insert(peer) } else { self.reached.remove(&peer) };
             if reached != was_reached {
-                changed.push(peer);
+                outputs.push_back(Output::ReachabilityChanged { peer });
             }
             if reached || directory.record(peer).is_none() {
                 self.silent.remove(&peer);
@@ -114,7 +150,6 @@ impl Reachability {
                 self.silent.entry(peer).or_insert(Silence { since: now, was_reached });
             }
         }
-        changed
     }
 
     fn answers(&self, peer: PeerName) -> bool {
@@ -160,7 +195,7 @@ impl Reachability {
 
     /// Finds paths to a peer over pairs of neighbours that are `usable`, the best first. No relay is in `avoid`, and none occurs
     /// twice, so that one failure does not break two paths. Another `salt` prefers other relays.
-    pub(crate) fn paths(
+    fn paths(
         &self,
         directory: &Directory,
         to: PeerName,
@@ -184,6 +219,20 @@ impl Reachability {
         })
     }
 
+    /// Finds paths for frames. Between sites they go where sessions go; within one, a session is not needed.
+    pub(crate) fn frame_paths(
+        &self,
+        directory: &Directory,
+        to: PeerName,
+        avoid: BTreeSet<PeerName>,
+        usable: impl Fn(PeerName, PeerName) -> bool,
+    ) -> impl Iterator<Item = Vec<PeerName>> {
+        self.paths(directory, to, avoid, 0, move |one, two| {
+            let is_one_site = site(directory, one) == site(directory, two);
+            (is_one_site || self.connected(directory, one, two)) && usable(one, two)
+        })
+    }
+
     /// Finds paths for messages to a peer without a session.
     pub(crate) fn message_paths(
         &self,
@@ -192,6 +241,68 @@ impl Reachability {
         salt: u64,
     ) -> impl Iterator<Item = Vec<PeerName>> {
         self.paths(directory, to, BTreeSet::new(), salt, |one, two| self.connected(directory, one, two))
+    }
+
+    /// Asks peers without a session whether they answer through others.
+    pub(crate) fn question_peers(
+        &mut self,
+        directory: &Directory,
+        connections: &mut Connections,
+        now: Instant,
+    ) {
+        while let Some(step) = self.relayed.next_step(now) {
+            match step {
+                Step::Ask { peer, attempt } => {
+                    let copies = if self.relayed.answers(peer) { 1 } else { COPIES };
+                    let questions = self.copies(directory, peer, Content::Question, attempt.into());
+                    questions.take(copies).for_each(|question| connections.forward(question));
+                }
+                Step::Gone(peer) => self.mark(peer),
+            }
+        }
+    }
+
+    /// A peer without a session has answered. The first time it gets our record, because it may have missed a change.
+    pub(crate) fn take_answer(
+        &mut self,
+        directory: &Directory,
+        peer: PeerName,
+        connections: &mut Connections,
+        now: Instant,
+    ) {
+        if self.relayed.answered(peer, now) == Some(1) {
+            self.mark(peer);
+            let own = directory.entry(self.me).cloned().into_iter().collect();
+            self.relay(directory, peer, News::Entries(own), connections);
+        }
+    }
+
+    /// Sends news to a peer without a session.
+    fn relay(&self, directory: &Directory, to: PeerName, news: News, connections: &mut Connections) {
+        self.copies(directory, to, Content::News(news), 0)
+            .take(COPIES)
+            .for_each(|copy| connections.forward(copy));
+    }
+
+    /// Sends news to all peers that answer through others.
+    pub(crate) fn relay_to_all(&self, directory: &Directory, news: &News, connections: &mut Connections) {
+        for peer in self.relayed.answering() {
+            self.relay(directory, peer, news.clone(), connections);
+        }
+    }
+
+    /// Copies of a message for a peer without a session, each through other relays.
+    fn copies(
+        &self,
+        directory: &Directory,
+        to: PeerName,
+        content: Content,
+        salt: u64,
+    ) -> impl Iterator<Item = Relayed> {
+        self.message_paths(directory, to, salt).map(move |relays| {
+            let path = [&[self.me], relays.as_slice(), &[to]].concat();
+            Relayed { path, at: 0, content: content.clone() }
+        })
     }
 
     /// The gateways of other sites to which this router passes on news of `origin`.
@@ -211,12 +322,17 @@ impl Reachability {
     }
 }
 
-pub(crate) fn site(directory: &Directory, peer: PeerName) -> Option<&str> {
+fn site(directory: &Directory, peer: PeerName) -> Option<&str> {
     directory.record(peer).map(|record| record.site.as_str())
 }
 
 /// Whether two routers have a session with each other when all is well.
-pub(crate) fn needs_session(directory: &Directory, one: PeerName, two: PeerName) -> bool {
+fn needs_session(directory: &Directory, one: PeerName, two: PeerName) -> bool {
     let records = directory.record(one).zip(directory.record(two));
     records.is_some_and(|(one, two)| keep_session(one.place(), two.place()))
+}
+
+/// Whether `part` is more than half of `all`. Two groups without a common member cannot both be.
+pub fn is_majority<N: Copy + Ord + std::ops::Add<Output = N>>(part: N, all: N) -> bool {
+    part + part > all
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::facts::{Fact, Facts};
 use crate::identity::{Identity, SIGNATURE, Scheme};
 use crate::peer::{BootId, Incarnation, PeerName};
+use crate::target::Target;
 
 /// The longest nickname or site name, in bytes.
 pub(crate) const NAME_LIMIT: usize = 256;
@@ -70,6 +71,14 @@ impl Record {
     pub fn addresses(&self) -> Vec<SocketAddr> {
         let addresses = self.facts.get::<MeshAddresses>(&()).into_iter();
         addresses.flat_map(|addresses| addresses.0).take(ADDRESS_LIMIT).collect()
+    }
+
+    /// Where its owner can be dialled from a site.
+    pub(crate) fn places(&self, from_site: &str) -> Vec<Target> {
+        self.addresses()
+            .into_iter()
+            .map(|address| Target::of_router(address, self.place(), from_site))
+            .collect()
     }
 
     /// Whether its owner says that it has no session with this peer.

@@ -1,4 +1,4 @@
-//! When to compare with whom: repair finds what updates have missed.
+//! Routers compare what they know: a repair finds what updates have missed.
 //!
 //! About every ten seconds, and right after a session begins, a router sends the hash of its directory to one peer. If the
 //! peer's differs, it answers with a summary, and the router fetches what is newer there, some records at a time:
@@ -13,10 +13,13 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::connections::Sender;
+use crate::connections::{Connections, Sender};
+use crate::directory::Directory;
+use crate::event::{ConnectionId, Output};
 use crate::identity::Entropy;
 use crate::peer::PeerName;
-use crate::wire::Hashes;
+use crate::statements::Statements;
+use crate::wire::{Hashes, Message, News};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Exchanges that somebody asked for begin this long after the last one.
@@ -26,7 +29,24 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// This many peers can wait to be compared with; of more, the latest.
 const PREFERRED: usize = 4;
 /// Records asked for at once: about 30 ms of verifying signatures.
-pub(crate) const BATCH: usize = 256;
+const BATCH: usize = 256;
+/// A message with records is sent once they have about this many bytes.
+const ENTRIES_SIZE: usize = 1 << 20;
+/// How many peers are told that a repair has changed something here.
+const FANOUT: usize = 3;
+
+/// All that a repair compares.
+#[derive(Clone, Copy)]
+pub(crate) struct Known<'a> {
+    pub(crate) directory: &'a Directory,
+    pub(crate) statements: &'a Statements,
+}
+
+impl Known<'_> {
+    pub(crate) fn hashes(self) -> Hashes {
+        Hashes { directory: self.directory.hash(), statements: self.statements.hash() }
+    }
+}
 
 #[derive(Debug)]
 struct Exchange {
@@ -53,7 +73,7 @@ pub(crate) struct Repair {
 
 /// What to do after a part of an exchange arrived.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
+enum Progress {
     /// Wait for more, or ignore it: it was not asked for.
     Wait,
     /// Ask the peer for these records.
@@ -74,6 +94,71 @@ impl Repair {
         }
     }
 
+    /// Begins an exchange if one is due.
+    pub(crate) fn handle_timeout(&mut self, ours: Hashes, connections: &mut Connections, now: Instant) {
+        if now < self.due() {
+            return;
+        }
+        let sessions: Vec<Sender> = connections.sessions().collect();
+        if let Some(session) = self.begin(&sessions, &mut connections.connector.entropy, now) {
+            connections.send(session.connection, &Message::Compare(ours));
+        }
+    }
+
+    /// Takes a message of an exchange, whichever side has begun it.
+    pub(crate) fn handle_message(
+        &mut self,
+        from: Sender,
+        message: Message,
+        known: Known<'_>,
+        connections: &mut Connections,
+        now: Instant,
+    ) {
+        let (Known { directory, statements }, ours) = (known, known.hashes());
+        match message {
+            Message::Compare(theirs) => {
+                // The peer may know something that we lack, too. If its hashes are the same as last time, comparing has not helped.
+                if theirs != ours && self.differed.replace((from.peer, theirs)) != Some((from.peer, theirs)) {
+                    self.prefer(from.peer, now);
+                }
+                if theirs.statements != ours.statements {
+                    let all = statements.iter().cloned().collect();
+                    connections.send(from.connection, &Message::News(News::Statements(all)));
+                }
+                let summary =
+                    if theirs.directory == ours.directory { Vec::new() } else { directory.summary() };
+                connections.send(from.connection, &Message::Summary(summary));
+            }
+            Message::Summary(summary) => {
+                let outdated = directory.outdated(summary);
+                let progress = self.summary(from.peer, outdated, &mut connections.connector.entropy, now);
+                act_on(progress, from, ours, connections);
+            }
+            Message::Want(names) => give(directory, &names, from.connection, connections),
+            Message::Repaired(theirs) if theirs != ours => self.prefer(from.peer, now),
+            Message::Introduction(_) | Message::Refused(_) => connections.reports.counters.unreadable += 1,
+            Message::Repaired(_)
+            | Message::Ping(_)
+            | Message::Pong(_)
+            | Message::News(_)
+            | Message::Relayed(_) => {}
+        }
+    }
+
+    /// Goes on with the exchange if it has waited for the entries of these peers. They have turned our hashes from `before` into `ours`.
+    pub(crate) fn handle_entries(
+        &mut self,
+        from: Sender,
+        names: &[PeerName],
+        [before, ours]: [Hashes; 2],
+        connections: &mut Connections,
+        now: Instant,
+    ) {
+        let progress =
+            self.entries(from.peer, names, before != ours, &mut connections.connector.entropy, now);
+        act_on(progress, from, ours, connections);
+    }
+
     /// Compares with this peer soon.
     pub(crate) fn prefer(&mut self, peer: PeerName, now: Instant) {
         if !self.preferred.contains(&peer) {
@@ -85,26 +170,13 @@ impl Repair {
         self.due = self.due.min(self.ended.map_or(now, |ended| now.max(ended + PAUSE)));
     }
 
-    /// A peer has compared with us and found a difference: it may know something that we lack, too. If its hashes
-    /// are the same as last time, comparing did not help then, and is not tried again.
-    pub(crate) fn prefer_in_return(&mut self, peer: PeerName, hashes: Hashes, now: Instant) {
-        if self.differed.replace((peer, hashes)) != Some((peer, hashes)) {
-            self.prefer(peer, now);
-        }
-    }
-
     /// When to look next: at a new exchange, or at the one in progress.
     pub(crate) fn due(&self) -> Instant {
         self.exchange.as_ref().map_or(self.due, |exchange| exchange.deadline)
     }
 
     /// Begins an exchange in one of these sessions: with a preferred peer if that is still there, or with one that is drawn.
-    pub(crate) fn begin(
-        &mut self,
-        sessions: &[Sender],
-        entropy: &mut Entropy,
-        now: Instant,
-    ) -> Option<Sender> {
+    fn begin(&mut self, sessions: &[Sender], entropy: &mut Entropy, now: Instant) -> Option<Sender> {
         self.end(entropy, now); // what is still in progress has timed out
         self.preferred.retain(|peer| sessions.iter().any(|session| session.peer == *peer));
         let session = match self.preferred.pop_front() {
@@ -130,7 +202,7 @@ impl Repair {
     }
 
     /// The peer answered with what is newer there.
-    pub(crate) fn summary(
+    fn summary(
         &mut self,
         from: PeerName,
         outdated: Vec<PeerName>,
@@ -146,7 +218,7 @@ impl Repair {
     }
 
     /// Records arrived; `changed`: one of them was new.
-    pub(crate) fn entries(
+    fn entries(
         &mut self,
         from: PeerName,
         names: &[PeerName],
@@ -188,6 +260,46 @@ impl Repair {
     }
 }
 
+/// Asks for more records, or ends an exchange. If that has changed something, some peers are told, so that they need not wait for
+/// their own.
+fn act_on(progress: Progress, with: Sender, ours: Hashes, connections: &mut Connections) {
+    let (changed, is_first) = match progress {
+        Progress::Wait => return,
+        Progress::Fetch(names) => return connections.send(with.connection, &Message::Want(names)),
+        Progress::Done { changed, is_first } => (changed, is_first),
+    };
+    if is_first {
+        connections.reports.output(Output::CaughtUp);
+    }
+    if changed {
+        let mut peers: Vec<_> = connections.sessions().map(|session| session.connection).collect();
+        for _ in 0..FANOUT {
+            let Some(connection) = connections.connector.entropy.pick(&peers) else { return };
+            peers.retain(|other| *other != connection);
+            connections.send(connection, &Message::Repaired(ours));
+        }
+    }
+}
+
+/// Sends what is known of some routers.
+pub(crate) fn give(
+    directory: &Directory,
+    names: &[PeerName],
+    to: ConnectionId,
+    connections: &mut Connections,
+) {
+    let (mut entries, mut size) = (Vec::new(), 0);
+    for entry in names.iter().take(BATCH).filter_map(|name| directory.entry(*name)) {
+        size += entry.size();
+        entries.push(entry.clone());
+        if size > ENTRIES_SIZE {
+            connections.send(to, &Message::News(News::Entries(std::mem::take(&mut entries))));
+            size = 0;
+        }
+    }
+    connections.send(to, &Message::News(News::Entries(entries)));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -204,7 +316,7 @@ mod tests {
     }
 
     fn session(number: u64) -> Sender {
-        Sender { peer: name(number), connection: crate::ConnectionId(number), elsewhere: false }
+        Sender { peer: name(number), connection: ConnectionId(number), elsewhere: false }
     }
 
     #[test]

@@ -56,11 +56,12 @@ impl ScriptedPeer {
         while let Some(event) = self.session.poll_event() {
             match event {
                 Event::Introduced(_) => {
-                    let _ = self.session.accept();
+                    self.session.accept();
+                    let _ = self.session.handle_bytes(&[]);
                     self.say(&Message::News(News::Entries(vec![self.entry.clone()])));
                 }
+                Event::Message(Message::Refused(_)) | Event::Unreadable => {}
                 Event::Message(message) => self.answer(&message),
-                Event::Refused(_) | Event::Unreadable => {}
             }
         }
     }

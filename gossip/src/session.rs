@@ -16,17 +16,18 @@
 //!
 //! The handshake covers both hellos and, inside a QUIC connection, what only the two ends of that connection know.
 //!
-//! An encrypted record begins with a flag: whether more records belong to the same message. While a session is
-//! `Deciding`, later bytes wait unopened, up to a limit.
+//! A record is `u16 length (big endian) ‖ ciphertext`. Its plain text begins with a flag: whether more records belong to the same
+//! message. While a session is `Deciding`, later bytes wait unopened, up to a limit.
 
-use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
+
+use snow::TransportState;
 
 use crate::codec;
 use crate::hello::{HELLO_LENGTH, Hello, HelloError, Introduction, Refusal};
 use crate::identity::{Identity, Psk};
-use crate::noise::{self, Handshake, Pattern, Sealer, TAG};
+use crate::noise::{self, Handshake, Pattern, TAG, Unopened};
 use crate::wire::{MESSAGE_LIMIT, Message};
 
 /// The longest message of a handshake.
@@ -61,9 +62,7 @@ pub(crate) struct Credentials {
 pub(crate) enum Event {
     /// The other side has proved who it is; answer with `accept` or `refuse`.
     Introduced(Introduction),
-    /// The other side refused us; the session is over.
-    Refused(Refusal),
-    /// A message of an open session.
+    /// A message of an open session, or a refusal in place of the introduction.
     Message(Message),
     /// A message that this build cannot read. It is counted and skipped.
     Unreadable,
@@ -119,8 +118,10 @@ pub(crate) struct Session {
     role: Role,
     credentials: Arc<Credentials>,
     state: State,
-    version: u16,
-    id: u64,
+    /// The protocol version that both ends speak; known after the hellos.
+    pub(crate) version: u16,
+    /// The number of this session, the same at both ends; known once the other side is introduced.
+    pub(crate) id: u64,
     /// The bytes that cannot be read yet. It has no memory while it is empty: most sessions are idle.
     inbox: Vec<u8>,
     /// The records of a message that is not complete yet.
@@ -155,16 +156,6 @@ impl Session {
         }
     }
 
-    /// The number of this session, the same at both ends; known once the other side is introduced.
-    pub(crate) fn id(&self) -> u64 {
-        self.id
-    }
-
-    /// The protocol version that both ends speak; known after the hellos.
-    pub(crate) fn version(&self) -> u16 {
-        self.version
-    }
-
     /// Says whether messages can be exchanged.
     #[cfg(feature = "sim")]
     pub(crate) fn is_open(&self) -> bool {
@@ -186,26 +177,15 @@ impl Session {
     /// # Errors
     /// [`SessionError`] if the session is over; what is in the outbox should still be written.
     pub(crate) fn handle_bytes(&mut self, bytes: &[u8]) -> Result<(), SessionError> {
-        // Usually whole records arrive, and nothing needs to be copied or kept.
-        let bytes = self.after_inbox(bytes);
+        let mut inbox = std::mem::take(&mut self.inbox);
+        inbox.extend_from_slice(bytes);
         let mut used = 0;
-        while let Some(length) = self.step(&bytes[used..]).inspect_err(|_| self.state = State::Over)? {
+        while let Some(length) = self.step(&inbox[used..]).inspect_err(|_| self.state = State::Over)? {
             used += length;
         }
-        if used < bytes.len() {
-            self.inbox = bytes.into_owned();
-            self.inbox.drain(..used);
-        }
+        inbox.drain(..used);
+        self.inbox = if inbox.is_empty() { Vec::new() } else { inbox };
         Ok(())
-    }
-
-    /// Takes the bytes that were left over last time, and appends these.
-    fn after_inbox<'a>(&mut self, bytes: &'a [u8]) -> Cow<'a, [u8]> {
-        if self.inbox.is_empty() {
-            return Cow::Borrowed(bytes);
-        }
-        self.inbox.extend_from_slice(bytes);
-        Cow::Owned(std::mem::take(&mut self.inbox))
     }
 
     /// Decrypts the record at the front of `bytes` and says how long it was; `None`: it is not complete.
@@ -222,11 +202,7 @@ impl Session {
     }
 
     fn take_message(&mut self, message: &[u8]) {
-        self.events.push_back(match Message::decode(message) {
-            Ok(Some(Message::Refused(refusal))) => Event::Refused(refusal),
-            Ok(Some(message)) => Event::Message(message),
-            Ok(None) | Err(_) => Event::Unreadable,
-        });
+        self.events.push_back(Message::decode(message).map_or(Event::Unreadable, Event::Message));
     }
 
     fn take_part_of_long_message(&mut self, flag: u8, part: &[u8]) -> Result<(), SessionError> {
@@ -241,20 +217,14 @@ impl Session {
         Ok(())
     }
 
-    /// Accepts the other side, and opens what it has sent meanwhile.
-    ///
-    /// # Errors
-    /// [`SessionError`] if that ends the session.
-    pub(crate) fn accept(&mut self) -> Result<(), SessionError> {
+    /// Accepts the other side. What it has sent meanwhile is opened by the next call of `handle_bytes`.
+    pub(crate) fn accept(&mut self) {
         if self.role == Role::Responder {
             self.send(&Message::Introduction(self.credentials.introduction.clone()).encode());
         }
-        self.state = match std::mem::replace(&mut self.state, State::Over) {
-            State::Deciding { sealer } => State::Open { sealer },
-            other @ (State::Hello { .. } | State::Handshake { .. } | State::Awaiting { .. }) => other,
-            other @ (State::Open { .. } | State::Over) => other,
-        };
-        self.handle_bytes(&[])
+        if let State::Deciding { sealer } = std::mem::replace(&mut self.state, State::Over) {
+            self.state = State::Open { sealer };
+        }
     }
 
     /// Refuses the other side, with a reason.
@@ -385,12 +355,12 @@ impl Session {
         let plain = sealer.open(record).map_err(|_| SessionError::Secret)?;
         let message = plain.strip_prefix(&[LAST]).unwrap_or_default();
         match Message::decode(message) {
-            Ok(Some(Message::Introduction(introduction))) => self.introduced(sealer, &key, introduction),
-            Ok(Some(Message::Refused(refusal))) => {
-                self.events.push_back(Event::Refused(refusal));
+            Some(Message::Introduction(introduction)) => self.introduced(sealer, &key, introduction),
+            Some(refusal @ Message::Refused(_)) => {
+                self.events.push_back(Event::Message(refusal));
                 Ok(())
             }
-            Ok(_) | Err(_) => Err(SessionError::Protocol("no introduction")),
+            Some(_) | None => Err(SessionError::Protocol("no introduction")),
         }
     }
 
@@ -406,6 +376,40 @@ impl Session {
         self.state = State::Deciding { sealer };
         self.events.push_back(Event::Introduced(introduction));
         Ok(())
+    }
+}
+
+/// Encrypts and decrypts the records of one session, each with a key of its own, which is derived from the key before it and then
+/// forgotten. So replayed, reordered or reflected records do not open, and whoever takes a host cannot read what its sessions said before.
+pub struct Sealer(pub(crate) Box<TransportState>);
+
+impl Sealer {
+    /// Appends one record to `out`; `plain` has at most [`noise::MESSAGE_LIMIT`] − [`TAG`] bytes.
+    ///
+    /// # Panics
+    /// If `plain` is longer.
+    pub fn seal(&mut self, plain: &[u8], out: &mut Vec<u8>) {
+        let sealed = plain.len() + TAG;
+        let length = u16::try_from(sealed).expect("the caller divides what is longer than a Noise message");
+        let start = out.len() + HEAD;
+        out.extend_from_slice(&length.to_be_bytes());
+        out.resize(start + sealed, 0);
+        self.0
+            .write_message(plain, &mut out[start..])
+            .expect("the buffer is large enough and 2^64 records are never reached");
+        self.0.rekey_outgoing();
+    }
+
+    /// Decrypts one record, without its length.
+    ///
+    /// # Errors
+    /// [`Unopened`]; the session must then end.
+    pub fn open(&mut self, record: &[u8]) -> Result<Vec<u8>, Unopened> {
+        let mut plain = vec![0; record.len()];
+        let length = self.0.read_message(record, &mut plain).map_err(|_| Unopened)?;
+        self.0.rekey_incoming();
+        plain.truncate(length);
+        Ok(plain)
     }
 }
 

@@ -159,11 +159,22 @@ impl Statements {
         winners.into_values().filter_map(Statement::read::<F>).filter_map(|(id, fact)| Some((id, fact?)))
     }
 
-    /// Gives a statement that nobody has signed a higher version than all others about the same thing: clocks may be wrong.
-    pub(crate) fn outbid(&self, statement: Statement) -> Statement {
-        let highest = self.winner(&statement.key).filter(|_| statement.operator.is_none());
-        let version = highest.map_or(0, |highest| highest.version.saturating_add(1));
-        Statement { version: version.max(statement.version), ..statement }
+    /// Takes a statement that is made at this router, and returns it if it is new. One that nobody has signed gets a higher version
+    /// than all others about the same thing, because clocks may be wrong.
+    pub(crate) fn state(&mut self, mut statement: Statement) -> Result<Option<Statement>, &'static str> {
+        if !self.obeys(&statement) {
+            return Err("the statement is not signed by the operator of this cluster");
+        }
+        if let Some(highest) = self.winner(&statement.key).filter(|_| statement.operator.is_none()) {
+            statement.version = statement.version.max(highest.version.saturating_add(1));
+        }
+        match self.merge(&statement) {
+            Merge::Newer => Ok(Some(statement)),
+            Merge::Known => Ok(None),
+            Merge::Refused => {
+                Err("the statement was altered, or the cluster has no room for more than 6 MiB of them")
+            }
+        }
     }
 
     /// Whether what a statement says is in force, by itself or by another one.
@@ -185,8 +196,21 @@ impl Statements {
         self.hash
     }
 
+    /// Keeps the statements that say something new, and returns them. Also returns whether one was refused; the rest is ignored then.
+    pub(crate) fn merge_all(&mut self, statements: Vec<Statement>) -> (Vec<Statement>, bool) {
+        let mut new = Vec::new();
+        for statement in statements {
+            match self.merge(&statement) {
+                Merge::Newer => new.push(statement),
+                Merge::Known => {}
+                Merge::Refused => return (new, true), // Each signature costs time, and who sends a forged one sends more.
+            }
+        }
+        (new, false)
+    }
+
     /// Keeps a statement if it says something new.
-    pub(crate) fn merge(&mut self, statement: &Statement) -> Merge {
+    fn merge(&mut self, statement: &Statement) -> Merge {
         let known = self.newest.get(&(statement.key.clone(), statement.signer()));
         if !self.obeys(statement) || known.is_some_and(|known| known.rank() >= statement.rank()) {
             return Merge::Known;
@@ -326,9 +350,9 @@ mod tests {
     fn a_new_statement_counts_although_its_clock_is_behind_unless_it_is_signed() {
         let mut statements = under(None);
         statements.merge(&sample(Some(1), 1000));
-        statements.merge(&statements.outbid(sample(Some(2), 5)));
-        let late = statements.outbid(sample(Some(3), 6).signed(&identity(1)));
-        statements.merge(&late);
+        statements.state(sample(Some(2), 5)).unwrap();
+        let late = sample(Some(3), 6).signed(&identity(1));
+        statements.state(late.clone()).unwrap();
         assert_eq!((value(&statements), statements.agree_with(&late)), (Some(2), false));
     }
 

@@ -8,6 +8,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::record::Place;
+
 /// The mesh's port where none is given, for TCP and for QUIC.
 pub const DEFAULT_PORT: u16 = 6783;
 
@@ -38,6 +40,14 @@ impl Target {
     /// An address to be dialled over QUIC.
     pub fn quic(address: SocketAddr) -> Self {
         Self { transport: TransportKind::Quic, ..Self::tcp(address) }
+    }
+
+    /// How a router with this mesh address is dialled from a site: over TCP in its own, and over QUIC from another.
+    pub(crate) fn of_router(address: SocketAddr, (site, gateway): Place<'_>, from_site: &str) -> Self {
+        match gateway {
+            Some(port) if site != from_site => Self::quic(SocketAddr::new(address.ip(), port)),
+            Some(_) | None => Self::tcp(address),
+        }
     }
 
     /// What is to carry the session.

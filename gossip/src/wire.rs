@@ -5,18 +5,17 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{self, DecodeError};
+use crate::codec;
 use crate::directory::{Entry, Stamp};
 use crate::facts::Changes;
 use crate::hello::{Introduction, Refusal};
 use crate::peer::{Incarnation, PeerName};
+use crate::reachability::RELAY_LIMIT;
 use crate::record::Signature;
 use crate::statements::Statement;
 
 /// The longest message. A sender refuses to send more, a receiver ends the session.
 pub(crate) const MESSAGE_LIMIT: usize = 8 << 20;
-/// The place of the last variant of [`Message`].
-const LAST_KIND: u8 = 9;
 /// The most memory that a decoded body may claim.
 const BODY_LIMIT: usize = 32 << 20;
 
@@ -59,7 +58,8 @@ pub(crate) enum Content {
     News(News),
 }
 
-/// A message between two peers that may have no session with each other.
+/// A message between two peers that may have no session with each other. Its source writes the whole path into it. Relays decide
+/// nothing, so there can be no loops.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Relayed {
     /// Everybody on the way: the source, the relays, the destination.
@@ -67,6 +67,19 @@ pub(crate) struct Relayed {
     /// The place of the receiver of this copy in the path.
     pub(crate) at: u8,
     pub(crate) content: Content,
+}
+
+impl Relayed {
+    /// Whether its path is not too long, and says that this copy goes from `sender` to `receiver`.
+    pub(crate) fn is_hop(&self, sender: PeerName, receiver: PeerName) -> bool {
+        let so_far = self.path.get(..=usize::from(self.at)).unwrap_or_default();
+        so_far.ends_with(&[sender, receiver]) && self.path.len() <= RELAY_LIMIT + 2
+    }
+
+    /// The answer to a question, which takes the same path back.
+    pub(crate) fn answer(&self) -> Self {
+        Self { path: self.path.iter().rev().copied().collect(), at: 0, content: Content::Answer }
+    }
 }
 
 /// Everything that one end can say to the other.
@@ -102,10 +115,9 @@ impl Message {
         codec::encode(self)
     }
 
-    /// Reads a message; `None`: its kind is unknown here.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Option<Self>, DecodeError> {
-        let is_known = bytes.first().is_some_and(|kind| *kind <= LAST_KIND);
-        is_known.then(|| codec::decode::<Self, BODY_LIMIT>(bytes)).transpose()
+    /// Reads a message; `None` if its kind is unknown here, or its body is malformed.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        codec::decode::<Self, BODY_LIMIT>(bytes).ok()
     }
 }
 
@@ -119,20 +131,20 @@ mod tests {
     fn a_message_has_these_bytes() {
         assert_eq!(Message::Ping(5).encode(), [2, 5]);
         let question = Relayed { path: vec![PeerName::from_u64(1)], at: 4, content: Content::Question };
-        assert_eq!(Message::Relayed(question).encode(), [LAST_KIND, 1, 0, 0, 0, 0, 0, 0, 0, 1, 4, 0]);
+        assert_eq!(Message::Relayed(question).encode(), [9, 1, 0, 0, 0, 0, 0, 0, 0, 1, 4, 0]);
     }
 
     #[test]
-    fn an_unknown_kind_is_no_error() {
-        assert!(matches!(Message::decode(b"\xc8whatever"), Ok(None)));
-        assert!(matches!(Message::decode(b""), Ok(None)));
+    fn an_unknown_kind_is_no_message() {
+        assert_eq!(Message::decode(b"\xc8whatever"), None);
+        assert_eq!(Message::decode(b""), None);
     }
 
     proptest! {
         #[test]
         fn no_bytes_make_the_decoder_panic(kind in 0u8..16, body in proptest::collection::vec(any::<u8>(), 0..300)) {
             let bytes = [vec![kind], body].concat();
-            if let Ok(Some(message)) = Message::decode(&bytes) {
+            if let Some(message) = Message::decode(&bytes) {
                 prop_assert_eq!(message.encode()[0], kind);
             }
         }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::links::{Link, Links};
+use super::Link;
 use crate::dialer::{Candidate, Dialer, Key};
 use crate::event::ConnectionId;
 use crate::peer::PeerName;
@@ -52,46 +52,44 @@ pub struct ConnectionView {
     pub target: bool,
 }
 
-/// All sessions, and everything that is being dialled or waits to be dialled.
-pub(super) fn all<'a>(links: &'a Links, dialer: &'a Dialer) -> impl Iterator<Item = ConnectionView> {
-    let sessions = links.iter().filter_map(|(connection, link)| view_session(connection, link));
+/// Everything that is being dialled or waits to be dialled.
+pub(super) fn of_candidates(dialer: &Dialer) -> impl Iterator<Item = ConnectionView> {
     let targets = dialer.targets();
     let candidates = dialer.candidates().filter(move |(key, candidate)| {
         // A peer that is also a target is shown once: as the target.
         let doubled = candidate.place().is_some_and(|place| targets.contains(place));
         matches!(key, Key::Target(_)) || !doubled
     });
-    sessions.chain(candidates.filter_map(|(key, candidate)| view_candidate(key, candidate)))
+    candidates.filter_map(|(key, candidate)| of_candidate(dialer, key, candidate))
 }
 
-fn view_session(connection: ConnectionId, link: &Link) -> Option<ConnectionView> {
-    let live = link.live()?;
+pub(super) fn of_session(link: &Link) -> ConnectionView {
     let target = if let Some(Key::Target(target)) = &link.key { Some(target.to_string()) } else { None };
-    Some(ConnectionView {
-        connection: Some(connection),
+    ConnectionView {
+        connection: Some(link.sender.connection),
         target: target.is_some(),
-        address: target.or_else(|| Some(link.remote()?.to_string())).unwrap_or_default(),
-        transport: link.connected?.transport(),
-        outbound: link.outbound(),
+        address: target.unwrap_or_else(|| link.connected.remote.to_string()),
+        transport: link.connected.transport(),
+        outbound: link.key.is_some(),
         state: ConnectionState::Established,
-        peer: Some(live.peer),
-        rtt: live.liveness.rtt(),
+        peer: Some(link.sender.peer),
+        rtt: link.liveness.rtt(),
         error: None,
         unreachable: false,
         retry_at: None,
-        session: Some(live.session.id()),
-        version: Some(live.session.version()),
-    })
+        session: Some(link.session.id),
+        version: Some(link.session.version),
+    }
 }
 
-fn view_candidate(key: &Key, candidate: &Candidate) -> Option<ConnectionView> {
-    let (attempt, due) = (candidate.attempt(), candidate.due());
+fn of_candidate(dialer: &Dialer, key: &Key, candidate: &Candidate) -> Option<ConnectionView> {
+    let (attempt, due) = (candidate.attempt, dialer.due_of(key));
     if attempt.is_none() && due.is_none() {
         return None; // its peer has a session, which is shown
     }
     let state = match attempt {
         Some(_) => ConnectionState::Connecting,
-        None if candidate.is_ourselves() => ConnectionState::Failed,
+        None if candidate.ourselves => ConnectionState::Failed,
         None => ConnectionState::Retrying,
     };
     Some(ConnectionView {
@@ -101,10 +99,10 @@ fn view_candidate(key: &Key, candidate: &Candidate) -> Option<ConnectionView> {
         transport: candidate.place()?.transport(),
         outbound: true,
         state,
-        peer: candidate.peer(),
+        peer: candidate.peer,
         rtt: None,
-        error: candidate.error().map(str::to_owned),
-        unreachable: candidate.is_unreachable(),
+        error: candidate.error.clone(),
+        unreachable: candidate.reported.is_some(),
         retry_at: due,
         session: None,
         version: None,

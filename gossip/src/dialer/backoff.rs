@@ -34,14 +34,8 @@ impl Backoff {
         self.last = None;
     }
 
-    /// There may soon be a session.
+    /// There is a session, or there may soon be one.
     pub(super) fn expect_soon(&mut self, now: Instant) {
-        self.succeeded = Some(now);
-    }
-
-    /// There is a session.
-    pub(super) fn succeeded(&mut self, now: Instant) {
-        self.last = None;
         self.succeeded = Some(now);
     }
 }

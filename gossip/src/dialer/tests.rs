@@ -35,9 +35,7 @@ fn place(host: u8) -> Target {
 
 /// Begins the next dial when it is due.
 fn dial(dialer: &mut Dialer, now: Instant) -> (Key, Target) {
-    let (key, place) = dialer.next_dial(now).expect("a dial is due");
-    dialer.started(&key, ConnectionId(1), now);
-    (key, place)
+    dialer.start_next(ConnectionId(1), now).expect("a dial is due")
 }
 
 /// Lets each dial fail at once and returns the waits between them.
@@ -106,7 +104,7 @@ fn adding_a_target_again_dials_it_now() {
     waits(&mut dialer, 12, start);
     let now = start + SECOND;
     dialer.add_target(target(), now);
-    assert_eq!(dialer.next_dial(now), Some((Key::Target(target()), target())));
+    assert_eq!(dialer.start_next(ConnectionId(1), now), Some((Key::Target(target()), target())));
 }
 
 #[test]
@@ -146,7 +144,7 @@ fn the_addresses_of_a_peer_are_tried_in_turn() {
         let now = dialer.due().unwrap();
         let (key, place) = dial(&mut dialer, now);
         tried.push(place.to_string());
-        assert_eq!(dialer.next_dial(now), None, "one attempt at a time");
+        assert_eq!(dialer.start_next(ConnectionId(1), now), None, "one attempt at a time");
         dialer.failed(&key, "refused".into(), &mut entropy(), now);
     }
     assert_eq!(tried, ["10.0.0.8:6783", "10.0.0.9:6783", "10.0.0.8:6783"]);
@@ -173,14 +171,16 @@ fn the_number_of_dials_in_progress_is_limited() {
         dialer.add_target(format!("host:{number}").parse().unwrap(), start);
     }
     let mut started = 0;
-    while dialer.next_dial(start).is_some() {
-        dial(&mut dialer, start);
+    while dialer.start_next(ConnectionId(1), start).is_some() {
         started += 1;
     }
     assert_eq!(started, Window::default().size());
     assert_eq!(dialer.due(), None);
-    dialer.unanswered();
-    assert!(dialer.next_dial(start).is_some(), "a dial that nobody answers costs nobody much");
+    dialer.window.widen();
+    assert!(
+        dialer.start_next(ConnectionId(1), start).is_some(),
+        "a dial that nobody answers costs nobody much"
+    );
 }
 
 #[test]

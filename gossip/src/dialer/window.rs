@@ -17,7 +17,7 @@ const SAME_CAUSE: Duration = Duration::from_millis(500);
 
 /// The window of one router.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(crate) struct Window {
     size: usize,
     halved: Option<Instant>,
 }
@@ -34,12 +34,12 @@ impl Window {
     }
 
     /// A dial ended without costing anybody much.
-    pub(super) fn widen(&mut self) {
+    pub(crate) fn widen(&mut self) {
         self.size = (self.size + 1).min(HIGHEST);
     }
 
     /// A handshake took this long; `connect` is one round trip as the kernels measured it.
-    pub(super) fn handshake_took(&mut self, handshake: Duration, connect: Duration, now: Instant) {
+    pub(crate) fn handshake_took(&mut self, handshake: Duration, connect: Duration, now: Instant) {
         if handshake <= connect * 6 + ALLOWANCE {
             return self.widen();
         }

@@ -1,65 +1,40 @@
 //! One connection over TCP or QUIC: its two directions, which look the same for both.
 
 use std::error::Error as _;
+use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use quinn::{ConnectionError, ReadError, RecvStream, SendStream};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 use super::quic::QuicConnection;
 use crate::event::Connected;
 
-/// Bytes read at once; with the length of the report queue this limits what waits for the control loop.
-const READ_SIZE: usize = 16 << 10;
-
 /// A connection that has just begun. Dropping it closes it.
 #[derive(Debug)]
 pub(super) struct NewConnection {
     pub(super) connected: Connected,
-    pub(super) reader: ReadHalf,
+    pub(super) reader: Box<dyn ReadHalf>,
     pub(super) writer: WriteHalf,
     /// The whole of a QUIC connection, in which the two halves are a stream.
     pub(super) quic: Option<QuicConnection>,
 }
 
 /// The direction towards us.
-#[derive(Debug)]
-pub(super) enum ReadHalf {
-    Tcp(OwnedReadHalf),
-    Quic(RecvStream),
-}
+pub(super) trait ReadHalf: AsyncRead + Debug + Send + Sync + Unpin {}
+
+impl ReadHalf for OwnedReadHalf {}
+impl ReadHalf for RecvStream {}
 
 /// The direction to the other side. Dropping it tells the other side that this is the end.
 #[derive(Debug)]
 pub(super) enum WriteHalf {
     Tcp(OwnedWriteHalf),
     Quic(SendStream),
-}
-
-impl ReadHalf {
-    /// Waits for the next bytes; none at the end.
-    pub(super) async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
-        match self {
-            Self::Tcp(half) => {
-                // A connection at rest has no buffer. An error shows again when reading.
-                let _ = half.readable().await;
-                let mut bytes = Vec::with_capacity(READ_SIZE);
-                let count = half.read_buf(&mut bytes).await?;
-                bytes.shrink_to_fit();
-                Ok(Some(bytes).filter(|_| count > 0))
-            }
-            Self::Quic(half) => match half.read_chunk(READ_SIZE, true).await {
-                Ok(chunk) => Ok(chunk.map(|chunk| chunk.bytes.to_vec())),
-                // The other side closed the connection in the ordinary way.
-                Err(ReadError::ConnectionLost(ConnectionError::ApplicationClosed(_))) => Ok(None),
-                Err(error) => Err(error.into()),
-            },
-        }
-    }
 }
 
 impl WriteHalf {
@@ -106,6 +81,14 @@ impl WriteHalf {
 /// What went wrong. QUIC only says that the connection is lost; the cause behind that says why.
 pub(super) fn reason(error: &io::Error) -> String {
     error.source().map_or_else(|| error.to_string(), ToString::to_string)
+}
+
+/// Why nothing more can be read; none if the other side has closed a QUIC connection in the ordinary way.
+pub(super) fn read_failure(error: &io::Error) -> Option<String> {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(ReadError::ConnectionLost(ConnectionError::ApplicationClosed(_))) => None,
+        Some(_) | None => Some(reason(error)),
+    }
 }
 
 /// An IPv4 address as such, also where a socket of both families shows it inside an IPv6 one.

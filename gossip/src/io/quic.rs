@@ -28,8 +28,8 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::connection::{NewConnection, ReadHalf, WriteHalf, canonical};
-use super::resolve::resolve;
+use super::connection::{NewConnection, WriteHalf, canonical};
+use super::resolve::try_addresses;
 use super::transport::Report;
 use crate::connections::source_key;
 use crate::event::Connected;
@@ -55,8 +55,9 @@ const END_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The QUIC endpoint of a gateway, and the thread that serves it.
 pub(super) struct Quic {
-    dialer: Dialer,
-    runtime: Handle,
+    pub(super) dialer: Dialer,
+    /// Where dials must run.
+    pub(super) runtime: Handle,
     /// What ends the thread, and the thread; taken at the end.
     thread: Option<(oneshot::Sender<()>, thread::JoinHandle<()>)>,
 }
@@ -92,19 +93,6 @@ impl Quic {
         let thread =
             thread::Builder::new().name("weft-quic".to_owned()).spawn(move || runtime.block_on(serve))?;
         Ok(Self { dialer, runtime: handle, thread: Some((end, thread)) })
-    }
-
-    pub(super) fn local_addr(&self) -> SocketAddr {
-        self.dialer.local
-    }
-
-    /// Where dials must run.
-    pub(super) fn runtime(&self) -> &Handle {
-        &self.runtime
-    }
-
-    pub(super) fn dialer(&self) -> Dialer {
-        self.dialer.clone()
     }
 }
 
@@ -145,24 +133,13 @@ fn transport_config() -> Result<TransportConfig, quinn::VarIntBoundsExceeded> {
 pub(super) struct Dialer {
     endpoint: Endpoint,
     client: ClientConfig,
-    local: SocketAddr,
+    pub(super) local: SocketAddr,
     open_port: OpenPort,
 }
 
 impl Dialer {
-    /// Connects to the first of a target's addresses that answers, as over TCP.
     pub(super) async fn dial(self, target: Target, limit: Duration) -> Result<NewConnection, String> {
-        let addresses = resolve(&target).await?;
-        let share = limit / u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
-        let mut last = String::new();
-        for address in addresses {
-            match timeout(share, self.connect(address)).await {
-                Ok(Ok(connection)) => return Ok(connection),
-                Ok(Err(error)) => last = error,
-                Err(_) => last = format!("no answer from {address} over QUIC"),
-            }
-        }
-        Err(last)
+        try_addresses(&target, limit, |address| self.connect(address)).await
     }
 
     async fn connect(&self, address: SocketAddr) -> Result<NewConnection, String> {
@@ -252,7 +229,7 @@ impl QuicConnection {
         exported.map_err(|_| "TLS gives no key to bind the session to".to_owned())?;
         let remote = canonical(self.connection.remote_address());
         let connected = Connected { remote, local: local.map(canonical), binding: Some(binding) };
-        let (reader, writer) = (ReadHalf::Quic(reader), WriteHalf::Quic(writer));
+        let (reader, writer) = (Box::new(reader), WriteHalf::Quic(writer));
         Ok(NewConnection { connected, reader, writer, quic: Some(self) })
     }
 

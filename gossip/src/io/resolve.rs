@@ -1,4 +1,4 @@
-//! Finds the addresses of a target, anew for every dial.
+//! Finds the addresses of a target, anew for every dial, and tries one after the other.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,17 +6,41 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::target::Target;
+use crate::target::{Target, TransportKind};
 
 /// How long the name server may take: less than a dial, so that the error names the right culprit.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Connects to the first of a target's addresses that answers. They share the time that a dial may take, because an address that
+/// leads nowhere is silent.
+pub(super) async fn try_addresses<C, F>(
+    target: &Target,
+    limit: Duration,
+    connect: impl Fn(SocketAddr) -> F,
+) -> Result<C, String>
+where
+    F: Future<Output = Result<C, String>>,
+{
+    let addresses = resolve(target).await?;
+    let share = limit / u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
+    let over = if target.transport() == TransportKind::Quic { " over QUIC" } else { "" };
+    let mut last = String::new();
+    for address in addresses {
+        match timeout(share, connect(address)).await {
+            Ok(Ok(connection)) => return Ok(connection),
+            Ok(Err(error)) => last = error,
+            Err(_) => last = format!("no answer from {address}{over}"),
+        }
+    }
+    Err(last)
+}
 
 /// Returns the addresses of a target. Those of IPv4 come first: frames take the same way as the session, and VXLAN over IPv6 leaves
 /// containers less room in a packet.
 ///
 /// # Errors
 /// A sentence that names the name.
-pub(super) async fn resolve(target: &Target) -> Result<Vec<SocketAddr>, String> {
+async fn resolve(target: &Target) -> Result<Vec<SocketAddr>, String> {
     let name = target.host();
     let answer = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((name, target.port()))).await;
     let answer =

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc::Sender;
-use tokio::time::timeout;
 
-use super::connection::{NewConnection, ReadHalf, WriteHalf, canonical};
-use super::resolve::resolve;
+use super::connection::{NewConnection, WriteHalf, canonical};
+use super::resolve::try_addresses;
 use super::transport::Report;
 use crate::event::Connected;
 use crate::target::Target;
@@ -20,20 +19,10 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Inbound connections leave this many file descriptors free, so that strangers cannot keep the router from writing its state.
 const RESERVED_DESCRIPTORS: RawFd = 12;
 
-/// Connects to the first of a target's addresses that answers, from `source` unless that is unspecified. They share the time
-/// that a dial may take, because an address that leads nowhere is silent.
+/// Connects to a target, from `source` unless that is unspecified.
 pub(super) async fn dial(target: Target, source: IpAddr, limit: Duration) -> Result<NewConnection, String> {
-    let addresses = resolve(&target).await?;
-    let share = limit / u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
-    let mut last = String::new();
-    for address in addresses {
-        match timeout(share, connect(address, source)).await {
-            Ok(Ok(connection)) => return Ok(connection),
-            Ok(Err(error)) => last = in_words(&error),
-            Err(_) => last = format!("no answer from {address}"),
-        }
-    }
-    Err(last)
+    let attempt = |address| async move { connect(address, source).await.map_err(|error| in_words(&error)) };
+    try_addresses(&target, limit, attempt).await
 }
 
 /// An error of the operating system without its number, which follows in brackets.
@@ -90,5 +79,5 @@ fn opened(stream: TcpStream, remote: SocketAddr) -> NewConnection {
     }
     let connected = Connected::tcp(canonical(remote), stream.local_addr().ok().map(canonical));
     let (reader, writer) = stream.into_split();
-    NewConnection { connected, reader: ReadHalf::Tcp(reader), writer: WriteHalf::Tcp(writer), quic: None }
+    NewConnection { connected, reader: Box::new(reader), writer: WriteHalf::Tcp(writer), quic: None }
 }

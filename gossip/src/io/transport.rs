@@ -4,19 +4,24 @@
 //! at rest is one task without a buffer, and a change is sent to thousands of peers without waking a task for each.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::{SocketAddr, UdpSocket};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use tokio::io::ReadBuf;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{self, Receiver, Sender, UnboundedReceiver, UnboundedSender};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::connection::{NewConnection, ReadHalf, WriteHalf, reason};
+use super::connection::{NewConnection, ReadHalf, WriteHalf, read_failure, reason};
 use super::quic::port::{OpenPort, Port, QuicInbox};
 use super::quic::{Quic, QuicConnection};
 use super::tcp;
@@ -25,6 +30,8 @@ use crate::target::{Target, TransportKind};
 
 /// A dial, name look-up included, ends within this time.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Bytes read at once.
+const READ_SIZE: usize = 16 << 10;
 /// Reports that may wait for the control loop: at 16 KiB each at most 4 MiB.
 const REPORTS: usize = 256;
 /// Bytes that may wait for one connection. The mesh stops sending updates to a slow peer long before.
@@ -155,7 +162,7 @@ impl Transport {
 
     /// The address of the QUIC port; only gateways have one.
     pub fn quic_addr(&self) -> Option<SocketAddr> {
-        self.quic.as_ref().map(Quic::local_addr)
+        self.quic.as_ref().map(|quic| quic.dialer.local)
     }
 
     /// Waits for the next thing the network does. Cancelling this loses nothing.
@@ -241,7 +248,7 @@ impl Transport {
                 tokio::spawn(dial(connection, tcp::dial(target, self.local.ip(), DIAL_TIMEOUT), reports))
             }
             (TransportKind::Quic, Some(quic)) => {
-                quic.runtime().spawn(dial(connection, quic.dialer().dial(target, DIAL_TIMEOUT), reports))
+                quic.runtime.spawn(dial(connection, quic.dialer.clone().dial(target, DIAL_TIMEOUT), reports))
             }
             (TransportKind::Quic, None) => {
                 let error = "this router is no gateway, so it has no links over QUIC".to_owned();
@@ -351,18 +358,23 @@ impl Transport {
 }
 
 /// Reads until the end and reports everything.
-async fn read(connection: ConnectionId, mut half: ReadHalf, reports: Sender<Report>) {
-    loop {
-        let input = match half.next().await {
-            Ok(Some(bytes)) => Input::Received { connection, bytes },
-            Ok(None) => Input::Closed { connection, error: None },
-            Err(error) => Input::Closed { connection, error: Some(reason(&error)) },
-        };
-        let last = matches!(input, Input::Closed { .. });
-        if reports.send(Report::Input(input)).await.is_err() || last {
-            return;
+async fn read(connection: ConnectionId, mut half: Box<dyn ReadHalf>, reports: Sender<Report>) {
+    let error = loop {
+        match poll_fn(|context| poll_bytes(&mut *half, context)).await {
+            Ok(bytes) if bytes.is_empty() => break None,
+            Ok(bytes) => _ = reports.send(Report::Input(Input::Received { connection, bytes })).await,
+            Err(error) => break read_failure(&error),
         }
-    }
+    };
+    let _ = reports.send(Report::Input(Input::Closed { connection, error })).await;
+}
+
+/// Takes the bytes that have arrived; none at the end. The buffer is on the stack, so a connection at rest has none.
+fn poll_bytes(half: &mut dyn ReadHalf, context: &mut Context<'_>) -> Poll<io::Result<Vec<u8>>> {
+    let mut space = [MaybeUninit::uninit(); READ_SIZE];
+    let mut buffer = ReadBuf::uninit(&mut space);
+    ready!(Pin::new(half).poll_read(context, &mut buffer))?;
+    Poll::Ready(Ok(buffer.filled().to_vec()))
 }
 
 /// Writes what is queued, then gives back the connection. Ends it if the transport has closed it meanwhile.

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use super::*;
 use crate::connections::ConnectionState;
-use crate::event::{Connected, Input};
 use crate::fuzz::Visit;
 use crate::identity::Identity;
+use crate::peer::Incarnation;
 use crate::record::tests::record;
-use crate::wire::{Content, Message, Relayed};
 
 fn entry(record: Record, signer: &Identity) -> News {
     News::Entries(vec![Entry::Record(Signed::new(record, signer))])
@@ -53,6 +52,33 @@ fn what_its_owner_did_not_sign_is_refused() {
     assert_eq!(visit.mesh.counters().records_refused, 1);
     visit.say(&Message::News(entry(stranger.clone(), &identity(5))));
     assert!(visit.mesh.record(stranger.name).is_some());
+}
+
+#[test]
+fn an_update_counts_only_if_it_leads_to_what_its_owner_has_signed() {
+    let mut visit = Visit::new(origin());
+    let (owner, old) = (identity(5), record(&identity(5)));
+    visit.say(&Message::News(entry(old.clone(), &owner)));
+    let mut new = Record { version: 2, ..old.clone() };
+    new.facts.set(&1, Some(&crate::SampleFact(7)));
+    let update = Update {
+        owner: old.name,
+        incarnation: old.incarnation,
+        base: 1,
+        version: 2,
+        changes: new.facts.changes_since(&old.facts),
+        signature: Signed::new(new.clone(), &owner).signature,
+    };
+    let other_base = Update { base: 0, ..update.clone() };
+    let other_changes = Update { changes: old.facts.changes_since(&new.facts), ..update };
+    for wrong in [other_base, other_changes] {
+        visit.peer.heard.clear();
+        visit.say(&Message::News(News::Update(wrong)));
+        assert_eq!(visit.peer.heard, [Message::Want(vec![old.name]).encode()]);
+        assert_eq!(visit.mesh.record(old.name), Some(&old));
+    }
+    visit.say(&Message::News(News::Update(update)));
+    assert_eq!((visit.mesh.record(old.name), visit.mesh.counters().records_refused), (Some(&new), 0));
 }
 
 #[test]
@@ -129,10 +155,4 @@ fn a_dial_that_was_abandoned_or_never_answered_leaves_nothing_behind() {
     let view = mesh.connections().next().unwrap();
     assert_eq!(view.error.as_deref(), Some("the dial was not answered"));
     assert_eq!(view.state, ConnectionState::Retrying);
-}
-
-#[test]
-fn a_name_that_is_too_long_is_cut_between_two_characters() {
-    assert_eq!(cut("ü".repeat(200)).len(), 256);
-    assert_eq!(cut("a".repeat(200)).len(), 200);
 }

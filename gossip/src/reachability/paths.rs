@@ -3,6 +3,8 @@
 //! Every record lists the peers with which its owner has no session; two peers are connected if neither lists the other. A hash breaks ties, so
 //! that relays share the work.
 
+use std::collections::VecDeque;
+
 use crate::peer::PeerName;
 
 /// The most relays on a path.
@@ -48,34 +50,19 @@ fn search(
     mut relays: Vec<PeerName>,
     connected: impl Fn(PeerName, PeerName) -> bool,
 ) -> Option<Vec<PeerName>> {
-    // Everybody found so far, nearest first, each with the place of the one before it on the path.
-    let mut found = vec![(from, None)];
-    let mut next = 0;
-    while let Some((at, _)) = found.get(next).copied() {
-        let path = path(&found, next);
-        if next > 0 && connected(at, to) {
+    // The relays that lead to everybody who was found, the nearest first.
+    let mut found = VecDeque::from([Vec::new()]);
+    while let Some(path) = found.pop_front() {
+        let at = path.last().copied().unwrap_or(from);
+        if at != from && connected(at, to) {
             return Some(path);
         }
         if path.len() < RELAY_LIMIT {
-            relays.retain(|relay| {
-                let reached = connected(at, *relay);
-                if reached {
-                    found.push((*relay, Some(next)));
-                }
-                !reached
-            });
+            let reached = relays.extract_if(.., |relay| connected(at, *relay));
+            found.extend(reached.map(|relay| [path.as_slice(), &[relay]].concat()));
         }
-        next += 1;
     }
     None
-}
-
-fn path(found: &[(PeerName, Option<usize>)], last: usize) -> Vec<PeerName> {
-    let back = std::iter::successors(Some(last), |place| found[*place].1);
-    let mut path: Vec<_> = back.map(|place| found[place].0).collect();
-    path.pop(); // where it begins
-    path.reverse();
-    path
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
 /// After this many unanswered questions, the peer counts as gone.
 const UNANSWERED_LIMIT: u32 = 3;
 /// When this many questions were not answered, a gateway lists the peer.
-pub(crate) const SILENT_AFTER: u32 = 1;
+const SILENT_AFTER: u32 = 1;
 
 #[derive(Debug, Default)]
 struct Asked {
@@ -53,6 +53,8 @@ pub(crate) struct RelayedPeers {
     gateway: bool,
     peers: BTreeMap<PeerName, Asked>,
     timers: Alarms<PeerName>,
+    /// Set when `listed` may have changed, until our record has taken note of it.
+    pub(crate) list_changed: bool,
 }
 
 impl RelayedPeers {
@@ -66,11 +68,10 @@ impl RelayedPeers {
         self.timers.set_no_later(peer, at);
     }
 
-    /// The peer has a session now, or left the mesh. Says whether it was listed.
-    pub(crate) fn forget(&mut self, peer: PeerName) -> bool {
-        let Some(asked) = self.peers.remove(&peer) else { return false };
+    /// The peer has a session now, or left the mesh.
+    pub(crate) fn forget(&mut self, peer: PeerName) {
         self.timers.set(peer, None);
-        self.lists(&asked)
+        self.list_changed |= self.peers.remove(&peer).is_some_and(|asked| self.lists(&asked));
     }
 
     fn lists(&self, asked: &Asked) -> bool {
@@ -100,6 +101,7 @@ impl RelayedPeers {
         asked.answers = asked.answers.saturating_add(1);
         (asked.unanswered, asked.silent) = (0, false);
         let answers = asked.answers;
+        self.list_changed |= answers == 2;
         self.timers.set(peer, Some(now + if answers == 1 { CONFIRM_INTERVAL } else { IDLE_INTERVAL }));
         Some(answers)
     }
@@ -115,11 +117,13 @@ impl RelayedPeers {
         if asked.answers > 0 && asked.unanswered >= UNANSWERED_LIMIT {
             (asked.answers, asked.unanswered) = (0, 0);
             self.timers.set(peer, Some(now + FIRST_WAIT));
+            self.list_changed = true;
             return Some(Step::Gone(peer));
         }
         let attempt = asked.unanswered;
         asked.unanswered = attempt.saturating_add(1);
         asked.silent |= attempt >= SILENT_AFTER;
+        self.list_changed |= attempt == SILENT_AFTER;
         let wait = (FIRST_WAIT * 4u32.pow(attempt.min(4))).min(LONGEST_WAIT);
         let wait = if asked.answers > 0 { CONFIRM_INTERVAL } else { wait };
         self.timers.set(peer, Some(now + wait));
@@ -172,7 +176,9 @@ mod tests {
         reach.next_step(now);
         assert_eq!(reach.answered(peer(), now), Some(2));
         assert_eq!(reach.listed(), [peer()].into());
-        assert!(reach.forget(peer()) && reach.listed().is_empty() && reach.due().is_none());
+        reach.list_changed = false;
+        reach.forget(peer());
+        assert!(reach.list_changed && reach.listed().is_empty() && reach.due().is_none());
     }
 
     #[test]

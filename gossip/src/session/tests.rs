@@ -53,7 +53,8 @@ fn settle(one: &mut Session, two: &mut Session) -> (Vec<Event>, Vec<Event>) {
             }
             while let Some(event) = to.poll_event() {
                 if matches!(event, Event::Introduced(_)) {
-                    to.accept().unwrap();
+                    to.accept();
+                    to.handle_bytes(&[]).unwrap();
                 }
                 events.push(event);
             }
@@ -76,8 +77,8 @@ fn two_sessions_introduce_themselves_and_agree_on_the_number() {
     let (left, right) = settle(&mut one, &mut two);
     assert_eq!(left, [Event::Introduced(introduction(2))]);
     assert_eq!(right, [Event::Introduced(introduction(1))]);
-    assert_eq!(one.id(), two.id());
-    assert_ne!(one.id(), 0);
+    assert_eq!(one.id, two.id);
+    assert_ne!(one.id, 0);
 }
 
 #[test]
@@ -139,7 +140,7 @@ fn a_refusal_arrives_with_its_reason() {
             one.handle_bytes(&bytes).unwrap();
         }
     }
-    assert_eq!(one.poll_event(), Some(Event::Refused(refusal)));
+    assert_eq!(one.poll_event(), Some(Event::Message(Message::Refused(refusal))));
     assert_eq!(two.handle_bytes(b"more"), Ok(()));
     assert!(two.poll_event().is_none());
 }
@@ -234,7 +235,10 @@ fn conversation(mut alter: impl FnMut(usize, Vec<u8>) -> Vec<Vec<u8>>) -> usize 
                 }
                 while let Some(event) = to.poll_event() {
                     arrived += 1;
-                    if matches!(event, Event::Introduced(_)) && to.accept().is_err() {
+                    if matches!(event, Event::Introduced(_)) {
+                        to.accept();
+                    }
+                    if to.handle_bytes(&[]).is_err() {
                         return arrived;
                     }
                 }

@@ -114,9 +114,9 @@ async fn until(routers: &mut [Router], holds: impl Fn(&[Router]) -> bool) {
 
 /// Waits for any of them; what the others have begun to wait for is not lost.
 async fn any<F: Future + Unpin>(mut futures: Vec<F>) {
-    std::future::poll_fn(|context| {
-        let ready = |future: &mut F| std::pin::Pin::new(future).poll(context).is_ready();
-        if futures.iter_mut().any(ready) { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
+    poll_fn(|context| {
+        let ready = |future: &mut F| Pin::new(future).poll(context).is_ready();
+        if futures.iter_mut().any(ready) { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
 }

@@ -1,0 +1,321 @@
+//! How a connection becomes a session: it is dialled or accepted, and both sides prove who they are.
+//!
+//! ```text
+//!  dial ──► handshake ──► introduced ──► admitted: `Connections` has it from now on
+//!  accept ──┘                 └─► held ──┘   or refused
+//! ```
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::door::Door;
+use super::{Event, Reports};
+use crate::alarms::Alarms;
+use crate::dialer::{Dialer, Key};
+use crate::event::{Connected, ConnectionId, Output};
+use crate::hello::{Introduction, Refusal, RefusalCode};
+use crate::identity::Entropy;
+use crate::peer::PeerName;
+use crate::record::Record;
+use crate::session::{self, Credentials, Role, Session, SessionError};
+use crate::target::Target;
+use crate::wire::Message;
+
+/// A handshake must end within this time, and the peer's record must follow within it.
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shell answers a dial within 5 s. Should it ever fail to, the mesh does not wait longer than this.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An attempt to connect, which the shell has not answered yet.
+struct Dial {
+    key: Key,
+    since: Instant,
+}
+
+/// A connection whose other side is not admitted yet.
+pub(super) struct Newcomer {
+    pub(super) connected: Connected,
+    pub(super) session: Session,
+    /// The dial that has led to it; none if the other side dialled.
+    dial: Option<Dial>,
+    since: Instant,
+    /// Who it is, while another session under the same identity is being tested.
+    held: Option<Introduction>,
+}
+
+/// All dials and handshakes of a router.
+pub(crate) struct Connector {
+    credentials: Arc<Credentials>,
+    pub(crate) entropy: Entropy,
+    /// Whether peers are dialled that the user has not named.
+    discovery: bool,
+    pub(crate) dialer: Dialer,
+    door: Door,
+    dials: BTreeMap<ConnectionId, Dial>,
+    newcomers: BTreeMap<ConnectionId, Newcomer>,
+    deadlines: Alarms<ConnectionId>,
+    /// The id that the next connection gets.
+    next_id: ConnectionId,
+}
+
+impl Connector {
+    pub(crate) fn new(credentials: Credentials, discovery: bool, entropy: Entropy) -> Self {
+        Self {
+            dialer: Dialer::new(credentials.identity.name()),
+            credentials: Arc::new(credentials),
+            entropy,
+            discovery,
+            door: Door::default(),
+            dials: BTreeMap::new(),
+            newcomers: BTreeMap::new(),
+            deadlines: Alarms::default(),
+            next_id: ConnectionId(1),
+        }
+    }
+
+    /// What this router says about itself in new sessions.
+    pub(super) fn introduction(&self) -> &Introduction {
+        &self.credentials.introduction
+    }
+
+    pub(crate) fn introduction_mut(&mut self) -> &mut Introduction {
+        &mut Arc::make_mut(&mut self.credentials).introduction
+    }
+
+    /// Has a peer dialled at the addresses in its record until it has a session, and soon if it has `restarted`. Returns false if
+    /// it has no address, or if only the user's targets may be dialled.
+    pub(crate) fn discover(&mut self, record: &Record, restarted: bool, now: Instant) -> bool {
+        let places = record.places(&self.introduction().site);
+        if self.discovery {
+            self.dialer.learn(record.name, &places, restarted, &mut self.entropy, now);
+        }
+        self.discovery && !places.is_empty()
+    }
+
+    pub(super) fn ids(&self) -> impl Iterator<Item = ConnectionId> {
+        self.dials.keys().chain(self.newcomers.keys()).copied()
+    }
+
+    /// Gives a new connection its id and its deadline.
+    fn begin(&mut self, deadline: Instant) -> ConnectionId {
+        let id = self.next_id;
+        self.next_id.0 += 1;
+        self.deadlines.set(id, Some(deadline));
+        id
+    }
+
+    /// Begins the dials that are due.
+    pub(super) fn dial(&mut self, out: &mut Reports, now: Instant) {
+        while let Some((key, target)) = self.dialer.start_next(self.next_id, now) {
+            let id = self.begin(now + DIAL_TIMEOUT);
+            self.dials.insert(id, Dial { key, since: now });
+            out.output(Output::Dial { connection: id, target });
+        }
+    }
+
+    /// A dial succeeded: the handshake begins.
+    pub(super) fn dialed(&mut self, id: ConnectionId, connected: Connected, out: &mut Reports, now: Instant) {
+        let Some(dial) = self.dials.remove(&id) else {
+            return out.output(Output::Close { connection: id }); // It was abandoned meanwhile.
+        };
+        self.dialer.answered(&dial.key, connected.remote);
+        let turn = self.dialer.secret_turn(&dial.key);
+        let mut credentials = Arc::clone(&self.credentials);
+        if turn > 0 {
+            Arc::make_mut(&mut credentials).psk = self.credentials.psk.turned(turn);
+        }
+        let mut session = Session::new(Role::Initiator, credentials, connected.binding, self.entropy.bytes());
+        out.flush(id, &mut session);
+        self.newcomers.insert(id, Newcomer { connected, session, dial: Some(dial), since: now, held: None });
+        self.deadlines.set(id, Some(now + HANDSHAKE_TIMEOUT));
+    }
+
+    /// Takes an inbound connection, or none if there are too many that have not proved who they are.
+    pub(super) fn accept(
+        &mut self,
+        connected: Connected,
+        out: &mut Reports,
+        now: Instant,
+    ) -> Option<ConnectionId> {
+        let source = connected.remote.ip();
+        if !self.door.admits(source, now) {
+            out.counters.half_open_refused += 1;
+            return None;
+        }
+        let credentials = Arc::clone(&self.credentials);
+        let session = Session::new(Role::Responder, credentials, connected.binding, self.entropy.bytes());
+        let id = self.begin(now + HANDSHAKE_TIMEOUT);
+        self.newcomers.insert(id, Newcomer { connected, session, dial: None, since: now, held: None });
+        if let Some(oldest) = self.door.enter(source, id, now) {
+            out.counters.half_open_refused += 1;
+            self.end(oldest, "too many connections are in their handshake", out, now);
+        }
+        Some(id)
+    }
+
+    /// Takes bytes of a handshake. It ends when the other side introduces itself, or refuses us.
+    pub(super) fn receive(&mut self, id: ConnectionId, bytes: &[u8], out: &mut Reports, now: Instant) {
+        let Some(newcomer) = self.newcomers.get_mut(&id) else { return };
+        let result = newcomer.session.handle_bytes(bytes);
+        out.flush(id, &mut newcomer.session);
+        match newcomer.session.poll_event() {
+            Some(session::Event::Introduced(who)) => {
+                self.handshake_ended(id, now);
+                out.events.push_back(Event::Introduced(id, Box::new(who)));
+            }
+            Some(session::Event::Message(Message::Refused(refusal))) => {
+                self.handshake_ended(id, now);
+                self.end_refused(id, &refusal, out, now);
+            }
+            Some(session::Event::Message(_) | session::Event::Unreadable) | None => {}
+        }
+        if let Err(error) = result {
+            self.handshake_failed(id, &error, out, now);
+        }
+    }
+
+    /// Tells the dialler how long the handshake of a dial took.
+    fn handshake_ended(&mut self, id: ConnectionId, now: Instant) {
+        if let Some(Newcomer { dial: Some(dial), since, .. }) = self.newcomers.get(&id) {
+            self.dialer.window.handshake_took(now - *since, *since - dial.since, now);
+        }
+    }
+
+    fn handshake_failed(&mut self, id: ConnectionId, error: &SessionError, out: &mut Reports, now: Instant) {
+        let Some(newcomer) = self.newcomers.get(&id) else { return };
+        let secret = *error == SessionError::Secret;
+        out.counters.secret_mismatches += u64::from(secret);
+        out.counters.handshakes_failed += u64::from(!secret);
+        if secret && let Some(dial) = &newcomer.dial {
+            self.dialer.wrong_secret(&dial.key);
+        }
+        if newcomer.dial.is_none() || matches!(error, SessionError::Hello(_)) {
+            self.report(newcomer.connected.remote, error.to_string(), out, now);
+        }
+        self.end(id, &error.to_string(), out, now);
+    }
+
+    /// Lets a newcomer wait for a decision. If there is none `until` then, it is refused as a copy.
+    pub(super) fn hold(&mut self, id: ConnectionId, who: Introduction, until: Instant) {
+        if let Some(newcomer) = self.newcomers.get_mut(&id) {
+            newcomer.held = Some(who);
+            self.deadlines.set(id, Some(until));
+        }
+    }
+
+    /// The newcomers that are held under a name.
+    pub(super) fn held(&self, name: PeerName) -> Vec<(ConnectionId, Introduction)> {
+        let held = self.newcomers.iter().filter_map(|(id, newcomer)| Some((*id, newcomer.held.clone()?)));
+        held.filter(|(_, who)| who.name() == name).collect()
+    }
+
+    /// Hands over a newcomer that gets a session, with what was dialled to reach it.
+    pub(super) fn admit(
+        &mut self,
+        id: ConnectionId,
+        who: &Introduction,
+        now: Instant,
+    ) -> Option<(Newcomer, Option<Key>)> {
+        let mut newcomer = self.newcomers.remove(&id)?;
+        let (peer, ip) = (who.name(), newcomer.connected.remote.ip());
+        let key = newcomer.dial.take().map(|dial| dial.key);
+        self.deadlines.set(id, None);
+        match &key {
+            Some(key) => self.dialer.succeeded(key, peer),
+            None => self.door.leave(ip, id, true),
+        }
+        self.dialer.peer_connected(peer, now);
+        let address = SocketAddr::new(ip.to_canonical(), who.listen_port);
+        let place = Target::of_router(address, who.place(), &self.introduction().site);
+        if self.discovery && place.port() != 0 {
+            self.dialer.learn(peer, &[place], false, &mut self.entropy, now);
+        }
+        Some((newcomer, key))
+    }
+
+    /// Tells a newcomer why it gets no session, and ends its connection.
+    pub(super) fn refuse(&mut self, id: ConnectionId, refusal: &Refusal, out: &mut Reports, now: Instant) {
+        let Some(newcomer) = self.newcomers.get_mut(&id) else { return };
+        newcomer.session.refuse(refusal.clone());
+        out.flush(id, &mut newcomer.session);
+        self.end_refused(id, refusal, out, now);
+    }
+
+    /// One of the two sides has refused the other.
+    fn end_refused(&mut self, id: ConnectionId, refusal: &Refusal, out: &mut Reports, now: Instant) {
+        let Some(newcomer) = self.newcomers.get_mut(&id) else { return };
+        let remote = newcomer.connected.remote;
+        if let Some(dial) = newcomer.dial.take_if(|_| refusal.code == RefusalCode::Ourselves) {
+            out.counters.ourselves += 1;
+            self.dialer.ourselves(&dial.key, now);
+        }
+        if let Some(dial) = newcomer.dial.as_ref().filter(|_| refusal.code == RefusalCode::NotAdmitted) {
+            self.dialer.awaits_admission(&dial.key, now);
+        }
+        self.note_refusal(remote, refusal, out, now);
+        self.end(id, &refusal.reason(), out, now);
+    }
+
+    /// Counts and reports a refusal. Both sides do, because nobody knows in whose log people will look.
+    pub(super) fn note_refusal(
+        &mut self,
+        remote: SocketAddr,
+        refusal: &Refusal,
+        out: &mut Reports,
+        now: Instant,
+    ) {
+        out.counters.clones += u64::from(refusal.code == RefusalCode::Clone);
+        if refusal.code != RefusalCode::Ourselves {
+            self.report(remote, refusal.text.clone(), out, now);
+        }
+    }
+
+    /// Reports a refusal, unless the same source was reported recently.
+    fn report(&mut self, remote: SocketAddr, reason: String, out: &mut Reports, now: Instant) {
+        if self.door.reports(remote.ip(), now) {
+            out.output(Output::Refused { remote, reason });
+        }
+    }
+
+    /// Ends a dial or a handshake. If a target has not been reached for a while, that is reported.
+    pub(super) fn end(&mut self, id: ConnectionId, reason: &str, out: &mut Reports, now: Instant) {
+        let (dial, source) = match (self.dials.remove(&id), self.newcomers.remove(&id)) {
+            (Some(dial), _) => (Some(dial), None),
+            (_, Some(newcomer)) => (newcomer.dial, Some(newcomer.connected.remote.ip())),
+            (None, None) => return,
+        };
+        self.deadlines.set(id, None);
+        out.output(Output::Close { connection: id });
+        if let Some(source) = source {
+            self.door.leave(source, id, false);
+        }
+        if let Some(Dial { key, .. }) = dial
+            && self.dialer.failed(&key, reason.to_owned(), &mut self.entropy, now)
+            && let Key::Target(target) = key
+            && source.is_none_or(|source| self.door.reports(source, now))
+        {
+            out.output(Output::Unreached { target, reason: reason.to_owned() });
+        }
+    }
+
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.deadlines.next().into_iter().chain(self.dialer.due()).min()
+    }
+
+    /// Ends what has taken too long.
+    pub(super) fn handle_timeout(&mut self, out: &mut Reports, now: Instant) {
+        while let Some(id) = self.deadlines.take_due(now) {
+            match self.newcomers.get(&id).map(|newcomer| &newcomer.held) {
+                None => self.end(id, "the dial was not answered", out, now),
+                Some(None) => {
+                    out.counters.handshakes_failed += 1;
+                    self.handshake_ended(id, now);
+                    self.end(id, "the handshake took more than 5 s", out, now);
+                }
+                Some(Some(who)) => self.refuse(id, &Refusal::of_copy(who.name()), out, now),
+            }
+        }
+    }
+}
