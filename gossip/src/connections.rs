@@ -140,7 +140,7 @@ impl Connections {
         }
     }
 
-    /// Has a session decrypt bytes, and reports the messages in them. Pings are answered here.
+    /// Decrypts bytes, and reports the messages in them. Pings are answered here.
     fn receive(&mut self, connection: ConnectionId, bytes: &[u8], now: Instant) {
         let Some(link) = self.links.get_mut(&connection) else {
             return self.connector.receive(connection, bytes, &mut self.reports, now);

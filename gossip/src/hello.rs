@@ -158,7 +158,7 @@ impl Introduction {
         (&self.site, self.gateway)
     }
 
-    /// Says why this router gives another one no session, if so. `objection` is what the operator has against the other.
+    /// Says why this router refuses another; `None` if it does not. `objection` is what the operator has against the other.
     pub(crate) fn refusal_of(&self, other: &Self, objection: Option<String>) -> Option<Refusal> {
         let refusal = |code, text| Some(Refusal { code, text });
         if other.name() == self.name() && other.boot == self.boot {

@@ -185,7 +185,7 @@ impl Mesh {
         self.repair.handle_entries(from, &names, [before, self.hashes()], &mut self.connections, now);
     }
 
-    /// Makes the whole record from an update. If that is not what its owner has signed, the sender is asked for it.
+    /// Makes the whole record from an update. If the version before is missing or the signature is wrong, the sender is asked for it.
     fn take_update(&mut self, from: Sender, update: Update, now: Instant) {
         let owner = update.owner;
         if self.is_new(owner, Stamp::of_record(update.incarnation, update.version)) {
@@ -206,13 +206,14 @@ impl Mesh {
         let Record { name, incarnation, boot, .. } = signed.record;
         let restarted = self.directory.stamp(name).is_none_or(|known| known.incarnation < incarnation);
         let (entry, is_whole) = (Entry::Record(signed), update.is_none());
-        let news = update.map_or_else(|| News::Entries(vec![entry.clone()]), News::Update);
+        let whole = || News::Entries(vec![entry.clone()]);
+        let for_others = self.is_gateway().then(|| update.map_or_else(whole, News::Update));
         if !self.keep(entry, is_whole) {
             return false;
         }
         self.reachability.mark(name);
         self.outputs.push_back(Output::RecordChanged { peer: name });
-        if self.is_gateway() {
+        if let Some(news) = for_others {
             self.pass_on(name, from.elsewhere, news, now);
         }
         if is_whole {
@@ -251,7 +252,7 @@ impl Mesh {
         self.reachability.relayed.watch(peer, if is_dialled { now + DIAL_TIME } else { now });
     }
 
-    /// Takes a new removal, unless the peer runs and must not be removed by others. A later repair brings it again.
+    /// Takes a new removal, unless the peer runs and must not be removed by others. A later repair then brings it again.
     fn take_removal(&mut self, from: Sender, removal: Entry, now: Instant) {
         let (name, origin, places) = (removal.name(), removal.origin(), self.places(removal.name()));
         let is_allowed =
@@ -264,7 +265,7 @@ impl Mesh {
         }
     }
 
-    /// An entry that is not new may show that we, or its sender, have forgotten an earlier life and must raise the incarnation.
+    /// An entry that is not new may show that this router or the sender has lost its state, and must raise its incarnation.
     fn notice_lost_state(&mut self, from: Sender, entry: &Entry, now: Instant) {
         if entry.name() == self.me {
             self.own.outdo(entry, &self.directory, &mut self.connections.reports.counters, now);

@@ -80,8 +80,7 @@ impl OwnRecord {
         }
     }
 
-    /// Takes an entry about ourselves. If it is newer than ours, we have signed it in an earlier life, and go on with a higher
-    /// incarnation.
+    /// Raises our incarnation if others remember a newer record of ours, or our removal.
     pub(crate) fn outdo(
         &mut self,
         entry: &Entry,

@@ -94,7 +94,7 @@ impl Reachability {
         self.silent.get(&peer).map_or(Duration::ZERO, |silence| now.saturating_duration_since(silence.since))
     }
 
-    /// Whether a peer has been silent for long, while this router is among most of the routers.
+    /// Whether a peer has been silent for long, while this router reaches a majority of the routers.
     pub(crate) fn is_lost_to_majority(&self, directory: &Directory, peer: PeerName, now: Instant) -> bool {
         let others = directory.records().filter(|record| record.name != self.me);
         let reached = others.clone().filter(|record| self.reaches(record.name)).count();

@@ -145,7 +145,8 @@ impl Repair {
         }
     }
 
-    /// Goes on with the exchange if it has waited for the entries of these peers. They have turned our hashes from `before` into `ours`.
+    /// Goes on with the exchange if it has waited for the entries of these peers. `before` and `ours` are our hashes before
+    /// and after these entries.
     pub(crate) fn handle_entries(
         &mut self,
         from: Sender,

@@ -84,7 +84,7 @@ impl Connector {
         &mut Arc::make_mut(&mut self.credentials).introduction
     }
 
-    /// Has a peer dialled at the addresses in its record until it has a session, and soon if it has `restarted`. Returns false if
+    /// Dials a peer at the addresses in its record until it has a session, and soon if it has `restarted`. Returns false if
     /// it has no address, or if only the user's targets may be dialled.
     pub(crate) fn discover(&mut self, record: &Record, restarted: bool, now: Instant) -> bool {
         let places = record.places(&self.introduction().site);
