@@ -12,7 +12,7 @@
 //! entries that lead to other hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
@@ -25,12 +25,6 @@ use crate::vxlan::{Underlay, Vxlan};
 /// The address that every bridge has, besides its own (the "dummy address" of RFC 7600). The kernel of a peer answers
 /// ARP requests for it, with or without a router, so they show whether VXLAN works.
 pub const PROBE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
-
-/// The addresses from which VXLAN is to be accepted: those of the peers that offer fastpath.
-pub fn sources<'a>(remotes: impl Iterator<Item = &'a Remote>, inherited: &Forwarding) -> BTreeSet<IpAddr> {
-    let offering = remotes.filter(|remote| remote.probed).filter_map(Remote::socket);
-    offering.chain(inherited.hosts.values().copied()).map(|socket| socket.ip()).collect()
-}
 
 /// Everything the router wants of the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,11 +121,6 @@ impl Desired {
     pub fn underlays(&self) -> BTreeSet<Underlay> {
         let inherited = self.inherited.hosts.keys().map(|(underlay, _)| *underlay);
         self.remotes.values().filter_map(Remote::underlay).chain(inherited).chain([Underlay::V4]).collect()
-    }
-
-    /// The addresses from which VXLAN is to be accepted, for [`Filter::sources`](crate::Filter::sources).
-    pub fn sources(&self) -> BTreeSet<IpAddr> {
-        sources(self.remotes.values(), &self.inherited)
     }
 
     /// The wanted entries that lead to other hosts. Without VXLAN, everything leaves by the sleeve port.

@@ -11,7 +11,7 @@
 //! | peer on fastpath with endpoints | | flooded frames go to it too | |
 //!
 //! The entries of endpoints are *dynamic*: they age like learned ones, so they must be written again in time
-//! ([`Fastpath::refresh`](crate::Fastpath::refresh)). A kernel that is left alone for five minutes forgets them and
+//! ([`KernelEntries::refresh`](crate::KernelEntries::refresh)). A kernel that is left alone for five minutes forgets them and
 //! floods, instead of trusting old information. When a container appears on a local port, the bridge takes its address
 //! over with the first frame. The entries for probes and floods stay.
 //!
@@ -80,11 +80,25 @@ impl Remote {
         usable.then(|| SocketAddr::new(address, self.port))
     }
 
+    /// Whether it gets a copy of every flooded frame by this uplink.
+    pub fn is_flooded_by(&self, uplink: Uplink) -> bool {
+        self.carrier == Some(uplink) && !self.endpoints.is_empty()
+    }
+
     /// The Internet protocol by which VXLAN reaches it; None if VXLAN is not used for it at all.
     pub(crate) fn underlay(&self) -> Option<Underlay> {
         let used = self.probed || self.carrier == Some(Uplink::Fastpath);
         self.socket().filter(|_| used).map(|socket| Underlay::of(socket.ip()))
     }
+}
+
+/// Peers that have changed, each as it was and as it is now. `None` means that it does not exist.
+pub type ChangedRemotes = BTreeMap<RemoteId, (Option<Remote>, Option<Remote>)>;
+
+/// The addresses from which VXLAN is to be accepted: those of the peers that offer fastpath.
+pub fn sources<'a>(remotes: impl Iterator<Item = &'a Remote>, inherited: &Forwarding) -> BTreeSet<IpAddr> {
+    let offering = remotes.filter(|remote| remote.probed).filter_map(Remote::socket);
+    offering.chain(inherited.hosts.values().copied()).map(|socket| socket.ip()).collect()
 }
 
 /// A port of the bridge that leads to other hosts, as an interface.
@@ -197,6 +211,14 @@ impl fmt::Display for Entry {
 }
 
 impl Forwarding {
+    /// The changes of entries that follow when peers change. They do not depend on what the kernel has, so an address that the bridge
+    /// has learned on a local port is taken from there. `own` is the address of our bridge.
+    pub fn changes_for(changed: &ChangedRemotes, own: MacAddr) -> Vec<Change> {
+        let before = changed.iter().filter_map(|(id, (before, _))| Some((*id, before.as_ref()?)));
+        let after = changed.iter().filter_map(|(id, (_, after))| Some((*id, after.as_ref()?)));
+        Self::of(before, Some(own)).changes_to(&Self::of(after, Some(own)))
+    }
+
     /// The entries for these peers. An address that two of them claim goes to the first. `own` is the address of our
     /// bridge: neither it nor the address of our VXLAN device can be anywhere else.
     pub fn of<'a>(remotes: impl IntoIterator<Item = (RemoteId, &'a Remote)>, own: Option<MacAddr>) -> Self {
@@ -215,10 +237,8 @@ impl Forwarding {
         if remote.probed && socket.is_some() && !is_taken {
             self.lead(device, socket);
         }
+        self.floods.extend(socket.filter(|_| remote.is_flooded_by(Uplink::Fastpath)));
         let fastpath = socket.filter(|_| remote.carrier == Some(Uplink::Fastpath));
-        if let Some(to) = fastpath.filter(|_| !remote.endpoints.is_empty()) {
-            self.floods.insert(to);
-        }
         for (mac, addresses) in &remote.endpoints {
             if !mac.may_be_endpoint() || own == Some(*mac) || self.ports.contains_key(mac) {
                 continue;
@@ -244,10 +264,10 @@ impl Forwarding {
     /// Every entry, in an order in which they can be written: a VXLAN device knows the host of an address before the
     /// bridge sends it frames for that address.
     pub fn entries(&self) -> impl DoubleEndedIterator<Item = Entry> {
-        let hosts = self.hosts.iter().map(|((underlay, mac), to)| host(*underlay, *mac, *to));
+        let hosts = self.hosts.iter().map(|(&(underlay, mac), &to)| Entry::Host { underlay, mac, to });
         let floods = self.floods.iter().map(|to| Entry::Flood { to: *to });
         let ports = self.ports.iter().map(|(mac, port)| Entry::Port { mac: *mac, port: *port });
-        let neighbours = self.neighbours.iter().map(|(address, mac)| neighbour(*address, *mac));
+        let neighbours = self.neighbours.iter().map(|(&address, &mac)| Entry::Neighbour { address, mac });
         hosts.chain(floods).chain(ports).chain(neighbours)
     }
 
@@ -317,17 +337,9 @@ impl Forwarding {
 
     /// Keeps the entries that a condition holds for.
     pub(crate) fn retain(&mut self, keep: impl Fn(&Entry) -> bool) {
-        self.hosts.retain(|(underlay, mac), to| keep(&host(*underlay, *mac, *to)));
+        self.hosts.retain(|&(underlay, mac), to| keep(&Entry::Host { underlay, mac, to: *to }));
         self.floods.retain(|to| keep(&Entry::Flood { to: *to }));
         self.ports.retain(|mac, port| keep(&Entry::Port { mac: *mac, port: *port }));
-        self.neighbours.retain(|address, mac| keep(&neighbour(*address, *mac)));
+        self.neighbours.retain(|address, mac| keep(&Entry::Neighbour { address: *address, mac: *mac }));
     }
-}
-
-fn host(underlay: Underlay, mac: MacAddr, to: SocketAddr) -> Entry {
-    Entry::Host { underlay, mac, to }
-}
-
-fn neighbour(address: Ipv4Addr, mac: MacAddr) -> Entry {
-    Entry::Neighbour { address, mac }
 }

@@ -80,10 +80,12 @@ use kernel::Kernel;
 pub use addresses::{AddressChange, AddressMonitor};
 pub use blocking::OtherFirewalls;
 pub use direct::DirectPath;
+pub use facts::Inspector;
 pub use firewall::{DropCounts, Firewall, Flows, ForwardChains, ForwardReport, check_bridge_netfilter};
+pub use forwarding::KernelEntries;
 pub use lan::{LanKeeper, LanSockets, Listener};
 pub use monitor::{Monitor, News};
-pub use probe::{ProbeCarrier, ProbeEvent, ProbeSocket, Prober};
+pub use probe::{ProbeCarrier, ProbeEvent, Prober};
 pub use surroundings::Surroundings;
 pub use survey::Survey;
 
@@ -93,10 +95,10 @@ const ROUNDS: usize = 4;
 /// Reads and changes the kernel of one host, for one bridge.
 pub struct Fastpath {
     bridge: BridgeName,
-    /// The address of the bridge, once it is known. No peer can have it.
-    own: Option<MacAddr>,
     kernel: Kernel,
     batches: Batches,
+    /// The entries that lead to other hosts.
+    pub entries: KernelEntries,
     /// What we have in the host's firewall.
     pub firewall: Firewall,
     /// The rules for packets without a tunnel.
@@ -116,8 +118,6 @@ pub struct Report {
     pub changes: Vec<Change>,
     /// What was not possible but is not worth failing for.
     pub unmet: Vec<Error>,
-    /// Wanted container links that do not exist. Only an attachment can make them again.
-    pub missing: BTreeSet<PortId>,
     /// Why there is no VXLAN device, by underlay. It is tried again every time; everything else is as wanted.
     pub no_vxlan: BTreeMap<Underlay, Error>,
 }
@@ -139,7 +139,7 @@ impl Fastpath {
     pub fn new(bridge: BridgeName) -> Result<Self, Error> {
         let kernel = Kernel::open()?;
         Ok(Self {
-            own: None,
+            entries: KernelEntries::open(bridge.clone(), kernel.clone())?,
             survey: Survey::open(bridge.clone())?,
             batches: Batches::open().map_err(|error| Error::kernel("netlink socket", "open", &error))?,
             firewall: Firewall::open(bridge.clone()),
@@ -159,12 +159,18 @@ impl Fastpath {
     pub fn move_to_this_runtime(&mut self) -> Result<(), Error> {
         self.kernel = Kernel::open()?;
         self.lan.kernel = self.kernel.clone();
+        self.entries.kernel = self.kernel.clone();
         Ok(())
     }
 
     /// The name of the bridge.
     pub fn bridge(&self) -> &BridgeName {
         &self.bridge
+    }
+
+    /// Returns the part that asks what this host can do.
+    pub fn inspector(&self) -> Inspector<'_> {
+        Inspector { bridge: &self.bridge, kernel: &self.kernel }
     }
 
     /// Reads what exists.
@@ -199,7 +205,6 @@ impl Fastpath {
     /// continues from there); or Restless when somebody undoes our changes.
     pub async fn converge(&mut self, desired: &Desired) -> Result<Report, Error> {
         self.same_bridge(desired)?;
-        self.own = Some(desired.mac);
         let mut report = Report::default();
         let mut refused: Vec<Change> = Vec::new();
         let mut changes = Vec::new();
@@ -215,7 +220,6 @@ impl Fastpath {
                 if report.changes.iter().any(|change| matches!(change, Change::SetMac { .. })) {
                     neighbours::announce_bridge(desired);
                 }
-                report.missing = self.missing(desired, &actual).await?;
                 log_changes(&report);
                 return Ok(report);
             }
@@ -228,7 +232,6 @@ impl Fastpath {
             let Some(underlay) = underlay else { return Err(restless) };
             report.no_vxlan.insert(underlay, restless.clone());
         }
-        report.missing = self.missing(desired, &self.observe().await?).await?;
         log_changes(&report);
         Ok(report)
     }
@@ -275,7 +278,7 @@ impl Fastpath {
             // If the port cannot be read, writing its entries will tell why.
             let _ = attach::forwarding(&self.kernel, &self.bridge.uplink(port)).await;
         }
-        report.unmet.extend(self.write_entries(&entries).await.err());
+        report.unmet.extend(self.entries.write(&entries).await.err());
         tracing::debug!(entries = entries.len(), "changed forwarding entries");
         report.changes.extend(entries);
     }
@@ -403,19 +406,6 @@ impl Fastpath {
         // Last, because as long as there is a VXLAN device it needs the filter.
         self.firewall.teardown(&mut done).await;
         done
-    }
-
-    /// The wanted container links that do not exist. The kernel may leave an interface out of a list while others come and go,
-    /// so each missing one is looked up by name.
-    async fn missing(&self, desired: &Desired, actual: &Actual) -> Result<BTreeSet<PortId>, Error> {
-        let mut missing = plan::missing(desired, actual);
-        for id in missing.clone() {
-            let host_end = self.bridge.host_end(&id);
-            if !actual.links.contains_key(&host_end) && self.kernel.link(&host_end).await?.is_some() {
-                missing.remove(&id);
-            }
-        }
-        Ok(missing)
     }
 
     async fn standing(&self, port: &PortId) -> Result<Option<StandingLink>, Error> {

@@ -55,22 +55,22 @@ pub use actual::Actual;
 pub use blocking::NeededTraffic;
 pub use change::Change;
 pub use container::{Attached, ContainerLink, DefaultRoute, StandingLink};
-pub use desired::{ContainerPort, Desired, PROBE_ADDRESS, Sleeve, sources};
+pub use desired::{ContainerPort, Desired, PROBE_ADDRESS, Sleeve};
 pub use direct::{Card, Direct};
 pub use error::Error;
 pub use filter::{Filter, FilterChange, FilterState, plan_filter};
-pub use forwarding::{Entry, Forwarding, Hop, Remote, RemoteId, Uplink, UplinkPort};
+pub use forwarding::{ChangedRemotes, Entry, Forwarding, Hop, Remote, RemoteId, Uplink, UplinkPort, sources};
 pub use host_rules::{HostRules, LocalPorts, Lock, Masquerade};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
-    ForwardReport, LanKeeper, LanSockets, Listener, Monitor, News, OtherFirewalls, ProbeCarrier, ProbeEvent,
-    ProbeSocket, Prober, Report, Surroundings, Survey, Teardown, check_bridge_netfilter,
+    ForwardReport, Inspector, KernelEntries, LanKeeper, LanSockets, Listener, Monitor, News, OtherFirewalls,
+    ProbeCarrier, ProbeEvent, Prober, Report, Surroundings, Survey, Teardown, check_bridge_netfilter,
 };
 pub use isolation::{Isolation, Member};
 pub use mac::MacAddr;
 pub use names::{BridgeName, PortId};
 pub use other_interfaces::{BridgePort, OtherInterface, OtherInterfaces};
-pub use plan::{missing, obstacles, plan};
+pub use plan::{obstacles, plan};
 pub use problem::{Part, Problem, Problems};
 pub use shares::Shares;
 pub use support::{Facts, Release};

@@ -13,13 +13,13 @@ use crate::desired::Desired;
 use crate::error::Error;
 use crate::forwarding::{Entry, UplinkPort};
 use crate::link::{Flag, Kind, Link, Owner};
-use crate::names::{PortId, Role};
+use crate::names::Role;
 use crate::vxlan::Underlay;
 
 /// The changes that make the kernel what is wanted; empty when it is.
 ///
 /// Container links that do not exist are not planned, because only an attachment has the descriptor of the container's
-/// namespace: see [`missing`]. A VXLAN device is left out if its name belongs to a foreign interface: see [`obstacles`].
+/// namespace. A VXLAN device is left out if its name belongs to a foreign interface: see [`obstacles`].
 /// An address that the bridge has learned on a local port is left there, although it is wanted behind a peer: its
 /// container has just moved here, or the peer's announcement is about to be corrected.
 ///
@@ -66,16 +66,6 @@ pub fn obstacles(desired: &Desired, actual: &Actual) -> BTreeMap<Underlay, Error
         Some((desired.bridge.underlay_of(&name)?, check(&name, &wanted, actual).err()?))
     };
     desired.links().into_iter().filter_map(obstacle).collect()
-}
-
-/// The wanted container links that do not exist: their namespace is gone, or the host was restarted.
-pub fn missing(desired: &Desired, actual: &Actual) -> BTreeSet<PortId> {
-    let exists = |id: &PortId| {
-        let name = desired.bridge.host_end(id);
-        let Some(port) = desired.ports.get(id) else { return false };
-        actual.links.contains_key(&name) && check(&name, &port.link(&desired.bridge, id), actual).is_ok()
-    };
-    desired.ports.keys().filter(|id| !exists(id)).cloned().collect()
 }
 
 /// The changes that make one existing interface what is wanted. For an attachment, which has made it itself.

@@ -1,7 +1,5 @@
 //! What the kernel of this host can do, as far as we need it. `weft doctor` prints it.
 
-use std::fmt;
-
 /// The version of a kernel, without the numbers that do not matter to us.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Release {
@@ -25,34 +23,15 @@ impl Release {
     }
 }
 
-impl fmt::Display for Release {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.major, self.minor)
-    }
-}
-
 /// What was found out about this host for `weft doctor`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Facts {
-    /// The kernel's version; None when it does not say.
-    pub release: Option<Release>,
     /// Whether bridges can be made.
     pub bridge: bool,
     /// Whether pairs of interfaces (veth) can be made.
     pub veth: bool,
     /// Whether VXLAN devices can be made.
     pub vxlan: bool,
-    /// Whether bridged IPv4 goes through the host's FORWARD chain (`bridge-nf-call-iptables`); None: `br_netfilter`
-    /// is not loaded, so it does not.
-    pub bridge_netfilter: Option<bool>,
-    /// Whether the host forwards IPv4; None when it does not say.
-    pub ip_forward: Option<bool>,
-    /// Whether the kernel answers probes of other hosts; None when it does not say. It does unless `arp_ignore` is 8, and
-    /// without answers nobody uses fastpath to this host.
-    pub answers_probes: Option<bool>,
-    /// The first port that ordinary processes may send from; None when the kernel does not say. If it is below 1024, they
-    /// could inject frames into the containers of other hosts.
-    pub first_unprivileged_port: Option<u16>,
     /// Interfaces that carry our mark but are not wanted.
     pub leftovers: Vec<String>,
 }

@@ -55,10 +55,10 @@ const KEEP_SLEEVE: Duration = Duration::from_secs(30);
 /// What the machine wants done.
 #[derive(Debug)]
 pub enum Output {
-    /// Send a probe to the kernel of this peer.
+    /// Send a probe to the kernel of a peer.
     Probe {
-        /// The peer.
-        peer: PeerName,
+        /// The address of its VXLAN device.
+        mac: MacAddr,
         /// How large it has to be.
         size: Size,
         /// Which way it has to take.
@@ -66,6 +66,11 @@ pub enum Output {
     },
     /// Tell the data half.
     Data(Command),
+    /// Sleeve is no longer needed for this peer, so its session and its handshake end.
+    SleeveEnded {
+        /// The peer.
+        peer: PeerName,
+    },
     /// Look for paths through relays to this peer, with [`Carriers::find_relays`].
     FindRelays {
         /// The peer.
@@ -93,23 +98,28 @@ pub struct Carriers {
 }
 
 impl Carriers {
-    /// Knows no peers yet.
+    /// Knows no peers yet. What the last run left in the kernel stays in use, so the first record already offers VXLAN. If that is
+    /// impossible, it is found out before anybody hears of us.
     #[must_use]
     pub fn new(config: Config) -> Self {
         Self {
-            here: Here { config, kernel: None, direct: None },
+            here: Here { config, kernel: Ok(()), direct: None },
             peers: BTreeMap::new(),
             devices: BTreeMap::new(),
             alarms: Alarms::default(),
-            outputs: VecDeque::new(),
+            outputs: VecDeque::from([Output::OfferChanged]),
         }
     }
 
     /// A peer became known, or something about it changed.
     pub fn set_peer(&mut self, name: PeerName, profile: Profile, now: Instant) {
         self.devices.insert(MacAddr::vxlan_of(name.as_u64()), name);
-        let peer = self.peers.entry(name).or_insert_with(|| Peer::new(name, profile.clone(), &self.here));
+        let peer = self.peers.entry(name).or_insert_with(|| Peer::new(name, &self.here));
         let before = std::mem::replace(&mut peer.profile, profile);
+        if before.sleeve != peer.profile.sleeve {
+            self.outputs
+                .push_back(Output::Data(Command::Address { peer: name, address: peer.profile.sleeve }));
+        }
         if before.other_site != peer.profile.other_site {
             self.outputs.extend(peer.measure());
         }
@@ -123,7 +133,10 @@ impl Carriers {
             self.alarms.set(name, None);
             self.devices.remove(&MacAddr::vxlan_of(name.as_u64()));
             if peer.paths.is_some() {
-                self.outputs.push_back(Output::Data(Command::EndSession { peer: name }));
+                self.outputs.push_back(Output::SleeveEnded { peer: name });
+            }
+            if peer.profile.sleeve.is_some() {
+                self.outputs.push_back(Output::Data(Command::Address { peer: name, address: None }));
             }
             self.outputs.push_back(Output::Changed { peer: name });
         }
@@ -131,8 +144,8 @@ impl Carriers {
 
     /// The kernel can carry VXLAN now, or cannot any more.
     pub fn handle_kernel(&mut self, ready: Result<(), String>, now: Instant) {
-        if self.here.kernel.as_ref() != Some(&ready) {
-            self.here.kernel = Some(ready);
+        if self.here.kernel != ready {
+            self.here.kernel = ready;
             self.offer_changed(now);
         }
     }
@@ -164,12 +177,10 @@ impl Carriers {
         for name in self.alarms.due(now + probe::EARLY) {
             let Some(peer) = self.peers.get_mut(&name) else { continue };
             peer.hears_probes = peer.heard_at.is_some_and(|at| now < at + HEARD_LATELY);
-            let probes =
-                [(ProbeCarrier::Vxlan, &mut peer.probe), (ProbeCarrier::Direct, &mut peer.direct_probe)];
-            for (way, probe) in probes {
-                if let Some(size) = probe.as_mut().and_then(|probe| probe.handle_timeout(interval, now)) {
-                    self.outputs.push_back(Output::Probe { peer: name, size, way });
-                }
+            let mac = MacAddr::vxlan_of(name.as_u64());
+            for probe in peer.probe.iter_mut().chain(&mut peer.direct_probe) {
+                let due = probe.handle_timeout(interval, now);
+                self.outputs.extend(due.map(|size| Output::Probe { mac, size, way: probe.way }));
             }
             if peer.paths.as_mut().is_some_and(|paths| paths.handle_timeout(now)) {
                 self.outputs.push_back(Output::FindRelays { peer: name });
@@ -320,11 +331,11 @@ pub struct Peer {
 }
 
 impl Peer {
-    fn new(name: PeerName, profile: Profile, here: &Here) -> Self {
+    fn new(name: PeerName, here: &Here) -> Self {
         Self {
             name,
-            allowed: here.allows(&profile),
-            profile,
+            profile: Profile::default(),
+            allowed: here.allows(&Profile::default()),
             probe: None,
             direct_probe: None,
             heard_at: None,
@@ -339,18 +350,15 @@ impl Peer {
     /// Finds out which carriers are allowed now. Probes those of the kernel among them, and no others.
     fn start_allowed_probes(&mut self, here: &Here, now: Instant) {
         self.allowed = here.allows(&self.profile);
-        let keep_or_start = |probe: Option<Probe>| probe.unwrap_or_else(|| Probe::new(now));
-        self.probe = self.allowed.fastpath.is_ok().then_some(keep_or_start(self.probe.take()));
-        self.direct_probe = self.allowed.direct.is_ok().then_some(keep_or_start(self.direct_probe.take()));
+        let vxlan = self.probe.take().unwrap_or_else(|| Probe::new(ProbeCarrier::Vxlan, now));
+        let direct = self.direct_probe.take().unwrap_or_else(|| Probe::new(ProbeCarrier::Direct, now));
+        self.probe = self.allowed.fastpath.is_ok().then_some(vxlan);
+        self.direct_probe = self.allowed.direct.is_ok().then_some(direct);
     }
 
     /// Starts sleeve when VXLAN is not allowed or begins to fail, and ends it when it has not been needed for a while.
     fn start_or_end_sleeve(&mut self, outputs: &mut VecDeque<Output>, now: Instant) {
-        let is_needed = match &self.probe {
-            Some(probe) => probe.is_failing(),
-            None => self.allowed.fastpath != Err(Reason::KernelNotReady),
-        };
-        if is_needed && self.allowed.sleeve.is_ok() {
+        if self.probe.as_ref().is_none_or(Probe::is_failing) && self.allowed.sleeve.is_ok() {
             self.keep_until = None;
             let straight = self.profile.address.is_some();
             if self.paths.as_ref().is_none_or(|paths| paths.has_straight() != straight) {
@@ -359,8 +367,7 @@ impl Peer {
             }
         } else if self.paths.is_some() && now >= *self.keep_until.get_or_insert(now + KEEP_SLEEVE) {
             (self.paths, self.keep_until) = (None, None);
-            outputs.push_back(Output::Data(Command::EndSession { peer: self.name }));
-            outputs.push_back(Output::Changed { peer: self.name });
+            outputs.extend([Output::SleeveEnded { peer: self.name }, Output::Changed { peer: self.name }]);
         }
     }
 
@@ -373,9 +380,6 @@ impl Peer {
     /// Chooses the carrier for frames from here to this peer. Nobody else takes part in the choice: a peer accepts
     /// frames from every carrier that its own record offers.
     fn choose(&self, here: &Here) -> Choice {
-        if self.profile.other_cluster {
-            return Choice { carrier: None, reason: Reason::OtherCluster };
-        }
         let (carrier, reason) = match (self.fastpath(here), self.sleeve()) {
             (Ok(reason), _) if here.direct.is_none() => (Some(Carrier::Fastpath), reason),
             (Ok(reason), _) => match self.direct() {
@@ -385,7 +389,7 @@ impl Peer {
             (Err(reason), Ok(path)) => (Some(Carrier::Sleeve(path)), reason),
             // A path for small packets is better than none.
             (Err(reason @ Reason::PathTooSmall { .. }), Err(_)) => (Some(Carrier::Fastpath), reason),
-            (Err(Reason::NoOffer), Err(_)) => (None, Reason::NoOffer),
+            (Err(reason @ (Reason::NoOffer | Reason::OtherCluster)), Err(_)) => (None, reason),
             (Err(fastpath), Err(sleeve)) => (None, Reason::Neither(Box::new(sleeve), Box::new(fastpath))),
         };
         Choice { carrier, reason }
@@ -410,12 +414,7 @@ impl Peer {
     fn sleeve(&self) -> Result<Path, Reason> {
         self.allowed.sleeve.clone()?;
         let paths = self.paths.as_ref().ok_or(Reason::SleeveUntried)?;
-        match paths.used() {
-            Some(path) => Ok(path),
-            None if paths.all().is_empty() => Err(Reason::NoGateway),
-            None if paths.is_untried() => Err(Reason::SleeveUntried),
-            None => Err(Reason::SleeveSilent),
-        }
+        paths.used().ok_or_else(|| paths.why_none_works())
     }
 
     /// Whether IPv4 packets get there without a tunnel, or why not.
@@ -438,27 +437,26 @@ impl Peer {
     /// What the kernel must know of this peer, with the addresses behind it; `None` if no frames are exchanged with it.
     #[must_use]
     pub fn remote(&self, endpoints: BTreeMap<MacAddr, BTreeSet<IpAddr>>) -> Option<Remote> {
-        if self.profile.other_cluster {
-            return None;
-        }
-        let uplink = match self.choice.carrier {
-            Some(Carrier::Direct | Carrier::Fastpath) => Some(Uplink::Fastpath),
-            Some(Carrier::Sleeve(_)) => Some(Uplink::Sleeve),
-            // VXLAN nearly always works, and without sleeve there is nothing else to try.
-            None if self.is_probed() && (self.is_untried() || self.allowed.sleeve.is_err()) => {
-                Some(Uplink::Fastpath)
-            }
-            None => None,
-        };
         let used = self.choice.carrier == Some(Carrier::Direct);
-        Some(Remote {
+        (!self.profile.other_cluster).then(|| Remote {
             address: self.profile.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
             port: self.allowed.fastpath.clone().unwrap_or_default(),
             probed: self.is_probed(),
-            carrier: uplink,
+            carrier: self.uplink(),
             direct: self.allowed.direct.clone().ok().map(|mac| Hop { mac, used }),
             endpoints,
         })
+    }
+
+    /// The port of the bridge for its frames. While no carrier is known to work, VXLAN is tried: at first because it nearly always
+    /// works, and without sleeve because there is nothing else.
+    fn uplink(&self) -> Option<Uplink> {
+        match self.choice.carrier {
+            Some(Carrier::Direct | Carrier::Fastpath) => Some(Uplink::Fastpath),
+            Some(Carrier::Sleeve(_)) => Some(Uplink::Sleeve),
+            None if self.is_untried() => Some(Uplink::Fastpath),
+            None => (self.is_probed() && self.allowed.sleeve.is_err()).then_some(Uplink::Fastpath),
+        }
     }
 
     /// Whether fastpath is allowed, so that its VXLAN device is probed.
@@ -564,10 +562,8 @@ impl Peer {
     /// Per cent of the last heartbeats that were lost; `None` where the kernel carries them, which sends none.
     #[must_use]
     pub fn loss(&self) -> Option<u8> {
-        matches!(self.choice.carrier, Some(Carrier::Sleeve(_)))
-            .then(|| self.quality())
-            .flatten()
-            .map(|quality| quality.loss)
+        let Some(Carrier::Sleeve(_)) = self.choice.carrier else { return None };
+        self.quality().map(|quality| quality.loss)
     }
 
     fn quality(&self) -> Option<Quality> {

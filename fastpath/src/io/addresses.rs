@@ -42,7 +42,7 @@ pub enum AddressChange {
         /// The address.
         mac: MacAddr,
     },
-    /// Messages were lost: read all addresses with [`Fastpath::learned`].
+    /// Messages were lost: read all addresses with [`KernelEntries::learned`](super::KernelEntries::learned).
     Lost,
 }
 
@@ -56,7 +56,7 @@ pub struct AddressMonitor {
 }
 
 impl AddressMonitor {
-    /// Starts listening for addresses on local ports. Then read those that are known already with [`Fastpath::learned`].
+    /// Starts listening for addresses on local ports. Then read those that are known already with [`KernelEntries::learned`](super::KernelEntries::learned).
     ///
     /// # Errors
     /// When the kernel gives no netlink socket.

@@ -1,4 +1,5 @@
-//! Forwarding entries in the kernel: read, written and refreshed.
+//! Forwarding entries as netlink messages: read, written and refreshed. Which entries are needed, and in which order they change, is
+//! decided in `crate::forwarding`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,15 +13,13 @@ use netlink_packet_route::neighbour::{
 use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::Fastpath;
-use super::batch::Request;
+use super::batch::{Batches, Request};
 use super::kernel::{Kernel, retry_while_busy};
 use super::observe::{self, Observed};
 use super::sys;
 use crate::change::Change;
-use crate::desired::Desired;
 use crate::error::Error;
-use crate::forwarding::{Entry, Forwarding, Remote, RemoteId, UplinkPort};
+use crate::forwarding::{Entry, Forwarding, UplinkPort};
 use crate::link::{Kind, Link};
 use crate::mac::MacAddr;
 use crate::names::BridgeName;
@@ -38,24 +37,31 @@ struct Row {
     dynamic: bool,
 }
 
-impl Fastpath {
+/// The forwarding entries that the kernel has for one bridge.
+pub struct KernelEntries {
+    bridge: BridgeName,
+    pub(super) kernel: Kernel,
+    batches: Batches,
+}
+
+impl KernelEntries {
     /// How often [`Self::refresh`] is to be called. The kernel forgets an entry after 300 seconds.
     pub const REFRESH_INTERVAL: Duration = Duration::from_secs(100);
 
-    /// Applies the difference between two states of these peers (before, after; None: the peer does not exist), without
-    /// reading what the kernel has. An address that the bridge has learned on a local port is taken from there.
+    pub(super) fn open(bridge: BridgeName, kernel: Kernel) -> Result<Self, Error> {
+        let batches = Batches::open().map_err(|error| Error::kernel("netlink socket", "open", &error))?;
+        Ok(Self { bridge, kernel, batches })
+    }
+
+    /// Carries out changes of entries in this order, all of them whatever happens to one.
     ///
     /// # Errors
-    /// The first thing that the kernel refused; everything else was done. Then call [`Self::converge`], which also makes
-    /// the VXLAN device for IPv6 when the first peer needs it.
-    pub async fn change_remotes(
-        &mut self,
-        changed: &BTreeMap<RemoteId, (Option<Remote>, Option<Remote>)>,
-    ) -> Result<(), Error> {
-        let before = changed.iter().filter_map(|(id, (before, _))| Some((*id, before.as_ref()?)));
-        let after = changed.iter().filter_map(|(id, (_, after))| Some((*id, after.as_ref()?)));
-        let (before, after) = (Forwarding::of(before, self.own), Forwarding::of(after, self.own));
-        self.write_entries(&before.changes_to(&after)).await
+    /// The first entry that the kernel refused, or whose port does not exist. Then call [`Fastpath::converge`](super::Fastpath::converge),
+    /// which also makes the VXLAN device for IPv6 when the first peer needs it.
+    pub async fn write(&self, changes: &[Change]) -> Result<(), Error> {
+        let indices = self.indices()?;
+        self.send(changes.iter().filter_map(|change| request(change, &indices)).collect()).await?;
+        self.check_ports(changes, &indices)
     }
 
     /// Writes the dynamic entries again before they age. Entries that are no longer as wanted are left alone: an
@@ -63,11 +69,9 @@ impl Fastpath {
     ///
     /// # Errors
     /// When the kernel does not answer, or the first entry that it refused.
-    pub async fn refresh(&mut self, desired: &Desired) -> Result<(), Error> {
-        self.same_bridge(desired)?;
+    pub async fn refresh(&self, wanted: &Forwarding) -> Result<(), Error> {
         let observed = observe::links(&self.kernel, &self.bridge).await?;
         let found = read(&self.kernel, &self.bridge, &observed).await?;
-        let wanted = desired.forwarding();
         let standing = wanted.entries().filter(|entry| entry.ages() && found.contains(entry));
         let indices = self.indices()?;
         let requests = standing.filter_map(|entry| Some((entry, write(&entry, &indices, true)?)));
@@ -81,13 +85,6 @@ impl Fastpath {
     pub async fn learned(&self) -> Result<BTreeMap<MacAddr, String>, Error> {
         let observed = observe::links(&self.kernel, &self.bridge).await?;
         learned(&self.kernel, &self.bridge, &observed).await
-    }
-
-    /// Carries out changes of forwarding entries, all of them whatever happens to one.
-    pub(super) async fn write_entries(&self, changes: &[Change]) -> Result<(), Error> {
-        let indices = self.indices()?;
-        self.send(changes.iter().filter_map(|change| request(change, &indices)).collect()).await?;
-        self.check_ports(changes, &indices)
     }
 
     async fn send(&self, requests: Vec<(Entry, Request)>) -> Result<(), Error> {

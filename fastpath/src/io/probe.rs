@@ -33,6 +33,7 @@ use ipnet::Ipv4Net;
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, recv, send, socket};
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::bpf::{EQUAL, RETURN, SHORT_AT, WORD_AT, step};
@@ -90,12 +91,16 @@ pub enum ProbeEvent {
     Request(MacAddr),
 }
 
-/// Keeps a [`ProbeSocket`] open while there is a bridge, also if the bridge is replaced.
+/// Sends probes and receives the answers. Its socket is open while there is a bridge, also if the bridge is replaced.
 pub struct Prober {
     bridge: BridgeName,
     /// The range of the containers' addresses, if packets may travel without a tunnel.
     range: Option<Ipv4Net>,
-    socket: Option<ProbeSocket>,
+    socket: Option<AsyncFd<OwnedFd>>,
+    /// The address of our VXLAN device, once the socket was open.
+    own: MacAddr,
+    /// The UDP port of the last probe without a tunnel.
+    port: u16,
     /// The socket has failed and must be opened again.
     broken: bool,
     /// The missing permission was logged.
@@ -106,14 +111,45 @@ impl Prober {
     /// Remembers the bridge. [`Self::open`] opens the socket.
     #[must_use]
     pub fn new(bridge: BridgeName, range: Option<Ipv4Net>) -> Self {
-        Self { bridge, range, socket: None, broken: false, warned: false }
+        Self { bridge, range, socket: None, own: MacAddr::ZERO, port: 0, broken: false, warned: false }
     }
 
-    /// Opens the socket, unless it is open. The bridge and the VXLAN device must exist.
+    /// Sends a probe to the VXLAN device with this address ([`MacAddr::vxlan_of`] the peer), without waiting. `size` is that of the
+    /// packet in bytes, without the Ethernet header. A probe that cannot be sent counts as lost on the path.
+    pub fn send(&mut self, to: MacAddr, size: u16, way: ProbeCarrier) {
+        let frame = match self.range {
+            Some(range) if way == ProbeCarrier::Direct => self.direct_probe(to, size, range),
+            Some(_) | None => request(self.own, to, size),
+        };
+        let Some(socket) = &self.socket else { return };
+        if let Err(errno) = send(socket.as_raw_fd(), &frame, MsgFlags::MSG_DONTWAIT) {
+            self.not_sent(to, errno);
+        }
+    }
+
+    /// Returns an event that has already arrived.
+    pub fn try_recv(&self) -> Option<ProbeEvent> {
+        read_event(self.socket.as_ref()?.get_ref()).ok()
+    }
+
+    /// Waits for the next answer, or for the next probe of a peer. It can be cancelled without losing one.
+    pub async fn recv(&mut self) -> ProbeEvent {
+        loop {
+            match &self.socket {
+                Some(socket) => match socket.async_io(Interest::READABLE, read_event).await {
+                    Ok(event) => return event,
+                    Err(error) => self.not_received(&error),
+                },
+                None => self.open_again().await,
+            }
+        }
+    }
+
+    /// Opens the socket, unless it is open. If that fails, the reason is logged.
     pub fn open(&mut self) {
         if self.socket.is_none() {
-            match ProbeSocket::open(&self.bridge) {
-                Ok(socket) => (self.socket, self.broken, self.warned) = (Some(socket), false, false),
+            match self.try_open() {
+                Ok(()) => (self.broken, self.warned) = (false, false),
                 // Without probes fastpath is never used. The reason is logged once.
                 Err(error) if error.errno() == Some(libc::EPERM) && !self.warned => {
                     self.warned = true;
@@ -124,55 +160,54 @@ impl Prober {
         }
     }
 
-    /// Sends a probe. If that fails, the probe counts as lost on the path.
-    pub fn send(&mut self, to: MacAddr, size: u16, way: ProbeCarrier) {
-        let sent = self.socket.as_mut().map(|socket| match (way, self.range) {
-            (ProbeCarrier::Direct, Some(range)) => {
-                socket.send_direct(to, size, Direct::probe_addresses(range))
-            }
-            (ProbeCarrier::Direct, None) | (ProbeCarrier::Vxlan, _) => socket.send(to, size),
-        });
-        if let Some(Err(error)) = sent {
-            tracing::debug!(%error, "a probe cannot be sent");
-            // The bridge is gone. Receiving may not report that, so the socket is closed here.
-            if error.is_gone() {
-                (self.socket, self.broken) = (None, true);
-            }
+    /// Opens the socket in the namespace of the calling thread, on the running tokio runtime.
+    ///
+    /// # Errors
+    /// Refused when the bridge or the VXLAN device does not exist; otherwise what the kernel said.
+    pub fn try_open(&mut self) -> Result<(), Error> {
+        let (index, _) = interface(self.bridge.as_str())?;
+        (_, self.own) = interface(&self.bridge.vxlan(Underlay::V4))?;
+        let failed = |error: io::Error| Error::kernel("socket for probes", "open", &error);
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None).map_err(|errno| {
+            let error = failed(errno.into());
+            if errno == Errno::EPERM { error.because("not permitted (CAP_NET_RAW is needed)") } else { error }
+        })?;
+        sys::filter(&socket, &answers_to(self.own)).map_err(failed)?;
+        sys::bind_packet(socket.as_fd(), index, ETHERTYPE).map_err(failed)?;
+        self.socket = Some(sys::watch(socket).map_err(failed)?);
+        Ok(())
+    }
+
+    /// Tries to open a socket that has failed, after a pause. If there has never been one, this waits for ever.
+    async fn open_again(&mut self) {
+        if !self.broken {
+            return std::future::pending().await;
+        }
+        tokio::time::sleep(RETRY).await;
+        self.open();
+    }
+
+    fn not_sent(&mut self, to: MacAddr, errno: Errno) {
+        let error = Error::kernel(format!("probe to {to}"), "send", &errno.into());
+        tracing::debug!(%error, "a probe cannot be sent");
+        // The bridge is gone. Receiving may not report that, so the socket is closed here.
+        if error.is_gone() {
+            (self.socket, self.broken) = (None, true);
         }
     }
 
-    /// Returns an event that has already arrived.
-    pub fn try_recv(&self) -> Option<ProbeEvent> {
-        read_event(self.socket.as_ref()?.socket.get_ref()).ok()
+    fn not_received(&mut self, error: &io::Error) {
+        let error = Error::kernel("answer to a probe", "receive", error);
+        tracing::debug!(%error, "the probe socket has failed and is opened again");
+        (self.socket, self.broken) = (None, true);
     }
 
-    /// Waits for the next event. It can be cancelled without losing one.
-    pub async fn recv(&mut self) -> ProbeEvent {
-        loop {
-            match &mut self.socket {
-                Some(socket) => match socket.recv().await {
-                    Ok(event) => return event,
-                    Err(error) => {
-                        tracing::debug!(%error, "the probe socket has failed and is opened again");
-                        (self.socket, self.broken) = (None, true);
-                    }
-                },
-                None if self.broken => {
-                    tokio::time::sleep(RETRY).await;
-                    self.open();
-                }
-                None => std::future::pending().await,
-            }
-        }
+    /// Returns the next probe that travels without a tunnel.
+    fn direct_probe(&mut self, to: MacAddr, size: u16, range: Ipv4Net) -> Vec<u8> {
+        self.port = self.port.wrapping_add(PORT_STEP);
+        packet(self.own, to, size, Direct::probe_addresses(range), self.port)
     }
-}
-
-/// Sends probes and receives the answers. When its bridge is gone, open another.
-pub struct ProbeSocket {
-    socket: AsyncFd<OwnedFd>,
-    own: MacAddr,
-    /// The UDP port of the last probe without a tunnel.
-    port: u16,
 }
 
 /// Accepts frames to this address. Other ARP messages on the bridge do not wake us.
@@ -199,67 +234,6 @@ fn interface(name: &str) -> Result<(u32, MacAddr), Error> {
     match found {
         Some((index, octets)) => Ok((index, MacAddr::new(octets))),
         None => Err(Error::refused(format!("interface {name}"), "it does not exist (yet)")),
-    }
-}
-
-impl ProbeSocket {
-    /// Opens a socket for probes in the namespace of the calling thread, on the running tokio runtime. The bridge
-    /// and the VXLAN device must exist: converge first.
-    ///
-    /// # Errors
-    /// Refused when one of them does not exist; otherwise what the kernel said.
-    pub fn open(bridge: &BridgeName) -> Result<Self, Error> {
-        let (index, _) = interface(bridge.as_str())?;
-        let (_, own) = interface(&bridge.vxlan(Underlay::V4))?;
-        let failed = |error: io::Error| Error::kernel("socket for probes", "open", &error);
-        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None).map_err(|errno| {
-            let error = failed(errno.into());
-            if errno == Errno::EPERM { error.because("not permitted (CAP_NET_RAW is needed)") } else { error }
-        })?;
-        sys::filter(&socket, &answers_to(own)).map_err(failed)?;
-        sys::bind_packet(socket.as_fd(), index, ETHERTYPE).map_err(failed)?;
-        Ok(Self { socket: sys::watch(socket).map_err(failed)?, own, port: 0 })
-    }
-
-    /// Sends a probe to the VXLAN device with this address ([`MacAddr::vxlan_of`] the peer), without waiting. `size` is
-    /// that of the packet in bytes, without the Ethernet header: the MTU of the bridge for a probe of full size.
-    ///
-    /// # Errors
-    /// What the kernel said, for example that `size` exceeds the MTU of the bridge.
-    pub fn send(&self, to: MacAddr, size: u16) -> Result<(), Error> {
-        self.transmit(&request(self.own, to, size), to)
-    }
-
-    /// Sends a probe that travels without a tunnel, between these two addresses ([`Direct::probe_addresses`]).
-    ///
-    /// # Errors
-    /// As [`Self::send`].
-    pub fn send_direct(&mut self, to: MacAddr, size: u16, between: [Ipv4Addr; 2]) -> Result<(), Error> {
-        self.port = self.port.wrapping_add(PORT_STEP);
-        self.transmit(&packet(self.own, to, size, between, self.port), to)
-    }
-
-    fn transmit(&self, frame: &[u8], to: MacAddr) -> Result<(), Error> {
-        match send(self.socket.as_raw_fd(), frame, MsgFlags::MSG_DONTWAIT) {
-            Ok(_) => Ok(()),
-            Err(errno) => Err(Error::kernel(format!("probe to {to}"), "send", &errno.into())),
-        }
-    }
-
-    /// Waits for the next answer, or for the next probe of a peer. (An answer comes from the address of the peer's bridge,
-    /// from which that of its VXLAN device follows.) May be dropped and called again.
-    ///
-    /// # Errors
-    /// When the bridge went down or is gone.
-    pub async fn recv(&mut self) -> Result<ProbeEvent, Error> {
-        let failed = |error: io::Error| Error::kernel("answer to a probe", "receive", &error);
-        loop {
-            let mut ready = self.socket.readable().await.map_err(failed)?;
-            if let Ok(read) = ready.try_io(|socket| read_event(socket.get_ref())) {
-                return read.map_err(failed);
-            }
-        }
     }
 }
 

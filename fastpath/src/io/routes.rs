@@ -1,4 +1,4 @@
-//! The host's routes: those that affect containers, that of the bridge, and how large a packet of a container may be.
+//! The host's routes: those that affect containers, and that of the bridge.
 
 use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,23 +7,16 @@ use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
-    RouteType,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::RouteMessageBuilder;
 
-use super::Fastpath;
 use super::kernel::{Kernel, all, ask, first};
-use super::observe::mtu_of;
 use super::sys;
 use crate::error::Error;
 use crate::surroundings::Needs;
 use crate::surroundings::routes::HostRoute;
-use crate::vxlan::Underlay;
-
-/// The MTU of Ethernet in bytes, used when nothing better is known.
-const ETHERNET_MTU: u32 = 1500;
 
 /// The metric that the kernel gives the route of an IPv6 address.
 const IPV6_METRIC: u32 = 256;
@@ -80,7 +73,8 @@ pub(super) async fn device_towards(kernel: &Kernel, address: IpAddr) -> Result<O
     Ok(look_up(kernel, address).await?.and_then(|route| device(kernel, &route)))
 }
 
-async fn look_up(kernel: &Kernel, towards: IpAddr) -> Result<Option<RouteMessage>, Error> {
+/// Returns the route by which the kernel would send a packet to an address.
+pub(super) async fn look_up(kernel: &Kernel, towards: IpAddr) -> Result<Option<RouteMessage>, Error> {
     let bits = if towards.is_ipv4() { 32 } else { 128 };
     let query = RouteMessageBuilder::<IpAddr>::new().destination_prefix(towards, bits);
     let Ok(query) = query else { return Ok(None) };
@@ -94,67 +88,6 @@ async fn look_up(kernel: &Kernel, towards: IpAddr) -> Result<Option<RouteMessage
 
 fn device(kernel: &Kernel, route: &RouteMessage) -> Option<String> {
     sys::name(kernel.socket().ok()?, interface(route)?).ok()
-}
-
-impl Fastpath {
-    /// The largest packet of a container, in bytes, that VXLAN can carry whole to all these addresses. If there are none, the
-    /// default route decides, and that of IPv4 before that of IPv6; without a default route, Ethernet's MTU.
-    ///
-    /// # Errors
-    /// When the kernel does not answer. An address without a route is ignored, and so is one of this host.
-    pub async fn container_mtu(&self, towards: &[IpAddr]) -> Result<u32, Error> {
-        let inside = |mtu: u32, underlay: Underlay| mtu.saturating_sub(underlay.overhead().into());
-        let mut smallest = None;
-        for address in towards {
-            if let Some(mtu) = self.path_mtu(*address).await? {
-                let mtu = inside(mtu, Underlay::of(*address));
-                smallest = Some(smallest.map_or(mtu, |least: u32| least.min(mtu)));
-            }
-        }
-        if smallest.is_none() {
-            smallest = self.default_mtu().await?.map(|(mtu, underlay)| inside(mtu, underlay));
-        }
-        Ok(smallest.unwrap_or_else(|| inside(ETHERNET_MTU, Underlay::V4)))
-    }
-
-    async fn path_mtu(&self, towards: IpAddr) -> Result<Option<u32>, Error> {
-        match look_up(&self.kernel, towards).await? {
-            // For an address of this host, the loopback says nothing of the network: it takes 65,536 bytes.
-            Some(route) if route.header.kind != RouteType::Local => self.route_mtu(&route).await,
-            Some(_) | None => Ok(None),
-        }
-    }
-
-    async fn default_mtu(&self) -> Result<Option<(u32, Underlay)>, Error> {
-        for (family, underlay) in [(AddressFamily::Inet, Underlay::V4), (AddressFamily::Inet6, Underlay::V6)]
-        {
-            for route in dump(&self.kernel, family).await? {
-                if is_default(&route)
-                    && let Some(mtu) = self.route_mtu(&route).await?
-                {
-                    return Ok(Some((mtu, underlay)));
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    /// The route's own limit, or that of its interface.
-    async fn route_mtu(&self, route: &RouteMessage) -> Result<Option<u32>, Error> {
-        let own = route.attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Metrics(metrics) => metrics.iter().find_map(|metric| match metric {
-                RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
-                _ => None,
-            }),
-            _ => None,
-        });
-        let Some(index) = interface(route) else { return Ok(own) };
-        let device = self.kernel.link_at(index).await?.as_ref().and_then(mtu_of);
-        Ok(match (own, device) {
-            (Some(own), Some(device)) => Some(own.min(device)),
-            (own, device) => own.or(device),
-        })
-    }
 }
 
 /// All routes of one family.

@@ -10,7 +10,7 @@ use super::*;
 use crate::desired::{ContainerPort, Sleeve};
 use crate::forwarding::{Forwarding, Remote, RemoteId, Uplink};
 use crate::mac::MacAddr;
-use crate::names::{BridgeName, Mark, Role};
+use crate::names::{BridgeName, Mark, PortId, Role};
 use crate::vxlan::{Tunnel, Vxlan};
 
 mod forwarding;
@@ -45,6 +45,16 @@ fn satisfied(found: &Link, wanted: &Link) -> bool {
 
 fn lines(changes: &[Change]) -> Vec<String> {
     changes.iter().map(ToString::to_string).collect()
+}
+
+/// The wanted container links that do not exist: their namespace is gone, or the host was restarted.
+fn missing(desired: &Desired, actual: &Actual) -> BTreeSet<PortId> {
+    let exists = |id: &PortId| {
+        let name = desired.bridge.host_end(id);
+        let Some(port) = desired.ports.get(id) else { return false };
+        actual.links.contains_key(&name) && check(&name, &port.link(&desired.bridge, id), actual).is_ok()
+    };
+    desired.ports.keys().filter(|id| !exists(id)).cloned().collect()
 }
 
 #[test]

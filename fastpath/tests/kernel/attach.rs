@@ -167,7 +167,8 @@ fn a_restarted_router_finds_its_links_and_touches_nothing() {
     host.block_on(|| async {
         let report = fastpath().converge(&desired).await.unwrap();
         assert_eq!(report.changes, []);
-        assert_eq!(report.missing.into_iter().collect::<Vec<_>>(), [port("c2")]);
+        let standing = fastpath().adopt().await.unwrap();
+        assert_eq!(standing.into_iter().map(|link| link.port).collect::<Vec<_>>(), [port("c1")]);
     });
 }
 

@@ -96,10 +96,10 @@ fn a_deleted_bridge_comes_back_with_its_ports_and_no_port_is_made_anew() {
     let before = (host.index(&host_end("c1")), host.index("weft-sl"));
     host.block_on(|| async {
         stranger().link().del(nix::net::if_::if_nametoindex("weft").unwrap()).execute().await.unwrap();
-        let report = fastpath().converge(&desired).await.unwrap();
-        assert!(report.missing.is_empty());
+        fastpath().converge(&desired).await.unwrap();
         assert_eq!(fastpath().plan(&desired).await.unwrap(), []);
         let standing = fastpath().adopt().await.unwrap();
+        assert_eq!(standing.len(), 1);
         assert!(standing.iter().all(|link| link.joined && link.up && link.carrier), "{standing:?}");
     });
     assert_eq!((host.index(&host_end("c1")), host.index("weft-sl")), before);

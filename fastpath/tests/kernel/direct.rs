@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use nix::ifaddrs::getifaddrs;
 use tokio::time::timeout;
-use weft_fastpath::{BridgeName, Direct, Hop, MacAddr, ProbeEvent, ProbeSocket, Remote, RemoteId, Underlay};
+use weft_fastpath::{Direct, Hop, MacAddr, ProbeCarrier, ProbeEvent, Remote, RemoteId, Underlay};
 
 use crate::filter::run;
 use crate::mesh::{Mesh, container, device, mesh, remote, wants};
 use crate::packet::Tap;
+use crate::probe::open_prober;
 use crate::vxlan::{containers, udp};
 use crate::world::{Namespace, fastpath};
 
@@ -106,17 +107,17 @@ fn the_kernel_of_a_neighbour_sends_probes_back_and_that_of_a_stranger_does_not()
     converge(&mesh, 3, &nobody(3));
     mesh.hosts.iter().for_each(block_vxlan);
     mesh.hosts[0].block_on(|| async {
-        let mut socket = ProbeSocket::open(&BridgeName::default()).unwrap();
-        let between = Direct::probe_addresses(RANGE.parse().unwrap());
+        let mut prober = open_prober(Some(RANGE));
         for size in [1450, 0] {
-            socket.send_direct(device(2), size, between).unwrap();
-            let answer = timeout(SOON, socket.recv()).await.expect("an answer").unwrap();
+            prober.send(device(2), size, ProbeCarrier::Direct);
+            let answer = timeout(SOON, prober.recv()).await.expect("an answer");
             assert_eq!(answer, ProbeEvent::Returned(device(2)));
         }
-        socket.send_direct(device(3), 1450, between).unwrap();
-        timeout(NEVER, socket.recv()).await.expect_err("host 3 does not know host 1");
-        socket.send_direct(device(2), 1450, [container(1), container(2)]).unwrap();
-        timeout(NEVER, socket.recv()).await.expect_err("only probes are sent back");
+        prober.send(device(3), 1450, ProbeCarrier::Direct);
+        timeout(NEVER, prober.recv()).await.expect_err("host 3 does not know host 1");
+        let mut prober = open_prober(Some("10.32.0.4/30"));
+        prober.send(device(2), 1450, ProbeCarrier::Direct);
+        timeout(NEVER, prober.recv()).await.expect_err("only probes are sent back");
     });
 }
 

@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
 use weft_fastpath::{
-    AddressChange, AddressMonitor, Entry, MacAddr, Remote, RemoteId, Underlay, Uplink, UplinkPort,
+    AddressChange, AddressMonitor, ChangedRemotes, Entry, Error, Fastpath, Forwarding, MacAddr, Remote,
+    RemoteId, Underlay, Uplink, UplinkPort,
 };
 
 use crate::filter::run;
-use crate::mesh::{container, mesh, remote, wants};
+use crate::mesh::{container, mesh, name, remote, wants};
 use crate::packet::{Tap, arp, arp_request};
 use crate::vxlan::{containers, udp};
 use crate::world::{Namespace, attach, fastpath, host, host_end, link};
@@ -27,11 +28,13 @@ const SHORT: Duration = Duration::from_millis(300);
 /// Between two pings.
 const EVERY: Duration = Duration::from_millis(5);
 
-/// One peer before and after a change.
-type Changes = BTreeMap<RemoteId, (Option<Remote>, Option<Remote>)>;
+/// Writes the entries of host 1 for peers that have changed.
+async fn change_remotes(fastpath: &Fastpath, changed: &ChangedRemotes) -> Result<(), Error> {
+    fastpath.entries.write(&Forwarding::changes_for(changed, MacAddr::from_peer(name(1)))).await
+}
 
 /// Host 2 as host 1 knows it, going from one carrier to another.
-fn switch(from: Option<Uplink>, to: Option<Uplink>) -> Changes {
+fn switch(from: Option<Uplink>, to: Option<Uplink>) -> ChangedRemotes {
     let (id, remote) = remote(Underlay::V4, 2);
     let with = |carrier| Some(Remote { carrier, ..remote.clone() });
     BTreeMap::from([(id, (with(from), with(to)))])
@@ -67,13 +70,13 @@ fn one_host_alone_changes_the_carrier_and_no_ping_is_lost_or_doubled() {
         scope.spawn(|| echo(&sockets[1], stop));
         let pinging = scope.spawn(|| ping(&sockets[0], stop));
         mesh.hosts[0].block_on(|| async {
-            let mut fastpath = fastpath();
+            let fastpath = fastpath();
             let (vxlan, sleeve) = (Some(Uplink::Fastpath), Some(Uplink::Sleeve));
             for _ in 0..30 {
                 sleep(Duration::from_millis(40)).await;
-                fastpath.change_remotes(&switch(vxlan, sleeve)).await.unwrap();
+                change_remotes(&fastpath, &switch(vxlan, sleeve)).await.unwrap();
                 sleep(Duration::from_millis(40)).await;
-                fastpath.change_remotes(&switch(sleeve, vxlan)).await.unwrap();
+                change_remotes(&fastpath, &switch(sleeve, vxlan)).await.unwrap();
             }
             assert_eq!(fastpath.plan(&wants(1, Underlay::V4, 1..=2)).await.unwrap(), []);
         });
@@ -156,7 +159,7 @@ fn frames_for_a_peer_without_a_carrier_are_not_flooded() {
     let mesh = mesh(2, Underlay::V4);
     let containers = containers(&mesh);
     mesh.hosts[0].block_on(|| async {
-        fastpath().change_remotes(&switch(Some(Uplink::Fastpath), None)).await.unwrap();
+        change_remotes(&fastpath(), &switch(Some(Uplink::Fastpath), None)).await.unwrap();
     });
     let mut frame = arp_request(mac(1).octets(), [10, 32, 0, 1], [10, 32, 0, 99]);
     frame[..6].copy_from_slice(&mac(2).octets());
@@ -177,10 +180,10 @@ fn entries_age_unless_they_are_refreshed_and_then_frames_are_flooded() {
         run("ip", "link set weft-vx type vxlan ageing 2");
     });
     mesh.hosts[0].block_on(|| async {
-        let mut fastpath = fastpath();
+        let fastpath = fastpath();
         for _ in 0..20 {
             sleep(Duration::from_millis(500)).await;
-            fastpath.refresh(&desired).await.unwrap();
+            fastpath.entries.refresh(&desired.forwarding()).await.unwrap();
         }
         assert_eq!(here(&entries()), 2, "after ten seconds");
         assert_eq!(fastpath.plan(&desired).await.unwrap(), []);
@@ -213,14 +216,14 @@ fn a_container_that_moves_here_is_taken_over_and_reported_and_stays() {
         fastpath.attach(&link("moved", 2), here.descriptor(), netlink).await.unwrap();
         let learned = AddressChange::Learned { mac: mac(2), port: host_end("moved") };
         assert_eq!(timeout(SOON, monitor.next()).await.expect("reported").unwrap(), learned);
-        assert_eq!(fastpath.learned().await.unwrap().get(&mac(2)), Some(&host_end("moved")));
+        assert_eq!(fastpath.entries.learned().await.unwrap().get(&mac(2)), Some(&host_end("moved")));
         // A look and a refresh that know nothing of it yet do not send it away.
         assert_eq!(fastpath.converge(&desired).await.unwrap().changes, []);
-        fastpath.refresh(&desired).await.unwrap();
-        assert_eq!(fastpath.learned().await.unwrap().get(&mac(2)), Some(&host_end("moved")));
+        fastpath.entries.refresh(&desired.forwarding()).await.unwrap();
+        assert_eq!(fastpath.entries.learned().await.unwrap().get(&mac(2)), Some(&host_end("moved")));
         // Our own entries are no news.
         let (id, peer) = remote(Underlay::V4, 3);
-        fastpath.change_remotes(&BTreeMap::from([(id, (None, Some(peer)))])).await.unwrap();
+        change_remotes(&fastpath, &BTreeMap::from([(id, (None, Some(peer)))])).await.unwrap();
         fastpath.detach("moved", "eth0").await.unwrap();
         let forgotten = AddressChange::Forgotten { mac: mac(2) };
         while timeout(SOON, monitor.next()).await.expect("reported").unwrap() != forgotten {}
@@ -235,14 +238,14 @@ fn the_first_peer_over_ipv6_needs_a_convergence() {
         let mut fastpath = fastpath();
         let (id, peer) = remote(Underlay::V6, 2);
         let come = BTreeMap::from([(id, (None, Some(peer.clone())))]);
-        let error = fastpath.change_remotes(&come).await.unwrap_err();
+        let error = change_remotes(&fastpath, &come).await.unwrap_err();
         assert_eq!(error.to_string(), "weft-v6: it does not exist (yet)");
         let desired = wants(1, Underlay::V6, [2]);
         assert_eq!(fastpath.converge(&desired).await.unwrap().unmet, []);
         assert_eq!(fastpath.plan(&desired).await.unwrap(), []);
-        fastpath.change_remotes(&BTreeMap::from([(id, (Some(peer), None))])).await.unwrap();
+        change_remotes(&fastpath, &BTreeMap::from([(id, (Some(peer), None))])).await.unwrap();
         let actual = fastpath.observe().await.unwrap();
-        assert_eq!(actual.forwarding, weft_fastpath::Forwarding::default());
+        assert_eq!(actual.forwarding, Forwarding::default());
     });
 }
 
@@ -252,8 +255,8 @@ fn a_newer_announcement_takes_an_address_from_a_local_port() {
     let here = Namespace::new();
     attach(&mesh.hosts[0], &here, &link("c0", 9)).unwrap();
     mesh.hosts[0].block_on(|| async {
-        let mut fastpath = fastpath();
-        while !fastpath.learned().await.unwrap().contains_key(&mac(9)) {
+        let fastpath = fastpath();
+        while !fastpath.entries.learned().await.unwrap().contains_key(&mac(9)) {
             sleep(Duration::from_millis(20)).await;
         }
         let (id, before) = remote(Underlay::V4, 2);
@@ -263,7 +266,7 @@ fn a_newer_announcement_takes_an_address_from_a_local_port() {
             (BTreeMap::from([(id, (Some(before), Some(after)))]), UplinkPort::Vxlan(Underlay::V4));
         let taken = async {
             loop {
-                fastpath.change_remotes(&changed).await.unwrap();
+                change_remotes(&fastpath, &changed).await.unwrap();
                 let actual = fastpath.observe().await.unwrap();
                 // The kernel of the new container still sends a few packets by itself. Each of them takes the address
                 // back, and one that comes while the kernel lists its table shows the address at both ports.
@@ -309,13 +312,13 @@ fn twenty_thousand_endpoints_and_one_more() {
         desired.remotes = many(200);
         let all = desired.remotes.iter().map(|(id, remote)| (*id, (None, Some(remote.clone())))).collect();
         let clock = now();
-        fastpath.change_remotes(&all).await.unwrap();
+        change_remotes(&fastpath, &all).await.unwrap();
         let written = clock.elapsed();
         let clock = now();
         assert_eq!(fastpath.plan(&desired).await.unwrap(), []);
         let looked = clock.elapsed();
         let clock = now();
-        fastpath.refresh(&desired).await.unwrap();
+        fastpath.entries.refresh(&desired.forwarding()).await.unwrap();
         let refreshed = clock.elapsed();
 
         let (id, before) = desired.remotes.iter().next().map(|(id, remote)| (*id, remote.clone())).unwrap();
@@ -325,7 +328,7 @@ fn twenty_thousand_endpoints_and_one_more() {
         let mut times = Vec::new();
         for _ in 0..20 {
             let clock = now();
-            fastpath.change_remotes(&one).await.unwrap();
+            change_remotes(&fastpath, &one).await.unwrap();
             times.push(clock.elapsed());
         }
         times.sort();

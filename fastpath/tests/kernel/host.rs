@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::time::timeout;
-use weft_fastpath::{Monitor, Release};
+use weft_fastpath::Monitor;
 
 use crate::world::{Namespace, attach, fastpath, host, host_end, link, wish, wish_with};
 
@@ -114,14 +114,17 @@ fn the_mtu_of_containers_is_the_smallest_on_the_way_without_the_overhead() {
     let host = Namespace::new();
     host.block_on(|| async {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        assert_eq!(fastpath().container_mtu(&[]).await.unwrap(), 1450, "nothing is known");
-        assert_eq!(fastpath().container_mtu(&[ip("192.0.2.9")]).await.unwrap(), 1450, "no route");
+        assert_eq!(fastpath().inspector().container_mtu(&[]).await.unwrap(), 1450, "nothing is known");
+        assert_eq!(fastpath().inspector().container_mtu(&[ip("192.0.2.9")]).await.unwrap(), 1450, "no route");
 
         underlay(&stranger()).await;
-        assert_eq!(fastpath().container_mtu(&[]).await.unwrap(), 1350, "the default route's");
-        assert_eq!(fastpath().container_mtu(&[ip("192.0.2.9"), ip("2001:db8::1")]).await.unwrap(), 1350);
+        assert_eq!(fastpath().inspector().container_mtu(&[]).await.unwrap(), 1350, "the default route's");
         assert_eq!(
-            fastpath().container_mtu(&[ip("192.0.2.1")]).await.unwrap(),
+            fastpath().inspector().container_mtu(&[ip("192.0.2.9"), ip("2001:db8::1")]).await.unwrap(),
+            1350
+        );
+        assert_eq!(
+            fastpath().inspector().container_mtu(&[ip("192.0.2.1")]).await.unwrap(),
             1350,
             "an address of this host"
         );
@@ -133,7 +136,10 @@ fn the_mtu_of_containers_is_the_smallest_on_the_way_without_the_overhead() {
         let limit = netlink_packet_route::route::RouteMetric::Mtu(1300);
         narrow.attributes.push(netlink_packet_route::route::RouteAttribute::Metrics(vec![limit]));
         stranger().route().add(narrow).execute().await.unwrap();
-        assert_eq!(fastpath().container_mtu(&[ip("192.0.2.9"), ip("192.0.2.7")]).await.unwrap(), 1250);
+        assert_eq!(
+            fastpath().inspector().container_mtu(&[ip("192.0.2.9"), ip("192.0.2.7")]).await.unwrap(),
+            1250
+        );
     });
 }
 
@@ -146,13 +152,10 @@ fn facts_tell_what_the_kernel_can_and_what_is_left_over() {
     attach(&host, &two, &link("c2", 2)).unwrap();
     let before = host.interfaces();
     host.block_on(|| async {
-        let facts = fastpath().facts(Some(&desired)).await.unwrap();
+        let facts = fastpath().inspector().facts(Some(&desired)).await.unwrap();
         assert!(facts.bridge && facts.veth, "{facts:?}");
-        assert!(facts.release > Some(Release { major: 3, minor: 0 }), "{facts:?}");
-        assert_eq!(facts.ip_forward, Some(false), "a new namespace does not forward");
-        assert_eq!((facts.answers_probes, facts.first_unprivileged_port), (Some(true), Some(1024)));
         assert_eq!(facts.leftovers, [host_end("c2")]);
-        assert_eq!(fastpath().facts(None).await.unwrap().leftovers.len(), 5);
+        assert_eq!(fastpath().inspector().facts(None).await.unwrap().leftovers.len(), 5);
     });
     assert_eq!(host.interfaces(), before, "asking makes nothing");
 }

@@ -7,12 +7,13 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weft_fastpath::{BridgeName, HostRules, LocalPorts, MacAddr, ProbeEvent, ProbeSocket, Underlay};
+use weft_fastpath::{HostRules, LocalPorts, MacAddr, ProbeCarrier, ProbeEvent, Underlay};
 
 use crate::firewall::dropped_at_ports;
 use crate::masquerade::converge;
 use crate::mesh::{Mesh, device, mesh, name};
 use crate::packet::{Tap, arp_request};
+use crate::probe::open_prober;
 use crate::vxlan::containers;
 use crate::world::{Namespace, fastpath};
 
@@ -70,7 +71,7 @@ fn a_port_has_so_many_addresses_and_no_more() {
     let arrived = arrive(&containers, (0..1000).map(frame));
     assert!((18..=21).contains(&arrived), "frames from {arrived} addresses");
     assert!(dropped(&mesh, "too many addresses") >= 970);
-    let learned = mesh.hosts[0].block_on(|| async { fastpath().learned().await.unwrap() });
+    let learned = mesh.hosts[0].block_on(|| async { fastpath().entries.learned().await.unwrap() });
     assert!(learned.len() <= 22, "{learned:?}");
     assert_eq!(arrive(&containers, std::iter::repeat_n(frame(0), 100)), 100, "a known address goes on");
 }
@@ -78,23 +79,19 @@ fn a_port_has_so_many_addresses_and_no_more() {
 #[test]
 fn no_container_sends_from_or_to_the_address_of_a_vxlan_device() {
     let (mesh, containers) = limited(100, 128);
-    let bridge = BridgeName::default();
     mesh.hosts[0].block_on(|| async {
         let attacker = Tap::open(&containers[0], "eth0", SHORT);
-        let mut socket = ProbeSocket::open(&bridge).unwrap();
+        let mut prober = open_prober(None);
         // In the name of the peer's bridge: an answer to a probe that nobody has sent.
         let mut forged = arp_request(MacAddr::from_peer(name(2)).octets(), [192, 0, 0, 8], [0; 4]);
         forged[..6].copy_from_slice(&device(1).octets());
         forged[21] = 2;
         attacker.send(&forged).unwrap();
-        timeout(SHORT, socket.recv()).await.expect_err("a forged answer");
+        timeout(SHORT, prober.recv()).await.expect_err("a forged answer");
         // In the name of the peer's device: it would take probes to this container.
         attacker.send(&arp_request(device(2).octets(), [10, 32, 0, 1], [10, 32, 0, 9])).unwrap();
-        socket.send(device(2), 1450).unwrap();
-        assert_eq!(
-            timeout(SHORT, socket.recv()).await.expect("an answer").unwrap(),
-            ProbeEvent::Answer(device(2))
-        );
+        prober.send(device(2), 1450, ProbeCarrier::Vxlan);
+        assert_eq!(timeout(SHORT, prober.recv()).await.expect("an answer"), ProbeEvent::Answer(device(2)));
     });
     assert_eq!(dropped(&mesh, "to the address of a VXLAN device"), 1);
     assert_eq!(dropped(&mesh, "from the address of a VXLAN device"), 1);

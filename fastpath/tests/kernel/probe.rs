@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weft_fastpath::{BridgeName, ProbeEvent, ProbeSocket, Underlay};
+use weft_fastpath::{BridgeName, ProbeCarrier, ProbeEvent, Prober, Underlay};
 
 use crate::filter::run;
 use crate::mesh::{device, mesh, wants};
@@ -16,8 +16,11 @@ const NEVER: Duration = Duration::from_millis(200);
 /// The MTU of the bridges.
 const FULL: u16 = 1450;
 
-fn socket() -> ProbeSocket {
-    ProbeSocket::open(&BridgeName::default()).unwrap()
+/// Opens a prober on this host. With a range of addresses it can also send probes without a tunnel.
+pub(crate) fn open_prober(range: Option<&str>) -> Prober {
+    let mut prober = Prober::new(BridgeName::default(), range.map(|range| range.parse().unwrap()));
+    prober.try_open().unwrap();
+    prober
 }
 
 #[test]
@@ -28,14 +31,14 @@ fn each_kernel_answers_for_itself_and_containers_see_nothing() {
         let mut taps: Vec<Tap> =
             containers.iter().map(|container| Tap::open(container, "eth0", NEVER)).collect();
         mesh.hosts[0].block_on(|| async {
-            let mut socket = socket();
+            let mut prober = open_prober(None);
             for peer in [2, 3, 2] {
-                socket.send(device(peer), FULL).unwrap();
-                let answer = timeout(SOON, socket.recv()).await.expect("an answer").unwrap();
+                prober.send(device(peer), FULL, ProbeCarrier::Vxlan);
+                let answer = timeout(SOON, prober.recv()).await.expect("an answer");
                 assert_eq!(answer, ProbeEvent::Answer(device(peer)));
             }
-            let error = socket.send(device(2), FULL + 1).unwrap_err();
-            assert_eq!(error.errno(), Some(libc::EMSGSIZE));
+            prober.send(device(2), FULL + 1, ProbeCarrier::Vxlan);
+            timeout(NEVER, prober.recv()).await.expect_err("larger than the bridge takes");
         });
         for tap in &mut taps {
             while let Some(frame) = tap.next() {
@@ -61,12 +64,9 @@ fn a_hardened_host_answers_too() {
         }
     });
     mesh.hosts[0].block_on(|| async {
-        let mut socket = socket();
-        socket.send(device(2), FULL).unwrap();
-        assert_eq!(
-            timeout(SOON, socket.recv()).await.expect("an answer").unwrap(),
-            ProbeEvent::Answer(device(2))
-        );
+        let mut prober = open_prober(None);
+        prober.send(device(2), FULL, ProbeCarrier::Vxlan);
+        assert_eq!(timeout(SOON, prober.recv()).await.expect("an answer"), ProbeEvent::Answer(device(2)));
     });
 }
 
@@ -80,11 +80,11 @@ fn a_path_that_takes_only_smaller_packets_is_noticed() {
         run("nft", "add rule inet narrow input udp length > 1400 drop");
     });
     mesh.hosts[0].block_on(|| async {
-        let mut socket = socket();
-        socket.send(device(2), FULL).unwrap();
-        timeout(NEVER, socket.recv()).await.expect_err("too large");
-        socket.send(device(2), 1300).unwrap();
-        timeout(SOON, socket.recv()).await.expect("small enough").unwrap();
+        let mut prober = open_prober(None);
+        prober.send(device(2), FULL, ProbeCarrier::Vxlan);
+        timeout(NEVER, prober.recv()).await.expect_err("too large");
+        prober.send(device(2), 1300, ProbeCarrier::Vxlan);
+        timeout(SOON, prober.recv()).await.expect("small enough");
     });
 }
 
@@ -95,12 +95,9 @@ fn a_peer_on_another_carrier_can_be_probed_all_the_same() {
         let mut desired = wants(1, Underlay::V4, 1..=2);
         desired.remotes.values_mut().for_each(|remote| remote.carrier = None);
         fastpath().converge(&desired).await.unwrap();
-        let mut socket = socket();
-        socket.send(device(2), FULL).unwrap();
-        assert_eq!(
-            timeout(SOON, socket.recv()).await.expect("an answer").unwrap(),
-            ProbeEvent::Answer(device(2))
-        );
+        let mut prober = open_prober(None);
+        prober.send(device(2), FULL, ProbeCarrier::Vxlan);
+        assert_eq!(timeout(SOON, prober.recv()).await.expect("an answer"), ProbeEvent::Answer(device(2)));
     });
 }
 
@@ -108,7 +105,7 @@ fn a_peer_on_another_carrier_can_be_probed_all_the_same() {
 fn without_a_vxlan_device_there_is_no_socket() {
     let host = host(&wish());
     host.block_on(|| async {
-        let error = ProbeSocket::open(&BridgeName::default()).map(drop).unwrap_err();
+        let error = Prober::new(BridgeName::default(), None).try_open().unwrap_err();
         assert_eq!(error.to_string(), "interface weft-vx: it does not exist (yet)");
     });
 }

@@ -40,11 +40,13 @@ pub enum ClearText {
 }
 
 impl ClearText {
-    /// Whether frames to or from this address may travel unencrypted.
-    pub fn allows(&self, address: IpAddr) -> bool {
+    /// Whether frames to or from this address may travel unencrypted. An address that is not known is in no subnet.
+    pub fn allows(&self, address: Option<IpAddr>) -> bool {
         match self {
             Self::Everywhere => true,
-            Self::Within(subnets) => subnets.iter().any(|subnet| subnet.contains(&address)),
+            Self::Within(subnets) => {
+                address.is_some_and(|ip| subnets.iter().any(|subnet| subnet.contains(&ip)))
+            }
         }
     }
 }
@@ -56,8 +58,9 @@ mod tests {
     #[test]
     fn clear_text_is_allowed_inside_the_trusted_subnets_only() {
         let within = ClearText::Within(vec!["192.0.2.0/24".parse().unwrap()]);
-        assert!(within.allows("192.0.2.7".parse().unwrap()));
-        assert!(!within.allows("198.51.100.7".parse().unwrap()));
-        assert!(ClearText::Everywhere.allows("198.51.100.7".parse().unwrap()));
+        assert!(within.allows(Some("192.0.2.7".parse().unwrap())));
+        assert!(!within.allows(Some("198.51.100.7".parse().unwrap())));
+        assert!(!within.allows(None) && ClearText::Everywhere.allows(None));
+        assert!(ClearText::Everywhere.allows(Some("198.51.100.7".parse().unwrap())));
     }
 }

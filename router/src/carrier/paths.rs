@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use weft_gossip::PeerName;
 
+use super::reason::Reason;
 use crate::sleeve::path::{Path, PathState};
 
 /// After this time without an answer on the straight path, relays are tried as well.
@@ -91,6 +92,17 @@ impl Paths {
     /// The path that frames take; `None` while none works.
     pub(super) fn used(&self) -> Option<Path> {
         self.used
+    }
+
+    /// Says why no path is in use.
+    pub(super) fn why_none_works(&self) -> Reason {
+        if self.measured.is_empty() {
+            Reason::NoGateway
+        } else if self.is_untried() {
+            Reason::SleeveUntried
+        } else {
+            Reason::SleeveSilent
+        }
     }
 
     /// How good the path in use is.
@@ -185,13 +197,18 @@ impl Paths {
         self.choose(now);
         let due = self.relays_needed_at().is_some_and(|at| at <= now);
         if due {
-            self.searched = Some(now);
-            if !self.answers() {
-                let silent = self.measured.iter().filter(|measured| !measured.works());
-                self.silent_relays.extend(silent.flat_map(|measured| measured.path.relays()));
-            }
+            self.begin_search(now);
         }
         due
+    }
+
+    /// Notes that relays are looked for now, and which have been tried without success.
+    fn begin_search(&mut self, now: Instant) {
+        self.searched = Some(now);
+        if !self.answers() {
+            let silent = self.measured.iter().filter(|measured| !measured.works());
+            self.silent_relays.extend(silent.flat_map(|measured| measured.path.relays()));
+        }
     }
 
     /// Whether heartbeats are answered on any path.

@@ -12,6 +12,8 @@
 
 use std::time::{Duration, Instant};
 
+use weft_fastpath::ProbeCarrier;
+
 /// How often a working path is probed in a small mesh…
 const INTERVAL: Duration = Duration::from_millis(500);
 /// …and how much longer the pause gets with each peer, so that a large mesh sends a hundred probes a second.
@@ -68,11 +70,13 @@ pub(super) fn interval(peers: usize) -> Duration {
 /// The probes of one peer.
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
+    /// Which way they take.
+    pub(super) way: ProbeCarrier,
     state: State,
-    /// The probe that waits for its answer, and when it was sent.
-    asked: Option<(Size, Instant)>,
     /// The size of the probe that was sent last.
-    last: Size,
+    size: Size,
+    /// When that probe counts as lost; `None` if it does so already, or was answered.
+    lost_at: Option<Instant>,
     /// When the first of those probes was sent that are not answered yet.
     unanswered_since: Option<Instant>,
     misses: u8,
@@ -86,11 +90,12 @@ pub(super) struct Probe {
 
 impl Probe {
     /// Begins to probe at once.
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(way: ProbeCarrier, now: Instant) -> Self {
         Self {
+            way,
             state: State::Untried,
-            asked: None,
-            last: Size::Full,
+            size: Size::Full,
+            lost_at: None,
             unanswered_since: None,
             misses: 0,
             next: now,
@@ -117,30 +122,27 @@ impl Probe {
 
     /// When [`Probe::handle_timeout`] wants to be called.
     pub(super) fn deadline(&self) -> Instant {
-        self.asked.map_or(self.next, |(_, sent)| sent + self.timeout())
+        self.lost_at.unwrap_or(self.next)
     }
 
     /// Time has passed. Returns the probe to be sent now, if there is one; a path that works is probed every
     /// `interval`.
     pub(super) fn handle_timeout(&mut self, interval: Duration, now: Instant) -> Option<Size> {
-        if let Some((size, _)) = self.asked {
-            if now < self.deadline() {
-                return None;
-            }
-            self.missed(size, now);
+        if self.lost_at.take_if(|at| *at <= now).is_some() {
+            self.missed(now);
         }
         let early = if self.state == State::Works { EARLY } else { Duration::ZERO };
-        if now + early < self.next {
+        if self.lost_at.is_some() || now + early < self.next {
             return None;
         }
         let (size, pause) = match self.state {
             State::Untried | State::Works => (Size::Full, interval),
             State::Recovering => (Size::Full, RECOVERY_INTERVAL),
-            State::Silent | State::TooSmall if self.last == Size::Full => (Size::Small, SILENT_INTERVAL),
+            State::Silent | State::TooSmall if self.size == Size::Full => (Size::Small, SILENT_INTERVAL),
             State::Silent | State::TooSmall => (Size::Full, SILENT_INTERVAL),
         };
-        self.last = size;
-        self.asked = Some((size, now));
+        self.size = size;
+        self.lost_at = Some(now + self.timeout());
         self.unanswered_since.get_or_insert(now);
         self.next = now + pause;
         Some(size)
@@ -149,10 +151,10 @@ impl Probe {
     /// The peer's kernel has answered.
     pub(super) fn handle_answer(&mut self, now: Instant) {
         // Nothing follows from an answer when nothing was asked.
-        let (Some((size, _)), Some(sent)) = (self.asked.take(), self.unanswered_since.take()) else { return };
+        let (Some(_), Some(sent)) = (self.lost_at.take(), self.unanswered_since.take()) else { return };
         self.round_trip = Some(now.saturating_duration_since(sent).min(LONGEST_TIMEOUT));
         self.misses = 0;
-        match (size, self.state) {
+        match (self.size, self.state) {
             (Size::Full, State::Untried) => self.enter(State::Works, now),
             (Size::Full, State::Silent | State::TooSmall) => {
                 self.enter(State::Recovering, now);
@@ -166,10 +168,9 @@ impl Probe {
         }
     }
 
-    fn missed(&mut self, size: Size, now: Instant) {
-        self.asked = None;
+    fn missed(&mut self, now: Instant) {
         self.misses = self.misses.saturating_add(1);
-        match (size, self.state) {
+        match (self.size, self.state) {
             (Size::Full, State::Works) if self.misses >= MISSES => {
                 let soon = now < self.since + STABLE;
                 self.recovery = if soon { (self.recovery * 2).min(LONGEST_RECOVERY) } else { FIRST_RECOVERY };
@@ -227,7 +228,7 @@ mod tests {
     #[test]
     fn a_path_that_goes_silent_is_given_up_within_900_milliseconds() {
         let start = Instant::now();
-        let mut probe = Probe::new(start);
+        let mut probe = Probe::new(ProbeCarrier::Vxlan, start);
         run(&mut probe, start, start + 5 * INTERVAL, TRIP, |_| true);
         assert_eq!((probe.state(), probe.round_trip()), (State::Works, Some(TRIP)));
         let cut = start + 5 * INTERVAL;
@@ -238,7 +239,7 @@ mod tests {
     #[test]
     fn a_path_is_used_again_only_after_it_has_answered_for_a_while_and_later_each_time() {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
-        let mut probe = Probe::new(start);
+        let mut probe = Probe::new(ProbeCarrier::Vxlan, start);
         run(&mut probe, start, start + second, TRIP, |_| true);
         run(&mut probe, start + second, start + 3 * second, TRIP, |_| false);
         run(&mut probe, start + 3 * second, start + 4 * second, TRIP, |_| true);
@@ -255,7 +256,7 @@ mod tests {
     #[test]
     fn a_path_that_answers_only_small_probes_is_too_small() {
         let start = Instant::now();
-        let mut probe = Probe::new(start);
+        let mut probe = Probe::new(ProbeCarrier::Vxlan, start);
         run(&mut probe, start, start + Duration::from_secs(2), TRIP, |size| size == Size::Small);
         assert_eq!(probe.state(), State::TooSmall);
         run(&mut probe, start + Duration::from_secs(2), start + Duration::from_secs(4), TRIP, |_| false);
@@ -265,7 +266,7 @@ mod tests {
     #[test]
     fn a_path_with_a_long_round_trip_works() {
         let start = Instant::now();
-        let mut probe = Probe::new(start);
+        let mut probe = Probe::new(ProbeCarrier::Vxlan, start);
         run(&mut probe, start, start + Duration::from_secs(5), Duration::from_millis(180), |_| true);
         assert_eq!(probe.state(), State::Works);
         assert_eq!(probe.misses, 0);

@@ -14,11 +14,13 @@ use super::offer::{ClearText, Fastpath, Offer};
 use super::reason::Reason;
 
 /// Where a peer is and what it offers, as its record and its session say.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Profile {
     /// The address of the peer on the underlay. `None` for a peer of another site, unless both are gateways: its address
     /// may belong to somebody else here, so nothing is ever sent there.
     pub address: Option<IpAddr>,
+    /// Where encrypted datagrams for it go; `None` if none go straight there.
+    pub sleeve: Option<SocketAddr>,
     /// Whether the peer is in another site.
     pub other_site: bool,
     /// Whether its range of addresses was divided separately from ours, so that no frames are exchanged with it.
@@ -66,14 +68,15 @@ impl Profiles {
         } else {
             None
         };
-        Some(Profile {
-            address,
-            other_site,
-            other_cluster: self.other_cluster.contains(&record.name),
-            confirmed: address.is_some_and(|address| stated.contains(&address)),
-            our_address: self.our_addresses.get(&record.name).copied(),
-            offer: record.facts.get::<Offer>(&()),
-        })
+        let (offer, other_cluster) =
+            (record.facts.get::<Offer>(&()), self.other_cluster.contains(&record.name));
+        // Datagrams take the same way as QUIC, through whatever NAT is in between.
+        let offered = offer.as_ref().and_then(|offer| offer.sleeve).filter(|_| !other_cluster);
+        let port = offered.map(|offered| self.quic_ports.get(&record.name).copied().unwrap_or(offered));
+        let sleeve = address.zip(port).map(SocketAddr::from);
+        let confirmed = address.is_some_and(|address| stated.contains(&address));
+        let our_address = self.our_addresses.get(&record.name).copied();
+        Some(Profile { address, sleeve, other_site, other_cluster, confirmed, our_address, offer })
     }
 
     /// Notes what a new session shows: our own address, and the port of the peer if the session runs over QUIC.
@@ -87,12 +90,6 @@ impl Profiles {
     pub(crate) fn forget(&mut self, peer: PeerName) {
         self.our_addresses.remove(&peer);
         self.quic_ports.remove(&peer);
-    }
-
-    /// Returns where encrypted datagrams for a peer go. They take the same way as QUIC, through whatever NAT is in between.
-    pub(crate) fn sleeve_address(&self, peer: PeerName, profile: &Profile) -> Option<SocketAddr> {
-        let offered = profile.offer.as_ref()?.sleeve?;
-        Some(SocketAddr::new(profile.address?, self.quic_ports.get(&peer).copied().unwrap_or(offered)))
     }
 }
 
@@ -113,8 +110,8 @@ pub struct Config {
 #[derive(Debug)]
 pub(super) struct Here {
     pub(super) config: Config,
-    /// Whether the kernel can carry VXLAN, or why not; `None` before it was tried.
-    pub(super) kernel: Option<Result<(), String>>,
+    /// Whether the kernel can carry VXLAN, or why not.
+    pub(super) kernel: Result<(), String>,
     /// The network card for packets without a tunnel, or why there is none; `None` without `--direct`.
     pub(super) direct: Option<Result<Card, String>>,
 }
@@ -134,9 +131,8 @@ impl Here {
     pub(super) fn offer(&self) -> Offer {
         let fastpath = match (self.config.fastpath, &self.kernel) {
             (None, _) => Fastpath::SwitchedOff,
-            (Some(_), None) => Fastpath::Impossible("the kernel is being prepared".to_owned()),
-            (Some(_), Some(Err(why))) => Fastpath::Impossible(why.clone()),
-            (Some(port), Some(Ok(()))) => Fastpath::Port(port),
+            (Some(_), Err(why)) => Fastpath::Impossible(why.clone()),
+            (Some(port), Ok(())) => Fastpath::Port(port),
         };
         let clear_text = self.config.clear_text.clone();
         let direct = self.direct.as_ref().and_then(|card| Some(card.as_ref().ok()?.mac));
@@ -145,43 +141,28 @@ impl Here {
 
     /// Returns the carriers that may be used from here to a peer.
     pub(super) fn allows(&self, peer: &Profile) -> Allowed {
-        let fastpath = self.allows_fastpath(peer);
+        let same_cluster = if peer.other_cluster { Err(Reason::OtherCluster) } else { Ok(()) };
+        let fastpath = same_cluster.clone().and_then(|()| self.allows_fastpath(peer));
         let direct = fastpath.clone().and_then(|_| self.allows_direct(peer));
-        Allowed { fastpath, direct, sleeve: self.allows_sleeve(peer) }
+        Allowed { fastpath, direct, sleeve: same_cluster.and_then(|()| self.allows_sleeve(peer)) }
     }
 
     fn allows_fastpath(&self, peer: &Profile) -> Result<u16, Reason> {
-        if peer.other_cluster {
-            return Err(Reason::OtherCluster);
-        }
         if peer.other_site {
             return Err(Reason::OtherSite);
         }
-        if self.config.fastpath.is_none() {
-            return Err(Reason::FastpathOffHere);
-        }
-        let allows = |address| self.config.clear_text.allows(address);
-        let trusted = peer.confirmed && peer.address.is_some_and(allows);
-        if self.config.clear_text != ClearText::Everywhere && !trusted {
+        self.config.fastpath.ok_or(Reason::FastpathOffHere)?;
+        if !self.config.clear_text.allows(peer.address.filter(|_| peer.confirmed)) {
             return Err(Reason::NotTrustedHere);
         }
-        match &self.kernel {
-            None => return Err(Reason::KernelNotReady),
-            Some(Err(why)) => return Err(Reason::FastpathImpossibleHere(why.clone())),
-            Some(Ok(())) => {}
-        }
+        self.kernel.clone().map_err(Reason::FastpathImpossibleHere)?;
         let offer = peer.offer.as_ref().ok_or(Reason::NoOffer)?;
-        let port = match &offer.fastpath {
-            Fastpath::SwitchedOff => return Err(Reason::FastpathOffThere),
-            Fastpath::Impossible(why) => return Err(Reason::FastpathImpossibleThere(why.clone())),
-            Fastpath::Port(port) => *port,
-        };
-        let allowed = match (peer.our_address, &offer.clear_text) {
-            (_, ClearText::Everywhere) => true,
-            (Some(address), within) => within.allows(address),
-            (None, ClearText::Within(_)) => false,
-        };
-        if allowed { Ok(port) } else { Err(Reason::NotTrustedThere) }
+        match &offer.fastpath {
+            Fastpath::SwitchedOff => Err(Reason::FastpathOffThere),
+            Fastpath::Impossible(why) => Err(Reason::FastpathImpossibleThere(why.clone())),
+            Fastpath::Port(port) if offer.clear_text.allows(peer.our_address) => Ok(*port),
+            Fastpath::Port(_) => Err(Reason::NotTrustedThere),
+        }
     }
 
     /// Only a peer in our subnet can be reached without a tunnel.
@@ -201,12 +182,7 @@ impl Here {
     }
 
     fn allows_sleeve(&self, peer: &Profile) -> Result<(), Reason> {
-        if peer.other_cluster {
-            return Err(Reason::OtherCluster);
-        }
-        if self.config.sleeve.is_none() {
-            return Err(Reason::SleeveOffHere);
-        }
+        self.config.sleeve.ok_or(Reason::SleeveOffHere)?;
         let offer = peer.offer.as_ref().ok_or(Reason::NoOffer)?;
         if offer.sleeve.is_some() { Ok(()) } else { Err(Reason::SleeveOffThere) }
     }

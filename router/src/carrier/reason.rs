@@ -51,8 +51,6 @@ pub enum Reason {
     FastpathImpossibleHere(String),
     /// The kernel at the peer cannot do it.
     FastpathImpossibleThere(String),
-    /// The kernel here is still being prepared.
-    KernelNotReady,
     /// No probe was answered yet.
     FastpathUntried,
     /// VXLAN works again, but not for long enough yet.
@@ -113,7 +111,6 @@ impl fmt::Display for Reason {
             Self::FastpathImpossibleThere(why) => {
                 return write!(f, "fastpath is not possible at the peer: {why}");
             }
-            Self::KernelNotReady => "the kernel is being prepared for fastpath",
             Self::FastpathUntried => "fastpath is being tried",
             Self::FastpathRecovering => "VXLAN gets through again; it is used once that has lasted",
             Self::FastpathBlocked { port } => {

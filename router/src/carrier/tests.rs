@@ -53,10 +53,10 @@ impl Scene {
             measured: Vec::new(),
             reported: Vec::new(),
         };
-        scene.carriers.handle_kernel(Ok(()), now);
         let address = |last| IpAddr::from([192, 0, 2, last]);
         let profile = Profile {
             address: Some(address(2)),
+            sleeve: None,
             other_site: false,
             other_cluster: false,
             confirmed: true,
@@ -83,20 +83,22 @@ impl Scene {
     fn drain(&mut self) {
         while let Some(output) = self.carriers.poll_output() {
             match output {
-                Output::Probe { peer, way: ProbeCarrier::Vxlan, .. } if self.vxlan => {
-                    self.carriers
-                        .handle_probe(ProbeEvent::Answer(MacAddr::vxlan_of(peer.as_u64())), self.now);
+                Output::Probe { mac, way: ProbeCarrier::Vxlan, .. } if self.vxlan => {
+                    self.carriers.handle_probe(ProbeEvent::Answer(mac), self.now);
                 }
-                Output::Probe { peer, way: ProbeCarrier::Direct, .. } if self.direct => {
-                    self.carriers
-                        .handle_probe(ProbeEvent::Returned(MacAddr::vxlan_of(peer.as_u64())), self.now);
+                Output::Probe { mac, way: ProbeCarrier::Direct, .. } if self.direct => {
+                    self.carriers.handle_probe(ProbeEvent::Returned(mac), self.now);
                 }
                 Output::Data(Command::Measure { paths, .. }) => self.measured = paths,
                 Output::FindRelays { peer } => {
                     let path = Path::through(&[RELAY]).unwrap();
                     self.carriers.find_relays(peer, |_| vec![path], self.now);
                 }
-                Output::Probe { .. } | Output::Data(_) | Output::Changed { .. } | Output::OfferChanged => {}
+                Output::Probe { .. }
+                | Output::Data(_)
+                | Output::SleeveEnded { .. }
+                | Output::Changed { .. }
+                | Output::OfferChanged => {}
             }
         }
     }

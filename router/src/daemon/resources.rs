@@ -174,7 +174,7 @@ async fn container_mtu(fastpath: &Fastpath, config: &Config, in_use: Option<u32>
         Some(mtu) => u32::from(mtu.get()),
         None => {
             let peers = config.peers.iter().filter_map(|peer| Some(peer.address()?.ip()));
-            fastpath.container_mtu(&peers.collect::<Vec<_>>()).await?.max(in_use.unwrap_or(576))
+            fastpath.inspector().container_mtu(&peers.collect::<Vec<_>>()).await?.max(in_use.unwrap_or(576))
         }
     };
     let smallest = Ipv6Addresses::SMALLEST_MTU;

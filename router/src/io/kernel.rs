@@ -24,8 +24,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weft_api::{ApiError, Descriptors, DoctorLine, Response};
 use weft_fastpath::{
-    AddressChange, ContainerLink, Error, Fastpath, Part, PortId, Problem, Problems, Shares, Underlay,
-    check_bridge_netfilter, tables,
+    AddressChange, ContainerLink, Error, Fastpath, Forwarding, Part, PortId, Problem, Problems, Shares,
+    Underlay, check_bridge_netfilter, tables,
 };
 
 use super::firewall_watch::{Finding, FirewallWatch};
@@ -273,7 +273,7 @@ impl Task {
                 self.report(KernelReport::Learned { mac, there: false }).await
             }
             AddressChange::Lost => {
-                for mac in self.fastpath.learned().await.unwrap_or_default().into_keys() {
+                for mac in self.fastpath.entries.learned().await.unwrap_or_default().into_keys() {
                     self.report(KernelReport::Learned { mac, there: true }).await;
                 }
             }
@@ -282,7 +282,7 @@ impl Task {
 
     /// Writes the forwarding entries again that the kernel would otherwise remove because of their age.
     async fn refresh(&mut self) {
-        if let Err(error) = self.fastpath.refresh(&self.desired.links(true)).await {
+        if let Err(error) = self.fastpath.entries.refresh(&self.desired.links(true).forwarding()).await {
             tracing::debug!(%error, "forwarding entries cannot be refreshed");
             self.watch.compare_within(Duration::ZERO);
         }
@@ -325,7 +325,8 @@ pub async fn apply(
     }
     // While the VXLAN device is missing, each attempt to make it also writes the entries.
     if !changed.peers.is_empty() && outcome.problems.of(Part::Fastpath).is_none() {
-        compare_links |= fastpath.change_remotes(&changed.peers).await.is_err();
+        let changes = Forwarding::changes_for(&changed.peers, desired.local.links.mac);
+        compare_links |= fastpath.entries.write(&changes).await.is_err();
     }
     if compare_links {
         write_links(fastpath, desired, outcome).await;

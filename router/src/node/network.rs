@@ -36,7 +36,7 @@ use crate::sleeve::path::{Path, PathState};
 use crate::sleeve::route::Source;
 use endpoints::Endpoints;
 use joining::Joining;
-use locations::{Claim, Locations};
+use locations::{Claim, Claims, Locations};
 
 /// How long a router that has started waits for the news of its peers before it attaches a container without.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,11 +54,13 @@ pub(super) struct News {
     pub(super) caught_up: bool,
 }
 
-/// What the data half was last told about a peer.
-#[derive(Debug, Default)]
-struct Told {
-    address: Option<SocketAddr>,
-    has_endpoints: bool,
+/// The two ends of a new session, and which of them has dialled.
+#[derive(Clone, Copy)]
+struct Session {
+    transport: TransportKind,
+    remote: SocketAddr,
+    local: Option<SocketAddr>,
+    outbound: bool,
 }
 
 /// What is known about the other routers, and what they are told about this one.
@@ -77,7 +79,8 @@ pub(super) struct Network {
     news: News,
     /// The peers that may have changed since [`Network::distribute`] was last called.
     changed: BTreeSet<PeerName>,
-    told: BTreeMap<PeerName, Told>,
+    /// The peers of which the data half knows MAC addresses.
+    switched: BTreeSet<PeerName>,
     /// The peers to which the data half sends broadcasts.
     flooded: BTreeSet<PeerName>,
 }
@@ -106,7 +109,7 @@ impl Network {
             endpoints: Endpoints::default(),
             news: News::default(),
             changed: BTreeSet::new(),
-            told: BTreeMap::new(),
+            switched: BTreeSet::new(),
             flooded: BTreeSet::new(),
         };
         for peer in network.mesh.records().map(|record| record.name).collect::<Vec<_>>() {
@@ -180,40 +183,37 @@ impl Network {
 
     /// Passes on what the parts have to say to each other, and adds what the daemon has to do to `outputs`.
     pub(super) fn advance(&mut self, outputs: &mut VecDeque<Output>, now: Instant) -> News {
+        use carrier::Output as Carriers;
         self.catches_up_until.take_if(|until| *until <= now);
         loop {
-            if let Some(output) = self.mesh.poll_output() {
-                self.handle_mesh_output(output, outputs, now);
-            } else if let Some(output) = self.carriers.poll_output() {
-                self.handle_carrier_output(output, outputs, now);
-            } else if let Some(command) = self.handshakes.poll_output() {
-                outputs.push_back(Output::Data(command));
-            } else {
-                return std::mem::take(&mut self.news);
+            while let Some(output) = self.mesh.poll_output() {
+                self.follow_mesh(output, outputs, now);
+            }
+            let Some(output) = self.carriers.poll_output() else { break };
+            match output {
+                Carriers::Probe { mac, size, way } => outputs.push_back(Output::Probe { mac, size, way }),
+                Carriers::Data(command) => outputs.push_back(Output::Data(command)),
+                Carriers::SleeveEnded { peer } => {
+                    self.handshakes.forget(peer);
+                    outputs.push_back(Output::Data(Command::EndSession { peer }));
+                }
+                Carriers::Changed { peer } => self.carrier_changed(peer, now),
+                Carriers::FindRelays { peer } => self.look_for_relays(peer, now),
+                Carriers::OfferChanged => self.mesh.set(&(), Some(&self.carriers.offer()), now),
             }
         }
+        outputs.extend(std::iter::from_fn(|| self.handshakes.poll_output()).map(Output::Data));
+        std::mem::take(&mut self.news)
     }
 
-    fn handle_mesh_output(
-        &mut self,
-        output: weft_gossip::Output,
-        outputs: &mut VecDeque<Output>,
-        now: Instant,
-    ) {
+    fn follow_mesh(&mut self, output: weft_gossip::Output, outputs: &mut VecDeque<Output>, now: Instant) {
         use weft_gossip::Output as Mesh;
         match output {
             Mesh::Dial { .. } | Mesh::Send { .. } | Mesh::Close { .. } => {
                 outputs.push_back(Output::Transport(output));
             }
             Mesh::Established { peer, transport, remote, local, outbound } => {
-                tracing::info!(%peer, nickname = self.nickname(peer), %remote, "session established");
-                let is_quic = transport == TransportKind::Quic;
-                self.profiles.note_session(peer, local, is_quic.then_some(remote.port()));
-                if self.settings.gateway {
-                    let source = local.filter(|_| is_quic).map(|local| source(local, outbound));
-                    outputs.push_back(Output::Data(Command::Source { peer, source }));
-                }
-                self.record_changed(peer, now);
+                self.established(peer, Session { transport, remote, local, outbound }, outputs, now);
             }
             Mesh::Lost { peer, reason } => {
                 tracing::warn!(%peer, nickname = self.nickname(peer), reason, "session lost");
@@ -230,33 +230,32 @@ impl Network {
         }
     }
 
-    fn handle_carrier_output(
+    /// Notes that a peer has another carrier. Our record says which peers we reach only through relays.
+    fn carrier_changed(&mut self, peer: PeerName, now: Instant) {
+        if self.carriers.peer(peer).is_some_and(Peer::may_be_gone) {
+            self.mesh.verify(peer, now);
+        }
+        self.changed.insert(peer);
+        self.mesh.set_all(self.carriers.relayed().into_iter().map(|peer| (peer, NoFrames)), now);
+    }
+
+    /// Notes what a new session shows. Between gateways, datagrams must leave from where their QUIC connection does.
+    fn established(
         &mut self,
-        output: carrier::Output,
+        peer: PeerName,
+        session: Session,
         outputs: &mut VecDeque<Output>,
         now: Instant,
     ) {
-        use carrier::Output as Carriers;
-        match output {
-            Carriers::Probe { peer, size, way } => {
-                outputs.push_back(Output::Probe { mac: MacAddr::vxlan_of(peer.as_u64()), size, way });
-            }
-            Carriers::Data(command) => {
-                if let Command::EndSession { peer } = command {
-                    self.handshakes.forget(peer);
-                }
-                outputs.push_back(Output::Data(command));
-            }
-            Carriers::Changed { peer } => {
-                if self.carriers.peer(peer).is_some_and(Peer::may_be_gone) {
-                    self.mesh.verify(peer, now);
-                }
-                self.changed.insert(peer);
-                self.mesh.set_all(self.carriers.relayed().into_iter().map(|peer| (peer, NoFrames)), now);
-            }
-            Carriers::FindRelays { peer } => self.look_for_relays(peer, now),
-            Carriers::OfferChanged => self.mesh.set(&(), Some(&self.carriers.offer()), now),
+        let Session { transport, remote, local, outbound } = session;
+        tracing::info!(%peer, nickname = self.nickname(peer), %remote, "session established");
+        let is_quic = transport == TransportKind::Quic;
+        self.profiles.note_session(peer, local, is_quic.then_some(remote.port()));
+        if self.settings.gateway {
+            let source = local.filter(|_| is_quic).map(|local| source(local, outbound));
+            outputs.push_back(Output::Data(Command::Source { peer, source }));
         }
+        self.record_changed(peer, now);
     }
 
     /// Handles a new record of a peer, or a new session with it.
@@ -275,7 +274,7 @@ impl Network {
     }
 
     /// Updates which peer each address is behind. Addresses that were learned here may turn out to be behind this peer.
-    fn locate(&mut self, peer: PeerName, claims: BTreeMap<MacAddr, Claim>, now: Instant) {
+    fn locate(&mut self, peer: PeerName, claims: Claims, now: Instant) {
         let affected = self.locations.replace(peer, claims);
         if affected.contains(&self.settings.me) {
             self.endpoints.drop_moved_away(&self.locations, self.settings.me);
@@ -293,14 +292,12 @@ impl Network {
         outputs: &mut VecDeque<Output>,
     ) -> BTreeSet<PeerName> {
         let (changed, me) = (std::mem::take(&mut self.changed), self.settings.me);
-        let by_sleeve =
-            |remote: &Remote| remote.carrier == Some(Uplink::Sleeve) && !remote.endpoints.is_empty();
         let mut floods_others = false;
         for peer in changed.iter().copied().filter(|peer| *peer != me) {
             let remote = self.remote(peer);
-            let is_flooded = remote.as_ref().is_some_and(by_sleeve);
+            let is_flooded = remote.as_ref().is_some_and(|remote| remote.is_flooded_by(Uplink::Sleeve));
             floods_others |= if is_flooded { self.flooded.insert(peer) } else { self.flooded.remove(&peer) };
-            self.tell_data_half(peer, remote.as_ref(), outputs);
+            outputs.extend(self.endpoints_command(peer, remote.as_ref()).map(Output::Data));
             wishes.change_remote(peer, remote);
         }
         if floods_others {
@@ -321,23 +318,14 @@ impl Network {
         self.mesh.records().filter_map(|record| Some((record.name, self.remote(record.name)?))).collect()
     }
 
-    /// Tells the data half the address of a peer and, while sleeve is ready for it, the MAC addresses behind it.
-    fn tell_data_half(&mut self, peer: PeerName, remote: Option<&Remote>, outputs: &mut VecDeque<Output>) {
-        let told = self.told.remove(&peer).unwrap_or_default();
-        let (mut address, mut macs) = (None, BTreeSet::new());
-        if let (Some(known), Some(remote)) = (self.carriers.peer(peer), remote) {
-            address = self.profiles.sleeve_address(peer, known.profile());
-            if known.has_sleeve() {
-                macs.extend(remote.endpoints.keys());
-            }
-            self.told.insert(peer, Told { address, has_endpoints: !macs.is_empty() });
-        }
-        if address != told.address {
-            outputs.push_back(Output::Data(Command::Address { peer, address }));
-        }
-        if told.has_endpoints || !macs.is_empty() {
-            outputs.push_back(Output::Data(Command::Endpoints { peer, macs }));
-        }
+    /// Returns what the data half must hear of the MAC addresses behind a peer. It knows them only while sleeve is ready for it.
+    fn endpoints_command(&mut self, peer: PeerName, remote: Option<&Remote>) -> Option<Command> {
+        let has_sleeve = self.carriers.peer(peer).is_some_and(Peer::has_sleeve);
+        let Some(remote) = remote.filter(|remote| has_sleeve && !remote.endpoints.is_empty()) else {
+            return self.switched.remove(&peer).then(|| Command::Endpoints { peer, macs: BTreeSet::new() });
+        };
+        self.switched.insert(peer);
+        Some(Command::Endpoints { peer, macs: remote.endpoints.keys().copied().collect() })
     }
 
     /// Frames do not arrive. Perhaps the whole host is silent, which its session would notice late.
@@ -385,7 +373,7 @@ impl Network {
         self.site_links.forget(peer, &mut self.mesh, now);
         self.judge_links(now);
         self.profiles.forget(peer);
-        self.locate(peer, BTreeMap::new(), now);
+        self.locate(peer, Claims::new(), now);
         self.news.peers.insert(peer);
     }
 

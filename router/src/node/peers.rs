@@ -35,10 +35,7 @@ pub(super) struct Peers {
 impl Peers {
     /// Begins with what the last run knew of the cluster, and takes that out of the `state`.
     pub(super) fn new(settings: Arc<Settings>, config: NodeConfig, state: &mut State, now: Instant) -> Self {
-        let mut carriers = Carriers::new(config.carriers);
-        // What the last run left in the kernel stays in use, so the first record already offers it. If VXLAN is impossible,
-        // that is found out before anybody hears of us.
-        carriers.handle_kernel(Ok(()), now);
+        let carriers = Carriers::new(config.carriers);
         let handshakes = HandshakeConfig {
             identity: config.mesh.identity.clone(),
             psk: config.mesh.psk.clone(),

@@ -119,10 +119,7 @@ impl Kernel {
         now: Duration,
     ) -> bool {
         self.sources = wanted.filter().sources;
-        let before = changed.iter().filter_map(|(id, (before, _))| Some((*id, before.as_ref()?)));
-        let after = changed.iter().filter_map(|(id, (_, after))| Some((*id, after.as_ref()?)));
-        let wanted = Forwarding::of(after, Some(self.mac));
-        let changes = Forwarding::of(before, Some(self.mac)).changes_to(&wanted);
+        let changes = Forwarding::changes_for(changed, self.mac);
         let (possible, others): (Vec<Change>, Vec<Change>) = changes.into_iter().partition(|change| {
             change.entry().and_then(Entry::port).is_none_or(|port| self.has_uplink(port))
         });

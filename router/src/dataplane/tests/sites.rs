@@ -59,6 +59,7 @@ impl Sites {
             let profile = Profile {
                 other_cluster: false,
                 address: address.map(|address| address.ip()),
+                sleeve: None,
                 other_site: site(one) != site(two),
                 confirmed: true,
                 our_address: None,
@@ -112,6 +113,7 @@ impl Sites {
                     self.net.command(router, Command::Measure { peer, paths, other_site });
                 }
                 Output::Data(command) => self.net.command(router, command),
+                Output::SleeveEnded { peer } => self.net.command(router, Command::EndSession { peer }),
                 Output::FindRelays { peer } => {
                     let usable = |avoid: &BTreeSet<PeerName>| {
                         let usable = |way: &Path| !way.relays().iter().any(|relay| avoid.contains(relay));

@@ -60,7 +60,7 @@ async fn host_lines(
     places: Places,
     peers: &[IpAddr],
 ) -> Vec<DoctorLine> {
-    let mut lines = match fastpath.facts(Some(&desired.links(true))).await {
+    let mut lines = match fastpath.inspector().facts(Some(&desired.links(true))).await {
         Ok(facts) => facts_lines(&facts),
         Err(error) => vec![DoctorLine::error(
             "kernel",
@@ -70,7 +70,7 @@ async fn host_lines(
     };
     lines.extend(places.held_lines());
     // An error of netlink was reported above.
-    if let Ok(most) = fastpath.container_mtu(peers).await {
+    if let Ok(most) = fastpath.inspector().container_mtu(peers).await {
         lines.push(host::mtu_line(desired.local.links.mtu, most));
     }
     lines.push(host::clock_line());

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use weft_fastpath::{AddressChange, AddressMonitor, Error, Fastpath, Monitor, News};
+use weft_fastpath::{AddressChange, AddressMonitor, Error, Fastpath, KernelEntries, Monitor, News};
 
 use crate::io::firewall_watch::{Finding, FirewallWatch};
 use crate::node::DesiredKernel;
@@ -52,7 +52,7 @@ impl Watch {
             addresses: None,
             firewalls,
             compare_at: now + CONVERGE_INTERVAL,
-            refresh_at: now + Fastpath::REFRESH_INTERVAL,
+            refresh_at: now + KernelEntries::REFRESH_INTERVAL,
             poll_at: now + POLL_INTERVAL,
         }
     }
@@ -90,7 +90,7 @@ impl Watch {
                 },
                 Some(finding) = self.firewalls.next(desired) => return Event::Firewalls(finding),
                 () = expiry(&mut self.compare_at, CONVERGE_INTERVAL) => return Event::Compare,
-                () = expiry(&mut self.refresh_at, Fastpath::REFRESH_INTERVAL) => return Event::Refresh,
+                () = expiry(&mut self.refresh_at, KernelEntries::REFRESH_INTERVAL) => return Event::Refresh,
                 () = expiry(&mut self.poll_at, POLL_INTERVAL) => return Event::Poll,
             };
             tracing::warn!(%error, "a netlink monitor has failed and is opened again");

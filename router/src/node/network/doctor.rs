@@ -269,7 +269,6 @@ fn slower(reason: &Reason) -> Option<String> {
         | Reason::NotTrustedThere
         | Reason::FastpathOffHere
         | Reason::FastpathOffThere
-        | Reason::KernelNotReady
         | Reason::FastpathUntried
         | Reason::FastpathRecovering
         | Reason::DirectOffThere

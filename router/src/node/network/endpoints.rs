@@ -104,7 +104,7 @@ mod tests {
 
     fn elsewhere(moves: u32) -> Locations {
         let mut locations = Locations::default();
-        locations.replace(OTHER, BTreeMap::from([(MAC, Claim { attached: true, moves })]));
+        locations.replace(OTHER, BTreeSet::from([(MAC, Claim { attached: true, moves })]));
         locations
     }
 

@@ -11,7 +11,7 @@ use weft_gossip::PeerName;
 use crate::facts::Endpoint;
 
 /// How strongly a peer claims an address. The greatest claim wins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Claim {
     /// True if the address belongs to a container of the peer, false if the peer's bridge has learned it.
     pub(super) attached: bool,
@@ -26,35 +26,28 @@ impl Claim {
     }
 }
 
+/// All that one peer announces.
+pub(super) type Claims = BTreeSet<(MacAddr, Claim)>;
+
 /// All announced addresses of the mesh, including our own.
 #[derive(Debug, Default)]
 pub(super) struct Locations {
-    claims: BTreeMap<MacAddr, Vec<(Claim, PeerName)>>,
-    of_peer: BTreeMap<PeerName, BTreeMap<MacAddr, Claim>>,
+    all: BTreeSet<(MacAddr, Claim, PeerName)>,
+    of_peer: BTreeMap<PeerName, Claims>,
 }
 
 impl Locations {
-    /// Replaces everything that a peer announces. Returns the peers that have won or lost an address, and this peer
-    /// if its own list has changed.
-    pub(super) fn replace(
-        &mut self,
-        peer: PeerName,
-        announced: BTreeMap<MacAddr, Claim>,
-    ) -> BTreeSet<PeerName> {
+    /// Replaces everything that a peer announces. Returns the peers that an address whose claim has changed was behind, or is
+    /// behind now.
+    pub(super) fn replace(&mut self, peer: PeerName, announced: Claims) -> BTreeSet<PeerName> {
         let before = self.of_peer.remove(&peer).unwrap_or_default();
-        let mut affected = BTreeSet::new();
-        let all: BTreeSet<&MacAddr> = before.keys().chain(announced.keys()).collect();
-        for mac in all.into_iter().filter(|mac| before.get(mac) != announced.get(mac)) {
-            affected.insert(peer);
-            affected.extend(self.owner(*mac));
-            let mut claims = self.claims.remove(mac).unwrap_or_default();
-            claims.retain(|(_, owner)| *owner != peer);
-            claims.extend(announced.get(mac).map(|claim| (*claim, peer)));
-            if !claims.is_empty() {
-                self.claims.insert(*mac, claims);
-            }
-            affected.extend(self.owner(*mac));
+        let changed = &before ^ &announced;
+        let mut affected: BTreeSet<_> = changed.iter().filter_map(|(mac, _)| self.owner(*mac)).collect();
+        for (mac, claim) in before.difference(&announced) {
+            self.all.remove(&(*mac, *claim, peer));
         }
+        self.all.extend(announced.difference(&before).map(|(mac, claim)| (*mac, *claim, peer)));
+        affected.extend(changed.iter().filter_map(|(mac, _)| self.owner(*mac)));
         if !announced.is_empty() {
             self.of_peer.insert(peer, announced);
         }
@@ -63,19 +56,24 @@ impl Locations {
 
     /// Returns the peer that an address is behind.
     pub(super) fn owner(&self, mac: MacAddr) -> Option<PeerName> {
-        self.claims.get(&mac)?.iter().max().map(|(_, owner)| *owner)
+        self.claims_on(mac).last().map(|(_, _, owner)| *owner)
     }
 
     /// Returns the addresses behind a peer.
     pub(super) fn behind(&self, peer: PeerName) -> impl Iterator<Item = MacAddr> + '_ {
-        let announced = self.of_peer.get(&peer).into_iter().flat_map(BTreeMap::keys).copied();
+        let announced = self.of_peer.get(&peer).into_iter().flatten().map(|(mac, _)| *mac);
         announced.filter(move |mac| self.owner(*mac) == Some(peer))
     }
 
     /// Returns the strongest claim on an address by any other peer.
     pub(super) fn strongest_other(&self, mac: MacAddr, peer: PeerName) -> Option<Claim> {
-        let others = self.claims.get(&mac)?.iter().filter(|(_, owner)| *owner != peer);
-        others.map(|(claim, _)| *claim).max()
+        self.claims_on(mac).filter(|(_, _, owner)| *owner != peer).last().map(|(_, claim, _)| *claim)
+    }
+
+    /// Returns the claims on an address, the weakest first.
+    fn claims_on(&self, mac: MacAddr) -> impl Iterator<Item = &(MacAddr, Claim, PeerName)> {
+        let weakest = (mac, Claim::default(), PeerName::from_u64(0));
+        self.all.range(weakest..).take_while(move |(claimed, ..)| *claimed == mac)
     }
 }
 
@@ -89,8 +87,8 @@ mod tests {
         PeerName::from_u64(number)
     }
 
-    fn announced(attached: bool, moves: u32) -> BTreeMap<MacAddr, Claim> {
-        BTreeMap::from([(MAC, Claim { attached, moves })])
+    fn announced(attached: bool, moves: u32) -> Claims {
+        Claims::from([(MAC, Claim { attached, moves })])
     }
 
     #[test]
@@ -116,9 +114,9 @@ mod tests {
         let mut locations = Locations::default();
         locations.replace(peer(1), announced(true, 0));
         locations.replace(peer(2), announced(true, 1));
-        assert_eq!(locations.replace(peer(2), BTreeMap::new()), [peer(1), peer(2)].into());
+        assert_eq!(locations.replace(peer(2), Claims::new()), [peer(1), peer(2)].into());
         assert_eq!(locations.owner(MAC), Some(peer(1)));
-        locations.replace(peer(1), BTreeMap::new());
+        locations.replace(peer(1), Claims::new());
         assert_eq!(locations.owner(MAC), None);
     }
 
