@@ -7,7 +7,7 @@
 //! |---|---|---|---|
 //! | endpoint on fastpath | its MAC leaves by the VXLAN device | its MAC goes to the peer's address | its IPv4 addresses have its MAC |
 //! | other endpoint | its MAC leaves by the sleeve port | | the same |
-//! | peer that offers fastpath | the MAC of its VXLAN device leaves by ours | that MAC goes to the peer's address | |
+//! | peer with fastpath allowed | the MAC of its VXLAN device leaves by ours | that MAC goes to the peer's address | |
 //! | peer on fastpath with endpoints | | flooded frames go to it too | |
 //!
 //! The entries of endpoints are *dynamic*: they age like learned ones, so they must be written again in time
@@ -56,7 +56,7 @@ pub struct Remote {
     pub address: IpAddr,
     /// The UDP port of its VXLAN device.
     pub port: u16,
-    /// Whether the peer offers fastpath: then its VXLAN device can be probed, whatever carries frames now.
+    /// Whether both ends allow fastpath. Then its VXLAN is accepted and its device is probed, whatever carries frames now.
     pub probed: bool,
     /// What takes frames to it. None: nothing does for now. Its endpoints then lead to the sleeve port like those of
     /// [`Uplink::Sleeve`], where the router drops and counts the frames; they are not flooded.
@@ -95,7 +95,7 @@ impl Remote {
 /// Peers that have changed, each as it was and as it is now. `None` means that it does not exist.
 pub type ChangedRemotes = BTreeMap<RemoteId, (Option<Remote>, Option<Remote>)>;
 
-/// The addresses from which VXLAN is to be accepted: those of the peers that offer fastpath.
+/// The addresses from which VXLAN is to be accepted: those of the peers with which fastpath is allowed.
 pub fn sources<'a>(remotes: impl Iterator<Item = &'a Remote>, inherited: &Forwarding) -> BTreeSet<IpAddr> {
     let offering = remotes.filter(|remote| remote.probed).filter_map(Remote::socket);
     offering.chain(inherited.hosts.values().copied()).map(|socket| socket.ip()).collect()
@@ -212,7 +212,7 @@ impl fmt::Display for Entry {
 
 impl Forwarding {
     /// The changes of entries that follow when peers change. They do not depend on what the kernel has, so an address that the bridge
-    /// has learned on a local port is taken from there. `own` is the address of our bridge.
+    /// has learned on a local port is taken away from that port. `own` is the address of our bridge.
     pub fn changes_for(changed: &ChangedRemotes, own: MacAddr) -> Vec<Change> {
         let before = changed.iter().filter_map(|(id, (before, _))| Some((*id, before.as_ref()?)));
         let after = changed.iter().filter_map(|(id, (_, after))| Some((*id, after.as_ref()?)));

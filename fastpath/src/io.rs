@@ -86,9 +86,7 @@ pub use attach::attach;
 pub use blocking::OtherFirewalls;
 pub use direct::DirectPath;
 pub use facts::Inspector;
-pub use firewall::{
-    DropCounts, Firewall, Flows, ForwardChains, ForwardReport, OwnTable, check_bridge_netfilter, tables,
-};
+pub use firewall::{DropCounts, Firewall, Flows, ForwardChains, ForwardReport, check_bridge_netfilter};
 pub use forwarding::KernelEntries;
 pub use lan::{LanKeeper, LanSockets, Listener};
 pub use monitor::{Monitor, News};

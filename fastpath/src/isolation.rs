@@ -1,7 +1,7 @@
 //! Network policies in the kernel: which connections the containers of this host may have.
 //!
 //! `weft-policy` knows what the policies say. Here that becomes two nftables tables called `weftpolicy-<bridge>`, which exist only
-//! while a policy selects a container of this host. The table of the family `inet` leads each packet to the chains of its two ends,
+//! while this host has connections to judge. The table of the family `inet` leads each packet to the chains of its two ends,
 //! which `isolation/chains` writes. The one of the family `bridge` drops what the first cannot judge (see `isolation/frames`).
 //!
 //! ```text
@@ -12,7 +12,7 @@
 //!
 //! chain forward {
 //!   type filter hook forward priority 0; policy accept;
-//!   jump judge                                        once for each connection that is allowed (see `marks`)
+//!   jump judge                                        on our bridge once for each allowed connection (`marks`)
 //! }
 //! chain output {
 //!   type filter hook output priority 0; policy accept;
@@ -49,7 +49,7 @@
 //! ([`Flag::Netfilter`](crate::link::Flag::Netfilter)). What the host itself sends to its containers, or they to it, passes
 //! neither table, so a node always reaches its own pods.
 //!
-//! **Services.** This hook comes after destinations were translated and before sources are, in both directions. So a packet shows
+//! **Services.** The hook `forward` comes after destinations were translated and before sources are, in both directions. So a packet shows
 //! the containers that talk to each other, and not the address of a service. IPVS takes another way: the host receives what a client
 //! sends to a service, and sends it on as if it were its own, but with the client's address. The chain `output` judges that.
 
@@ -227,7 +227,7 @@ pub(crate) fn frames_place(bridge: &BridgeName) -> Place {
     Place { family: Family::Bridge, what: FRAMES, ..packets_place(bridge) }
 }
 
-/// Makes the table that judges packets out of one that has only the chains of these containers.
+/// Completes the table that judges packets. So far `table` has only the chains that [`chains`] has made for these containers.
 fn packets_table(bridge: &BridgeName, isolated: &[Isolated<'_>], mut table: Table) -> Table {
     let forward = vec![rule("not known yet", vec![Expression::Jump(JUDGE.to_owned())])];
     table.chains.insert(FORWARD.to_owned(), Hook::Forward.filter(PRIORITY, forward));

@@ -17,10 +17,10 @@
 //! isolation                       network policies: which connections containers may have
 //! surroundings                    what we rely on but did not make: settings, routes, room in the kernel's tables
 //! shares                          limits for each container while the table of connections is crowded
-//! problem                         what is not as needed, and what helps
+//! tables problem                  the list of all our nftables tables; what is not as needed, and what helps
 //! blocking                        which chains of other programs drop our packets
 //! support error container         what a host can do, what went wrong, what an attachment asks for
-//! io                              netlink, ioctl and /proc/sys: read, change, attach, watch; the list of our nftables tables
+//! io                              netlink, ioctl and /proc/sys: read, change, attach, watch
 //! ```
 //!
 //! The nftables tables are written by the crate `weft-nftables`.
@@ -48,6 +48,7 @@ pub mod problem;
 mod shares;
 pub mod support;
 mod surroundings;
+mod tables;
 pub mod vxlan;
 
 pub use actual::Actual;
@@ -63,8 +64,7 @@ pub use host_rules::{HostRules, LocalPorts, Lock, Masquerade};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
     ForwardReport, Inspector, KernelEntries, LanKeeper, LanSockets, Listener, Monitor, News, OtherFirewalls,
-    OwnTable, ProbeCarrier, ProbeEvent, Prober, Report, Surroundings, Survey, Teardown, attach,
-    check_bridge_netfilter, tables,
+    ProbeCarrier, ProbeEvent, Prober, Report, Surroundings, Survey, Teardown, attach, check_bridge_netfilter,
 };
 pub use isolation::{Isolation, Marks, Member};
 pub use mac::MacAddr;
@@ -75,4 +75,5 @@ pub use problem::{Part, Problem, Problems};
 pub use shares::Shares;
 pub use support::{Facts, Release};
 pub use surroundings::Needs;
+pub use tables::{OwnTable, tables};
 pub use vxlan::{Underlay, Vxlan};

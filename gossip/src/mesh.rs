@@ -100,7 +100,7 @@ impl Mesh {
         connection
     }
 
-    /// Takes what the shell has to say.
+    /// Takes what has happened on a connection.
     pub fn handle_input(&mut self, input: Input, now: Instant) {
         self.connections.handle_input(input, now);
         self.advance(now);
@@ -135,7 +135,7 @@ impl Mesh {
         self.reachability.update(&self.directory, &mut self.outputs, now);
         self.publish_record(now);
         self.connections.dial(now);
-        self.handle_events(now);
+        self.handle_events(now); // What was sent and dialled just now becomes outputs.
     }
 
     fn handle_events(&mut self, now: Instant) {
@@ -185,7 +185,7 @@ impl Mesh {
         self.repair.handle_entries(from, &names, [before, self.hashes()], &mut self.connections, now);
     }
 
-    /// Makes the whole record from an update. If the version before is missing or the signature is wrong, the sender is asked for it.
+    /// Makes the whole record from an update. If the version before is missing or the signature is wrong, the sender is asked for the whole.
     fn take_update(&mut self, from: Sender, update: Update, now: Instant) {
         let owner = update.owner;
         if self.is_new(owner, Stamp::of_record(update.incarnation, update.version)) {
@@ -208,7 +208,7 @@ impl Mesh {
         let (entry, is_whole) = (Entry::Record(signed), update.is_none());
         let whole = || News::Entries(vec![entry.clone()]);
         let for_others = self.is_gateway().then(|| update.map_or_else(whole, News::Update));
-        if !self.keep(entry, is_whole) {
+        if !self.admit_and_keep(entry, is_whole) {
             return false;
         }
         self.reachability.mark(name);
@@ -223,8 +223,8 @@ impl Mesh {
         true
     }
 
-    /// Offers an entry to the directory, and returns whether it was kept. Only what has come whole is counted as refused.
-    fn keep(&mut self, entry: Entry, is_whole: bool) -> bool {
+    /// Offers an entry to the directory, and returns whether it was kept. A refused update is not counted: it may only have the wrong base.
+    fn admit_and_keep(&mut self, entry: Entry, is_whole: bool) -> bool {
         let is_admitted = self.statements.admits(entry.signing_key());
         let merged = if is_admitted { self.directory.merge(entry) } else { Merge::Refused };
         self.connections.reports.counters.records_refused += u64::from(is_whole && merged == Merge::Refused);
@@ -257,7 +257,7 @@ impl Mesh {
         let (name, origin, places) = (removal.name(), removal.origin(), self.places(removal.name()));
         let is_allowed =
             origin == name || self.directory.record(name).is_none() || self.may_be_removed(name, now);
-        if is_allowed && self.keep(removal.clone(), true) {
+        if is_allowed && self.admit_and_keep(removal.clone(), true) {
             if self.is_gateway() {
                 self.pass_on(origin, from.elsewhere, News::Entries(vec![removal]), now);
             }
@@ -322,7 +322,7 @@ impl Mesh {
         let Some(news) = self.own.publish(&mut self.directory, &mut self.reachability.relayed, now) else {
             return;
         };
-        // The pause between records begins only when a peer gets one. So the first that anybody gets after a start is complete.
+        // A new version of our record waits a moment after the last that was sent. Without a session none is sent, so none waits.
         if self.connections.sessions().next().is_some() {
             self.own.sent(now);
             self.pass_on(self.me, true, news, now);

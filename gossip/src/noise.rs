@@ -5,7 +5,7 @@
 //! | `XXpsk3` | sessions: the two ends do not know each other yet | 3 |
 //! | `IKpsk2` | sleeve: the initiator knows the other's key from its record | 2 |
 //!
-//! After a session's handshake, a [`Sealer`] encrypts its records.
+//! After a session's handshake, a [`Sealer`] encrypts its chunks.
 
 use snow::params::{CipherChoice, DHChoice, HashChoice};
 use snow::resolvers::{CryptoResolver, DefaultResolver, RingResolver};
@@ -87,7 +87,7 @@ impl CryptoResolver for Functions {
 
     fn resolve_cipher(&self, choice: &CipherChoice) -> Option<Box<dyn Cipher>> {
         match self.scheme {
-            Scheme::Real => RingResolver.resolve_cipher(choice), // faster than the default with short records
+            Scheme::Real => RingResolver.resolve_cipher(choice), // faster than the default with short chunks
             #[cfg(feature = "sim")]
             Scheme::Simulated => Some(Box::<simulated::Tagged>::default()),
         }

@@ -12,11 +12,11 @@
 //! ```
 //!
 //! When the initiator's session is open, the responder's is, too. A responder that cannot open the third message
-//! answers with an empty record: it means "the cluster secrets differ", and nothing else can be said without a key.
+//! answers with an empty chunk: it means "the cluster secrets differ", and nothing else can be said without a key.
 //!
 //! The handshake covers both hellos and, inside a QUIC connection, what only the two ends of that connection know.
 //!
-//! A record is `u16 length (big endian) ‖ ciphertext`. Its plain text begins with a flag: whether more records belong to the same
+//! A chunk is `u16 length (big endian) ‖ ciphertext`. Its plain text begins with a flag: whether more chunks belong to the same
 //! message. While a session is `Deciding`, later bytes wait unopened, up to a limit.
 
 use std::collections::VecDeque;
@@ -34,11 +34,11 @@ use crate::wire::{MESSAGE_LIMIT, Message};
 const HANDSHAKE_LIMIT: usize = 4 << 10;
 /// The most bytes that wait unopened while the mesh decides about a session.
 const WAITING_LIMIT: usize = 256 << 10;
-/// Each record begins with its length, in this many bytes.
+/// Each chunk begins with its length, in this many bytes.
 const HEAD: usize = 2;
 const LAST: u8 = 1;
 const MORE: u8 = 0;
-/// What fits into one record beside its flag.
+/// What fits into one chunk beside its flag.
 const CHUNK: usize = noise::MESSAGE_LIMIT - TAG - 1;
 
 /// Who dialled whom.
@@ -124,7 +124,7 @@ pub(crate) struct Session {
     pub(crate) id: u64,
     /// The bytes that cannot be read yet. It has no memory while it is empty: most sessions are idle.
     inbox: Vec<u8>,
-    /// The records of a message that is not complete yet.
+    /// The chunks of a message that is not complete yet.
     partial: Vec<u8>,
     outbox: Vec<u8>,
     events: VecDeque<Event>,
@@ -188,17 +188,17 @@ impl Session {
         Ok(())
     }
 
-    /// Decrypts the record at the front of `bytes` and says how long it was; `None`: it is not complete.
+    /// Decrypts the chunk at the front of `bytes` and says how long it was; `None`: it is not complete.
     fn step(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
         let State::Open { sealer } = &mut self.state else { return self.step_of_handshake(bytes) };
-        let Some(record) = first_record(bytes) else { return Ok(None) };
-        let plain = sealer.open(record).map_err(|_| SessionError::Framing("it does not open"))?;
+        let Some(chunk) = first_chunk(bytes) else { return Ok(None) };
+        let plain = sealer.open(chunk).map_err(|_| SessionError::Framing("it does not open"))?;
         match plain.split_first() {
             Some((&LAST, message)) if self.partial.is_empty() => self.take_message(message),
             Some((flag, part)) => self.take_part_of_long_message(*flag, part)?,
-            None => return Err(SessionError::Framing("an empty record")),
+            None => return Err(SessionError::Framing("an empty chunk")),
         }
-        Ok(Some(HEAD + record.len()))
+        Ok(Some(HEAD + chunk.len()))
     }
 
     fn take_message(&mut self, message: &[u8]) {
@@ -257,7 +257,7 @@ impl Session {
                 let (seed, binding) = (**seed, *binding);
                 self.take_hello(bytes, seed, binding)
             }
-            State::Handshake { .. } | State::Awaiting { .. } => self.take_handshake_record(bytes),
+            State::Handshake { .. } | State::Awaiting { .. } => self.take_handshake_chunk(bytes),
             State::Deciding { .. } if bytes.len() > WAITING_LIMIT => {
                 Err(SessionError::Framing("too many bytes before the session was accepted"))
             }
@@ -303,26 +303,26 @@ impl Session {
         self.outbox.extend_from_slice(message);
     }
 
-    fn take_handshake_record(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
+    fn take_handshake_chunk(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
         if bytes.first_chunk().is_some_and(|head| usize::from(u16::from_be_bytes(*head)) > HANDSHAKE_LIMIT) {
             return Err(SessionError::Protocol("a message is too long"));
         }
-        let Some(record) = first_record(bytes) else { return Ok(None) };
+        let Some(chunk) = first_chunk(bytes) else { return Ok(None) };
         match std::mem::replace(&mut self.state, State::Over) {
-            State::Handshake { handshake, step } => self.take_handshake(handshake, step, record)?,
-            State::Awaiting { sealer, key } => self.take_answer(sealer, key, record)?,
+            State::Handshake { handshake, step } => self.take_handshake(handshake, step, chunk)?,
+            State::Awaiting { sealer, key } => self.take_answer(sealer, key, chunk)?,
             State::Hello { .. } | State::Deciding { .. } | State::Open { .. } | State::Over => {}
         }
-        Ok(Some(HEAD + record.len()))
+        Ok(Some(HEAD + chunk.len()))
     }
 
     fn take_handshake(
         &mut self,
         mut handshake: Handshake,
         step: Step,
-        record: &[u8],
+        chunk: &[u8],
     ) -> Result<(), SessionError> {
-        let Ok(payload) = handshake.read(record) else {
+        let Ok(payload) = handshake.read(chunk) else {
             if matches!(step, Step::Third) {
                 self.outbox.extend_from_slice(&[0, 0]); // see the top of this file
             }
@@ -351,8 +351,8 @@ impl Session {
         self.introduced(sealer, &key, introduction)
     }
 
-    fn take_answer(&mut self, mut sealer: Sealer, key: [u8; 32], record: &[u8]) -> Result<(), SessionError> {
-        let plain = sealer.open(record).map_err(|_| SessionError::Secret)?;
+    fn take_answer(&mut self, mut sealer: Sealer, key: [u8; 32], chunk: &[u8]) -> Result<(), SessionError> {
+        let plain = sealer.open(chunk).map_err(|_| SessionError::Secret)?;
         let message = plain.strip_prefix(&[LAST]).unwrap_or_default();
         match Message::decode(message) {
             Some(Message::Introduction(introduction)) => self.introduced(sealer, &key, introduction),
@@ -379,12 +379,12 @@ impl Session {
     }
 }
 
-/// Encrypts and decrypts the records of one session, each with a key of its own, which is derived from the key before it and then
-/// forgotten. So replayed, reordered or reflected records do not open, and whoever takes a host cannot read what its sessions said before.
+/// Encrypts and decrypts the chunks of one session, each with a key of its own, which is derived from the key before it and then
+/// forgotten. So replayed, reordered or reflected chunks do not open, and whoever takes a host cannot read what its sessions said before.
 pub struct Sealer(pub(crate) Box<TransportState>);
 
 impl Sealer {
-    /// Appends one record to `out`; `plain` has at most [`noise::MESSAGE_LIMIT`] − [`TAG`] bytes.
+    /// Appends one chunk to `out`; `plain` has at most [`noise::MESSAGE_LIMIT`] − [`TAG`] bytes.
     ///
     /// # Panics
     /// If `plain` is longer.
@@ -396,25 +396,25 @@ impl Sealer {
         out.resize(start + sealed, 0);
         self.0
             .write_message(plain, &mut out[start..])
-            .expect("the buffer is large enough and 2^64 records are never reached");
+            .expect("the buffer is large enough and 2^64 chunks are never reached");
         self.0.rekey_outgoing();
     }
 
-    /// Decrypts one record, without its length.
+    /// Decrypts one chunk, without its length.
     ///
     /// # Errors
     /// [`Unopened`]; the session must then end.
-    pub fn open(&mut self, record: &[u8]) -> Result<Vec<u8>, Unopened> {
-        let mut plain = vec![0; record.len()];
-        let length = self.0.read_message(record, &mut plain).map_err(|_| Unopened)?;
+    pub fn open(&mut self, chunk: &[u8]) -> Result<Vec<u8>, Unopened> {
+        let mut plain = vec![0; chunk.len()];
+        let length = self.0.read_message(chunk, &mut plain).map_err(|_| Unopened)?;
         self.0.rekey_incoming();
         plain.truncate(length);
         Ok(plain)
     }
 }
 
-/// The record at the front of `bytes`, without its head; `None` if it is not complete.
-fn first_record(bytes: &[u8]) -> Option<&[u8]> {
+/// The chunk at the front of `bytes`, without its head; `None` if it is not complete.
+fn first_chunk(bytes: &[u8]) -> Option<&[u8]> {
     let (head, rest) = bytes.split_first_chunk::<HEAD>()?;
     rest.get(..usize::from(u16::from_be_bytes(*head)))
 }

@@ -347,7 +347,7 @@ impl Peer {
         }
     }
 
-    /// Finds out which carriers are allowed now. Probes those of the kernel among them, and no others.
+    /// Finds out which carriers are allowed now. Fastpath and the way without a tunnel are probed only while they are allowed.
     fn start_allowed_probes(&mut self, here: &Here, now: Instant) {
         self.allowed = here.allows(&self.profile);
         let vxlan = self.probe.take().unwrap_or_else(|| Probe::new(ProbeCarrier::Vxlan, now));

@@ -166,7 +166,7 @@ impl Dataplane {
         Ok(())
     }
 
-    /// The keys for what has just arrived. They must not be kept, or they would outlive their time.
+    /// The keys for what has just arrived. A thread must drop them when it has decrypted that, or they would outlive their time.
     pub fn opener(&self) -> Arc<Opener> {
         Arc::clone(&self.opener)
     }
@@ -195,8 +195,8 @@ impl Dataplane {
         self.sessions.get_mut(&data.peer).ok_or(Refusal::UnknownIndex)?.receive(data, &mut self.turn)
     }
 
-    /// Ends a turn: finishes the datagrams, and adds all that has to be done to `outputs`. Returns whether there may be events or
-    /// another timeout, which frames seldom cause.
+    /// Ends a turn: finishes the datagrams, and adds all that has to be done to `outputs`. Returns whether there may be events, or
+    /// whether the next timeout may have changed. Frames seldom cause either.
     pub fn end_turn(&mut self, outputs: &mut Outputs) -> bool {
         while let Some(peer) = self.turn.packing.pop_front() {
             if let Some(session) = self.sessions.get_mut(&peer) {

@@ -65,7 +65,7 @@ use containers::Wanted;
 use counters::Observed;
 use durability::Durability;
 use local::LocalHost;
-use network::News;
+use network::ClusterChanges;
 use output::{Reply, done};
 use overview::Overview;
 use peers::Peers;
@@ -216,7 +216,7 @@ impl Node {
     /// Has the kernel task connect a container. The call is answered in [`Self::attached`].
     fn attach(&mut self, call: &Call, wanted: Result<Wanted, ApiError>, now: Instant) -> Attempt {
         let link = self.local.attach(call, wanted?, &mut self.peers, &mut self.outputs, now)?;
-        // The kernel locks and isolates a container before it is connected.
+        // This wish has the lock and the policies of the container. The kernel task applies it before it connects the container.
         self.follow_changes(now);
         self.wish();
         Ok(Answer::PassedOn(Output::Connect(call.id, Box::new(link))))
@@ -275,7 +275,8 @@ impl Node {
         }
         match self.local.containers.attached(call, result, &mut self.peers.addresses, now) {
             Ok((answer, Some(key))) => {
-                // The answer need not wait until the disk knows that it is connected: a restart reads that from the kernel.
+                // The answer waits for the write with the new container. That it is connected now may be written later, because a
+                // restart reads that from the kernel.
                 self.durability.note(now);
                 self.defer(Output::Reply(call, Ok(answer)), Some(key), now);
             }
@@ -369,9 +370,13 @@ impl Node {
             }
             let has_advanced = self.peers.addresses.advance(&mut self.peers.network, now);
             self.follow_changes(now);
-            if self.local.follow_lan(&mut self.peers, &mut self.outputs, now) || has_advanced {
+            let lan_has_changed = self.local.follow_lan(&mut self.peers, &mut self.outputs, now);
+            if has_advanced || lan_has_changed {
                 self.log_ready(now);
-            } else if !self.send_record(now) {
+                continue;
+            }
+            let mesh_has_outputs = self.send_record(now);
+            if !mesh_has_outputs {
                 break;
             }
         }
@@ -386,7 +391,7 @@ impl Node {
     }
 
     /// Tells allocator, LAN, policies and removals who is in the cluster now, and what is stated about it.
-    fn follow_cluster(&mut self, news: &News, now: Instant) {
+    fn follow_cluster(&mut self, news: &ClusterChanges, now: Instant) {
         if !news.peers.is_empty() || news.targets || news.caught_up {
             self.peers.addresses.peers_changed(&news.peers, news.caught_up, &self.peers.network.mesh, now);
         }
@@ -424,7 +429,7 @@ impl Node {
         }
     }
 
-    /// Sends our record to the other routers, with addresses only if they are on disk. Returns whether it has changed.
+    /// Sends our record to the other routers, with addresses only if they are on disk. Returns whether the mesh has outputs now.
     fn send_record(&mut self, now: Instant) -> bool {
         self.local.refusals.tell(&mut self.peers.network.mesh, now);
         if self.durability.is_saved() {
@@ -433,7 +438,7 @@ impl Node {
         self.peers.network.mesh.send_facts(now)
     }
 
-    /// Tells the kernel task what has changed since the last wish.
+    /// Tells the kernel task what has changed since the last wish: the peers, and the links and rules of this host.
     fn wish(&mut self) {
         self.local.plan_lan(&self.peers.network, &mut self.wishes);
         let LocalHost { settings, containers, names, policies, .. } = &mut self.local;
@@ -441,7 +446,7 @@ impl Node {
             policies.update(&settings.kernel.bridge, &Everybody::new(containers, names, settings));
         }
         let host = self.wishes.needs_host().then(|| self.desired_host());
-        self.outputs.extend(self.wishes.take(host).map(Output::Wish));
+        self.outputs.extend(self.wishes.finish_next(host).map(Output::Wish));
     }
 
     /// Returns the desired links and firewall of this host.

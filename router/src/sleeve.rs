@@ -256,7 +256,7 @@ pub struct Turn {
     pub frames: Vec<(Vec<u8>, Option<VnetHeader>)>,
     /// Reports to the control half. They stay here until they are fetched.
     pub events: VecDeque<Event>,
-    /// The peers whose sessions may have a path to report, or another deadline. Frames seldom cause that.
+    /// The peers whose sessions may have a path to report, or a new deadline. Frames seldom cause that.
     pub changed: Vec<PeerName>,
     /// Memory for batches, which grows larger than that for frames.
     pub for_batches: Buffers,
@@ -296,7 +296,7 @@ impl Turn {
         Batch::new(route.clone(), self.for_batches.take())
     }
 
-    /// The session with this peer may have a path to report, or another deadline.
+    /// The session with this peer may have a path to report, or a new deadline.
     pub fn note_change(&mut self, peer: PeerName) {
         if self.changed.last() != Some(&peer) {
             self.changed.push(peer);

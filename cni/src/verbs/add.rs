@@ -24,6 +24,7 @@ pub(crate) fn add(call: &Call, conf: &NetConf, system: &mut impl System) -> Resu
     // First, because without a namespace there is nothing to do.
     system.open(&call.netns)?;
     fault::reached("opened");
+    // An earlier DEL of this interface may have left a note. If so, it is carried out now, so that it cannot undo this ADD.
     system.carry_out(&CniNote::Del(call.name.clone()))?;
     let mut ours = match conf.delegate() {
         None => outcome(call, attach(system, request(call, conf))?),

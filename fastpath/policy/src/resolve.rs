@@ -88,8 +88,8 @@ impl Resolver<'_> {
         fits
     }
 
-    /// Stands in for a policy and `more` others of which not even the selector can be looked up. They may be about any pod of
-    /// their namespace.
+    /// Isolates all pods of a namespace in place of a policy and `more` others, because even looking up whom they select would
+    /// take too much effort.
     fn isolate_namespace(&mut self, first: &Object, more: usize) {
         self.groups.effort = Effort::unlimited();
         let name = first.full_name();

@@ -200,7 +200,7 @@ impl Pair<'_> {
         let failed = |error: io::Error| Error::kernel(inner(name), "look up", &error);
         let index = sys::index(netlink.as_fd(), name).map_err(failed)?;
         // IPv6 must be set up before the interface is up. Where that is not possible, it is not worth failing for.
-        let (_, routes) = tokio::join!(set_up_ipv6(link, self.namespace), add_routes(inside, link, index));
+        let (_, routes) = tokio::join!(set_up_ipv6(link, self.namespace), route_steps(inside, link, index));
 
         let settings = named(name).address(link.mac.octets().to_vec()).mtu(link.mtu);
         let settings = settings.append_extra_attribute(devconf(ARP_NOTIFY, 1)).build();
@@ -209,16 +209,16 @@ impl Pair<'_> {
         let mut found = BTreeSet::new();
         if !new {
             found = marked(inside, index).await?;
-            steps.extend(remove_old_addresses(link, index, &found));
+            steps.extend(old_address_steps(link, index, &found));
         }
-        steps.extend(add_addresses(link, index, &found));
+        steps.extend(address_steps(link, index, &found));
         steps.extend([set_up(name), set_up("lo")]);
         steps.extend(routes?);
         Batches::through(netlink).map_err(failed)?.carry_out(steps).await.map_err(apply::explain_address)
     }
 }
 
-/// Checks both descriptors before anything is changed. What equals the namespace of a socket is a network namespace.
+/// Checks that `netlink` is a route netlink socket in this namespace, and that the namespace is not the host's.
 fn verify(kernel: &Kernel, namespace: BorrowedFd<'_>, netlink: BorrowedFd<'_>) -> Result<(), Error> {
     if !sys::is_route_netlink(netlink) {
         return Err(Error::refused("container's netlink", "the descriptor is not a route netlink socket"));
@@ -265,8 +265,8 @@ pub(super) async fn forwarding(kernel: &Kernel, port: &str) -> Result<Option<Lin
     }
 }
 
-/// Removes the addresses that an earlier attachment has left. Addresses of others stay.
-fn remove_old_addresses(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> Vec<Step> {
+/// Returns the steps that remove the addresses that an earlier attachment has left. Addresses of others stay.
+fn old_address_steps(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> Vec<Step> {
     let remove = |address: &IpNet| {
         let object = format!("address {address} on {}", inner(&link.ifname));
         Step::new(object, "remove", (DelAddress(apply::plain_address(index, *address)), 0))
@@ -274,8 +274,8 @@ fn remove_old_addresses(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet
     found.iter().filter(|address| !link.addresses.contains(address)).map(remove).collect()
 }
 
-/// Adds the addresses that are missing.
-fn add_addresses(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> Vec<Step> {
+/// Returns the steps that add the missing addresses.
+fn address_steps(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> Vec<Step> {
     let add = |address: &IpNet| {
         let object = format!("address {address} on {}", inner(&link.ifname));
         let message = NewAddress(apply::marked_address(index, *address));
@@ -288,8 +288,8 @@ fn set_up(name: &str) -> Step {
     Step::new(inner(name), "set up", (NewLink(named(name).up().build()), 0))
 }
 
-/// Adds all routes, the default ones last.
-async fn add_routes(inside: &Kernel, link: &ContainerLink, index: u32) -> Result<Vec<Step>, Error> {
+/// Returns the steps that add all routes, the default ones last.
+async fn route_steps(inside: &Kernel, link: &ContainerLink, index: u32) -> Result<Vec<Step>, Error> {
     let mut steps = Vec::new();
     if link.addresses.iter().any(|address| address.addr().is_ipv4()) {
         for (what, net) in GROUP_ROUTES {

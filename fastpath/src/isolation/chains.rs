@@ -196,7 +196,7 @@ impl<'a> Chains<'a> {
         }
     }
 
-    /// The rules for containers with different policies of the tier `Network`. Those of each policy are there once.
+    /// The rules for containers with different policies of the tier `Network`. The rules of each policy are written once.
     fn shared_rules(&mut self, sharing: &Sharing, direction: Direction, kind: PacketKind) -> Vec<Rule> {
         let only_for = |encoder: &mut Encoder<'_>, addresses: Vec<&IpAddr>, mut rules: Vec<Rule>| {
             let set = add_addresses(

@@ -1,4 +1,4 @@
-//! Saves the kernel from judging every packet: a connection that was allowed gets a mark, and its other packets pass at once.
+//! Saves the kernel from judging every packet: an allowed connection between two containers gets a mark, and its other packets pass at once.
 //! This changes no verdict, so the table of `isolation.rs` can be understood without it.
 //!
 //! ```text

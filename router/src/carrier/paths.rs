@@ -64,7 +64,7 @@ pub(super) struct Paths {
     /// In the order in which they are preferred.
     measured: Vec<Measured>,
     used: Option<Path>,
-    /// Since when no heartbeat is answered, unless one is.
+    /// When the paths fell silent. It has no meaning while one answers.
     since: Instant,
     /// When relays were last looked for.
     searched: Option<Instant>,
@@ -120,7 +120,7 @@ impl Paths {
         self.since
     }
 
-    /// Whether no path has ever answered.
+    /// Whether all paths still wait for their first answer, and none is down yet.
     pub(super) fn is_untried(&self) -> bool {
         self.measured.iter().all(|measured| measured.state == PathState::Trying)
     }

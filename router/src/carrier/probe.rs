@@ -32,9 +32,9 @@ const SILENT_INTERVAL: Duration = Duration::from_millis(500);
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long every probe must have been answered before the path is used again…
 const FIRST_RECOVERY: Duration = Duration::from_secs(1);
-/// …and at most this long: the time doubles whenever the path has failed again soon.
+/// …and at most this long: the time doubles whenever the path fails before it counts as reliable.
 const LONGEST_RECOVERY: Duration = Duration::from_secs(30);
-/// A path that has worked for this time counts as reliable again.
+/// A path that has worked for this time counts as reliable.
 const STABLE: Duration = Duration::from_secs(60);
 
 /// The size of a probe.
@@ -75,7 +75,7 @@ pub(super) struct Probe {
     state: State,
     /// The size of the probe that was sent last.
     size: Size,
-    /// When that probe counts as lost; `None` if it does so already, or was answered.
+    /// When that probe counts as lost; `None` once it is lost or answered.
     lost_at: Option<Instant>,
     /// When the first of those probes was sent that are not answered yet.
     unanswered_since: Option<Instant>,

@@ -28,7 +28,7 @@ pub struct Profile {
     /// Whether the peer's signed record names this address. Otherwise somebody in between may have put it there, and
     /// frames travel unencrypted only if no secret is set.
     pub confirmed: bool,
-    /// Our own address as the peer sees it; `None` while there is no session.
+    /// Our own address as the peer sees it; `None` until a session or a route has shown it.
     pub our_address: Option<IpAddr>,
     /// What the peer can carry; `None` if its record does not say so in a way that this version understands.
     pub offer: Option<Offer>,
@@ -62,7 +62,9 @@ impl Profiles {
         let before =
             before.filter(|before| before.other_site == other_site).and_then(|before| before.address);
         let address = if !other_site {
-            Some(in_session.or(before.filter(|before| stated.contains(before))).or(stated.first().copied())?)
+            // A session proves an address. Without one, frames keep their way as long as the record allows it.
+            let still_stated = before.filter(|before| stated.contains(before));
+            Some(in_session.or(still_stated).or(stated.first().copied())?)
         } else if record.gateway.is_some() && self.gateway {
             in_session.or(before) // The addresses in its record may belong to somebody else in this site.
         } else {

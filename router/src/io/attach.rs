@@ -26,8 +26,7 @@ use super::{
     socket::{SocketError, SocketFile, bind_private},
 };
 
-/// The most connections at once: as many as calls may wait, because calls that wait together share a write of the
-/// state. Further ones wait in the kernel's queue.
+/// The most connections at once. Their calls share a write of the state, and further ones wait in the kernel's queue.
 const CONNECTIONS: usize = 64;
 /// How long a client may take to send its packet or to receive the answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

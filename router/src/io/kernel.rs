@@ -1,12 +1,12 @@
 //! The task that keeps the kernel as the control half wishes it.
 //!
 //! ```text
-//!  wishes ──────────────────────┬──► what may differ ──► apply ──► outcome ──► the order that came after these wishes, if any
+//!  wishes ──────────────────────┬──► what may differ ──► apply ──► outcome ──► the job that came after these wishes, if any
 //!  news of the kernel, timers ──┘
 //! ```
 //!
-//! Wishes that wait are applied together, so removing two hundred containers takes hardly longer than removing one. Orders are
-//! only for what cannot be repeated.
+//! Wishes that wait are applied together, so removing two hundred containers takes hardly longer than removing one. The other
+//! jobs are what cannot be repeated, such as connecting a container.
 //!
 //! The control loop must never wait for this task, so its queue is unbounded; the numbers of peers and of calls limit it. This
 //! task may wait for the control loop.
@@ -131,7 +131,7 @@ impl Task {
             let mut outcome = self.outcome.clone();
             while let Some(Job::Wish(wish)) = job {
                 outcome.applied = wish.number;
-                self.desired.take(wish, &mut self.changed);
+                self.desired.add(wish, &mut self.changed);
                 job = inbox.try_recv().ok();
             }
             apply(&mut self.fastpath, &self.desired, &std::mem::take(&mut self.changed), &mut outcome).await;

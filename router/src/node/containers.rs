@@ -143,7 +143,7 @@ impl Containers {
         let (key, settings) = (wanted.attachment.key.clone(), Arc::clone(&self.settings));
         let lacks_gateway = wanted.needs_gateway() && self.host.lacks_gateway(&settings);
         let attachment = &mut wanted.attachment;
-        self.check_free(attachment)?;
+        self.check_and_claim_ports(attachment)?;
         if lacks_gateway {
             self.change_host(|host| host.find_gateway(addresses, &settings, now))?;
         }
@@ -169,7 +169,7 @@ impl Containers {
     }
 
     /// Checks that no other call is attaching this interface, and leaves it only the published ports that it can have.
-    fn check_free(&self, attachment: &mut Attachment) -> Result<(), Failure> {
+    fn check_and_claim_ports(&self, attachment: &mut Attachment) -> Result<(), Failure> {
         if self.connecting.values().any(|(key, _)| *key == attachment.key) {
             return Err(Failure::NotYet(format!("{} is being attached by another call", attachment.key.id)));
         }

@@ -93,6 +93,7 @@ impl LocalHost {
         {
             return Err(unknown_policies(pod, waited));
         }
+        // A pod gets its policies from `weft-kube`. Those of other containers come from the peers.
         if wanted.pod_uid.is_none() && net.may_miss_news() {
             return Err(Failure::NotYet("the policies of the cluster are not known yet".to_owned()));
         }

@@ -43,7 +43,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What has changed since [`Network::advance`] was last called.
 #[derive(Debug, Default)]
-pub(super) struct News {
+pub(super) struct ClusterChanges {
     /// The peers that are new or gone, have another record, or have become reachable or unreachable.
     pub(super) peers: BTreeSet<PeerName>,
     /// Whether a target may have turned out to be this router, or a peer that has a session already.
@@ -76,11 +76,11 @@ pub(super) struct Network {
     endpoints: Endpoints,
     /// Until when this router waits for what has happened while it was away; `None` when it has heard that.
     catches_up_until: Option<Instant>,
-    news: News,
+    news: ClusterChanges,
     /// The peers that may have changed since [`Network::distribute`] was last called.
     changed: BTreeSet<PeerName>,
     /// The peers of which the data half knows MAC addresses.
-    switched: BTreeSet<PeerName>,
+    with_endpoints: BTreeSet<PeerName>,
     /// The peers to which the data half sends broadcasts.
     flooded: BTreeSet<PeerName>,
 }
@@ -107,9 +107,9 @@ impl Network {
             handshakes,
             locations: Locations::default(),
             endpoints: Endpoints::default(),
-            news: News::default(),
+            news: ClusterChanges::default(),
             changed: BTreeSet::new(),
-            switched: BTreeSet::new(),
+            with_endpoints: BTreeSet::new(),
             flooded: BTreeSet::new(),
         };
         for peer in network.mesh.records().map(|record| record.name).collect::<Vec<_>>() {
@@ -133,6 +133,7 @@ impl Network {
     pub(super) fn handle_transport(&mut self, input: Input, now: Instant) {
         let before = self.mesh.counters().ourselves;
         self.mesh.handle_input(input, now);
+        // Before the first division of the range, the allocator waits for all targets, and must hear when one is answered.
         let standing = self.mesh.own_record().facts.get::<Standing>(&());
         let awaits_targets = standing.is_some_and(|standing| !standing.awaited.is_empty());
         self.news.targets |= awaits_targets || self.mesh.counters().ourselves != before;
@@ -182,7 +183,7 @@ impl Network {
     }
 
     /// Passes on what the parts have to say to each other, and adds what the daemon has to do to `outputs`.
-    pub(super) fn advance(&mut self, outputs: &mut VecDeque<Output>, now: Instant) -> News {
+    pub(super) fn advance(&mut self, outputs: &mut VecDeque<Output>, now: Instant) -> ClusterChanges {
         use carrier::Output as Carriers;
         self.catches_up_until.take_if(|until| *until <= now);
         loop {
@@ -230,7 +231,7 @@ impl Network {
         }
     }
 
-    /// Notes that a peer has another carrier. Our record says which peers we reach only through relays.
+    /// Notes that the carrier of a peer, or the reason for it, has changed. Our record says which peers we reach only through relays.
     fn carrier_changed(&mut self, peer: PeerName, now: Instant) {
         if self.carriers.peer(peer).is_some_and(Peer::may_be_gone) {
             self.mesh.verify(peer, now);
@@ -273,7 +274,7 @@ impl Network {
         self.news.peers.insert(name);
     }
 
-    /// Updates which peer each address is behind. Addresses that were learned here may turn out to be behind this peer.
+    /// Updates which peer each address is behind, and notes the peers for [`Self::distribute`]. Addresses that were learned here may turn out to be behind this peer.
     fn locate(&mut self, peer: PeerName, claims: Claims, now: Instant) {
         let affected = self.locations.replace(peer, claims);
         if affected.contains(&self.settings.me) {
@@ -285,22 +286,23 @@ impl Network {
     }
 
     /// Tells the data half and the kernel about all peers that have changed, and returns these. This router may be among them.
-    /// The data half hears first, so it is ready when the kernel begins to send it the frames for a peer.
+    /// The data half is told first, so it is mostly ready when the kernel begins to send it the frames for a peer.
     pub(super) fn distribute(
         &mut self,
         wishes: &mut Wishes,
         outputs: &mut VecDeque<Output>,
     ) -> BTreeSet<PeerName> {
         let (changed, me) = (std::mem::take(&mut self.changed), self.settings.me);
-        let mut floods_others = false;
+        let mut flooded_has_changed = false;
         for peer in changed.iter().copied().filter(|peer| *peer != me) {
             let remote = self.remote(peer);
             let is_flooded = remote.as_ref().is_some_and(|remote| remote.is_flooded_by(Uplink::Sleeve));
-            floods_others |= if is_flooded { self.flooded.insert(peer) } else { self.flooded.remove(&peer) };
+            flooded_has_changed |=
+                if is_flooded { self.flooded.insert(peer) } else { self.flooded.remove(&peer) };
             outputs.extend(self.endpoints_command(peer, remote.as_ref()).map(Output::Data));
             wishes.change_remote(peer, remote);
         }
-        if floods_others {
+        if flooded_has_changed {
             outputs.push_back(Output::Data(Command::Flood { peers: self.flooded.clone() }));
         }
         changed
@@ -322,9 +324,12 @@ impl Network {
     fn endpoints_command(&mut self, peer: PeerName, remote: Option<&Remote>) -> Option<Command> {
         let has_sleeve = self.carriers.peer(peer).is_some_and(Peer::has_sleeve);
         let Some(remote) = remote.filter(|remote| has_sleeve && !remote.endpoints.is_empty()) else {
-            return self.switched.remove(&peer).then(|| Command::Endpoints { peer, macs: BTreeSet::new() });
+            return self
+                .with_endpoints
+                .remove(&peer)
+                .then(|| Command::Endpoints { peer, macs: BTreeSet::new() });
         };
-        self.switched.insert(peer);
+        self.with_endpoints.insert(peer);
         Some(Command::Endpoints { peer, macs: remote.endpoints.keys().copied().collect() })
     }
 

@@ -48,7 +48,7 @@ pub(super) struct PolicyKeeper {
     given: Given,
     /// The same for the disk, once it has been encoded.
     saved: OnceCell<SavedPolicies>,
-    /// The UIDs of the pods that weft-kube lets start; `None` if none is waited for. They are not saved, because policies may
+    /// The UIDs of the pods that weft-kube lets start; `None` if pods start without waiting. They are not saved, because policies may
     /// change while the host is off.
     confirmed: Option<BTreeSet<String>>,
     /// What the last [`Self::update`] has found, and what the kernel must enforce of it.
@@ -222,7 +222,7 @@ impl PolicyKeeper {
         matters
     }
 
-    /// Takes the policies of Kubernetes, and the pods that may start. Returns whether the policies are others.
+    /// Takes the policies of Kubernetes, and the pods that may start. Returns whether the policies have changed.
     pub(super) fn set_cluster(
         &mut self,
         policies: Policies,
@@ -285,6 +285,7 @@ impl PolicyKeeper {
         if !self.sets.is_empty() {
             self.sets.add_to(&mut policies, &mut members, everybody, self.given.cluster.is_some());
         }
+        // Some containers have interfaces of Docker as well, and published addresses lead to containers of other hosts.
         others::add_ports(&mut members, &self.others);
         let backends = self.passages.backends(&policies, &members);
         let judged = members.values().chain(&backends);
@@ -352,7 +353,7 @@ fn place(policies: &mut Policies, here: &[Local]) -> Vec<Option<u32>> {
         policies.endpoints.iter().map(|one| one.name.as_str()).zip(0..).collect();
     let find = |one: &Local| match &one.pod {
         Some(pod) => names.get(pod.to_string().as_str()).copied(),
-        // Nobody has told its name, as for containers that are not pods.
+        // A container without the name of a pod is found by its address.
         None => one.addresses.iter().find_map(|address| holders.get(address)).copied(),
     };
     let found: Vec<Option<u32>> = here.iter().map(find).collect();

@@ -1,6 +1,6 @@
 //! A call, and why it may have to wait. The node repeats it whenever something has happened, until it succeeds or its time is up.
 //!
-//! A call that fails leaves nothing behind, so no part of the router has to remember what it was doing.
+//! Each attempt begins anew, and finds what earlier ones have achieved. So no part of the router has to remember what it was doing.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use super::CallId;
 
 /// The longest time between two attempts.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Most calls that wait at the same time.
+/// The most calls that wait at the same time.
 pub(super) const CALL_LIMIT: usize = 4096;
 
 /// Why a call was not carried out.

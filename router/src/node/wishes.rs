@@ -137,7 +137,7 @@ impl Wishes {
         self.change_host();
     }
 
-    /// Keeps a call until the kernel has followed all changes so far.
+    /// Causes a wish with the links and rules of this host, and keeps a call until the kernel task has applied it.
     pub(super) fn answer_when_applied(&mut self, call: CallId, answer: Pending) {
         self.waiting.push((self.sent + 1, call, answer));
         self.change_host();
@@ -158,8 +158,8 @@ impl Wishes {
         self.host_changed
     }
 
-    /// Returns the next wish; `None` if nothing has changed.
-    pub(super) fn take(&mut self, host: Option<DesiredHost>) -> Option<Wish> {
+    /// Returns the next wish, with the peers that have changed; `None` if nothing has.
+    pub(super) fn finish_next(&mut self, host: Option<DesiredHost>) -> Option<Wish> {
         if host.is_none() && self.next.remotes.is_empty() {
             return None;
         }
@@ -295,18 +295,18 @@ impl Changed {
 }
 
 impl DesiredKernel {
-    /// Takes over a wish, and adds what it changes to `changed`.
-    pub fn take(&mut self, wish: Wish, changed: &mut Changed) {
+    /// Adds a wish to those before, and notes in `changed` which parts of the kernel it concerns.
+    pub fn add(&mut self, wish: Wish, changed: &mut Changed) {
         changed.gone.extend(wish.gone);
         if let Some(host) = wish.host {
-            self.take_host(*host, changed);
+            self.replace_host(*host, changed);
         }
         for (peer, remote) in wish.remotes {
-            self.take_remote(peer, remote, changed);
+            self.replace_remote(peer, remote, changed);
         }
     }
 
-    fn take_host(&mut self, host: DesiredHost, changed: &mut Changed) {
+    fn replace_host(&mut self, host: DesiredHost, changed: &mut Changed) {
         let (before, after) = (std::mem::replace(&mut self.local, host), &self.local);
         changed.tables |= before.rules != after.rules || before.isolation != after.isolation;
         changed.lan |= before.rules.lan != after.rules.lan;
@@ -316,7 +316,7 @@ impl DesiredKernel {
         changed.down.extend(down.map(|(id, _)| id.clone()));
     }
 
-    fn take_remote(&mut self, peer: PeerName, after: Option<Remote>, changed: &mut Changed) {
+    fn replace_remote(&mut self, peer: PeerName, after: Option<Remote>, changed: &mut Changed) {
         let id = RemoteId(peer.as_u64());
         let before = self.remotes.remove(&peer);
         if let Some(remote) = &after {
@@ -326,6 +326,7 @@ impl DesiredKernel {
         if before == after {
             return;
         }
+        // The source filter in our tables lets in VXLAN from the addresses of these peers.
         let source = |remote: &Remote| (remote.probed, remote.address);
         changed.tables |= before.as_ref().map(source) != after.as_ref().map(source);
         let (_, newest) = changed.peers.entry(id).or_insert((before, None));
@@ -385,6 +386,7 @@ impl DesiredKernel {
         });
         let remotes = self.remotes.iter().map(|(peer, remote)| (RemoteId(peer.as_u64()), remote.clone()));
         let inherited = self.inherited.clone();
+        // Policies see the packets between containers only if the bridge passes them to the firewall.
         let netfilter = !self.local.isolation.is_empty();
         // Loopback addresses are routed only with the source filter, which keeps containers away from them.
         let routes_loopback = guarded && self.local.rules.nat.uses_loopback();

@@ -105,7 +105,7 @@ impl Joiner {
 }
 
 impl Frame {
-    /// Adds bytes; false when they overlap others. Parts mostly come in order.
+    /// Adds bytes; false when they overlap others, or when the frame has too many gaps. Parts mostly come in order.
     fn add(&mut self, start: u32, bytes: &[u8]) -> bool {
         let Some((_, end)) = self.have.last_mut().filter(|(_, end)| *end == start) else {
             return self.add_out_of_order(start, bytes);

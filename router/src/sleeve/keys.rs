@@ -273,7 +273,7 @@ fn nonce(counter: u64) -> Nonce {
 /// Which counters of one key were seen: each is accepted once, in any order, unless it is too old.
 ///
 /// The window is a ring of bits that slides with the highest counter seen (RFC 6479). It holds 16,320 counters in 2 KiB, because
-/// threads that share a lane reorder by thousands.
+/// all threads send on lane 0 while their own lanes do not work, and then reorder by thousands.
 struct ReplayWindow {
     /// One more than the highest counter seen; 0 before the first.
     next: u64,

@@ -41,7 +41,9 @@ pub struct MeasuredPaths {
     other_site: bool,
     /// When the data half began: idle heartbeats of all peers are counted from here.
     epoch: Instant,
+    /// What is known of the paths in `measured` and of the one in `used`.
     all: Vec<MeasuredPath>,
+    /// The paths that the control half wants measured, and the one that it has chosen for frames.
     measured: Vec<Path>,
     used: Option<Path>,
     /// The place of the path in use.
@@ -324,21 +326,21 @@ struct Lane {
     /// Whether the last frame of its thread took it.
     is_used: bool,
     /// The earliest time at which the thread may return to this lane. Before that, new frames could overtake its earlier ones.
-    paused_at: Instant,
+    usable_from: Instant,
 }
 
 impl Lanes {
     /// Lanes for this many threads. All but the first are closed.
     fn new(threads: u8, now: Instant) -> Self {
-        let closed = Lane { unanswered: UNANSWERED, is_used: false, paused_at: now };
+        let closed = Lane { unanswered: UNANSWERED, is_used: false, usable_from: now };
         Self { all: vec![closed; threads.saturating_sub(1).into()], next_probes: now }
     }
 
     /// The lane for the frames that this thread sends now.
     fn choose(&mut self, thread: u8, now: Instant) -> u8 {
         let Some(lane) = self.lane(thread) else { return 0 };
-        lane.is_used = lane.unanswered < UNANSWERED && (lane.is_used || now >= lane.paused_at);
-        lane.paused_at = now + PAUSE;
+        lane.is_used = lane.unanswered < UNANSWERED && (lane.is_used || now >= lane.usable_from);
+        lane.usable_from = now + PAUSE;
         if lane.is_used { thread } else { 0 }
     }
 

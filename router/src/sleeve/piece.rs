@@ -88,7 +88,7 @@ pub struct FrameHead {
 /// Where bytes belong in a frame that was cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Part {
-    /// Counts the frames that were cut in this session.
+    /// The number of the frame in its session.
     pub id: u32,
     /// Bytes of the whole frame.
     pub total: u32,

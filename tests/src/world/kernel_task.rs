@@ -76,7 +76,7 @@ impl Host {
         let mut changed = Changed::default();
         for wish in wishes {
             router.applied = wish.number;
-            router.desired.take(wish, &mut changed);
+            router.desired.add(wish, &mut changed);
         }
         changed.gone.iter().for_each(|port| self.kernel.remove_link(&port.id));
         changed.down.iter().for_each(|port| self.kernel.set_port(&port.id, false));

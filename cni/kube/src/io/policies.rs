@@ -1,7 +1,7 @@
 //! Network policies of the cluster: watched together with the pods and namespaces that they select, and told to the router.
 //!
 //! The router gets everything whenever something has changed. So nothing can be missed, and its last word is the right one.
-//! With the policies, it learns which new pods may start ([`weft_kube::confirmation`]), and just before, what addresses they are to have.
+//! With the policies, it learns which new pods may start ([`weft_kube::confirmation`]). A call before that says which pods have fixed addresses.
 
 use std::convert::Infallible;
 use std::time::Duration;

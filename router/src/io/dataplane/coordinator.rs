@@ -128,13 +128,14 @@ impl Coordinator {
                 match message {
                     Message::Command(command) => {
                         self.turns.shared.waiting.fetch_sub(1, Ordering::Relaxed);
-                        self.turns.take(Reader::default(), |data, now| data.handle_command(command, now));
+                        self.turns
+                            .work_and_send(Reader::default(), |data, now| data.handle_command(command, now));
                     }
                     Message::CaptureLost(error) => self.lose_captures(&error),
                     Message::Wake => {}
                 }
             }
-            self.turns.take(Reader::default(), |data, now| data.handle_timeout(now));
+            self.turns.work_and_send(Reader::default(), |data, now| data.handle_timeout(now));
             self.reopen_captures();
             self.set_filter();
             self.report();

@@ -29,7 +29,7 @@ use std::{
 };
 use weft_fastpath::MacAddr;
 
-/// What has woken the thread. Its sockets are 0 and 1.
+/// The tokens by which epoll says what has woken the thread. Its two UDP sockets have the tokens 0 and 1.
 const CAPTURE: u64 = 10;
 const SPARE_PORTS: u64 = 11;
 const COORDINATOR: u64 = 12;
@@ -92,7 +92,7 @@ impl Worker {
             // Only a signal can make this fail.
             let count = self.epoll.wait(&mut events, EpollTimeout::NONE).unwrap_or(0);
             for event in &events[..count] {
-                // When the sources alternate, as for a ping, only one packet is read: looking for more would delay it.
+                // If capture and socket take turns, as for a ping and its answer, no second packet waits. Asking for one would delay the first.
                 let only_one = count == 1 && event.data() != last_source;
                 last_source = event.data();
                 match event.data() {
@@ -110,12 +110,12 @@ impl Worker {
     fn read_capture(&mut self, only_one: bool) {
         let Some(capture) = &mut self.capture else { return };
         let read = capture.read(only_one);
-        self.turns.take(Reader { thread: self.number, is_crowded: self.is_crowded }, |data, now| {
+        self.turns.work_and_send(Reader { thread: self.number, is_crowded: self.is_crowded }, |data, now| {
             capture.hand_over(&mut |frame, vnet| data.handle_captured(frame, vnet, now));
         });
         match read {
-            Ok(false) if !self.is_crowded => {}
-            Ok(may_have_more) => self.make_room(may_have_more),
+            Ok(may_have_more) if may_have_more || self.is_crowded => self.shed_load(may_have_more),
+            Ok(_) => {}
             Err(error) => self.capture_failed(error),
         }
     }
@@ -134,7 +134,7 @@ impl Worker {
             if opened.is_empty() {
                 return;
             }
-            self.turns.take(reader, |data, now| {
+            self.turns.work_and_send(reader, |data, now| {
                 opened.drain(..).for_each(|datagram| data.handle_datagram(&datagram, now));
             });
             self.turns.inject(&mut self.capture);
@@ -149,7 +149,7 @@ impl Worker {
 
     /// Counts what the capture has lost, and has the kernel drop the frames of the busiest senders while it is crowded. With
     /// segmentation offload, a container can make frames faster than this thread can read them.
-    fn make_room(&mut self, may_have_more: bool) {
+    fn shed_load(&mut self, may_have_more: bool) {
         let Some(capture) = &mut self.capture else { return };
         self.is_crowded = may_have_more && capture.is_crowded();
         if !self.is_crowded && self.excluded.is_empty() {
@@ -195,7 +195,9 @@ impl Worker {
         }
         if error.raw_os_error() == Some(libc::EINVAL) {
             // The virtio header cannot describe a frame, and the kernel has dropped it. An empty one is counted in its place.
-            return self.turns.take(Reader::default(), |data, now| data.handle_captured(&[], None, now));
+            return self
+                .turns
+                .work_and_send(Reader::default(), |data, now| data.handle_captured(&[], None, now));
         }
         self.close_capture();
         // The kernel still gives this thread its share of the flows, so all captures are opened again.
@@ -239,7 +241,7 @@ impl Turns {
     }
 
     /// Waits for this thread's turn, lets the data half work, ends the turn, and sends the datagrams that follow from it.
-    pub(super) fn take(&mut self, reader: Reader, work: impl FnOnce(&mut Dataplane, Instant)) {
+    pub(super) fn work_and_send(&mut self, reader: Reader, work: impl FnOnce(&mut Dataplane, Instant)) {
         let mut machine = self.shared.machine();
         let now = now(); // Read within the turn, so that time never goes back for the data half.
         machine.data.begin_turn(reader, &mut self.outputs);

@@ -35,8 +35,9 @@ pub(in crate::node) struct Wanted {
     pub(super) mac: Option<MacAddr>,
     /// Whether the containers of this host need a way to the outside.
     pub(super) outward: bool,
-    /// Whether a CNI runtime asks. It names the routes, and the gateway of those that name none.
+    /// Whether a CNI runtime asks.
     is_cni: bool,
+    /// The routes that the runtime wants, and the gateway for those of them that have none.
     routes: Vec<Route>,
     gateway: Option<Ipv4Addr>,
 }

@@ -37,8 +37,8 @@ pub(super) struct Locations {
 }
 
 impl Locations {
-    /// Replaces everything that a peer announces. Returns the peers that an address whose claim has changed was behind, or is
-    /// behind now.
+    /// Replaces everything that a peer announces. For each address whose claim has changed, returns the peer that had it and
+    /// the peer that has it now.
     pub(super) fn replace(&mut self, peer: PeerName, announced: Claims) -> BTreeSet<PeerName> {
         let before = self.of_peer.remove(&peer).unwrap_or_default();
         let changed = &before ^ &announced;

@@ -15,7 +15,7 @@
 //! only above 150 ms does it take longer. A path without frames has a heartbeat every ten seconds. All idle paths of a
 //! router have theirs at the same moment, so that hundreds of peers wake it once.
 //!
-//! Paths through relays share them: two gateways carry the heartbeats of all pairs of hosts in their two sites, which are
+//! Many paths go through the same relays: two gateways carry the heartbeats of all pairs of hosts in their two sites, which are
 //! 250,000 for 500 hosts in each. So these have one a minute when idle, and ever fewer while they are down.
 //!
 //! The link between two gateways is measured for all hosts behind them, so it has more heartbeats, and most while it loses some.
@@ -93,7 +93,7 @@ impl MeasuredPath {
 
     /// When [`MeasuredPath::timeout`] is due.
     pub fn deadline(&self) -> Instant {
-        let mtu = self.mtu.deadline().filter(|_| self.is_probed());
+        let mtu = self.mtu.deadline().filter(|_| self.may_search_mtu());
         mtu.map_or(self.live.deadline(), |mtu| mtu.min(self.live.deadline()))
     }
 
@@ -109,7 +109,7 @@ impl MeasuredPath {
     /// Sends the padded probes that the search for the MTU wants now.
     fn probe_mtu(&mut self, keys: &mut Keys, turn: &mut Turn) {
         let probes =
-            if self.is_probed() { self.mtu.timeout(self.live.current_rtt(), turn.now) } else { None };
+            if self.may_search_mtu() { self.mtu.timeout(self.live.current_rtt(), turn.now) } else { None };
         let (Some(probes), Some(route)) = (probes, &self.route) else { return };
         for size in probes.sizes {
             let length = usize::from(size.saturating_sub(udp_overhead(route.to)));
@@ -124,7 +124,7 @@ impl MeasuredPath {
     }
 
     /// Probes on a path that does not answer would only find that nothing passes.
-    fn is_probed(&self) -> bool {
+    fn may_search_mtu(&self) -> bool {
         matches!(self.live.stage, Stage::Up | Stage::Trying)
     }
 
