@@ -105,7 +105,7 @@ pub enum Condition {
 #[derive(Debug)]
 pub struct Store {
     dir: PathBuf,
-    _lock: File,
+    _lock: Lock,
     /// The files that existed before this process opened the directory.
     found: Vec<&'static str>,
     _made: CreatedDirectories,
@@ -369,7 +369,7 @@ pub fn inspect(dir: &Path) -> Result<Condition, StoreError> {
     let lock = dir.join(LOCK);
     match File::open(&lock) {
         Ok(file) => match file.try_lock_shared() {
-            Ok(()) => {}
+            Ok(()) => drop(Lock(file)),
             Err(TryLockError::WouldBlock) => return Ok(Condition::InUse(lock_holder(&lock))),
             Err(TryLockError::Error(error)) => return Err(system("lock", &lock)(error)),
         },
@@ -419,8 +419,19 @@ fn remove(path: &Path) -> Result<(), StoreError> {
     }
 }
 
+/// A locked file.
+#[derive(Debug)]
+struct Lock(File);
+
+/// Closing is not enough, because a process that is just being started has a copy of every descriptor.
+impl Drop for Lock {
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
+    }
+}
+
 /// Locks the directory and writes our pid into the lock file.
-fn lock(dir: &Path) -> Result<File, StoreError> {
+fn lock(dir: &Path) -> Result<Lock, StoreError> {
     let path = dir.join(LOCK);
     let opened =
         OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
@@ -434,7 +445,7 @@ fn lock(dir: &Path) -> Result<File, StoreError> {
     }
     // The pid is only for the message of a second router, so a full disk is no reason to fail.
     let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
-    Ok(file)
+    Ok(Lock(file))
 }
 
 /// Returns the pid in a lock file, or `?`.

@@ -173,6 +173,15 @@ fn the_identity_is_private_and_a_damaged_one_is_never_replaced_silently() {
 }
 
 #[test]
+fn a_copy_of_its_descriptor_does_not_keep_the_directory_locked() {
+    let dir = two_generations();
+    let lock = lock(dir.path()).unwrap();
+    let _copy = lock.0.try_clone().unwrap();
+    drop(lock);
+    assert_eq!(inspect(dir.path()).unwrap(), Condition::Sound);
+}
+
+#[test]
 fn erasing_removes_everything_but_the_files_of_others() {
     let dir = two_generations();
     assert_eq!(inspect(dir.path()).unwrap(), Condition::Sound);

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::socket::{setsockopt, sockopt};
 
 use super::Background;
 use crate::container::Container;
@@ -17,6 +18,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const CHUNK: usize = 16 * 1024;
 /// The byte at a place of the stream is the place modulo this: a prime, so that no lost piece goes unseen.
 const PERIOD: u8 = 251;
+/// The same congestion control on every machine, and one that every kernel has. After a standstill, BBR may take the path for so
+/// slow that it waits for seconds before it sends the next segment.
+const CONGESTION_CONTROL: &str = "reno";
 /// Arrivals closer together than this are one.
 const GRAIN: Duration = Duration::from_millis(1);
 
@@ -52,6 +56,7 @@ impl Torrent {
         let limit = Duration::from_secs(10);
         let mut sender = from.netns().run(|| Ok(TcpStream::connect_timeout(&target, limit)?))?;
         let (mut receiver, _) = listener.accept().context("the connection did not come in")?;
+        setsockopt(&sender, sockopt::TcpCongestion, &CONGESTION_CONTROL.into())?;
         sender.set_write_timeout(Some(PATIENCE))?;
         receiver.set_read_timeout(Some(PATIENCE))?;
         let sender = Background::start(|stop| std::thread::spawn(move || send(&mut sender, interval, &stop)));
