@@ -16,8 +16,8 @@
 //! enough. The exceptions are `accept_ra=0` and, for a container with IPv6 addresses, `disable_ipv6=0`, which are files of that
 //! namespace. A thread enters the namespace and tries to write them; where that is not permitted, the container is attached all the same.
 //!
-//! **Gratuitous ARP without a packet socket.** When the MAC address of an interface with `arp_notify` is set, the kernel
-//! announces each of its IPv4 addresses, even if the MAC address is the same as before. Both settings go over netlink. (A
+//! **Gratuitous ARP without a packet socket.** When the broadcast address of an interface with `arp_notify` is set, the kernel
+//! announces each of its IPv4 addresses, even if that address is the same as before. Both settings go over netlink. (A
 //! packet socket would have to be opened in the container, which needs `setns` and so `SYS_ADMIN`. What is sent on the host
 //! end goes *to* the container, and what is sent on the bridge would make it learn a wrong port.) `arp_notify` stays on, so
 //! the container also announces itself when its link comes up again later.
@@ -335,15 +335,15 @@ fn route_to(index: u32, net: IpNet, by: Option<IpAddr>) -> RouteMessage {
     }
 }
 
-/// Has the kernel send gratuitous ARP, by setting the MAC address that the interface already has.
+/// Has the kernel send gratuitous ARP, by setting the broadcast address that the interface already has. Setting its MAC address
+/// would do that too, but could take back a change that a program in the container makes at the same moment.
 async fn announce(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
-    let same = named(&link.ifname).address(link.mac.octets().to_vec()).build();
+    let same = named(&link.ifname).append_extra_attribute(LinkAttribute::Broadcast(vec![0xff; 6])).build();
     let request = inside.handle.link().add(same).set_flags(NLM_F_REQUEST | NLM_F_ACK);
     ask(&inner(&link.ifname), "announce", request.execute()).await
 }
 
-/// Repeats the announcement, unless the container is gone by then. Somebody may also have given the interface another MAC
-/// address meanwhile, which must stay.
+/// Repeats the announcement, unless the container is gone by then or has given its interface another MAC address.
 async fn announce_again(inside: Kernel, link: ContainerLink) {
     tokio::time::sleep(REPEAT_AFTER).await;
     if matches!(inside.link(&link.ifname).await, Ok(Some(found)) if mac_of(&found) == Some(link.mac))
