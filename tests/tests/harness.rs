@@ -1,5 +1,6 @@
 //! Does the harness itself tell the truth? Every fault must really break something, every counter must count.
 
+use std::cell::Cell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{
     self, Copies, Echo, Flow, Pulse, Stream, Torrent, carry, pattern, ping, reaches, udp_round_trip,
 };
-use weft_tests::{Container, Fabric, deadline, frames, netns, scenario};
+use weft_tests::{Container, Fabric, deadline, ensure_in_time, frames, netns, scenario};
 
 /// Two containers joined by a plain veth cable: an Ethernet that needs no router.
 ///
@@ -159,12 +160,11 @@ fn a_flow_reports_what_was_lost_and_for_how_long() -> Result<()> {
         let report = flow.finish()?;
         ensure!(report.lost() > 20 && report.sent() > 80, "{} of {} lost", report.lost(), report.sent());
         let silence = report.longest_silence();
-        ensure!(
-            silence > Duration::from_millis(400) && silence < healed - cut + Duration::from_secs(1),
-            "{silence:?}"
-        );
+        ensure!(silence > Duration::from_millis(400), "{silence:?}");
+        ensure_in_time!(silence < healed - cut + Duration::from_secs(1), "{silence:?}");
         let back = report.first_answer_after(healed).map(|moment| moment - healed);
-        ensure!(back.is_some_and(|after| after < Duration::from_millis(800)), "{back:?}");
+        ensure!(back.is_some(), "{back:?}");
+        ensure_in_time!(back.is_some_and(|after| after < Duration::from_millis(800)), "{back:?}");
 
         let flow = Flow::start(hosts[0].netns(), hosts[1].address(), Duration::from_millis(10))?;
         deadline::pause(Duration::from_secs(1));
@@ -322,4 +322,20 @@ fn namespaces_of_the_dead_are_swept_and_those_of_the_living_are_not() -> Result<
         ensure!(!path.exists(), "a dropped one is still there");
         Ok(())
     })
+}
+
+#[test]
+fn only_a_time_over_its_limit_is_measured_again_and_only_once() {
+    let attempts = |fails: fn(u32) -> Result<()>| {
+        let count = Cell::new(0);
+        let result = scenario(|_| fails(count.replace(count.get() + 1)));
+        (count.get(), result.is_ok())
+    };
+    let slow_at_first = |attempt| {
+        ensure_in_time!(attempt > 0, "slow on purpose");
+        Ok(())
+    };
+    assert_eq!(attempts(slow_at_first), (2, true));
+    assert_eq!(attempts(|_| Err(deadline::TooSlow("slow on purpose".to_owned()).into())), (2, false));
+    assert_eq!(attempts(|_| Err(anyhow::anyhow!("wrong on purpose"))), (1, false));
 }

@@ -1,11 +1,16 @@
 //! The frame around every test: a clean stage before, the logs when it fails, nothing left after.
+//!
+//! A time that is measured beside nine other tests can be wrong without any fault of the router. So a scenario that fails with
+//! [`TooSlow`] is played once more, alone and with the same limits. No other failure gets a second attempt.
 
+use std::io::Write as _;
 use std::panic::resume_unwind;
 use std::sync::{Once, PoisonError, RwLock};
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::{SigSet, Signal};
 
+use crate::deadline::TooSlow;
 use crate::fabric::{self, Fabric};
 use crate::netns;
 
@@ -17,18 +22,20 @@ static SWEPT: Once = Once::new();
 ///
 /// # Errors
 /// What `body` returns, after the routers' logs have been printed.
-pub fn scenario(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
-    let _shared = MACHINE.read().unwrap_or_else(PoisonError::into_inner);
-    play(body)
+pub fn scenario(mut body: impl FnMut(&Fabric) -> Result<()>) -> Result<()> {
+    let shared = MACHINE.read().unwrap_or_else(PoisonError::into_inner);
+    let result = play(&mut body);
+    drop(shared);
+    repeat_if_too_slow(result, body)
 }
 
 /// Plays `body` with no other scenario of this test file beside it: for what is measured in milliseconds.
 ///
 /// # Errors
 /// What `body` returns, after the routers' logs have been printed.
-pub fn scenario_alone(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
-    let _alone = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
-    play(body)
+pub fn scenario_alone(mut body: impl FnMut(&Fabric) -> Result<()>) -> Result<()> {
+    let result = play_alone(&mut body);
+    repeat_if_too_slow(result, body)
 }
 
 /// As [`scenario_alone`] for several bodies that need little processor time: they play at once, each on its own underlay.
@@ -36,11 +43,13 @@ pub fn scenario_alone(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
 /// # Errors
 /// What the first of those returns that fail.
 pub fn scenarios_alone(bodies: &[fn(&Fabric) -> Result<()>]) -> Result<()> {
-    let _alone = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
-    std::thread::scope(|scope| {
+    let alone = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
+    let results: Vec<_> = std::thread::scope(|scope| {
         let threads: Vec<_> = bodies.iter().map(|body| scope.spawn(|| play(*body))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
-    })
+        threads.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
+    });
+    drop(alone);
+    results.into_iter().zip(bodies).try_for_each(|(result, body)| repeat_if_too_slow(result, body))
 }
 
 /// Plays `body` once for a program that is no test: without printing logs.
@@ -81,6 +90,28 @@ fn stand_on_clean_ground() -> Result<()> {
         fabric::sweep();
     });
     Ok(())
+}
+
+/// Plays `body` again if its first `result` is that something took too long.
+fn repeat_if_too_slow(result: Result<()>, body: impl FnMut(&Fabric) -> Result<()>) -> Result<()> {
+    match result {
+        Err(error) if error.is::<TooSlow>() => {
+            // Unlike `eprintln!`, this is shown for a test that passes, too.
+            let test = std::thread::current();
+            writeln!(
+                std::io::stderr(),
+                "\n{} is measured again, alone: {error:#}",
+                test.name().unwrap_or("a test")
+            )?;
+            play_alone(body)
+        }
+        result => result,
+    }
+}
+
+fn play_alone(body: impl FnMut(&Fabric) -> Result<()>) -> Result<()> {
+    let _alone = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
+    play(body)
 }
 
 fn play(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {

@@ -12,7 +12,7 @@ use weft_tests::cni::{
     Attachment, Call, Conflist, Holdings, Runtime, VERSIONS, Verb, addresses, binary, conforms, network,
     network_with, runtime, serving,
 };
-use weft_tests::{Host, deadline, scenario};
+use weft_tests::{Host, deadline, ensure_in_time, scenario};
 
 /// Every version a result can be asked for in.
 const ALL: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
@@ -502,11 +502,8 @@ fn status_says_whether_add_would_work() -> Result<()> {
         ensure!(matches!(full, Some((50, _))), "with no address left: {full:?}");
         let begin = deadline::now();
         let refused = runtime.add(&list, &Attachment::new("more", more.netns()));
-        ensure!(
-            refused.is_err() && begin.elapsed() < Duration::from_secs(10),
-            "{refused:?} {:?}",
-            begin.elapsed()
-        );
+        ensure!(refused.is_err(), "{refused:?} {:?}", begin.elapsed());
+        ensure_in_time!(begin.elapsed() < Duration::from_secs(10), "{refused:?} {:?}", begin.elapsed());
         runtime.del(&list, &Attachment::new("c0", containers[0].netns()))?;
         ensure!(ask(&runtime)?.is_none(), "an address is free again: {:?}", ask(&runtime)?);
         Ok(())
@@ -555,7 +552,7 @@ fn add_that_must_wait_says_try_again_in_bounded_time() -> Result<()> {
             let answer = runtime.run(&call)?;
             let (code, text) = answer.refused()?;
             ensure!(code == 11, "{version}: {code} {text}");
-            ensure!(answer.took < Duration::from_secs(10), "{version}: {:?}", answer.took);
+            ensure_in_time!(answer.took < Duration::from_secs(10), "{version}: {:?}", answer.took);
         }
         ensure!(container.addresses_in_kernel().is_err(), "an interface without an address");
         Ok(())

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
 use weft_tests::cni::{Attachment, Conflist, Holdings, Runtime, Verb, addresses, network, runtime};
-use weft_tests::{Container, Fabric, Host, deadline, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
 /// Where the plugin built with faults can die, in the order of ADD and DEL.
 const STEPS: [&str; 4] = ["parsed", "opened", "asking", "asked"];
@@ -230,7 +230,8 @@ fn a5_add_while_the_router_starts_is_served_or_told_to_come_again() -> Result<()
         let call = runtime.prepare(Verb::Add, &list, 0, Some(&pod))?;
         let absent = runtime.run(&call)?;
         let (code, text) = absent.refused()?;
-        ensure!(code == 11 && absent.took < PATIENCE, "no router: {code} {text} {:?}", absent.took);
+        ensure!(code == 11, "no router: {code} {text} {:?}", absent.took);
+        ensure_in_time!(absent.took < PATIENCE, "no router: {code} {text} {:?}", absent.took);
         host.launch(&[])?;
         let mut served = false;
         let begin = deadline::now();
@@ -241,7 +242,10 @@ fn a5_add_while_the_router_starts_is_served_or_told_to_come_again() -> Result<()
                 let (code, text) = answer.refused()?;
                 ensure!(code == 11 || code == 50, "while starting: {code} {text}");
             }
-            ensure!(answer.took < PATIENCE && begin.elapsed() < Duration::from_secs(20), "{answer:?}");
+            ensure_in_time!(
+                answer.took < PATIENCE && begin.elapsed() < Duration::from_secs(20),
+                "{answer:?}"
+            );
         }
         let before = Holdings::of(&host)?;
         let other = fabric.container("c2")?;
@@ -251,8 +255,9 @@ fn a5_add_while_the_router_starts_is_served_or_told_to_come_again() -> Result<()
         host.thaw()?;
         let silent = silent?;
         let (code, text) = silent.refused()?;
-        ensure!(
-            code == 11 && silent.took < PATIENCE,
+        ensure!(code == 11, "a router that stands still: {code} {text} {:?}", silent.took);
+        ensure_in_time!(
+            silent.took < PATIENCE,
             "a router that stands still: {code} {text} {:?}",
             silent.took
         );
@@ -289,7 +294,8 @@ fn a6_a_namespace_that_is_none_or_goes_away_is_a_clean_error() -> Result<()> {
             let call = stage.runtime.prepare(Verb::Add, &stage.list, 0, Some(&pod))?;
             let answer = stage.runtime.run(&call)?;
             let (code, text) = answer.refused().with_context(|| path.display().to_string())?;
-            ensure!(code == 4 && answer.took < PATIENCE, "{}: {code} {text}", path.display());
+            ensure!(code == 4, "{}: {code} {text}", path.display());
+            ensure_in_time!(answer.took < PATIENCE, "{}: {code} {text}", path.display());
             stage.runtime.del(&stage.list, &pod).with_context(|| path.display().to_string())?;
         }
         let now = stage.host.netns().snapshot()?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use weft_tests::cni::{Added, Attachment, Conflist, Failure, Holdings, Runtime, addresses, network, runtime};
-use weft_tests::{Container, Fabric, Host, deadline};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time};
 
 /// The longest any single call may take, however many run beside it.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -125,9 +125,12 @@ pub(super) fn two_hundred_pods(fabric: &Fabric) -> Result<()> {
         print("200 parallel ADD by bridge + host-local", &mut their_adds);
         print("200 parallel DEL by bridge + host-local", &mut their_dels);
         let (ours, theirs) = (quantile(&mut adds, 0.99), quantile(&mut their_adds, 0.99));
-        ensure!(ours * 2 <= theirs, "p99 of an ADD: {ours:.1?}, of the reference {theirs:.1?}");
+        ensure_in_time!(ours * 2 <= theirs, "p99 of an ADD: {ours:.1?}, of the reference {theirs:.1?}");
     }
-    ensure!(adds.iter().chain(&dels).all(|took| *took < PATIENCE), "a call took longer than {PATIENCE:?}");
+    ensure_in_time!(
+        adds.iter().chain(&dels).all(|took| *took < PATIENCE),
+        "a call took longer than {PATIENCE:?}"
+    );
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use weft_tests::host::{attach_each, connection, mesh, peer, wait_all_on};
 use weft_tests::traffic::{Copies, Pulse, Stream, Torrent, Trail, broadcast, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
 const VXLAN: u16 = 6784;
 const BEAT: Duration = Duration::from_millis(10);
@@ -92,15 +92,13 @@ impl Traffic {
             let (away, back) = (trail.between(blocked, unblocked), trail.between(unblocked, end));
             println!("{what}: away {away}; back {back}");
             ensure!(trail.sent() > 300, "{what}: hardly any traffic: {trail}");
-            ensure!(
-                away.longest_gap() < takeover && away.doubled() == 0,
-                "{what}, when the fault came: {away}"
-            );
+            ensure!(away.doubled() == 0, "{what}, when the fault came: {away}");
+            ensure_in_time!(away.longest_gap() < takeover, "{what}, when the fault came: {away}");
             ensure!(back.lost() == 0 && back.doubled() == 0, "{what}, when the fault had gone: {back}");
         }
         let gap = tcp.longest_gap(blocked, unblocked);
         println!("TCP: away {gap:.0?}, back {:.0?}", tcp.longest_gap(unblocked, end));
-        ensure!(gap < TCP_TAKEOVER.max(takeover * 2), "TCP stood still for {gap:?}");
+        ensure_in_time!(gap < TCP_TAKEOVER.max(takeover * 2), "TCP stood still for {gap:?}");
         for other in &others {
             ensure!(other.lost() == 0 && other.doubled() == 0, "between others: {other}");
         }
@@ -109,7 +107,7 @@ impl Traffic {
 }
 
 /// Blocks VXLAN under traffic, waits for sleeve, heals, waits for fastpath, and judges what the traffic felt.
-fn there_and_back(secret: Option<&str>, block: impl FnOnce(&Fabric, &[Host]) -> Result<()>) -> Result<()> {
+fn there_and_back(secret: Option<&str>, block: impl Fn(&Fabric, &[Host]) -> Result<()>) -> Result<()> {
     scenario(|fabric| {
         let arguments: &[&str] = if secret.is_some() { &["--trusted-subnets", "10.99.0.0/24"] } else { &[] };
         let stage = stage(fabric, 3, secret, arguments)?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::{Fabric, Host, Outcome, deadline, scenario};
+use weft_tests::{Fabric, Host, Outcome, deadline, ensure_in_time, scenario};
 
 /// A host with a router that is ready.
 fn ready(fabric: &Fabric) -> Result<Host> {
@@ -210,7 +210,8 @@ fn waiting_ends_with_exit_4_at_its_deadline() -> Result<()> {
         let asked = deadline::now();
         one_clear_line(&host.allocate("x")?, 4, "")?;
         let passed = asked.elapsed();
-        ensure!(passed > Duration::from_secs(2) && passed < Duration::from_secs(5), "it waited {passed:?}");
+        ensure!(passed > Duration::from_secs(2), "it waited {passed:?}");
+        ensure_in_time!(passed < Duration::from_secs(5), "it waited {passed:?}");
         let container = fabric.container("c1")?;
         let before = container.netns().snapshot()?;
         one_clear_line(&host.weft(&["attach", "--timeout", "1s", container.netns().name()])?, 4, "")?;

@@ -17,7 +17,7 @@ use weft_tests::traffic::{
     Copies, Echo, Pulse, Stream, broadcast, pattern, ping, reaches, tcp_round_trip, udp_round_trip,
     wait_reaches,
 };
-use weft_tests::{Container, Fabric, Host, deadline, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
 const SECOND: Duration = Duration::from_secs(1);
 const BEAT: Duration = Duration::from_millis(10);
@@ -93,10 +93,8 @@ fn what_the_network_drops_is_carried_by_vxlan_within_a_second_and_nothing_is_los
         for (what, trail) in [("ping", pulse.finish()?), ("UDP", stream.finish()?)] {
             let away = trail.between(blocked, unblocked);
             let back = trail.between(unblocked, deadline::now());
-            ensure!(
-                away.longest_gap() < SECOND && away.doubled() == 0,
-                "{what}, when it was blocked: {away}"
-            );
+            ensure!(away.doubled() == 0, "{what}, when it was blocked: {away}");
+            ensure_in_time!(away.longest_gap() < SECOND, "{what}, when it was blocked: {away}");
             ensure!(
                 back.sent() > 100 && back.lost() == 0 && back.doubled() == 0,
                 "{what}, after that: {back}"

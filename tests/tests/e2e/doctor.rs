@@ -26,7 +26,7 @@ fn expect(host: &Host, wanted: [&str; 5]) -> Result<()> {
     Ok(())
 }
 
-fn with_cluster(body: impl FnOnce(&Fabric, &[Host]) -> Result<()>) -> Result<()> {
+fn with_cluster(body: impl Fn(&Fabric, &[Host]) -> Result<()>) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         let gateway = fabric.host("gateway")?;

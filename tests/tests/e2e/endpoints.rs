@@ -17,7 +17,7 @@ use weft_tests::frames::{self, BROADCAST};
 use weft_tests::host::{CARRIER_LIMIT, wait_all_on};
 use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{Pulse, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, kernel, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, kernel, scenario};
 
 const VXLAN: u16 = 6784;
 /// How soon a container must be reached where it has moved.
@@ -188,6 +188,11 @@ fn moves(third: Third) -> Result<()> {
                 let trail = pulse.finish()?.between(attached, deadline::now());
                 let reached = trail.first_arrival();
                 ensure!(
+                    reached.is_some(),
+                    "moved {way}; reached from {} after {reached:?}: {trail}",
+                    from.name()
+                );
+                ensure_in_time!(
                     reached.is_some_and(|after| after < MOVED),
                     "moved {way}; reached from {} after {reached:?}: {trail}",
                     from.name()

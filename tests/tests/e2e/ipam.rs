@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::Value;
 use weft_tests::traffic::wait_reaches;
-use weft_tests::{Host, deadline, host, scenario};
+use weft_tests::{Host, deadline, ensure_in_time, host, scenario};
 
 #[test]
 fn an_address_is_reachable_at_once_when_another_container_takes_it_over() -> Result<()> {
@@ -24,7 +24,7 @@ fn an_address_is_reachable_at_once_when_another_container_takes_it_over() -> Res
         let fixed = format!("{address}/12");
         ensure!(hosts[1].attach_with(&mut new, &["--address", &fixed])? == address);
         let took = wait_reaches(asker.netns(), address, Duration::from_secs(5))?;
-        ensure!(took < Duration::from_millis(1500), "it took {took:?}");
+        ensure_in_time!(took < Duration::from_millis(1500), "it took {took:?}");
         Ok(())
     })
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use weft_tests::traffic::{Pulse, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, host, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, host, scenario};
 
 /// Watches from all `observers` at once how long after `failed` they report `nickname` unreachable; `fail` is called
 /// when all are watching.
@@ -45,7 +45,7 @@ pub(super) fn killed_router(fabric: &Fabric) -> Result<()> {
         Ok(moment)
     })?;
     ensure!(took.iter().all(|&time| time > Duration::ZERO), "it was gone before it was killed: {took:?}");
-    ensure!(took.iter().all(|&time| time < Duration::from_millis(250)), "it took {took:?}");
+    ensure_in_time!(took.iter().all(|&time| time < Duration::from_millis(250)), "it took {took:?}");
     Ok(())
 }
 
@@ -82,7 +82,7 @@ fn reported_when_silent(arguments: &[&str], carrier: &str) -> Result<()> {
             took.iter().all(|&time| time > Duration::ZERO),
             "it was gone before it fell silent: {took:?}"
         );
-        ensure!(took.iter().all(|&time| time < Duration::from_secs(2)), "it took {took:?}");
+        ensure_in_time!(took.iter().all(|&time| time < Duration::from_secs(2)), "it took {took:?}");
         // The silent one itself knows that it is alone, and all meet again afterwards.
         victim.wait_reaches(&[], Duration::from_secs(5))?;
         fabric.heal()?;
@@ -103,7 +103,7 @@ fn a_frozen_router_is_reported_and_welcomed_back() -> Result<()> {
             victim.freeze()?;
             Ok(moment)
         })?;
-        ensure!(took.iter().all(|&time| time < Duration::from_secs(17)), "it took {took:?}");
+        ensure_in_time!(took.iter().all(|&time| time < Duration::from_secs(17)), "it took {took:?}");
         victim.thaw()?;
         hosts.push(victim);
         host::settle(&mut hosts)

@@ -9,7 +9,7 @@ const PACKAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packages");
 /// Lists our interfaces with their bridge, their MAC addresses and their IPv4 addresses.
 const OURS: &str = "ip -o link show group 2003134068; ip -o -4 address | grep ': w'";
 
-fn leaves_us_alone(manage: impl FnOnce(&System) -> Result<()>) -> Result<()> {
+fn leaves_us_alone(manage: impl Fn(&System) -> Result<()>) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(1)?;
         host::mesh(&mut hosts, &[])?;

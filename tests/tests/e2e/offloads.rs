@@ -21,7 +21,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 const SEGMENT: u16 = 1200;
 
 /// Plays `body` with a container on each of two encrypting hosts. No router may lose its capture.
-fn on_sleeve(body: impl FnOnce(&mut [Host], &Container, &Container) -> Result<()>) -> Result<()> {
+fn on_sleeve(body: impl Fn(&mut [Host], &Container, &Container) -> Result<()>) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         for host in &mut hosts {

@@ -11,7 +11,7 @@ use weft_policy::{Kind, Object, Objects, Pod, Policies, labels};
 use weft_tests::policies::probe::Reached;
 use weft_tests::policies::{PORTS, Prober, Situation, allowed, cluster};
 use weft_tests::traffic::reaches;
-use weft_tests::{Container, Fabric, Host, deadline, host, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, host, scenario};
 
 /// Nine containers on two hosts, as the pods of the situations.
 struct Cluster {
@@ -116,7 +116,7 @@ fn real_connections_are_what_the_policies_say_in_every_situation() -> Result<()>
     scenario(|fabric| {
         let cluster_of = Cluster::new(fabric)?;
         let addresses = cluster_of.addresses();
-        for seed in seeds {
+        for seed in seeds.clone() {
             let situation = Situation::new(seed, &addresses);
             let objects = Objects { policies: situation.policies, ..cluster(&addresses) };
             let expected = expected(&objects);
@@ -179,6 +179,7 @@ pub(super) fn thousands_of_containers(fabric: &Fabric) -> Result<()> {
         fastest = fastest.min(begin.elapsed());
     }
     println!("in force after {fastest:?}");
-    ensure!(fastest < LIMIT && !reaches(here.netns(), other.address())?, "{fastest:?}");
+    ensure!(!reaches(here.netns(), other.address())?, "{fastest:?}");
+    ensure_in_time!(fastest < LIMIT, "{fastest:?}");
     Ok(())
 }

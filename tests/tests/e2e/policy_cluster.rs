@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weft_tests::process::Process;
 use weft_tests::traffic::{ECHO_PORT, Echo, Flow, reaches, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, host, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, host, scenario};
 
 use crate::policy_file::{WEB, apply, two_hosts};
 
@@ -83,7 +83,7 @@ pub(crate) fn thirty_other_hosts(fabric: &Fabric) -> Result<()> {
         times.push((0..).map(|step| SECOND / 200 * step).find(|after| !is_open(after)).context("never")?);
     }
     println!("in force everywhere after {times:?}");
-    ensure!(times.iter().any(|time| *time <= limit), "{times:?}");
+    ensure_in_time!(times.iter().any(|time| *time <= limit), "{times:?}");
     Ok(())
 }
 

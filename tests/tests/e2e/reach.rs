@@ -15,7 +15,7 @@ use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{
     self, Copies, Echo, carry, pattern, ping, tcp_round_trip, udp_round_trip, wait_reaches,
 };
-use weft_tests::{Container, Fabric, deadline, scenario};
+use weft_tests::{Container, Fabric, deadline, ensure_in_time, scenario};
 
 const MARKER: &[u8] = b"WEFT-PAYLOAD-MARKER-5f2c81";
 
@@ -42,7 +42,7 @@ fn three_hosts_with_a_secret_are_ready_and_give_the_first_address_within_five_se
         let mut first = fabric.container("first")?;
         hosts[0].attach(&mut first)?;
         let passed = launched.elapsed();
-        ensure!(passed < Duration::from_secs(5), "it took {passed:?}");
+        ensure_in_time!(passed < Duration::from_secs(5), "it took {passed:?}");
         Ok(())
     })
 }

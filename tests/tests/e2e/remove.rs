@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::traffic::wait_reaches;
-use weft_tests::{deadline, host, scenario};
+use weft_tests::{deadline, ensure_in_time, host, scenario};
 
 const RANGE: &str = "10.32.0.0/24";
 
@@ -33,7 +33,7 @@ fn removing_a_dead_owner_frees_its_space_everywhere_within_five_seconds() -> Res
         let two = hosts[2].allocated("on-host3")?;
         let passed = removed.elapsed();
         ensure!(one != two, "{one} twice");
-        ensure!(passed < Duration::from_secs(5), "it took {passed:?}");
+        ensure_in_time!(passed < Duration::from_secs(5), "it took {passed:?}");
         for host in &hosts[1..] {
             host.wait_status("host1 owns nothing", Duration::from_secs(5), |status| {
                 let owners = status["ipam"]["owners"].as_array().cloned().unwrap_or_default();

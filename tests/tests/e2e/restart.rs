@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::traffic::{Echo, Flow, Pulse, wait_reaches};
-use weft_tests::{deadline, host, kernel, scenario};
+use weft_tests::{deadline, ensure_in_time, host, kernel, scenario};
 
 #[test]
 fn traffic_is_back_within_two_seconds_of_a_restart_after_a_kill() -> Result<()> {
@@ -33,7 +33,7 @@ fn traffic_is_back_within_two_seconds_of_a_restart_after_a_kill() -> Result<()> 
         deadline::pause(Duration::from_millis(2500));
         let report = flow.finish()?;
         let back = report.first_answer_after(launched).context("traffic never came back")? - launched;
-        ensure!(back < Duration::from_secs(2), "traffic came back only after {back:?}");
+        ensure_in_time!(back < Duration::from_secs(2), "traffic came back only after {back:?}");
 
         let kernel = c2.addresses_in_kernel()?;
         ensure!(kernel.len() == 1 && kernel[0].starts_with(&format!("{before}/")), "{kernel:?}");

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::host::{mesh, wait_all_on};
 use weft_tests::kernel::Kernel;
 use weft_tests::traffic::{Pulse, Torrent, wait_reaches};
-use weft_tests::{Container, Host, deadline, scenario};
+use weft_tests::{Container, Host, deadline, ensure_in_time, scenario};
 
 const BEAT: Duration = Duration::from_millis(10);
 /// How soon a container must be reached at its new place.
@@ -25,7 +25,7 @@ fn absence() -> Result<Duration> {
 }
 
 /// Plays `away` under a ping and a TCP stream: nothing may be lost and nothing in either kernel made anew.
-fn unnoticed(away: impl FnOnce(&mut [Host]) -> Result<()>) -> Result<()> {
+fn unnoticed(away: impl Fn(&mut [Host]) -> Result<()>) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         mesh(&mut hosts, &[])?;
@@ -150,10 +150,8 @@ fn a_container_that_leaves_the_host_of_a_dead_router_is_reached_at_its_new_place
         for (host, pulse) in ["host1", "host2"].into_iter().zip(following) {
             let trail = pulse.finish()?.between(moved, deadline::now());
             let lost = trail.last_loss().unwrap_or_default();
-            ensure!(
-                trail.sent() > 100 && lost < MOVED,
-                "from {host}, lost for {lost:.1?} after the move: {trail}"
-            );
+            ensure!(trail.sent() > 100, "from {host}, lost for {lost:.1?} after the move: {trail}");
+            ensure_in_time!(lost < MOVED, "from {host}, lost for {lost:.1?} after the move: {trail}");
         }
 
         // The router that comes back does not claim what has left.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weft_tests::host::{attach_each, mesh, peer};
 use weft_tests::traffic::{Echo, Flow, wait_reaches};
-use weft_tests::{Host, deadline, scenario};
+use weft_tests::{Host, deadline, ensure_in_time, scenario};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -53,7 +53,7 @@ fn a_cluster_gets_a_secret_and_later_another_while_its_containers_talk() -> Resu
             wait_carrier(&hosts, "sleeve")?;
             deadline::pause(SECOND);
             let silence = flow.finish()?.longest_silence();
-            ensure!(silence < 2 * SECOND, "silent for {silence:?} while {secret:?} came");
+            ensure_in_time!(silence < 2 * SECOND, "silent for {silence:?} while {secret:?} came");
         }
 
         let mut late = fabric.host("late")?;

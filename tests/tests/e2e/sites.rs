@@ -22,7 +22,7 @@ use weft_tests::traffic::{
     Copies, Echo, Flow, Torrent, multicast, pattern, ping, tcp_round_trip, udp_round_trip, wait_reaches,
 };
 use weft_tests::wan::{Sites, Wan, two_sites};
-use weft_tests::{Container, Fabric, Host, deadline, kernel, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, kernel, scenario};
 
 const SECRET: &str = "a secret of some length";
 const SECOND: Duration = Duration::from_secs(1);
@@ -148,7 +148,7 @@ pub(crate) fn killed_gateway(fabric: &Fabric) -> Result<()> {
     hosts[gateway.with_context(|| format!("no gateway in {used:?}"))?].kill()?;
     deadline::pause(5 * SECOND);
     let (report, carried) = (flow.finish()?, stream.finish()?);
-    ensure!(report.longest_silence() < 2 * SECOND, "silent for {:?}", report.longest_silence());
+    ensure_in_time!(report.longest_silence() < 2 * SECOND, "silent for {:?}", report.longest_silence());
     ensure!(carried.bytes > 0, "the stream broke");
     ensure!(way(&hosts[2], &hosts[5])?.first() != used.first(), "still through {used:?}");
     Ok(())
@@ -170,7 +170,7 @@ fn the_public_address_of_a_site_changes_and_no_stream_breaks() -> Result<()> {
         let end = deadline::now();
         let carried = stream.finish()?;
         let gap = carried.longest_gap(moved, end);
-        ensure!(gap < 5 * SECOND, "nothing arrived for {gap:?}");
+        ensure_in_time!(gap < 5 * SECOND, "nothing arrived for {gap:?}");
         Ok(())
     })
 }

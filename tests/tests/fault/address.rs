@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use weft_tests::host::{attach_each, connection, mesh, wait_all_on};
 use weft_tests::traffic::{Pulse, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
 const BEAT: Duration = Duration::from_millis(20);
 /// The address that host1 gets in place of 10.99.0.1.
@@ -68,7 +68,7 @@ impl Traffic {
         for trail in [&outward, &inward] {
             ensure!(trail.sent() > 50, "hardly any traffic: {trail}");
             let lost = trail.last_loss().unwrap_or_default();
-            ensure!(lost < FLOWS, "still lost after {lost:.1?}: {trail}");
+            ensure_in_time!(lost < FLOWS, "still lost after {lost:.1?}: {trail}");
         }
         ensure!(others.lost() == 0 && others.doubled() == 0, "between the others: {others}");
         Ok(())

@@ -14,7 +14,7 @@ use weft_tests::attack::{Callers, Crowd, Noise, Relay, speak};
 use weft_tests::counters::Counters;
 use weft_tests::host::{attach_each, connection, mesh, reachable, wait_all_on};
 use weft_tests::traffic::{Pulse, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
 const MESH: u16 = 6783;
 const SECRET: &str = "the right secret";
@@ -99,7 +99,7 @@ fn c1_a_wrong_secret_is_refused_within_a_second_logged_once_a_minute_and_felt_by
         let logged = refusals_logged(&hosts[0], wrong.address())?;
         println!("C1: refused after {took:.0?}, {} times, logged {logged} times; {traffic}", refused()?);
 
-        ensure!(took < Duration::from_secs(1), "refused only after {took:?}");
+        ensure_in_time!(took < Duration::from_secs(1), "refused only after {took:?}");
         ensure!(logged == 1, "{logged} lines of log for one source in one minute");
         ensure!(traffic.lost() == 0 && traffic.doubled() == 0, "between the others: {traffic}");
         ensure!(reachable(&hosts[0].status()?) == ["host2"] && reachable(&wrong.status()?).is_empty());
@@ -139,7 +139,7 @@ fn c2_fifteen_hundred_half_open_connections_keep_no_peer_from_joining_within_two
 
         ensure!(refused > 0.0, "nobody was refused");
         ensure!(during < held + STRANGERS, "{during} descriptors, {held} before");
-        ensure!(took < Duration::from_secs(2), "joined only after {took:?}");
+        ensure_in_time!(took < Duration::from_secs(2), "joined only after {took:?}");
         ensure!(grown < GROWTH, "{grown} bytes more");
         wait_descriptors(&hosts[0], held + 4)
     })
@@ -197,7 +197,7 @@ pub(super) fn attach_in_a_flood(fabric: &Fabric) -> Result<()> {
     println!("C2: attached after {usual:.1?}, and after {flooded:.1?} in a flood of {attempts}; {refused:?}");
     ensure!(attempts > 1_000, "only {attempts} attempts are no flood");
     ensure!(refused.keys().any(|name| name.contains("half_open_refused")), "nobody was refused");
-    ensure!(flooded <= 2 * usual, "{flooded:?} instead of {usual:?}");
+    ensure_in_time!(flooded <= 2 * usual, "{flooded:?} instead of {usual:?}");
     Ok(())
 }
 

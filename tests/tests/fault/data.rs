@@ -15,7 +15,7 @@ use weft_tests::counters::Counters;
 use weft_tests::host::{attach_each, mesh, wait_all_on};
 use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{Pulse, Torrent, Trail, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
 const SLEEVE: u16 = 6783;
 const VXLAN: u16 = 6784;
@@ -91,7 +91,7 @@ fn flooded(fabric: &Fabric, secret: Option<&str>, carrier: &str, ports: &[u16]) 
         ensure!(refused <= arrived, "{refused} refused of {arrived}");
     }
     ensure!(grown < GROWTH, "{grown} bytes more");
-    ensure!(gap < STANDSTILL, "TCP stood still for {gap:?}");
+    ensure_in_time!(gap < STANDSTILL, "TCP stood still for {gap:?}");
     wait_reaches(containers[1].netns(), containers[0].address(), Duration::from_secs(5)).map(drop)
 }
 

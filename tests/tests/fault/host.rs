@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::host::{attach_each, mesh, reachable, settle, wait_all_on};
 use weft_tests::starve::Starved;
 use weft_tests::traffic::{Pulse, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
 const BEAT: Duration = Duration::from_millis(20);
 /// Ten years, in seconds.
@@ -71,7 +71,10 @@ fn e1_a_router_that_stands_still_costs_the_others_nothing_and_no_address_is_give
         );
         ensure!(others.lost() == 0 && others.doubled() == 0, "between the others: {others}");
         // The kernel goes on forwarding for a router that stands still; `e2e/router_away` counts what that loses.
-        ensure!(frozen.longest_gap() < Duration::from_secs(1), "by fastpath to its container: {frozen}");
+        ensure_in_time!(
+            frozen.longest_gap() < Duration::from_secs(1),
+            "by fastpath to its container: {frozen}"
+        );
         Ok(())
     })
 }

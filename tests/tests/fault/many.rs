@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use weft_tests::command;
 use weft_tests::host::{binary, reachable};
-use weft_tests::{Fabric, Host, deadline};
+use weft_tests::{Fabric, Host, deadline, ensure_in_time};
 
 /// From the first launch until every router has a session with every other.
 const FORMED: Duration = Duration::from_secs(30);
@@ -133,9 +133,9 @@ pub(super) fn many_routers(fabric: &Fabric) -> Result<()> {
              resident, together {:.0} % of a core at rest; {half} killed within {dying:.1?}, agreed after {agreed:.1?}",
         share * 100.0
     );
-    ensure!(formed < FORMED, "one mesh only after {formed:.1?}");
+    ensure_in_time!(formed < FORMED, "one mesh only after {formed:.1?}");
     ensure!(most < largest, "{most} bytes resident");
     ensure!(share < SHARE, "{:.0} % of a core at rest", share * 100.0);
-    ensure!(agreed < AGREED, "agreed only after {agreed:.1?}");
+    ensure_in_time!(agreed < AGREED, "agreed only after {agreed:.1?}");
     Ok(())
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weft_tests::host::{attach_each, settle, wait_all_on};
 use weft_tests::traffic::{Pulse, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, kernel, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, kernel, scenario};
 
 const BEAT: Duration = Duration::from_millis(20);
 const BEFORE: u8 = 101;
@@ -78,7 +78,8 @@ fn followed(fabric: &Fabric, what: &str, udp: u8, rest: u8) -> Result<()> {
     println!("C7, {what}: out {outward}; in {inward}");
     for trail in [&outward, &inward] {
         ensure!(trail.sent() > 100, "hardly any traffic: {trail}");
-        ensure!(trail.longest_gap() < FOLLOWED && trail.doubled() == 0, "not followed: {trail}");
+        ensure!(trail.doubled() == 0, "not followed: {trail}");
+        ensure_in_time!(trail.longest_gap() < FOLLOWED, "not followed: {trail}");
     }
     // The mesh is whole, too.
     settle(&mut hosts)?;

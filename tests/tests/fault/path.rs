@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weft_tests::host::{attach_each, connection, settle};
 use weft_tests::traffic::{Torrent, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
 /// What the path takes while it is narrow, bytes of an IP packet.
 const NARROW: u16 = 1300;
@@ -94,7 +94,10 @@ impl Felt {
     /// Streams went on, and what the path takes was noticed.
     fn judge(&self) -> Result<()> {
         for (from, to, gap) in &self.gaps {
-            ensure!(*gap < STANDSTILL, "from c{from} to c{to} TCP stood still for {gap:.1?}: {self:?}");
+            ensure_in_time!(
+                *gap < STANDSTILL,
+                "from c{from} to c{to} TCP stood still for {gap:.1?}: {self:?}"
+            );
         }
         ensure!(self.narrow <= u64::from(NARROW), "nobody noticed: {self:?}");
         Ok(())

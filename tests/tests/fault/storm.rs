@@ -18,7 +18,7 @@ use weft_tests::counters::Counters;
 use weft_tests::host::{attach_each, mesh, wait_all_on};
 use weft_tests::kernel::port_drops;
 use weft_tests::traffic::{Pulse, wait_reaches};
-use weft_tests::{Container, Fabric, Host, Netns, deadline, frames, kernel};
+use weft_tests::{Container, Fabric, Host, Netns, deadline, ensure_in_time, frames, kernel};
 
 /// How often the others ping each other.
 const PING_INTERVAL: Duration = Duration::from_millis(10);
@@ -121,7 +121,8 @@ fn weathered(what: &str, stage: &Stage, amount: Amount, frame: impl FnMut(u64) -
     // On a slower machine the storm and what it costs the routers both take longer.
     let standstill = took / 2;
     for trail in [&near, &far] {
-        ensure!(trail.longest_gap() < standstill && trail.doubled() == 0, "others: {trail}");
+        ensure!(trail.doubled() == 0, "others: {trail}");
+        ensure_in_time!(trail.longest_gap() < standstill, "others: {trail}");
     }
     ensure!(grown < GROWTH, "{grown} bytes more");
     ensure!(hosts.iter().map(lost).collect::<Result<Vec<_>>>()? == sessions, "a session was lost");

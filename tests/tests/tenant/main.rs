@@ -17,7 +17,7 @@ mod watch;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::{Fabric, deadline, scenario};
+use weft_tests::{Fabric, deadline, ensure_in_time, scenario};
 
 use cluster::Cluster;
 use requests::Tenant;
@@ -45,7 +45,7 @@ fn round(fabric: &Fabric, seed: u64, is_long: bool, worst: &mut Worst) -> Result
             excesses.push(format!("{what}: {seen}"));
         }
     }
-    ensure!(excesses.is_empty(), "{}", excesses.join("\n"));
+    ensure_in_time!(excesses.is_empty(), "{}", excesses.join("\n"));
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use weft_tests::{Fabric, deadline, scenario};
+use weft_tests::{Fabric, deadline, ensure_in_time, scenario};
 
 use super::visits::{Greeter, PORT, Visitor, ask, visit, wait_greeting};
 use super::{FLOATING, FLOATING6, SECOND, SOON, Site, WITH_IPV6};
@@ -95,10 +95,8 @@ pub(crate) fn power_loss(fabric: &Fabric, secret: Option<&str>) -> Result<()> {
         let visits = visitor.finish()?;
         let silence = visits.longest_silence(end);
         println!("secret {secret:?}: no way out for {silence:?}");
-        ensure!(
-            silence < 2 * SECOND && visits.answers().all(|(_, said)| said.client == FLOATING),
-            "{silence:?}"
-        );
+        ensure!(visits.answers().all(|(_, said)| said.client == FLOATING), "{silence:?}");
+        ensure_in_time!(silence < 2 * SECOND, "{silence:?}");
     }
     let next = site.holder(SECOND)?;
     fabric.heal()?;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use weft_tests::{Fabric, deadline, scenario};
+use weft_tests::{Fabric, deadline, ensure_in_time, scenario};
 
 use super::visits::{Greeting, Visitor, ask, visit, wait_greeting};
 use super::{FLOATING, FLOATING6, SECOND, SOON, Site, WITH_IPV6};
@@ -104,7 +104,7 @@ pub(crate) fn power_loss(fabric: &Fabric, size: usize, secret: Option<&str>) -> 
     let end = deadline::now();
     let silence = visitor.finish()?.longest_silence(end);
     println!("{size} hosts, secret {secret:?}: no answer for {silence:?}");
-    ensure!(silence < SECOND, "{size} hosts: no answer for {silence:?}");
+    ensure_in_time!(silence < SECOND, "{size} hosts: no answer for {silence:?}");
     let next = site.holder(SECOND)?;
     fabric.heal()?;
     site.launch_again(dead)?;
