@@ -145,6 +145,9 @@ fuzz-tenant: build tested ## a tenant asks real routers for policies, services, 
 check: setup-check ## format, lints, docs, licences and bans, dependency arrows
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --quiet --workspace --all-targets -- -D warnings
+	@# A release builds these two alone, where no other crate switches on the features that they need.
+	$(CARGO) check --quiet -p weft-kube
+	$(CARGO) check --quiet -p weft-cni
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --quiet --workspace --document-private-items --no-deps
 	$(CARGO) deny --log-level error check bans licenses sources
 	RUST_LIB_BACKTRACE=0 $(CARGO) test $(TESTED) --test architecture -- --quiet
