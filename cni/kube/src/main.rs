@@ -152,9 +152,8 @@ async fn run(args: Args) -> Result<()> {
                 prepare(&node, &settings, &range, &files).await?;
             }
             let companion = Companion::new(node.clone(), settings, files.settings()?, files.members()?);
-            let policies =
-                io::policies::serve(api.client(), node.clone(), weft_api::Client::new(&args.socket));
             let router = Router::new(args.socket);
+            let policies = io::policies::serve(api.client(), node.clone(), router.clone());
             let range = range.serve(router.clone());
             let assigner = Assigner { pool: args.service_pool, needs_class: args.service_class_only };
             let services = io::services::serve(api.client(), node.clone(), assigner, router.clone());

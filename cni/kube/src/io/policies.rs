@@ -6,8 +6,8 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use futures_util::future::try_join3;
+use anyhow::Result;
+use futures_util::future::{TryFutureExt as _, try_join3};
 use k8s_openapi::api::core::v1::{self, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{ApiResource, GroupVersionKind, ListParams, Object as ApiObject};
@@ -15,7 +15,7 @@ use kube::runtime::watcher;
 use kube::{Api, Client, Resource, ResourceExt as _};
 use serde::de::IgnoredAny;
 use serde_json::Value;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use weft_api::{FixedAddress, PodAddresses, Request};
 use weft_kube::confirmation::{Confirmations, LocalPod, Namespace, Snapshot};
@@ -25,6 +25,7 @@ use weft_policy::{Kind, Object, Objects, Policies, labels};
 
 use super::api_server::{self, NodeObject, within};
 use super::complaint::Complaint;
+use super::router::Router;
 use super::watched::{Watched, is_missing};
 
 /// Changes that come together are told together.
@@ -61,64 +62,83 @@ struct Known {
 }
 
 /// Tells the router of this node all policies for as long as this runs.
-pub(crate) async fn serve(client: Client, node: String, router: weft_api::Client) -> Infallible {
+pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infallible {
     let mut known = Known::watch(&client, node);
     let mut confirmations = Confirmations::default();
     let mut reads = JoinSet::<(String, Result<Snapshot>)>::new();
-    let (mut told, mut complaint) = (None, Complaint::default());
-    let (mut next, mut rested) = (Instant::now() + REPEAT, Instant::now());
+    let mut teller = Teller::new(router);
     loop {
         tokio::select! {
             changed = known.changed() => match changed {
-                Ok(()) => next = next.min(rested.max(Instant::now() + GATHERING)),
-                Err(error) => complaint.log(format!("network policies: the API server: {error:#}")),
+                Ok(()) => teller.tell_within(GATHERING),
+                Err(error) => teller.complaint.log(format!("network policies: the API server: {error:#}")),
             },
             Some(Ok((namespace, read))) = reads.join_next() => {
-                let read = read.map_err(|error| complaint.log(format!("new pods wait for their policies: {error:#}")));
+                let read = read.map_err(|error| teller.complaint.log(format!("new pods wait for their policies: {error:#}")));
                 let confirmed = confirmations.handle_read(&namespace, read.ok().as_ref(), &known.snapshot(&namespace));
-                next = next.min(rested.max(Instant::now() + if confirmed { GATHERING } else { RETRY }));
+                teller.tell_within(if confirmed { GATHERING } else { RETRY });
             }
-            () = sleep_until(next) => {
-                let begin = Instant::now();
-                next = begin + REPEAT;
+            begin = teller.wait() => {
                 let Some(policies) = known.policies() else { continue };
                 for namespace in confirmations.handle_pods(&known.local_pods()) {
                     let client = client.clone();
                     reads.spawn(async move { (namespace.clone(), read_snapshot(client, &namespace).await) });
                 }
-                let calls = [
-                    Request::SetPodAddresses(known.addresses()),
-                    Request::SetPolicies { policies: Box::new(policies), confirmed: confirmations.confirmed().clone() },
-                ];
-                // What was told a minute ago is told again.
-                if told.as_ref().is_some_and(|(at, before)| *before == calls && begin < *at + REPEAT) {
-                    continue;
-                }
-                match tell(router.clone(), calls).await {
-                    Ok(calls) => {
-                        told = Some((begin, calls));
-                        complaint.clear();
-                    }
-                    Err(error) => {
-                        next = begin + RETRY;
-                        complaint.log(format!("network policies: {error:#}"));
-                    }
-                }
-                rested = Instant::now() + (begin.elapsed() * REST).min(LONGEST_REST);
+                let policies = Request::SetPolicies { policies: Box::new(policies), confirmed: confirmations.confirmed().clone() };
+                teller.tell([Request::SetPodAddresses(known.addresses()), policies], begin).await;
             }
         }
     }
 }
 
-/// Makes these calls in order, and gives them back. The client blocks its thread, which is then not that of the watches.
-async fn tell(router: weft_api::Client, calls: [Request; 2]) -> Result<[Request; 2]> {
-    let call_each = move || {
-        for call in &calls {
-            router.call(call)?;
+/// Decides when the router is told, and tells it.
+struct Teller {
+    router: Router,
+    complaint: Complaint,
+    /// When the router was last told, and what.
+    told: Option<(Instant, [Request; 2])>,
+    next: Instant,
+    /// No change is told before this time.
+    rested: Instant,
+}
+
+impl Teller {
+    fn new(router: Router) -> Self {
+        let now = Instant::now();
+        Self { router, complaint: Complaint::default(), told: None, next: now + REPEAT, rested: now }
+    }
+
+    /// Has the router told within this time, or as soon as the rest is over.
+    fn tell_within(&mut self, time: Duration) {
+        self.next = self.next.min(self.rested.max(Instant::now() + time));
+    }
+
+    /// Waits until it is time to tell the router, and returns that time.
+    async fn wait(&mut self) -> Instant {
+        sleep_until(self.next).await;
+        let now = Instant::now();
+        self.next = now + REPEAT;
+        now
+    }
+
+    /// Makes these calls in order, unless the same were made within the last minute. The work on them began at `begin`.
+    async fn tell(&mut self, calls: [Request; 2], begin: Instant) {
+        if self.told.as_ref().is_some_and(|(at, before)| *before == calls && begin < *at + REPEAT) {
+            return;
         }
-        Ok(calls)
-    };
-    spawn_blocking(call_each).await.context("the call was given up")?
+        let [first, second] = calls.clone();
+        match self.router.call(first).and_then(|_| self.router.call(second)).await {
+            Ok(_) => {
+                self.told = Some((begin, calls));
+                self.complaint.clear();
+            }
+            Err(error) => {
+                self.next = begin + RETRY;
+                self.complaint.log(format!("network policies: {error}"));
+            }
+        }
+        self.rested = Instant::now() + (begin.elapsed() * REST).min(LONGEST_REST);
+    }
 }
 
 /// The objects of one kind in all namespaces.

@@ -110,3 +110,57 @@ fn full_name(object: &impl Resource) -> String {
 pub(crate) fn is_missing(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 404)
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt as _, stream};
+    use k8s_openapi::api::core::v1::Namespace;
+
+    use super::*;
+
+    fn object(name: &str, uid: &str) -> Namespace {
+        let mut object = Namespace::default();
+        object.metadata.name = Some(name.to_owned());
+        object.metadata.uid = Some(uid.to_owned());
+        object
+    }
+
+    /// Plays these events, and returns the UIDs after each change that is reported.
+    fn changes(events: Vec<Event<Namespace>>) -> Vec<String> {
+        let mut watched = Watched {
+            all: None,
+            listed: BTreeMap::new(),
+            events: stream::iter(events).map(Ok).boxed(),
+            read: Box::new(|object: &Namespace| object.uid().unwrap()),
+            is_optional: false,
+            paused_until: Instant::now() - RETRY,
+        };
+        let mut changes = Vec::new();
+        while let Some(changed) = watched.changed().now_or_never() {
+            changed.unwrap();
+            changes.push(watched.values().cloned().collect());
+        }
+        changes
+    }
+
+    #[tokio::test]
+    async fn a_list_counts_when_it_is_complete_and_only_what_differs_is_a_change() {
+        let events = vec![
+            Event::Init,
+            Event::InitApply(object("a", "1")),
+            Event::InitApply(object("b", "2")),
+            Event::InitDone,
+            Event::Apply(object("a", "1")),
+            Event::Apply(object("a", "3")),
+            Event::Delete(object("c", "4")),
+            // The watch has expired twice, and b was deleted meanwhile.
+            Event::Init,
+            Event::InitApply(object("b", "2")),
+            Event::Init,
+            Event::InitApply(object("a", "3")),
+            Event::InitDone,
+            Event::Delete(object("a", "3")),
+        ];
+        assert_eq!(changes(events), ["12", "32", "3", ""]);
+    }
+}
