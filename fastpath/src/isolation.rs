@@ -233,9 +233,9 @@ fn packets_table(bridge: &BridgeName, isolated: &[Isolated<'_>], mut table: Tabl
     table.chains.insert(FORWARD.to_owned(), Hook::Forward.filter(PRIORITY, forward));
     table.sets.insert(BRIDGES.to_owned(), bridges(bridge, isolated));
     add_chain(&mut table, JUDGE, judge());
-    for way in PacketDirection::ALL {
-        let rules = [look_up(Direction::Egress, way), look_up(Direction::Ingress, way)].concat();
-        add_chain(&mut table, &way.chain(), rules);
+    for sender in End::ALL {
+        let rules = [look_up(Direction::Egress, sender), look_up(Direction::Ingress, sender)].concat();
+        add_chain(&mut table, &sender.chain(), rules);
     }
     for kind in PacketKind::ALL {
         for direction in Direction::ALL {
@@ -257,16 +257,16 @@ fn packets_table(bridge: &BridgeName, isolated: &[Isolated<'_>], mut table: Tabl
 /// The rules of the chain `judge`, which find out what kind of packet this is.
 fn judge() -> Vec<Rule> {
     let elsewhere = accept("another network", interfaces(&Expression::NotIn(BRIDGES.to_owned())));
-    let [to, back] = PacketDirection::ALL.map(|way| goto(&way.chain()));
+    let [to, back] = End::ALL.map(|sender| goto(&sender.chain()));
     let answer = rule("an answer", vec![Expression::Tracked(Tracked::Direction), is(&[1]), back]);
     [vec![elsewhere], icmp::sort_out(), doubt::sort_out(), vec![answer, rule("to the server", vec![to])]]
         .concat()
 }
 
 /// The rules that find the chain of the client (egress) or of the server (ingress) by its address.
-fn look_up(direction: Direction, way: PacketDirection) -> [Rule; 2] {
+fn look_up(direction: Direction, sender: End) -> [Rule; 2] {
     IpVersion::ALL.map(|ip| {
-        let (kind, name) = (PacketKind { ip, way }, direction.as_str());
+        let (kind, name) = (PacketKind { ip, sender }, direction.as_str());
         ip.restrict(rule(name, vec![kind.address(End::own(direction)), Expression::ChainOf(kind.name(name))]))
     })
 }
@@ -305,7 +305,7 @@ fn passed_on() -> Vec<Rule> {
     let to_server = vec![
         Expression::Tracked(Tracked::Direction),
         Expression::Is(vec![0]),
-        Expression::Jump(PacketDirection::To.chain()),
+        Expression::Jump(End::Client.chain()),
     ];
     vec![
         rule("from this host", vec![Expression::SourceKind, Expression::this_host(), Expression::Accept]),
@@ -334,56 +334,25 @@ fn add_chain(table: &mut Table, name: &str, rules: Vec<Rule>) {
 #[derive(Clone, Copy, Debug)]
 struct PacketKind {
     ip: IpVersion,
-    way: PacketDirection,
+    sender: End,
 }
 
 impl PacketKind {
     const ALL: [Self; 4] = [
-        Self { ip: IpVersion::V4, way: PacketDirection::To },
-        Self { ip: IpVersion::V4, way: PacketDirection::Back },
-        Self { ip: IpVersion::V6, way: PacketDirection::To },
-        Self { ip: IpVersion::V6, way: PacketDirection::Back },
+        Self { ip: IpVersion::V4, sender: End::Client },
+        Self { ip: IpVersion::V4, sender: End::Server },
+        Self { ip: IpVersion::V6, sender: End::Client },
+        Self { ip: IpVersion::V6, sender: End::Server },
     ];
 
     /// The name of a chain or a map for this kind, such as `ingress-4-to`.
     fn name(self, stem: &str) -> String {
-        format!("{}-{}", self.ip.name(stem), self.way.word())
+        format!("{}-{}", self.ip.name(stem), self.sender.word())
     }
 
     /// Takes the address of one end.
     fn address(self, end: End) -> Expression {
-        if end == self.way.sender() { self.ip.source() } else { self.ip.destination() }
-    }
-}
-
-/// Which way a packet goes on its connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PacketDirection {
-    /// To the server.
-    To,
-    /// Back to the client.
-    Back,
-}
-
-impl PacketDirection {
-    const ALL: [Self; 2] = [Self::To, Self::Back];
-
-    fn word(self) -> &'static str {
-        if self == Self::To { "to" } else { "back" }
-    }
-
-    /// The name of the chain that judges both ends of the connection.
-    fn chain(self) -> String {
-        format!("ends-{}", self.word())
-    }
-
-    fn sender(self) -> End {
-        if self == Self::To { End::Client } else { End::Server }
-    }
-
-    /// Takes the port of one end.
-    fn port(self, end: End) -> Expression {
-        take(Header::Transport, if end == self.sender() { 0 } else { 2 }, 2)
+        if end == self.sender { self.ip.source() } else { self.ip.destination() }
     }
 }
 
@@ -395,6 +364,8 @@ enum End {
 }
 
 impl End {
+    const ALL: [Self; 2] = [Self::Client, Self::Server];
+
     /// The end that a policy selects, for its rules of this direction.
     fn own(direction: Direction) -> Self {
         if direction == Direction::Ingress { Self::Server } else { Self::Client }
@@ -403,6 +374,21 @@ impl End {
     /// The end that these rules name.
     fn peer(direction: Direction) -> Self {
         if direction == Direction::Ingress { Self::Client } else { Self::Server }
+    }
+
+    /// The word in the names of chains for the packets that this end sends: `to` the server, or `back` to the client.
+    fn word(self) -> &'static str {
+        if self == Self::Client { "to" } else { "back" }
+    }
+
+    /// The name of the chain that judges both ends of a connection, for the packets that this end sends.
+    fn chain(self) -> String {
+        format!("ends-{}", self.word())
+    }
+
+    /// Takes the port of this end from a packet.
+    fn port(self, sender: Self) -> Expression {
+        take(Header::Transport, if self == sender { 0 } else { 2 }, 2)
     }
 }
 

@@ -69,12 +69,15 @@ impl<'a> Chains<'a> {
     /// Gives each container the chain that judges its connections in one direction, unless all are allowed.
     pub(super) fn assign(&mut self, containers: &mut [Isolated<'_>], direction: Direction) {
         let tiers: Vec<_> = containers.iter().map(|one| self.tiers(one.member, direction)).collect();
-        self.share_large(containers, &tiers, direction);
+        let shared = self.share_large(containers, &tiers, direction);
         for (container, tiers) in containers.iter_mut().zip(tiers) {
             let chain = match tiers {
                 Some(Tiers { admin, network, baseline }) => {
-                    let last =
-                        self.tier(direction, if network.is_empty() { baseline } else { network }, None);
+                    let last = match shared.get(&network) {
+                        Some(chain) => Some(chain.clone()),
+                        None if network.is_empty() => self.tier(direction, baseline, None),
+                        None => self.tier(direction, network, None),
+                    };
                     self.tier(direction, admin, last)
                 }
                 None => {
@@ -177,8 +180,13 @@ impl<'a> Chains<'a> {
         selection.iter().filter_map(|at| policies.policies.get(*at))
     }
 
-    /// Makes one chain for all containers of a namespace that have many rules. [`Self::tier`] then finds it as a known one.
-    fn share_large(&mut self, containers: &[Isolated<'_>], tiers: &[Option<Tiers>], direction: Direction) {
+    /// Makes one chain for all containers of a namespace that have many rules. Returns these chains by the policies of their containers.
+    fn share_large(
+        &mut self,
+        containers: &[Isolated<'_>],
+        tiers: &[Option<Tiers>],
+        direction: Direction,
+    ) -> BTreeMap<Selection, String> {
         let mut namespaces = BTreeMap::<BTreeSet<&str>, Sharing>::new();
         for (container, tiers) in containers.iter().zip(tiers) {
             let Some(Tiers { network, .. }) = tiers else { continue };
@@ -189,11 +197,13 @@ impl<'a> Chains<'a> {
                 sharing.entry(network.clone()).or_default().extend(&container.member.addresses);
             }
         }
+        let mut shared = BTreeMap::new();
         for sharing in namespaces.into_values().filter(|sharing| sharing.len() > 1) {
             let chain =
                 self.add(direction.as_str(), |this, kind| this.shared_rules(&sharing, direction, kind));
-            self.known.extend(sharing.into_keys().map(|network| ((direction, network, None), chain.clone())));
+            shared.extend(sharing.into_keys().map(|network| (network, chain.clone())));
         }
+        shared
     }
 
     /// The rules for containers with different policies of the tier `Network`. The rules of each policy are written once.

@@ -86,7 +86,7 @@ impl<'a> Encoder<'a> {
             conditions.extend([kind.address(End::Server), Expression::In(self.groups(&[at], kind.ip)?)]);
         }
         conditions.extend(is_protocol(ports.protocol.number()));
-        let (port, bytes) = (kind.way.port(End::Server), |port: u16| port.to_be_bytes().to_vec());
+        let (port, bytes) = (End::Server.port(kind.sender), |port: u16| port.to_be_bytes().to_vec());
         match ports.ranges[..] {
             [(0, u16::MAX)] => {}
             [(first, last)] if first == last => conditions.extend([port, Expression::Is(bytes(first))]),

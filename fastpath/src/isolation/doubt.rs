@@ -18,7 +18,7 @@ use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set, Table, Tr
 use weft_policy::Direction;
 
 use super::conditions::add_addresses;
-use super::{End, Isolated, PacketDirection, PacketKind, add_chain, is_state, look_up};
+use super::{End, Isolated, PacketKind, add_chain, is_state, look_up};
 
 /// `IPPROTO_TCP` and `IPPROTO_UDP`.
 const TCP: u8 = 6;
@@ -52,7 +52,7 @@ pub(super) fn sort_out() -> Vec<Rule> {
         rule("an older connection", [is_state(state::NEW), is_protocol(TCP), no_beginning, label()].concat()),
         rule(
             "an older flow",
-            [is_state(state::NEW), young, ports_are_reversed(PacketDirection::To), label()].concat(),
+            [is_state(state::NEW), young, ports_are_reversed(End::Client), label()].concat(),
         ),
         rule("either end may have begun", [labelled, vec![goto(DOUBT)]].concat()),
     ]
@@ -64,16 +64,16 @@ pub(super) fn add_to(table: &mut Table, isolated: &[Isolated<'_>]) {
         isolated.iter().filter(|one| one.is_judged(Direction::Ingress) && one.is_judged(Direction::Egress));
     let guarded = guarded.flat_map(|one| &one.member.addresses);
     let mut doubt = Vec::new();
-    for way in PacketDirection::ALL {
+    for sender in End::ALL {
         let servers = IpVersion::ALL.map(|ip| {
             is_server(
-                PacketKind { ip, way },
+                PacketKind { ip, sender },
                 add_addresses(&mut table.sets, "both-ways", ip, guarded.clone()),
             )
         });
-        let as_client = format!("{DOUBT}-{}", way.word());
-        add_chain(table, &as_client, [servers, look_up(Direction::Egress, way)].concat());
-        doubt.extend(look_up(Direction::Ingress, way));
+        let as_client = format!("{DOUBT}-{}", sender.word());
+        add_chain(table, &as_client, [servers, look_up(Direction::Egress, sender)].concat());
+        doubt.extend(look_up(Direction::Ingress, sender));
         doubt.push(rule("egress", vec![Expression::Jump(as_client)]));
     }
     add_chain(table, DOUBT, doubt);
@@ -82,13 +82,18 @@ pub(super) fn add_to(table: &mut Table, isolated: &[Isolated<'_>]) {
 }
 
 /// Holds if the supposed client has the port of a server, and the supposed server that of a client.
-fn ports_are_reversed(way: PacketDirection) -> Vec<Expression> {
+fn ports_are_reversed(sender: End) -> Vec<Expression> {
     let [below, first] = [CLIENT_PORTS - 1, CLIENT_PORTS].map(|port| port.to_be_bytes().to_vec());
-    vec![way.port(End::Client), Expression::AtMost(below), way.port(End::Server), Expression::AtLeast(first)]
+    vec![
+        End::Client.port(sender),
+        Expression::AtMost(below),
+        End::Server.port(sender),
+        Expression::AtLeast(first),
+    ]
 }
 
 /// Does not judge a container as a client if it looks like the server, and policies judge it as one (it is in the set).
 fn is_server(kind: PacketKind, set: String) -> Rule {
     let guarded = vec![kind.address(End::Client), Expression::In(set), Expression::Return];
-    kind.ip.restrict(rule("it is the server", [ports_are_reversed(kind.way), guarded].concat()))
+    kind.ip.restrict(rule("it is the server", [ports_are_reversed(kind.sender), guarded].concat()))
 }

@@ -6,7 +6,7 @@
 use weft_nftables::words::{IpVersion, accept, goto, is, is_protocol, rule, take, within};
 use weft_nftables::{Expression, Header, Meta, Rule, Set, Table, Tracked, state};
 
-use super::{BRIDGES, PacketDirection, add_chain, is_state};
+use super::{BRIDGES, End, add_chain, is_state};
 
 /// `IPPROTO_ICMP` and `IPPROTO_ICMPV6`.
 const ICMP: u8 = 1;
@@ -58,7 +58,7 @@ fn errors(ip: IpVersion) -> Vec<Rule> {
         other_end(false),
         other_end(true),
         ip.restrict(accept("from the other end", sender)),
-        rule("from somebody else", vec![Expression::Jump(PacketDirection::To.chain())]),
+        rule("from somebody else", vec![Expression::Jump(End::Client.chain())]),
         accept("allowed", Vec::new()),
     ]
 }

@@ -54,8 +54,8 @@ pub(super) fn note(table: &mut Table, kind: PacketKind) -> Vec<Rule> {
 fn connection(kind: PacketKind) -> Vec<Expression> {
     let (mut key, mut at) = (vec![Expression::Meta(Meta::Protocol)], 4);
     for part in [
-        kind.way.port(End::Client),
-        kind.way.port(End::Server),
+        End::Client.port(kind.sender),
+        End::Server.port(kind.sender),
         kind.address(End::Client),
         kind.address(End::Server),
     ] {
