@@ -69,7 +69,6 @@ use network::ClusterChanges;
 use output::{Reply, done};
 use overview::Overview;
 use peers::Peers;
-use policies::Everybody;
 use waiting::{CALL_LIMIT, Call, Failure, RETRY_INTERVAL};
 use wishes::{Pending, Wishes};
 
@@ -381,7 +380,7 @@ impl Node {
             }
         }
         let changed = self.peers.network.distribute(&mut self.wishes, &mut self.outputs);
-        self.local.follow_names(changed, &self.peers.network, &mut self.wishes, &mut self.outputs);
+        self.local.follow_names(changed, &self.peers.network, &mut self.outputs);
         self.wish();
         self.outputs.extend(self.local.changed_dns_clients().map(Output::DnsClients));
         if self.durability.poll_write(now) {
@@ -397,7 +396,7 @@ impl Node {
         }
         self.local.lan.peers_changed(news.peers.iter().copied(), &self.peers.network.mesh);
         if news.statements {
-            self.local.follow_statements(&mut self.peers, &mut self.wishes, now);
+            self.local.follow_statements(&mut self.peers, now);
         }
         // Peers may remember a higher incarnation than ours, if our state was lost or we were removed.
         let incarnation = self.peers.network.mesh.own_record().incarnation.0;
@@ -440,10 +439,8 @@ impl Node {
 
     /// Tells the kernel task what has changed since the last wish: the peers, and the links and rules of this host.
     fn wish(&mut self) {
-        self.local.plan_lan(&self.peers.network, &mut self.wishes);
-        let LocalHost { settings, containers, names, policies, .. } = &mut self.local;
-        if self.wishes.needs_host() && policies.is_changed() {
-            policies.update(&settings.kernel.bridge, &Everybody::new(containers, names, settings));
+        if self.local.update_rules(&self.peers.network) {
+            self.wishes.change_host();
         }
         let host = self.wishes.needs_host().then(|| self.desired_host());
         self.outputs.extend(self.wishes.finish_next(host).map(Output::Wish));

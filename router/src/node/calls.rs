@@ -169,7 +169,6 @@ impl Calls<'_> {
         }
         let answer = if let Some((name, set)) = statement.read::<PolicySet>() {
             let lines = self.local.policies.sets().check(&name, set.as_ref(), &self.local.everybody())?;
-            self.local.policies.note_given(false);
             Answer::Applied(Pending::Policies(lines))
         } else if let Some(((address, _), to)) = statement.read::<Published>() {
             self.check_floating(to.map(|to| (address.ip(), to.name)))?
@@ -182,6 +181,9 @@ impl Calls<'_> {
         if !self.peers.network.mesh.statements().agree_with(&statement) {
             let text = "a newer statement says something else: sign this one again, on a machine whose clock is right";
             return refuse(text);
+        }
+        if matches!(answer, Answer::Applied(Pending::Policies(_))) {
+            self.local.policies.note_given();
         }
         Ok(answer)
     }
@@ -357,7 +359,7 @@ impl Calls<'_> {
     // What `weft-kube` tells, and questions about policies.
 
     fn set_policies(&mut self, policies: &Policies, confirmed: &BTreeSet<String>) -> Attempt {
-        if self.local.policies.set_cluster(policies.clone(), confirmed.clone())? {
+        if self.local.policies.set_cluster(policies, confirmed)? {
             self.durability.change();
         }
         Ok(Answer::Applied(Pending::Policies(Vec::new())))

@@ -19,7 +19,6 @@ use super::peers::Peers;
 use super::policies::{Everybody, PolicyKeeper, Refusals};
 use super::reservations::Reservations;
 use super::waiting::{Call, Failure};
-use super::wishes::Wishes;
 use super::{Output, State, names};
 use crate::dns::Clients;
 
@@ -144,13 +143,11 @@ impl LocalHost {
     }
 
     /// Reads the statements about the cluster again.
-    pub(super) fn follow_statements(&mut self, peers: &mut Peers, wishes: &mut Wishes, now: Instant) {
+    pub(super) fn follow_statements(&mut self, peers: &mut Peers, now: Instant) {
         let mesh = &peers.network.mesh;
         self.reservations.read(mesh, &mut peers.addresses, now);
         self.lan.set_wanted(self.lan.kubernetes().clone(), mesh);
-        if self.policies.statements_changed(mesh.statements()) {
-            wishes.change_host();
-        }
+        self.policies.statements_changed(mesh.statements());
     }
 
     /// Lets floating addresses follow all else. Returns whether they have changed.
@@ -179,7 +176,6 @@ impl LocalHost {
         &mut self,
         changed: BTreeSet<PeerName>,
         network: &Network,
-        wishes: &mut Wishes,
         outputs: &mut VecDeque<Output>,
     ) {
         if !changed.is_empty() {
@@ -187,12 +183,10 @@ impl LocalHost {
         }
         for (peer, named) in self.names.update(changed, network) {
             outputs.push_back(Output::Names(peer, named));
-            if self.policies.names_changed() {
-                wishes.change_host();
-            }
+            self.policies.names_changed();
         }
-        if !network.may_miss_news() && self.policies.caught_up() {
-            wishes.change_host();
+        if !network.may_miss_news() {
+            self.policies.caught_up();
         }
     }
 
@@ -201,13 +195,20 @@ impl LocalHost {
         self.names.changed_clients(&self.containers, &self.policies)
     }
 
-    /// Finds out anew where floating addresses lead, if that may have changed.
-    pub(super) fn plan_lan(&mut self, network: &Network, wishes: &mut Wishes) {
+    /// Finds out anew where floating addresses lead and what policies allow, as far as that may have changed. Returns whether the
+    /// kernel must hear of it.
+    pub(super) fn update_rules(&mut self, network: &Network) -> bool {
         let (containers, names, others) = (&self.containers, &self.names, self.policies.other_interfaces());
-        if self.lan.update_plan(&Around { network, containers, names, others }) {
+        let lan_has_changed = self.lan.update_plan(&Around { network, containers, names, others });
+        if lan_has_changed {
             self.policies.set_passages(&self.lan.plan().passages);
-            wishes.change_host();
         }
+        let policies_have_changed = self.policies.is_changed();
+        if policies_have_changed {
+            self.policies
+                .update(&self.settings.kernel.bridge, &Everybody::new(containers, names, &self.settings));
+        }
+        lan_has_changed || policies_have_changed
     }
 
     pub(super) fn everybody(&self) -> Everybody<'_> {

@@ -1,15 +1,14 @@
 //! Network policies: which connections the containers of this host may have.
 //!
 //! ```text
-//!  weft-kube ──────────► policies of Kubernetes ─┐          ┌──► Isolation ──► kernel task
-//!  weft policy apply ──► statements ──► Sets ────┼─ update ─┤
-//!  attachments, names ──► Everybody ─────────────┘          └──► Resolved ──► `weft policy show`, the name server, Refusals
+//!  weft-kube ──────────► Kubernetes ──────────┐          ┌──► Isolation ──► kernel task
+//!  weft policy apply ──► statements ──► Sets ─┼─ update ─┤
+//!  attachments, names ──► Everybody ──────────┘          └──► Resolved ──► `weft policy show`, the name server, Refusals
 //! ```
 //!
-//! weft-kube knows the labels of a pod before the kubelet asks for its network, but not its address. The router knows that first,
-//! because it gives it out. So the policies name pods, and the router adds the addresses of its own. A new pod waits until its
-//! policies are known (`local.rs`), and is refused after a moment. The kubelet then tries again.
+//! Whatever changes on the left only notes that it has. [`PolicyKeeper::update`] runs before the next wish.
 
+mod kubernetes;
 mod others;
 mod passages;
 mod refusals;
@@ -17,13 +16,13 @@ mod resolved;
 mod sets;
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{ApiError, DoctorLine, PodName};
-use weft_fastpath::{BridgeName, Isolation, Marks, Member, OtherInterfaces};
+use weft_fastpath::{BridgeName, Isolation, Marks, OtherInterfaces};
 use weft_gossip::Statements;
 use weft_gossip::codec::Blob;
 use weft_policy::{Policies, fit_into_kernel};
@@ -33,6 +32,7 @@ use super::config::Settings;
 use super::containers::Containers;
 use super::names::{Directory, Listed};
 use super::state::SavedPolicies;
+use kubernetes::Kubernetes;
 pub(super) use passages::{Passage, Passages};
 pub(super) use refusals::Refusals;
 use resolved::Resolved;
@@ -41,53 +41,32 @@ use sets::Sets;
 /// What is known of policies, and what the kernel was told.
 #[derive(Debug, Default)]
 pub(super) struct PolicyKeeper {
-    /// How the kernel remembers the connections that it has allowed.
-    marks: Marks,
+    kubernetes: Kubernetes,
     sets: Sets,
     passages: Passages,
-    given: Given,
-    /// The same for the disk, once it has been encoded.
-    saved: OnceCell<SavedPolicies>,
-    /// The UIDs of the pods that weft-kube lets start; `None` if pods start without waiting. They are not saved, because policies may
-    /// change while the host is off.
-    confirmed: Option<BTreeSet<String>>,
+    /// The interfaces that containers have besides ours.
+    others: OtherInterfaces,
+    /// Whether the policies of an earlier run were left out, and no others have been given since.
+    left_out: bool,
+    /// Whether the router has just started with sets of policies, and may not know yet all containers that they name.
+    lacks_names: bool,
+    /// Whether something has changed since the last [`Self::update`].
+    changed: bool,
     /// What the last [`Self::update`] has found, and what the kernel must enforce of it.
     resolved: Resolved,
     isolation: Arc<Isolation>,
-    /// Whether the router has just started with sets of policies, and may not know yet all containers that they name.
-    lacks_names: bool,
-    /// The interfaces that containers have besides ours.
-    others: OtherInterfaces,
-    /// Whether something has changed since the last [`Self::update`].
-    changed: bool,
+    /// How the kernel remembers the connections that it has allowed.
+    marks: Marks,
+    /// What is kept on disk, once it has been encoded.
+    saved: OnceCell<SavedPolicies>,
 }
 
-/// What only this host was told about policies, which is kept on disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// What only this host was told about policies, as it is kept on disk.
+#[derive(Default, Serialize, Deserialize)]
 struct Given {
-    /// Those of Kubernetes; `None` if there is no Kubernetes.
+    /// The policies of Kubernetes.
     cluster: Option<Policies>,
-    /// Whether the policies of an earlier run were left out, and no others have been given since.
     left_out: bool,
-}
-
-impl Given {
-    /// Whether all policies about a pod are known.
-    fn knows(&self, pod: &PodName) -> bool {
-        let Some(cluster) = &self.cluster else { return true };
-        let full_name = pod.to_string();
-        // A policy is about pods of its own namespace, or belongs to no namespace and is about any.
-        let concerns = |policy: &weft_policy::Policy| {
-            policy.name.split_once('/').is_none_or(|(namespace, _)| namespace == pod.namespace)
-        };
-        !cluster.policies.iter().any(concerns) || cluster.endpoints.iter().any(|one| one.name == full_name)
-    }
-
-    /// Returns the pods of this host that are isolated because their policies are not known.
-    fn unknown_pods(&self, here: &[Local]) -> Vec<String> {
-        let pods = here.iter().filter_map(|one| one.pod.as_ref());
-        pods.filter(|pod| !self.knows(pod)).map(PodName::to_string).collect()
-    }
 }
 
 /// All containers that policies can be about.
@@ -144,45 +123,48 @@ impl PolicyKeeper {
             None => Given::default(),
         };
         let isolation = Arc::new(if given.left_out { Isolation::as_found() } else { Isolation::default() });
-        let mut keeper = Self { marks: Marks::new(version), given, isolation, ..Self::default() };
+        let mut keeper = Self {
+            kubernetes: Kubernetes { policies: given.cluster, confirmed: None },
+            left_out: given.left_out,
+            isolation,
+            marks: Marks::new(version),
+            ..Self::default()
+        };
         keeper.sets.read(statements);
-        keeper.lacks_names = !keeper.sets.is_empty() && keeper.given.cluster.is_none();
+        keeper.lacks_names = !keeper.sets.is_empty() && keeper.kubernetes.policies.is_none();
         keeper.containers_changed();
         keeper
     }
 
     /// Whether there are no policies to enforce.
     fn is_empty(&self) -> bool {
-        let has_none = self.sets.is_empty()
-            && self.given.cluster.as_ref().is_none_or(|cluster| cluster.policies.is_empty());
-        has_none || self.given.left_out
+        let none_of_kubernetes = self.kubernetes.policies.as_ref().is_none_or(|all| all.policies.is_empty());
+        self.left_out || (self.sets.is_empty() && none_of_kubernetes)
     }
 
     /// Returns the policies for the next start.
     pub(super) fn saved(&self) -> SavedPolicies {
-        let json =
-            || serde_json::to_vec(&self.given).expect("policies have no maps with other keys than texts");
-        self.saved.get_or_init(|| SavedPolicies(Blob(json()))).clone()
+        let encode = || {
+            let given = Given { cluster: self.kubernetes.policies.clone(), left_out: self.left_out };
+            let json = serde_json::to_vec(&given).expect("policies have no maps with other keys than texts");
+            SavedPolicies(Blob(json))
+        };
+        self.saved.get_or_init(encode).clone()
     }
 
     /// Whether all policies about a pod are known.
     pub(super) fn knows(&self, pod: &PodName) -> bool {
-        self.given.knows(pod)
+        self.kubernetes.knows(pod)
     }
 
-    /// From now on, pods wait for weft-kube.
+    /// From now on, pods wait for `weft-kube`.
     pub(super) fn wait_for_confirmation(&mut self) {
-        self.confirmed = Some(BTreeSet::new());
+        self.kubernetes.confirmed = Some(BTreeSet::new());
     }
 
     /// Whether the policies of a new pod are known, so that it may be attached.
     pub(super) fn lets_start(&self, pod: &PodName, uid: Option<&str>) -> bool {
-        match (&self.confirmed, uid) {
-            (Some(confirmed), Some(uid)) => confirmed.contains(uid),
-            // A static pod must start without the API server, so the policies that were told last have to do.
-            (Some(_), None) => self.given.cluster.is_some() && self.knows(pod),
-            (None, _) => self.knows(pod),
-        }
+        self.kubernetes.lets_start(pod, uid)
     }
 
     /// Returns all policies, with the addresses of all containers.
@@ -215,33 +197,38 @@ impl PolicyKeeper {
         &self.others
     }
 
-    /// Notes that containers have other names, by which policies may select them. Returns whether the kernel must hear of it.
-    pub(super) fn names_changed(&mut self) -> bool {
-        let matters = !self.sets.is_empty() && !self.given.left_out;
-        self.changed |= matters;
-        matters
+    /// Notes that containers have other names, by which sets of policies may select them.
+    pub(super) fn names_changed(&mut self) {
+        if !self.sets.is_empty() {
+            self.containers_changed();
+        }
     }
 
-    /// Takes the policies of Kubernetes, and the pods that may start. Returns whether the policies have changed.
+    /// Takes the policies of Kubernetes, and the pods that may start. Returns whether the state on disk must change.
     pub(super) fn set_cluster(
         &mut self,
-        policies: Policies,
-        confirmed: BTreeSet<String>,
+        policies: &Policies,
+        confirmed: &BTreeSet<String>,
     ) -> Result<bool, ApiError> {
         if !policies.is_sound() {
             return Err(ApiError::usage("the policies refer to groups that they do not have"));
         }
-        let differs = self.given.cluster.as_ref() != Some(&policies);
-        self.given.cluster = Some(policies);
-        if let Some(before) = &mut self.confirmed {
-            *before = confirmed;
+        if let Some(before) = &mut self.kubernetes.confirmed {
+            before.clone_from(confirmed);
         }
-        Ok(self.note_given(differs))
+        let is_new = self.left_out || self.kubernetes.policies.as_ref() != Some(policies);
+        if is_new {
+            self.kubernetes.policies = Some(policies.clone());
+            self.note_given();
+        }
+        Ok(is_new)
     }
 
-    /// Reads the sets of policies again. Returns whether the kernel must hear of them.
-    pub(super) fn statements_changed(&mut self, statements: &Statements) -> bool {
-        self.sets.read(statements) && self.note_given(true)
+    /// Reads the sets of policies again.
+    pub(super) fn statements_changed(&mut self, statements: &Statements) {
+        if self.sets.read(statements) {
+            self.note_given();
+        }
     }
 
     /// Takes the ways by which the clients of published addresses get to containers.
@@ -252,18 +239,18 @@ impl PolicyKeeper {
         }
     }
 
-    /// Notes that policies were given; returns whether disk and kernel must hear of them.
-    pub(super) fn note_given(&mut self, differs: bool) -> bool {
-        let changed = std::mem::take(&mut self.given.left_out) || differs;
-        if changed {
-            (self.saved, self.changed) = (OnceCell::new(), true);
-        }
-        changed
+    /// Notes that somebody has given policies. If those of the last run were left out, they are enforced again.
+    pub(super) fn note_given(&mut self) {
+        self.left_out = false;
+        self.saved = OnceCell::new();
+        self.changed = true;
     }
 
-    /// Notes that the router has heard what has happened while it was away. Returns whether the kernel must hear of that.
-    pub(super) fn caught_up(&mut self) -> bool {
-        std::mem::take(&mut self.lacks_names)
+    /// Notes that the router has heard what has happened while it was away.
+    pub(super) fn caught_up(&mut self) {
+        if std::mem::take(&mut self.lacks_names) {
+            self.containers_changed();
+        }
     }
 
     /// Returns what the kernel must enforce. While names are missing, the rules of the last run are better than new ones.
@@ -279,41 +266,30 @@ impl PolicyKeeper {
 
     /// Finds out what the kernel must enforce for these containers.
     pub(super) fn update(&mut self, bridge: &BridgeName, everybody: &Everybody<'_>) {
-        self.changed = false;
-        let mut policies = self.given.cluster.clone().unwrap_or_default();
-        let mut members = self.members(&mut policies, &everybody.here);
+        // First all policies, and who is judged by them on this host.
+        let (mut policies, mut members) = self.kubernetes.with_containers(&everybody.here);
         if !self.sets.is_empty() {
-            self.sets.add_to(&mut policies, &mut members, everybody, self.given.cluster.is_some());
+            self.sets.add_to(&mut policies, &mut members, everybody, self.kubernetes.policies.is_some());
         }
-        // Some containers have interfaces of Docker as well, and published addresses lead to containers of other hosts.
-        others::add_ports(&mut members, &self.others);
-        let backends = self.passages.backends(&policies, &members);
+        others::add_ports(&mut members, &self.others); // for containers that are in a network of Docker, too
+        let backends = self.passages.backends(&policies, &members); // for published addresses
+
+        // Then the tables, without the rules of policies that are too large.
         let judged = members.values().chain(&backends);
         fit_into_kernel(&mut policies, judged.flat_map(|one| one.endpoints.iter().flatten()));
         let isolation =
             Isolation::new(bridge, &self.passages.open(&policies), &members, &backends, &self.marks);
-        let gaps = others::gaps(&everybody.here, &isolation, &self.others);
-        self.resolved = Resolved::new(policies, gaps, self.given.unknown_pods(&everybody.here));
-        self.isolation = Arc::new(isolation);
-    }
 
-    /// Gives our containers their places in the policies of Kubernetes, and returns them by their host ends.
-    fn members(&self, policies: &mut Policies, here: &[Local]) -> BTreeMap<String, Member> {
-        let mut members = BTreeMap::new();
-        for (one, position) in here.iter().zip(place(policies, here)) {
-            let Some(host_end) = one.host_end.clone() else { continue };
-            let is_known = position.is_some() || one.pod.as_ref().is_none_or(|pod| self.knows(pod));
-            let endpoints = is_known.then(|| Vec::from_iter(position));
-            let mut addresses = one.addresses.clone();
-            addresses.insert(one.link_local);
-            members.insert(host_end, Member { addresses, other_ports: Vec::new(), endpoints });
-        }
-        members
+        // Last, what people are told.
+        let gaps = others::gaps(&everybody.here, &isolation, &self.others);
+        self.resolved = Resolved::new(policies, gaps, self.kubernetes.unknown_pods(&everybody.here));
+        self.isolation = Arc::new(isolation);
+        self.changed = false;
     }
 
     /// Checks that policies are in force and understood; `result` is what the kernel task has said about them.
     pub(super) fn doctor(&self, result: Option<Result<(), String>>) -> Vec<DoctorLine> {
-        if self.given.left_out {
+        if self.left_out {
             let text = "the saved policies were left out, because two starts failed with them: rules that the kernel still has stay, but new containers are not isolated";
             let advice =
                 "run `weft policy apply` again; in Kubernetes, the policies come back within a minute";
@@ -339,68 +315,5 @@ impl PolicyKeeper {
         }];
         lines.extend(self.resolved.warnings());
         lines
-    }
-}
-
-/// Writes the addresses of our containers into the policies of Kubernetes: what the API server says about them comes later.
-/// Returns the position of each container among their endpoints, if it has one.
-fn place(policies: &mut Policies, here: &[Local]) -> Vec<Option<u32>> {
-    if policies.policies.is_empty() {
-        return vec![None; here.len()];
-    }
-    let holders = take_back_addresses(policies, here);
-    let names: BTreeMap<&str, u32> =
-        policies.endpoints.iter().map(|one| one.name.as_str()).zip(0..).collect();
-    let find = |one: &Local| match &one.pod {
-        Some(pod) => names.get(pod.to_string().as_str()).copied(),
-        // A container without the name of a pod is found by its address.
-        None => one.addresses.iter().find_map(|address| holders.get(address)).copied(),
-    };
-    let found: Vec<Option<u32>> = here.iter().map(find).collect();
-    for (container, at) in here.iter().zip(&found) {
-        if let Some(at) = *at {
-            policies.endpoints[at as usize].addresses.extend(&container.addresses);
-        }
-    }
-    found
-}
-
-/// Takes the addresses of our containers from the endpoints, because a pod that is gone may still be listed with one of them.
-/// Returns the position of the endpoint that had each.
-fn take_back_addresses(policies: &mut Policies, here: &[Local]) -> BTreeMap<IpAddr, u32> {
-    let ours: BTreeSet<IpAddr> = here.iter().flat_map(|one| &one.addresses).copied().collect();
-    let mut holders = BTreeMap::new();
-    for (at, endpoint) in (0..).zip(&mut policies.endpoints) {
-        let taken = endpoint.addresses.extract_if(.., |address| ours.contains(address));
-        holders.extend(taken.map(|address| (address, at)));
-    }
-    holders
-}
-
-#[cfg(test)]
-mod tests {
-    use weft_policy::{Endpoint, Policy, Tier};
-
-    use super::*;
-
-    #[test]
-    fn an_address_of_ours_is_taken_from_all_pods_that_had_it_before() {
-        let address = IpAddr::from([10, 32, 0, 7]);
-        let pod = |name: &str| Endpoint { name: name.to_owned(), addresses: [address].into() };
-        let endpoints = vec![pod("a/gone"), pod("a/new"), pod("a/gone-too")];
-        let policy =
-            Policy { name: "a/any".to_owned(), tier: Tier::Network, selects: 0, ingress: None, egress: None };
-        let mut policies = Policies { endpoints, policies: vec![policy], ..Policies::default() };
-        let new = Local {
-            id: "new".to_owned(),
-            names: Vec::new(),
-            pod: Some(PodName { namespace: "a".to_owned(), name: "new".to_owned() }),
-            host_end: None,
-            addresses: [address].into(),
-            link_local: address,
-        };
-        assert_eq!(place(&mut policies, &[new]), [Some(1)]);
-        let counts: Vec<usize> = policies.endpoints.iter().map(|one| one.addresses.len()).collect();
-        assert_eq!(counts, [0, 1, 0]);
     }
 }

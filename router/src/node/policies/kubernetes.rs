@@ -1,0 +1,131 @@
+//! What `weft-kube` has told: the policies of Kubernetes, and the new pods that may start.
+//!
+//! `weft-kube` knows the labels of a pod before the kubelet asks for its network, but not its address. The router knows that first,
+//! because it gives it out. So the policies name pods, and the router adds the addresses of its own. A new pod waits until its
+//! policies are known (`local.rs`), and is refused after a moment. The kubelet then tries again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_api::PodName;
+use weft_fastpath::Member;
+use weft_policy::{Policies, Policy};
+
+use super::Local;
+
+/// The last word of `weft-kube`.
+#[derive(Debug, Default)]
+pub(super) struct Kubernetes {
+    /// `None` if there is no Kubernetes.
+    pub(super) policies: Option<Policies>,
+    /// The UIDs of the pods that may start; `None` if pods start without waiting. They are not saved, because policies may change
+    /// while the host is off.
+    pub(super) confirmed: Option<BTreeSet<String>>,
+}
+
+impl Kubernetes {
+    /// Whether all policies about a pod are known.
+    pub(super) fn knows(&self, pod: &PodName) -> bool {
+        let Some(all) = &self.policies else { return true };
+        let full_name = pod.to_string();
+        // A policy is about pods of its own namespace, or belongs to no namespace and is about any.
+        let concerns = |policy: &Policy| {
+            policy.name.split_once('/').is_none_or(|(namespace, _)| namespace == pod.namespace)
+        };
+        !all.policies.iter().any(concerns) || all.endpoints.iter().any(|one| one.name == full_name)
+    }
+
+    /// Whether the policies of a new pod are known, so that it may be attached.
+    pub(super) fn lets_start(&self, pod: &PodName, uid: Option<&str>) -> bool {
+        match (&self.confirmed, uid) {
+            (Some(confirmed), Some(uid)) => confirmed.contains(uid),
+            // A static pod must start without the API server, so the policies that were told last have to do.
+            (Some(_), None) => self.policies.is_some() && self.knows(pod),
+            (None, _) => self.knows(pod),
+        }
+    }
+
+    /// Returns the pods of this host that are isolated because their policies are not known.
+    pub(super) fn unknown_pods(&self, here: &[Local]) -> Vec<String> {
+        let pods = here.iter().filter_map(|one| one.pod.as_ref());
+        pods.filter(|pod| !self.knows(pod)).map(PodName::to_string).collect()
+    }
+
+    /// Returns the policies with the addresses of our containers, and what these containers are in them, by their host ends.
+    pub(super) fn with_containers(&self, here: &[Local]) -> (Policies, BTreeMap<String, Member>) {
+        let mut policies = self.policies.clone().unwrap_or_default();
+        let mut members = BTreeMap::new();
+        for (one, position) in here.iter().zip(place(&mut policies, here)) {
+            let Some(host_end) = one.host_end.clone() else { continue };
+            let is_known = position.is_some() || one.pod.as_ref().is_none_or(|pod| self.knows(pod));
+            let endpoints = is_known.then(|| Vec::from_iter(position));
+            let mut addresses = one.addresses.clone();
+            addresses.insert(one.link_local);
+            members.insert(host_end, Member { addresses, other_ports: Vec::new(), endpoints });
+        }
+        (policies, members)
+    }
+}
+
+/// Writes the addresses of our containers into the policies of Kubernetes: what the API server says about them comes later.
+/// Returns the position of each container among their endpoints, if it has one.
+fn place(policies: &mut Policies, here: &[Local]) -> Vec<Option<u32>> {
+    if policies.policies.is_empty() {
+        return vec![None; here.len()];
+    }
+    let holders = take_back_addresses(policies, here);
+    let names: BTreeMap<&str, u32> =
+        policies.endpoints.iter().map(|one| one.name.as_str()).zip(0..).collect();
+    let find = |one: &Local| match &one.pod {
+        Some(pod) => names.get(pod.to_string().as_str()).copied(),
+        // A container without the name of a pod is found by its address.
+        None => one.addresses.iter().find_map(|address| holders.get(address)).copied(),
+    };
+    let found: Vec<Option<u32>> = here.iter().map(find).collect();
+    for (container, at) in here.iter().zip(&found) {
+        if let Some(at) = *at {
+            policies.endpoints[at as usize].addresses.extend(&container.addresses);
+        }
+    }
+    found
+}
+
+/// Takes the addresses of our containers from the endpoints, because a pod that is gone may still be listed with one of them.
+/// Returns the position of the endpoint that had each.
+fn take_back_addresses(policies: &mut Policies, here: &[Local]) -> BTreeMap<IpAddr, u32> {
+    let ours: BTreeSet<IpAddr> = here.iter().flat_map(|one| &one.addresses).copied().collect();
+    let mut holders = BTreeMap::new();
+    for (at, endpoint) in (0..).zip(&mut policies.endpoints) {
+        let taken = endpoint.addresses.extract_if(.., |address| ours.contains(address));
+        holders.extend(taken.map(|address| (address, at)));
+    }
+    holders
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_policy::{Endpoint, Policy, Tier};
+
+    use super::*;
+
+    #[test]
+    fn an_address_of_ours_is_taken_from_all_pods_that_had_it_before() {
+        let address = IpAddr::from([10, 32, 0, 7]);
+        let pod = |name: &str| Endpoint { name: name.to_owned(), addresses: [address].into() };
+        let endpoints = vec![pod("a/gone"), pod("a/new"), pod("a/gone-too")];
+        let policy =
+            Policy { name: "a/any".to_owned(), tier: Tier::Network, selects: 0, ingress: None, egress: None };
+        let mut policies = Policies { endpoints, policies: vec![policy], ..Policies::default() };
+        let new = Local {
+            id: "new".to_owned(),
+            names: Vec::new(),
+            pod: Some(PodName { namespace: "a".to_owned(), name: "new".to_owned() }),
+            host_end: None,
+            addresses: [address].into(),
+            link_local: address,
+        };
+        assert_eq!(place(&mut policies, &[new]), [Some(1)]);
+        let counts: Vec<usize> = policies.endpoints.iter().map(|one| one.addresses.len()).collect();
+        assert_eq!(counts, [0, 1, 0]);
+    }
+}
