@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// A doubted session must answer within this time…
 pub(crate) const VERIFY_TIMEOUT: Duration = Duration::from_millis(400);
-/// …or within so many of its round trips, if that is longer.
+/// …or within this many of its round trips, if that is longer.
 const ROUND_TRIPS: u32 = 4;
 /// Between sites packets get lost, so there must be time to repeat the question and the answer.
 const BETWEEN_SITES: Duration = Duration::from_secs(2);

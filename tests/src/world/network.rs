@@ -14,7 +14,7 @@ use super::World;
 use super::events::{Events, HostId};
 use super::paths::{Paths, Traffic};
 
-/// TCP notices after at most so long that a path is open again.
+/// TCP notices within this time that a path is open again.
 const LONGEST_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A part of a stream, or the reason why its other end is closed.
