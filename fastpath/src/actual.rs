@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::change::Change;
-use crate::forwarding::{Entry, Forwarding, UplinkPort};
+use crate::forwarding::{Entry, EntryChanges, Forwarding, UplinkPort};
 use crate::link::{Flag, Kind, Link, Owner};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, Role};
@@ -96,17 +96,23 @@ impl Actual {
             | Change::AddAddress { .. }
             | Change::RemoveAddress { .. }
             | Change::Retune { .. } => {
-                if let Some(found) = change.link().and_then(|link| self.links.get_mut(link)) {
+                if let Some(found) = self.links.get_mut(change.link()) {
                     alter(found, change);
                 }
             }
-            Change::WriteEntry { entry } => {
-                if let Entry::Port { mac, .. } = entry {
-                    self.learned.remove(mac);
-                }
-                self.forwarding.insert(*entry);
+        }
+    }
+
+    /// Changes this as these changes of entries would change the kernel.
+    pub fn after_entries(&mut self, changes: &EntryChanges) {
+        for entry in &changes.writes {
+            if let Entry::Port { mac, .. } = entry {
+                self.learned.remove(mac);
             }
-            Change::RemoveEntry { entry } => self.forwarding.remove(entry),
+            self.forwarding.insert(*entry);
+        }
+        for entry in &changes.removals {
+            self.forwarding.remove(entry);
         }
     }
 
@@ -175,8 +181,6 @@ fn alter(link: &mut Link, change: &Change) {
         Change::CreateBridge { .. }
         | Change::CreatePair { .. }
         | Change::CreateVxlan { .. }
-        | Change::Delete { .. }
-        | Change::WriteEntry { .. }
-        | Change::RemoveEntry { .. } => {}
+        | Change::Delete { .. } => {}
     }
 }

@@ -1,4 +1,4 @@
-//! One step of a plan: printable, and with an inverse where there is one.
+//! One change of an interface in a plan: printable, and with an inverse where there is one.
 //!
 //! Each prints as one line (`weft doctor --plan`, the log). A step that finds its work already done, or its object
 //! already gone, has succeeded.
@@ -7,13 +7,12 @@ use std::fmt;
 
 use ipnet::IpNet;
 
-use crate::forwarding::Entry;
 use crate::link::Flag;
 use crate::mac::MacAddr;
 use crate::names::Mark;
 use crate::vxlan::{Tunnel, Underlay};
 
-/// A change to one of our interfaces, or to a forwarding entry.
+/// A change to one of our interfaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// Makes a bridge, down, without spanning tree, multicast snooping and learning from link-local frames.
@@ -121,22 +120,12 @@ pub enum Change {
         /// The address and its prefix length.
         address: IpNet,
     },
-    /// Writes a forwarding entry, over another in the same place.
-    WriteEntry {
-        /// The entry.
-        entry: Entry,
-    },
-    /// Removes a forwarding entry.
-    RemoveEntry {
-        /// The entry.
-        entry: Entry,
-    },
 }
 
 impl Change {
-    /// The interface it is about; None: a forwarding entry.
-    pub fn link(&self) -> Option<&str> {
-        Some(match self {
+    /// The interface it is about.
+    pub fn link(&self) -> &str {
+        match self {
             Self::CreateBridge { link, .. }
             | Self::CreatePair { link, .. }
             | Self::CreateVxlan { link, .. }
@@ -150,27 +139,6 @@ impl Change {
             | Self::Set { link, .. }
             | Self::AddAddress { link, .. }
             | Self::RemoveAddress { link, .. } => link,
-            Self::WriteEntry { .. } | Self::RemoveEntry { .. } => return None,
-        })
-    }
-
-    /// The forwarding entry it is about.
-    pub fn entry(&self) -> Option<&Entry> {
-        match self {
-            Self::WriteEntry { entry } | Self::RemoveEntry { entry } => Some(entry),
-            Self::CreateBridge { .. }
-            | Self::CreatePair { .. }
-            | Self::CreateVxlan { .. }
-            | Self::Retune { .. }
-            | Self::Delete { .. }
-            | Self::Mark { .. }
-            | Self::SetMac { .. }
-            | Self::SetMtu { .. }
-            | Self::Join { .. }
-            | Self::Leave { .. }
-            | Self::Set { .. }
-            | Self::AddAddress { .. }
-            | Self::RemoveAddress { .. } => None,
         }
     }
 
@@ -181,8 +149,7 @@ impl Change {
             | Self::CreatePair { link, .. }
             | Self::CreateVxlan { link, .. } => Self::Delete { link },
             Self::Retune { link, underlay, from, to } => Self::Retune { link, underlay, from: to, to: from },
-            // What an entry was written over is not known.
-            Self::Delete { .. } | Self::Mark { .. } | Self::WriteEntry { .. } => return None,
+            Self::Delete { .. } | Self::Mark { .. } => return None,
             Self::SetMac { link, from, to } => Self::SetMac { link, to: from?, from: Some(to) },
             Self::SetMtu { link, from, to } => Self::SetMtu { link, from: to, to: from },
             Self::Join { link, bridge, from: Some(old) } => {
@@ -193,16 +160,13 @@ impl Change {
             Self::Set { link, flag, on } => Self::Set { link, flag, on: !on },
             Self::AddAddress { link, address } => Self::RemoveAddress { link, address },
             Self::RemoveAddress { link, address } => Self::AddAddress { link, address },
-            Self::RemoveEntry { entry } => Self::WriteEntry { entry },
         })
     }
 
     /// Whether the rest of a plan is carried out when this fails. Router advertisements are switched by a file under
-    /// `/proc/sys`, which is read-only in some containers; some kernels have no firewall for bridged packets; and one peer whose entry the kernel refuses is no reason to
-    /// go without the others.
+    /// `/proc/sys`, which is read-only in some containers, and some kernels have no firewall for bridged packets.
     pub fn is_best_effort(&self) -> bool {
-        self.entry().is_some()
-            || matches!(self, Self::Set { flag: Flag::RouterAdvertisements | Flag::Netfilter, .. })
+        matches!(self, Self::Set { flag: Flag::RouterAdvertisements | Flag::Netfilter, .. })
     }
 
     /// What is done, as a verb for an error message.
@@ -236,8 +200,6 @@ impl Change {
             Self::Set { flag: Flag::ArpProxy, .. } => "set the ARP proxy of",
             Self::AddAddress { .. } => "add an address to",
             Self::RemoveAddress { .. } => "remove an address from",
-            Self::WriteEntry { .. } => "write",
-            Self::RemoveEntry { .. } => "remove",
         }
     }
 }
@@ -267,8 +229,6 @@ impl fmt::Display for Change {
             Self::Set { link, flag, on } => write!(f, "{link}: {flag} {}", if *on { "on" } else { "off" }),
             Self::AddAddress { link, address } => write!(f, "{link}: add address {address}"),
             Self::RemoveAddress { link, address } => write!(f, "{link}: remove address {address}"),
-            Self::WriteEntry { entry } => write!(f, "{entry}"),
-            Self::RemoveEntry { entry } => write!(f, "no longer: {entry}"),
         }
     }
 }

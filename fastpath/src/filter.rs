@@ -10,8 +10,8 @@
 //! The filter is one nftables table, drawn in `filter/rules.rs`. What it drops stays dropped, whatever iptables, Docker
 //! or kube-proxy say; what it accepts still has to pass all of their rules.
 //!
-//! As with interfaces, there is what is wanted ([`Filter`]), what exists ([`FilterState`]), and a pure function from one
-//! to the other ([`plan_filter`]). What changes often is an element of a set. The rest is replaced as a whole, in one
+//! As with interfaces, a pure function ([`plan_table`]) leads from the table that exists to what is wanted ([`Filter`]).
+//! What changes often is an element of a set. The rest is replaced as a whole, in one
 //! transaction, so there is no moment without a filter.
 
 use std::collections::BTreeSet;
@@ -19,49 +19,17 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_nftables::{Count, Family, Place, Table, TableState};
+use weft_nftables::{Family, Place, Table, TableChange};
 
 use crate::names::BridgeName;
 
 mod rules;
-
-/// The filter is changed like any table.
-pub use weft_nftables::TableChange as FilterChange;
 
 /// The loopback addresses of IPv4.
 pub(crate) const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 
 /// What the filter is called in messages.
 const WHAT: &str = "source filter";
-
-/// The filter that exists, and what it has dropped.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct FilterState {
-    /// The table; None: there is none.
-    pub table: Option<Table>,
-    /// What it has dropped since it was last written as a whole.
-    pub dropped: Dropped,
-}
-
-/// How much was dropped, by reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Dropped {
-    /// VXLAN that did not come from the VXLAN device of a peer, or that was sent to another address than ours.
-    pub vxlan: Count,
-    /// What containers, or others behind this host, sent to a port of the mesh or to a loopback address.
-    pub mesh: Count,
-}
-
-impl From<TableState> for FilterState {
-    fn from(state: TableState) -> Self {
-        let mut dropped = Dropped::default();
-        for ((_, why), count) in &state.counts {
-            let sum = if why == rules::STRANGER { &mut dropped.vxlan } else { &mut dropped.mesh };
-            *sum = sum.plus(*count);
-        }
-        Self { table: state.table, dropped }
-    }
-}
 
 /// What the source filter must let through and what not.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,11 +82,7 @@ pub fn table_name(bridge: &BridgeName) -> String {
 }
 
 /// The changes that make the filter what is wanted (None: that there is none); empty when it is.
-pub fn plan_filter(desired: Option<&Filter>, actual: &FilterState) -> Vec<FilterChange> {
-    plan_table(desired, actual.table.as_ref())
-}
-
-pub(crate) fn plan_table(desired: Option<&Filter>, found: Option<&Table>) -> Vec<FilterChange> {
+pub fn plan_table(desired: Option<&Filter>, found: Option<&Table>) -> Vec<TableChange> {
     let wanted = desired.map(|filter| (filter.table(), filter.to_string()));
     Table::plan(wanted.as_ref().map(|(table, summary)| (table, summary.as_str())), found, WHAT)
 }

@@ -23,7 +23,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::change::Change;
 use crate::mac::MacAddr;
 use crate::vxlan::Underlay;
 
@@ -210,10 +209,27 @@ impl fmt::Display for Entry {
     }
 }
 
+/// What turns one set of entries into another. The writes come first, so the bridge no longer uses what is then removed.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct EntryChanges {
+    /// The entries to write, in this order. Each replaces another in the same place.
+    pub writes: Vec<Entry>,
+    /// The entries to remove, in this order.
+    pub removals: Vec<Entry>,
+}
+
+impl EntryChanges {
+    /// Keeps the changes of the entries that a condition holds for.
+    pub fn retain(&mut self, keep: impl Fn(&Entry) -> bool) {
+        self.writes.retain(&keep);
+        self.removals.retain(&keep);
+    }
+}
+
 impl Forwarding {
     /// The changes of entries that follow when peers change. They do not depend on what the kernel has, so an address that the bridge
     /// has learned on a local port is taken away from that port. `own` is the address of our bridge.
-    pub fn changes_for(changed: &ChangedRemotes, own: MacAddr) -> Vec<Change> {
+    pub fn changes_for(changed: &ChangedRemotes, own: MacAddr) -> EntryChanges {
         let before = changed.iter().filter_map(|(id, (before, _))| Some((*id, before.as_ref()?)));
         let after = changed.iter().filter_map(|(id, (_, after))| Some((*id, after.as_ref()?)));
         Self::of(before, Some(own)).changes_to(&Self::of(after, Some(own)))
@@ -272,12 +288,11 @@ impl Forwarding {
     }
 
     /// The changes that turn these entries into the wanted ones. An entry that is written over another needs no removal.
-    pub fn changes_to(&self, wanted: &Self) -> Vec<Change> {
-        let writes = wanted.entries().filter(|entry| !self.contains(entry));
-        // What is removed last is what the bridge no longer uses by then.
-        let removals = self.entries().rev().filter(|entry| !wanted.replaces(entry));
-        let removals = removals.map(|entry| Change::RemoveEntry { entry });
-        writes.map(|entry| Change::WriteEntry { entry }).chain(removals).collect()
+    pub fn changes_to(&self, wanted: &Self) -> EntryChanges {
+        EntryChanges {
+            writes: wanted.entries().filter(|entry| !self.contains(entry)).collect(),
+            removals: self.entries().rev().filter(|entry| !wanted.replaces(entry)).collect(),
+        }
     }
 
     /// Whether exactly this entry is there.
@@ -292,8 +307,10 @@ impl Forwarding {
 
     /// Takes over entries, but none in a place that is taken.
     pub(crate) fn inherit(&mut self, others: &Self) {
-        for entry in others.entries().filter(|entry| !self.replaces(entry)).collect::<Vec<_>>() {
-            self.insert(entry);
+        for entry in others.entries() {
+            if !self.replaces(&entry) {
+                self.insert(entry);
+            }
         }
     }
 

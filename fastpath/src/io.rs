@@ -3,65 +3,41 @@
 //! A netlink socket always belongs to the namespace of the thread that opened it, so the thread that calls
 //! [`Fastpath::new`] decides which host is meant. Requests go one after another, and each has a timeout.
 
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "newer kernels send more kinds; we read those that we know"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod addresses;
 mod apply;
 mod attach;
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "newer kernels send more kinds; we read those that we know"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod batch;
 mod blocking;
 mod bpf;
 mod bridge_netfilter;
 mod direct;
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "newer kernels send more kinds; we read those that we know"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod facts;
 mod firewall;
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "newer kernels send more kinds; we read those that we know"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod forwarding;
 mod kernel;
 mod lan;
 mod legacy;
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "newer kernels send more kinds; we read those that we know"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod monitor;
 mod neighbours;
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "newer kernels send more kinds; we read those that we know"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod observe;
 mod offload;
 mod probe;
 mod removal;
 mod retrying;
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "newer kernels send more kinds; we read those that we know"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod routes;
 mod settings;
 mod surroundings;
 mod survey;
 #[expect(unsafe_code, reason = "ioctl and adopting a descriptor; nothing else in this crate is unsafe")]
 mod sys;
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "newer kernels send more kinds; we read those that we know"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod tunnel;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,12 +47,12 @@ use crate::change::Change;
 use crate::container::StandingLink;
 use crate::desired::Desired;
 use crate::error::Error;
-use crate::forwarding::{Entry, UplinkPort};
+use crate::forwarding::{Entry, EntryChanges, UplinkPort};
 use crate::lan::Lan;
 use crate::link::{Flag, Owner};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, PortId, Role};
-use crate::plan;
+use crate::plan::{self, Plan, plan};
 use crate::vxlan::Underlay;
 use batch::Batches;
 use kernel::Kernel;
@@ -119,12 +95,19 @@ pub struct Fastpath {
 /// What converging did.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Report {
-    /// What was changed, in order; empty when everything was right.
-    pub changes: Vec<Change>,
+    /// What was changed; empty when everything was right.
+    pub changes: Plan,
     /// What was not possible but is not worth failing for.
     pub unmet: Vec<Error>,
     /// Why there is no VXLAN device, by underlay. It is tried again every time; everything else is as wanted.
     pub no_vxlan: BTreeMap<Underlay, Error>,
+}
+
+impl Report {
+    /// Whether there can be no VXLAN device for this underlay.
+    fn lacks(&self, underlay: Option<Underlay>) -> bool {
+        underlay.is_some_and(|underlay| self.no_vxlan.contains_key(&underlay))
+    }
 }
 
 /// What tearing down did.
@@ -195,7 +178,7 @@ impl Fastpath {
     ///
     /// # Errors
     /// As [`plan::plan`], and when the kernel does not answer.
-    pub async fn plan(&self, desired: &Desired) -> Result<Vec<Change>, Error> {
+    pub async fn plan(&self, desired: &Desired) -> Result<Plan, Error> {
         self.same_bridge(desired)?;
         plan(desired, &self.look(desired).await?)
     }
@@ -216,16 +199,15 @@ impl Fastpath {
         for _ in 0..ROUNDS {
             let actual = self.look(desired).await?;
             report.no_vxlan.extend(plan::obstacles(desired, &actual));
-            let entries;
-            (entries, changes) =
-                plan(desired, &actual)?.into_iter().partition(|change| change.entry().is_some());
+            let Plan { links, entries } = plan(desired, &actual)?;
+            changes = links;
             changes.retain(|change| !refused.contains(change) && !self.left_out(change, &report));
             if changes.is_empty() {
-                self.forward(entries, &mut report).await;
-                if report.changes.iter().any(|change| matches!(change, Change::SetMac { .. })) {
+                self.write_entries(entries, &mut report).await;
+                if report.changes.links.iter().any(|change| matches!(change, Change::SetMac { .. })) {
                     neighbours::announce_bridge(desired);
                 }
-                log_changes(&report);
+                log_changes(&report.changes.links);
                 return Ok(report);
             }
             self.round(&changes, &mut refused, &mut report).await?;
@@ -233,11 +215,10 @@ impl Fastpath {
         let first = changes.first().map(ToString::to_string).unwrap_or_default();
         let restless = Error::Restless { rounds: ROUNDS, first };
         for change in &changes {
-            let underlay = change.link().and_then(|link| self.bridge.underlay_of(link));
-            let Some(underlay) = underlay else { return Err(restless) };
+            let Some(underlay) = self.bridge.underlay_of(change.link()) else { return Err(restless) };
             report.no_vxlan.insert(underlay, restless.clone());
         }
-        log_changes(&report);
+        log_changes(&report.changes.links);
         Ok(report)
     }
 
@@ -255,14 +236,14 @@ impl Fastpath {
             match apply::apply(&self.kernel, change).await {
                 Ok(()) => {
                     tracing::debug!(%change, "changed the kernel");
-                    report.changes.push(change.clone());
+                    report.changes.links.push(change.clone());
                 }
                 Err(error) if change.is_best_effort() => {
                     tracing::debug!(%change, %error, "not possible");
                     refused.push(change.clone());
                     report.unmet.push(error);
                 }
-                Err(error) => match change.link().and_then(|link| self.bridge.underlay_of(link)) {
+                Err(error) => match self.bridge.underlay_of(change.link()) {
                     Some(underlay) => drop(report.no_vxlan.insert(underlay, error)),
                     None => return Err(error),
                 },
@@ -272,42 +253,30 @@ impl Fastpath {
     }
 
     /// Carries out the changes of forwarding entries. The kernel confirms each, so there is no need to look again.
-    async fn forward(&self, mut entries: Vec<Change>, report: &mut Report) {
-        entries.retain(|change| !self.left_out(change, report));
-        if entries.is_empty() {
+    async fn write_entries(&self, mut entries: EntryChanges, report: &mut Report) {
+        entries.retain(|entry| !report.lacks(entry.port().and_then(UplinkPort::underlay)));
+        let count = entries.writes.len() + entries.removals.len();
+        if count == 0 {
             return;
         }
         let ports: BTreeSet<UplinkPort> =
-            entries.iter().filter_map(|change| change.entry().and_then(Entry::port)).collect();
+            entries.writes.iter().chain(&entries.removals).filter_map(Entry::port).collect();
         for port in ports {
             // If the port cannot be read, writing its entries will tell why.
             let _ = attach::forwarding(&self.kernel, &self.bridge.uplink(port)).await;
         }
         report.unmet.extend(self.entries.write(&entries).await.err());
-        tracing::debug!(entries = entries.len(), "changed forwarding entries");
-        report.changes.extend(entries);
+        tracing::debug!(entries = count, "changed forwarding entries");
+        report.changes.entries = entries;
     }
 
     /// Whether a change is about a VXLAN device that cannot be had.
     fn left_out(&self, change: &Change, report: &Report) -> bool {
-        let underlay = match change.entry() {
-            Some(entry) => entry.port().and_then(UplinkPort::underlay),
-            None => change.link().and_then(|link| self.bridge.underlay_of(link)),
-        };
-        underlay.is_some_and(|underlay| report.no_vxlan.contains_key(&underlay))
-    }
-
-    /// Removes a container link. It is no error if there is none, or if its name belongs to a foreign interface.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
-    pub async fn detach(&mut self, id: &str, ifname: &str) -> Result<(), Error> {
-        let port = PortId::new(id, ifname)?;
-        let failed = self.detach_all(&BTreeSet::from([port])).await;
-        failed.into_values().next().map_or(Ok(()), Err)
+        report.lacks(self.bridge.underlay_of(change.link()))
     }
 
     /// Removes many container links in hardly more time than one. Returns those that could not be removed, and why.
+    /// It is no error if a link does not exist, or if its name belongs to a foreign interface.
     pub async fn detach_all(&mut self, ports: &BTreeSet<PortId>) -> BTreeMap<PortId, Error> {
         let (mut standing, mut failed) = (BTreeMap::new(), BTreeMap::new());
         let mut port_of = BTreeMap::new();
@@ -428,11 +397,10 @@ impl Fastpath {
 }
 
 /// Logs the changes of interfaces in one line. Forwarding entries follow the peers, which have log lines of their own.
-fn log_changes(report: &Report) {
-    let mut changes = report.changes.iter().filter(|change| change.entry().is_none());
-    match (changes.next(), changes.count()) {
-        (None, _) => {}
-        (Some(change), 0) => tracing::info!(%change, "changed the kernel"),
-        (Some(_), more) => tracing::info!(changes = more + 1, "changed the kernel"),
+fn log_changes(changes: &[Change]) {
+    match changes {
+        [] => {}
+        [change] => tracing::info!(%change, "changed the kernel"),
+        _ => tracing::info!(changes = changes.len(), "changed the kernel"),
     }
 }

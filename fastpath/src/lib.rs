@@ -58,8 +58,10 @@ pub use container::{ContainerLink, ContainerRoute, StandingLink};
 pub use desired::{ContainerPort, Desired, PROBE_ADDRESS, Sleeve};
 pub use direct::{Card, Direct};
 pub use error::Error;
-pub use filter::{Filter, FilterChange, FilterState, plan_filter};
-pub use forwarding::{ChangedRemotes, Entry, Forwarding, Hop, Remote, RemoteId, Uplink, UplinkPort, sources};
+pub use filter::Filter;
+pub use forwarding::{
+    ChangedRemotes, Entry, EntryChanges, Forwarding, Hop, Remote, RemoteId, Uplink, UplinkPort, sources,
+};
 pub use host_rules::{HostRules, LocalPorts, Lock, Masquerade};
 pub use io::{
     AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
@@ -70,7 +72,7 @@ pub use isolation::{Isolation, Marks, Member};
 pub use mac::MacAddr;
 pub use names::{BridgeName, PortId};
 pub use other_interfaces::{BridgePort, OtherInterface, OtherInterfaces};
-pub use plan::{obstacles, plan};
+pub use plan::{Plan, obstacles, plan};
 pub use problem::{Part, Problem, Problems};
 pub use shares::Shares;
 pub use support::{Facts, Release};

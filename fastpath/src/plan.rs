@@ -11,10 +11,29 @@ use crate::actual::Actual;
 use crate::change::Change;
 use crate::desired::Desired;
 use crate::error::Error;
-use crate::forwarding::{Entry, UplinkPort};
+use crate::forwarding::{Entry, EntryChanges, UplinkPort};
 use crate::link::{Flag, Kind, Link, Owner};
 use crate::names::Role;
 use crate::vxlan::Underlay;
+
+/// Changes of the kernel, in the order in which they are carried out.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Plan {
+    /// The changes of interfaces.
+    pub links: Vec<Change>,
+    /// The changes of forwarding entries.
+    pub entries: EntryChanges,
+}
+
+impl Plan {
+    /// Describes each change in one line.
+    pub fn lines(&self) -> Vec<String> {
+        let mut lines: Vec<String> = self.links.iter().map(ToString::to_string).collect();
+        lines.extend(self.entries.writes.iter().map(ToString::to_string));
+        lines.extend(self.entries.removals.iter().map(|entry| format!("no longer: {entry}")));
+        lines
+    }
+}
 
 /// The changes that make the kernel what is wanted; empty when it is.
 ///
@@ -25,7 +44,7 @@ use crate::vxlan::Underlay;
 ///
 /// # Errors
 /// Conflict, when a foreign interface has the name of the bridge or of the sleeve pair. Then nothing is planned.
-pub fn plan(desired: &Desired, actual: &Actual) -> Result<Vec<Change>, Error> {
+pub fn plan(desired: &Desired, actual: &Actual) -> Result<Plan, Error> {
     let bridge = &desired.bridge;
     let fixed = [bridge.to_string(), bridge.sleeve_port(), bridge.capture()];
     for (name, link) in desired.links().iter().filter(|(name, _)| fixed.contains(name)) {
@@ -56,8 +75,23 @@ pub fn plan(desired: &Desired, actual: &Actual) -> Result<Vec<Change>, Error> {
             planner.refine(&name, &wanted);
         }
     }
-    planner.forward(desired);
-    Ok(planner.changes)
+    Ok(Plan { entries: entry_changes(desired, &planner.model), links: planner.changes })
+}
+
+/// The forwarding entries to write and to remove, as far as the interfaces for them exist.
+fn entry_changes(desired: &Desired, actual: &Actual) -> EntryChanges {
+    let bridge = &desired.bridge;
+    let ours = |name: String| {
+        actual.links.get(&name).is_some_and(|link| link.owner.is_of(bridge) && link.bridge.is_some())
+    };
+    let existing: Vec<UplinkPort> =
+        UplinkPort::ALL.into_iter().filter(|port| ours(bridge.uplink(*port))).collect();
+    let mut wanted = desired.forwarding();
+    wanted.retain(|entry| {
+        let moved_here = matches!(entry, Entry::Port { mac, .. } if actual.learned.contains_key(mac));
+        !moved_here && entry.port().is_none_or(|port| existing.contains(&port))
+    });
+    actual.forwarding.changes_to(&wanted)
 }
 
 /// Why there can be no VXLAN device, by underlay: a foreign interface has its name.
@@ -190,23 +224,6 @@ impl Planner {
         {
             self.push(Change::Retune { link: name.to_owned(), underlay, from: *from, to: *to });
         }
-    }
-
-    /// Writes and removes forwarding entries, as far as the interfaces for them exist.
-    fn forward(&mut self, desired: &Desired) {
-        let bridge = &desired.bridge;
-        let ours = |name: String| {
-            self.model.links.get(&name).is_some_and(|link| link.owner.is_of(bridge) && link.bridge.is_some())
-        };
-        let existing: Vec<UplinkPort> =
-            UplinkPort::ALL.into_iter().filter(|port| ours(bridge.uplink(*port))).collect();
-        let mut wanted = desired.forwarding();
-        wanted.retain(|entry| {
-            let moved_here = matches!(entry, Entry::Port { mac, .. } if self.model.learned.contains_key(mac));
-            !moved_here && entry.port().is_none_or(|port| existing.contains(&port))
-        });
-        self.changes.extend(self.model.forwarding.changes_to(&wanted));
-        self.model.forwarding = wanted;
     }
 
     /// Sets the chosen flags that are wrong or unknown.

@@ -86,7 +86,7 @@ const SOURCES: [(IpVersion, &str); 2] = [(IpVersion::V4, SOURCES4), (IpVersion::
 const CONTAINER: &str = "container";
 
 /// The comment of the rules that drop what comes from no peer. The others drop what comes from containers.
-pub(super) const STRANGER: &str = "not from a peer";
+const STRANGER: &str = "not from a peer";
 const NO_CONTAINER: &str = "no container reaches the mesh";
 
 /// The bits that tell whether a port is one of [`SOURCE_PORTS`], and what they are then.

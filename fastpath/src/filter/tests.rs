@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use proptest::collection::btree_set;
 use proptest::option;
 use proptest::prelude::*;
-use weft_nftables::{Chain, Element, Expression};
+use weft_nftables::{Chain, Element, Expression, TableState};
 
 use super::*;
 
@@ -22,24 +22,21 @@ fn wish() -> Filter {
     }
 }
 
-fn standing(filter: &Filter) -> FilterState {
-    FilterState { table: Some(filter.table()), ..FilterState::default() }
+fn standing(filter: &Filter) -> TableState {
+    TableState { table: Some(filter.table()), ..TableState::default() }
 }
 
-/// The picture after a change.
-fn after(state: &mut FilterState, change: &FilterChange) {
-    let mut found = TableState { table: state.table.take(), ..TableState::default() };
-    found.after(change);
-    *state = found.into();
+fn plan_filter(desired: Option<&Filter>, state: &TableState) -> Vec<TableChange> {
+    plan_table(desired, state.table.as_ref())
 }
 
-fn lines(changes: &[FilterChange]) -> Vec<String> {
+fn lines(changes: &[TableChange]) -> Vec<String> {
     changes.iter().map(ToString::to_string).collect()
 }
 
 #[test]
 fn from_nothing_the_whole_filter_is_written_and_to_nothing_it_is_deleted() {
-    let nothing = FilterState::default();
+    let nothing = TableState::default();
     assert_eq!(
         lines(&plan_filter(Some(&wish()), &nothing)),
         ["create the source filter: VXLAN on port 6784 from 2 peers"]
@@ -111,7 +108,7 @@ fn another_port_or_destination_is_another_filter() {
     destination.destination = Some(ip("192.0.2.1"));
     for changed in [port, destination] {
         let changes = plan_filter(Some(&changed), &standing(&wish()));
-        assert!(matches!(changes[..], [FilterChange::Replace { .. }]), "{changes:?}");
+        assert!(matches!(changes[..], [TableChange::Replace { .. }]), "{changes:?}");
     }
     let mut any = wish();
     any.destination = Some(ip("0.0.0.0"));
@@ -158,7 +155,7 @@ prop_compose! {
 }
 
 /// Something that a stranger did to the table.
-fn bend(state: &mut FilterState, how: u8) {
+fn bend(state: &mut TableState, how: u8) {
     let Some(table) = &mut state.table else { return };
     match how % 7 {
         0 => table.flags = 1,
@@ -183,7 +180,7 @@ proptest! {
             bend(&mut state, how);
         }
         for change in plan_filter(wish.as_ref(), &state) {
-            after(&mut state, &change);
+            state.after(&change);
         }
         let wanted = wish.as_ref().map(Filter::table);
         prop_assert_eq!(&state.table, &wanted);
@@ -197,24 +194,24 @@ proptest! {
         let mut state = standing(&before);
         for change in plan_filter(Some(&wish), &state) {
             match &change {
-                FilterChange::Add { set, elements, .. } => {
+                TableChange::Add { set, elements, .. } => {
                     let found = &state.table.as_ref().unwrap().sets[set].elements;
                     prop_assert!(found.is_disjoint(elements) && !elements.is_empty());
                 }
-                FilterChange::Remove { set, elements, .. } => {
+                TableChange::Remove { set, elements, .. } => {
                     let found = &state.table.as_ref().unwrap().sets[set].elements;
                     prop_assert!(found.is_superset(elements) && !elements.is_empty());
                 }
-                FilterChange::Create { .. }
-                | FilterChange::Replace { .. }
-                | FilterChange::Extend { .. }
-                | FilterChange::Rewrite { .. }
-                | FilterChange::Shrink { .. }
-                | FilterChange::Delete { .. } => {
+                TableChange::Create { .. }
+                | TableChange::Replace { .. }
+                | TableChange::Extend { .. }
+                | TableChange::Rewrite { .. }
+                | TableChange::Shrink { .. }
+                | TableChange::Delete { .. } => {
                     prop_assert!(false, "{}", change);
                 }
             }
-            after(&mut state, &change);
+            state.after(&change);
         }
         prop_assert_eq!(state.table, Some(wish.table()));
     }

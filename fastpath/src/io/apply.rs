@@ -43,7 +43,7 @@ pub(super) const ARP_NOTIFY: u16 = 22;
 
 /// Carries out one change.
 pub(super) async fn apply(kernel: &Kernel, change: &Change) -> Result<(), Error> {
-    let object = change.link().unwrap_or_default();
+    let object = change.link();
     let failed = |error: io::Error| Error::kernel(object, change.operation(), &error);
     let done = if let Change::Set { flag: Flag::Offloads, link, on } = change {
         offload::write(kernel.socket()?, link, *on).map_err(failed)
@@ -82,26 +82,20 @@ fn already(change: &Change) -> &'static [i32] {
         | Change::Mark { .. }
         | Change::SetMac { .. }
         | Change::SetMtu { .. }
-        | Change::Join { .. }
-        | Change::WriteEntry { .. }
-        | Change::RemoveEntry { .. } => &[],
+        | Change::Join { .. } => &[],
     }
 }
 
+/// Carries out a change over netlink.
 async fn request(kernel: &Kernel, change: &Change) -> Result<(), Error> {
-    let (object, operation) = (change.link().unwrap_or_default(), change.operation());
-    let links = kernel.handle.link();
+    let (link, operation) = (change.link(), change.operation());
+    let create = |message| ask(link, operation, kernel.handle.link().add(message).execute());
+    let set = |message| ask(link, operation, kernel.handle.link().change(message).execute());
     match change {
-        Change::CreateBridge { link, mac } => {
-            ask(object, operation, links.add(bridge(link, *mac)).execute()).await
-        }
-        Change::CreatePair { link, peer } => {
-            ask(object, operation, links.add(pair(link, named(peer).link_group(GROUP).build())).execute())
-                .await
-        }
-        Change::CreateVxlan { link, underlay, tunnel, mac } => {
-            let request = links.add(tunnel::create(link, *underlay, tunnel, *mac)).execute();
-            match ask(object, operation, request).await {
+        Change::CreateBridge { mac, .. } => create(bridge(link, *mac)).await,
+        Change::CreatePair { peer, .. } => create(pair(link, named(peer).link_group(GROUP).build())).await,
+        Change::CreateVxlan { underlay, tunnel, mac, .. } => {
+            match create(tunnel::create(link, *underlay, tunnel, *mac)).await {
                 Err(error) if error.is(&[libc::EEXIST]) && kernel.link(link).await?.is_none() => {
                     let found =
                         format!("another VXLAN device with VNI {} on UDP port {}", tunnel.vni, tunnel.port);
@@ -111,50 +105,23 @@ async fn request(kernel: &Kernel, change: &Change) -> Result<(), Error> {
                 done => done,
             }
         }
-        Change::Delete { link } => removal::one(kernel, link).await,
-        Change::AddAddress { link, address } => {
-            add_address(kernel, link, index(kernel, change).await?, *address).await
+        Change::Delete { .. } => removal::one(kernel, link).await,
+        Change::AddAddress { address, .. } => {
+            add_address(kernel, link, index(kernel, link, change).await?, *address).await
         }
-        Change::RemoveAddress { link, address } => {
-            remove_address(kernel, link, index(kernel, change).await?, *address).await
+        Change::RemoveAddress { address, .. } => {
+            remove_address(kernel, link, index(kernel, link, change).await?, *address).await
         }
         Change::Join { bridge, .. } => {
-            let Some(bridge) = kernel.link(bridge).await? else {
-                return Err(Error::kernel(object, operation, &io::Error::from_raw_os_error(libc::ENODEV)));
-            };
-            let message = named(object).controller(bridge.header.index).build();
-            ask(object, operation, links.change(message).execute()).await
+            let bridge = index(kernel, bridge, change).await?;
+            set(named(link).controller(bridge).build()).await
         }
-        Change::Mark { .. }
-        | Change::SetMac { .. }
-        | Change::SetMtu { .. }
-        | Change::Leave { .. }
-        | Change::Retune { .. }
-        | Change::Set { .. } => ask(object, operation, links.change(property(change)).execute()).await,
-        // Written in batches: see `forwarding`.
-        Change::WriteEntry { .. } | Change::RemoveEntry { .. } => Ok(()),
-    }
-}
-
-/// The message that changes one property of an interface.
-fn property(change: &Change) -> LinkMessage {
-    let name = change.link().unwrap_or_default();
-    match change {
-        Change::Mark { mark, .. } => named(name).alias(mark.to_string()).build(),
-        Change::SetMac { to, .. } => named(name).address(to.octets().to_vec()).build(),
-        Change::SetMtu { to, .. } => named(name).mtu(*to).build(),
-        Change::Leave { .. } => named(name).nocontroller().build(),
-        Change::Set { flag, on, .. } => turn(name, *flag, *on),
-        Change::Retune { underlay, to, .. } => tunnel::change(name, *underlay, to).build(),
-        Change::CreateBridge { .. }
-        | Change::CreatePair { .. }
-        | Change::CreateVxlan { .. }
-        | Change::WriteEntry { .. }
-        | Change::RemoveEntry { .. }
-        | Change::Delete { .. }
-        | Change::Join { .. }
-        | Change::AddAddress { .. }
-        | Change::RemoveAddress { .. } => named(name).build(),
+        Change::Leave { .. } => set(named(link).nocontroller().build()).await,
+        Change::Mark { mark, .. } => set(named(link).alias(mark.to_string()).build()).await,
+        Change::SetMac { to, .. } => set(named(link).address(to.octets().to_vec()).build()).await,
+        Change::SetMtu { to, .. } => set(named(link).mtu(*to).build()).await,
+        Change::Set { flag, on, .. } => set(turn(link, *flag, *on)).await,
+        Change::Retune { underlay, to, .. } => set(tunnel::change(link, *underlay, to).build()).await,
     }
 }
 
@@ -287,10 +254,11 @@ pub(super) async fn remove_address(
     ask(&format!("address {address} on {link}"), "remove", request).await
 }
 
-async fn index(kernel: &Kernel, change: &Change) -> Result<u32, Error> {
-    let object = change.link().unwrap_or_default();
-    let gone = || Error::kernel(object, change.operation(), &io::Error::from_raw_os_error(libc::ENODEV));
-    kernel.link(object).await?.map(|link| link.header.index).ok_or_else(gone)
+/// The index of an interface that a change needs.
+async fn index(kernel: &Kernel, name: &str, change: &Change) -> Result<u32, Error> {
+    let gone =
+        || Error::kernel(change.link(), change.operation(), &io::Error::from_raw_os_error(libc::ENODEV));
+    kernel.link(name).await?.map(|link| link.header.index).ok_or_else(gone)
 }
 
 /// Sets whether the host accepts router advertisements on this interface. There is only a file for that.

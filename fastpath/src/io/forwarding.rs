@@ -17,9 +17,8 @@ use super::batch::{Batches, Request};
 use super::kernel::{Kernel, retry_while_busy};
 use super::observe::{self, Observed};
 use super::sys;
-use crate::change::Change;
 use crate::error::Error;
-use crate::forwarding::{Entry, Forwarding, UplinkPort};
+use crate::forwarding::{Entry, EntryChanges, Forwarding, UplinkPort};
 use crate::link::{Kind, Link};
 use crate::mac::MacAddr;
 use crate::names::BridgeName;
@@ -53,15 +52,20 @@ impl KernelEntries {
         Ok(Self { bridge, kernel, batches })
     }
 
-    /// Carries out changes of entries in this order, all of them whatever happens to one.
+    /// Writes and then removes entries, all of them whatever happens to one.
     ///
     /// # Errors
     /// The first entry that the kernel refused, or whose port does not exist. Then call [`Fastpath::converge`](super::Fastpath::converge),
     /// which also makes the VXLAN device for IPv6 when the first peer needs it.
-    pub async fn write(&self, changes: &[Change]) -> Result<(), Error> {
+    pub async fn write(&self, changes: &EntryChanges) -> Result<(), Error> {
         let indices = self.indices()?;
-        self.send(changes.iter().filter_map(|change| request(change, &indices)).collect()).await?;
-        self.check_ports(changes, &indices)
+        let writes = changes.writes.iter().filter_map(|entry| write_request(entry, &indices, false));
+        let removals = changes.removals.iter().filter_map(|entry| remove_request(entry, &indices));
+        self.send(writes.chain(removals).collect()).await?;
+        match changes.writes.iter().filter_map(Entry::port).find(|port| !indices.ports.contains_key(port)) {
+            Some(port) => Err(Error::refused(self.bridge.uplink(port), "it does not exist (yet)")),
+            None => Ok(()),
+        }
     }
 
     /// Writes the dynamic entries again before they age. Entries that are no longer as wanted are left alone: an
@@ -74,8 +78,7 @@ impl KernelEntries {
         let found = read(&self.kernel, &self.bridge, &observed).await?;
         let standing = wanted.entries().filter(|entry| entry.ages() && found.contains(entry));
         let indices = self.indices()?;
-        let requests = standing.filter_map(|entry| Some((entry, write(&entry, &indices, true)?)));
-        self.send(requests.collect()).await
+        self.send(standing.filter_map(|entry| write_request(&entry, &indices, true)).collect()).await
     }
 
     /// The addresses that the bridge has learned on local ports, with the name of the port.
@@ -92,16 +95,6 @@ impl KernelEntries {
         let failed = |error| Error::kernel("forwarding entries", "write", &error);
         let refused = self.batches.send(requests).await.map_err(failed)?;
         check_refusals(&entries, refused)
-    }
-
-    /// Fails if an entry was left out because its port does not exist.
-    fn check_ports(&self, changes: &[Change], indices: &Indices) -> Result<(), Error> {
-        let writes = changes.iter().filter(|change| matches!(change, Change::WriteEntry { .. }));
-        let mut ports = writes.filter_map(|change| change.entry()?.port());
-        match ports.find(|port| !indices.ports.contains_key(port)) {
-            Some(port) => Err(Error::refused(self.bridge.uplink(port), "it does not exist (yet)")),
-            None => Ok(()),
-        }
     }
 
     /// The interfaces that entries belong to, by the quickest way.
@@ -136,18 +129,9 @@ fn check_refusals(entries: &[Entry], mut refused: Vec<(usize, io::Error)>) -> Re
     Err(if ages && error.is(&[libc::EPERM]) { error.because("its port is not up") } else { error })
 }
 
-/// The entry that a change is about, and its netlink request; None if its interface does not exist.
-fn request(change: &Change, indices: &Indices) -> Option<(Entry, Request)> {
-    match change {
-        Change::WriteEntry { entry } => Some((*entry, write(entry, indices, false)?)),
-        Change::RemoveEntry { entry } => Some((*entry, remove(entry, indices)?)),
-        _ => None,
-    }
-}
-
 /// The request that writes an entry; None if its interface does not exist. `again`: the entry exists, and only begins to
 /// age anew. (The bridge does that only for entries that are "used"; writing one a second time changes nothing.)
-fn write(entry: &Entry, indices: &Indices, again: bool) -> Option<Request> {
+fn write_request(entry: &Entry, indices: &Indices, again: bool) -> Option<(Entry, Request)> {
     let mut message = message(entry, indices)?;
     message.header.state = match entry {
         // In the table of a bridge, "permanent" means an address of the host itself.
@@ -159,12 +143,12 @@ fn write(entry: &Entry, indices: &Indices, again: bool) -> Option<Request> {
         message.header.flags |= NeighbourFlags::Use;
     }
     let how = if matches!(entry, Entry::Flood { .. }) { NLM_F_APPEND } else { NLM_F_REPLACE };
-    Some((RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | how))
+    Some((*entry, (RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | how)))
 }
 
 /// The request that removes an entry; None if its interface does not exist.
-fn remove(entry: &Entry, indices: &Indices) -> Option<Request> {
-    Some((RouteNetlinkMessage::DelNeighbour(message(entry, indices)?), 0))
+fn remove_request(entry: &Entry, indices: &Indices) -> Option<(Entry, Request)> {
+    Some((*entry, (RouteNetlinkMessage::DelNeighbour(message(entry, indices)?), 0)))
 }
 
 /// The netlink message that names an entry, to write it or to remove it.

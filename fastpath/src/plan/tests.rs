@@ -26,10 +26,11 @@ fn port(id: &str) -> PortId {
     PortId::new(id, "eth0").unwrap()
 }
 
-fn run(actual: &mut Actual, changes: &[Change]) {
-    for change in changes {
+fn run(actual: &mut Actual, plan: &Plan) {
+    for change in &plan.links {
         actual.after(change);
     }
+    actual.after_entries(&plan.entries);
 }
 
 /// Says independently of the planner whether a link is as wanted.
@@ -41,10 +42,6 @@ fn satisfied(found: &Link, wanted: &Link) -> bool {
         && (wanted.mac.is_none() || wanted.mac == found.mac)
         && (wanted.bridge.is_none() || wanted.bridge == found.bridge)
         && wanted.flags.iter().all(|(flag, on)| found.flags.get(flag) == Some(on))
-}
-
-fn lines(changes: &[Change]) -> Vec<String> {
-    changes.iter().map(ToString::to_string).collect()
 }
 
 /// The wanted container links that do not exist: their namespace is gone, or the host was restarted.
@@ -63,7 +60,7 @@ fn from_nothing_the_bridge_comes_first_and_up_comes_last() {
     desired.addresses.insert("10.32.0.1/12".parse::<IpNet>().unwrap());
     let changes = plan(&desired, &Actual::default()).unwrap();
     assert_eq!(
-        lines(&changes),
+        changes.lines(),
         [
             "create bridge weft with MAC 0e:00:00:00:00:00",
             "weft: set alias weft/weft/bridge",
@@ -107,7 +104,7 @@ fn standing() -> (Desired, Actual) {
 #[test]
 fn what_is_right_is_not_touched() {
     let (desired, actual) = standing();
-    assert_eq!(plan(&desired, &actual), Ok(vec![]));
+    assert_eq!(plan(&desired, &actual), Ok(Plan::default()));
     assert!(missing(&desired, &actual).is_empty());
 }
 
@@ -117,7 +114,8 @@ fn when_the_bridge_is_deleted_its_ports_are_joined_again_and_nothing_else() {
     actual.after(&Change::Delete { link: "weft".into() });
     let changes = plan(&desired, &actual).unwrap();
     let host_end = desired.bridge.host_end(&port("c1"));
-    let on_ports: Vec<String> = lines(&changes)
+    let on_ports: Vec<String> = changes
+        .lines()
         .into_iter()
         .filter(|line| !line.contains(" weft ") && !line.starts_with("weft:"))
         .collect();
@@ -152,7 +150,10 @@ fn a_half_made_pair_is_finished_and_a_torn_one_made_anew() {
     actual.after(&Change::CreatePair { link: "weft-io".into(), peer: "weft-sl".into() });
     let changes = plan(&desired, &actual).unwrap();
     assert!(
-        !changes.iter().any(|change| matches!(change, Change::CreatePair { .. } | Change::Delete { .. }))
+        !changes
+            .links
+            .iter()
+            .any(|change| matches!(change, Change::CreatePair { .. } | Change::Delete { .. }))
     );
 
     let (desired, mut actual) = standing();
@@ -160,28 +161,28 @@ fn a_half_made_pair_is_finished_and_a_torn_one_made_anew() {
     actual.links.insert("renamed".into(), capture);
     actual.links.get_mut("weft-sl").unwrap().kind = Kind::Veth { peer: Some("renamed".into()) };
     let changes = plan(&desired, &actual).unwrap();
-    assert_eq!(lines(&changes)[..2], ["delete weft-sl", "create pair weft-io and weft-sl"]);
+    assert_eq!(changes.lines()[..2], ["delete weft-sl", "create pair weft-io and weft-sl"]);
 }
 
 #[test]
 fn a_sleeve_that_is_not_wanted_goes() {
     let (mut desired, actual) = standing();
     desired.sleeve = None;
-    assert_eq!(lines(&plan(&desired, &actual).unwrap()), ["delete weft-sl"]);
+    assert_eq!(plan(&desired, &actual).unwrap().lines(), ["delete weft-sl"]);
 }
 
 #[test]
 fn a_container_link_that_is_gone_is_missing_and_one_of_another_id_is_left_alone() {
     let (mut desired, mut actual) = standing();
     actual.after(&Change::Delete { link: desired.bridge.host_end(&port("c1")) });
-    assert_eq!(plan(&desired, &actual), Ok(vec![]));
+    assert_eq!(plan(&desired, &actual), Ok(Plan::default()));
     assert_eq!(missing(&desired, &actual), BTreeSet::from([port("c1")]));
 
     desired.ports.insert(port("c2"), ContainerPort { mtu: 1450, up: true, hairpin: true });
     let mark = Mark { bridge: desired.bridge.clone(), role: Role::Container(port("other")) };
     let clash = Link::new(Kind::Veth { peer: None }, Owner::Ours(mark));
     actual.links.insert(desired.bridge.host_end(&port("c2")), clash);
-    assert_eq!(plan(&desired, &actual), Ok(vec![]));
+    assert_eq!(plan(&desired, &actual), Ok(Plan::default()));
     assert_eq!(missing(&desired, &actual), BTreeSet::from([port("c1"), port("c2")]));
 }
 
@@ -190,9 +191,9 @@ fn a_port_in_conflict_is_taken_down_and_kept_down() {
     let (mut desired, mut actual) = standing();
     desired.ports.insert(port("c1"), ContainerPort { mtu: 1450, up: false, hairpin: true });
     let changes = plan(&desired, &actual).unwrap();
-    assert_eq!(lines(&changes), [format!("{}: down", desired.bridge.host_end(&port("c1")))]);
+    assert_eq!(changes.lines(), [format!("{}: down", desired.bridge.host_end(&port("c1")))]);
     run(&mut actual, &changes);
-    assert_eq!(plan(&desired, &actual), Ok(vec![]));
+    assert_eq!(plan(&desired, &actual), Ok(Plan::default()));
 }
 
 #[test]
@@ -414,9 +415,9 @@ proptest! {
         let of = |remotes: &BTreeMap<RemoteId, Remote>| Forwarding::of(remotes.iter().map(|(id, remote)| (*id, remote)), None);
         let (mut found, wanted) = (Actual { forwarding: of(&before), ..Actual::default() }, of(&after));
         let changes = found.forwarding.changes_to(&wanted);
-        run(&mut found, &changes);
+        found.after_entries(&changes);
         prop_assert_eq!(&found.forwarding, &wanted);
-        prop_assert_eq!(found.forwarding.changes_to(&wanted), vec![]);
+        prop_assert_eq!(found.forwarding.changes_to(&wanted), EntryChanges::default());
     }
 
     #[test]
@@ -435,7 +436,7 @@ proptest! {
         let mut after = before.clone();
         run(&mut after, &changes);
 
-        prop_assert_eq!(plan(&desired, &after), Ok(vec![]), "not idempotent");
+        prop_assert_eq!(plan(&desired, &after), Ok(Plan::default()), "not idempotent");
         let missing = missing(&desired, &before);
         let obstacles = obstacles(&desired, &before);
         for (name, wanted) in desired.links() {
@@ -451,7 +452,7 @@ proptest! {
         }
         for (mac, port) in &before.learned {
             let stays = after.links.get(port).is_some_and(|link| link.bridge.as_deref() == Some("weft"));
-            let same_bridge = !changes.iter().any(|change| matches!(change, Change::Delete { link } if link == "weft"));
+            let same_bridge = !changes.links.iter().any(|change| matches!(change, Change::Delete { link } if link == "weft"));
             prop_assert!(!stays || !same_bridge || after.learned.contains_key(mac), "{mac} was taken from {port}");
         }
         for underlay in Underlay::ALL {
@@ -465,24 +466,32 @@ proptest! {
                 found.bridge.clone_from(&link.bridge);
             }
             prop_assert_eq!(found.as_ref(), Some(link), "foreign {} touched", name);
-            prop_assert!(changes.iter().all(|change| change.link() != Some(name)));
+            prop_assert!(changes.links.iter().all(|change| change.link() != name));
         }
     }
 
     #[test]
     fn a_plan_has_no_step_that_changes_nothing(desired in any_desired(), before in any_actual()) {
         let mut model = before.clone();
-        for change in plan(&desired, &before).unwrap_or_default() {
+        let Plan { links, entries } = plan(&desired, &before).unwrap_or_default();
+        for change in links {
             let earlier = model.clone();
             model.after(&change);
             prop_assert_ne!(&model, &earlier, "{}", change);
+        }
+        let writes = entries.writes.iter().map(|entry| EntryChanges { writes: vec![*entry], removals: vec![] });
+        let removals = entries.removals.iter().map(|entry| EntryChanges { writes: vec![], removals: vec![*entry] });
+        for step in writes.chain(removals) {
+            let earlier = model.clone();
+            model.after_entries(&step);
+            prop_assert_ne!(&model, &earlier, "{:?}", step);
         }
     }
 
     #[test]
     fn an_inverse_takes_its_change_back(desired in any_desired(), before in any_actual()) {
         let mut model = before.clone();
-        for change in plan(&desired, &before).unwrap_or_default() {
+        for change in plan(&desired, &before).unwrap_or_default().links {
             let earlier = model.clone();
             model.after(&change);
             let Some(inverse) = change.inverse() else { continue };

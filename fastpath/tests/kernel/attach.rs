@@ -14,12 +14,14 @@ use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use rtnetlink::LinkVeth;
-use weft_fastpath::Report;
 use weft_fastpath::link::Flag;
+use weft_fastpath::{Plan, Report};
 
 use crate::mesh::stranger;
 use crate::packet::{Tap, arp};
-use crate::world::{Namespace, attach, default_via, fastpath, host, host_end, link, port, wish, wish_with};
+use crate::world::{
+    Namespace, attach, default_via, detach, fastpath, host, host_end, link, port, wish, wish_with,
+};
 
 const SHORT: Duration = Duration::from_millis(300);
 
@@ -53,7 +55,7 @@ fn two_containers_of_one_bridge_talk_and_one_in_conflict_does_not() {
     let mut desired = wish_with(&["c1", "c2"]);
     desired.ports.get_mut(&port("c2")).unwrap().up = false;
     host.block_on(|| async {
-        assert_eq!(fastpath().plan(&desired).await.unwrap(), [], "conflict is what is wanted");
+        assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default(), "conflict is what is wanted");
         fastpath().set_port_up("c2", "eth0", true).await.unwrap();
     });
     // The kernel begins to forward from a port in its own time after it is up.
@@ -161,7 +163,7 @@ fn a_restarted_router_finds_its_links_and_touches_nothing() {
     host.wait_without(&host_end("c2"));
     host.block_on(|| async {
         let report = fastpath().converge(&desired).await.unwrap();
-        assert_eq!(report.changes, []);
+        assert_eq!(report.changes, Plan::default());
         let standing = fastpath().adopt().await.unwrap();
         assert_eq!(standing.into_iter().map(|link| link.port).collect::<Vec<_>>(), [port("c1")]);
     });
@@ -174,11 +176,11 @@ fn detach_removes_both_ends_and_is_content_when_there_is_nothing() {
     attach(&host, &container, &link("c1", 1)).unwrap();
     host.block_on(|| async {
         let mut fastpath = fastpath();
-        fastpath.detach("c1", "eth0").await.unwrap();
-        fastpath.detach("c1", "eth0").await.unwrap();
-        fastpath.detach("never", "eth0").await.unwrap();
+        detach(&mut fastpath, "c1").await;
+        detach(&mut fastpath, "c1").await;
+        detach(&mut fastpath, "never").await;
         assert!(fastpath.adopt().await.unwrap().is_empty());
-        assert_eq!(fastpath.plan(&wish()).await.unwrap(), []);
+        assert_eq!(fastpath.plan(&wish()).await.unwrap(), Plan::default());
         let error = fastpath.set_port_up("c1", "eth0", true).await.unwrap_err();
         assert_eq!(error.to_string(), "container link eth0 of c1: it does not exist");
     });
@@ -342,7 +344,7 @@ fn with_read_only_settings_all_else_stands_and_what_is_missing_is_said() {
             weft_fastpath::attach(&mut fastpath(), &link("c1", 1), container.descriptor(), netlink)
                 .await
                 .unwrap();
-            assert_eq!(fastpath().plan(&wish()).await.unwrap().len(), 2, "it is still wanted");
+            assert_eq!(fastpath().plan(&wish()).await.unwrap().lines().len(), 2, "it is still wanted");
         });
     });
     container.run(|| UdpSocket::bind(("10.32.0.1", 0)).expect("attached all the same"));

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use rtnetlink::{LinkBridgePort, LinkVeth};
-use weft_fastpath::Sleeve;
+use weft_fastpath::{Plan, Sleeve};
 
 use crate::packet::{Tap, arp, arp_request, tcp_checksum_is_right};
 use crate::world::{MTU, Namespace, attach, fastpath, host, link, wish};
@@ -142,5 +142,5 @@ fn the_host_answers_for_its_address_once_and_with_the_bridges_mac() {
         answers.extend(arp(frame).filter(|arp| arp.reply).map(|arp| arp.sender_mac));
     }
     assert_eq!(answers, [desired.mac.octets()]);
-    host.block_on(|| async { assert_eq!(fastpath().plan(&desired).await.unwrap(), []) });
+    host.block_on(|| async { assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default()) });
 }

@@ -9,7 +9,7 @@ use netlink_packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth};
 use weft_fastpath::link::{Flag, Owner};
 use weft_fastpath::names::GROUP;
-use weft_fastpath::{Change, Error, Report, Sleeve};
+use weft_fastpath::{Change, Error, Plan, Report, Sleeve};
 
 use crate::world::{MTU, Namespace, attach, fastpath, host, host_end, link, wish, wish_with};
 
@@ -29,7 +29,7 @@ fn from_nothing_to_the_wish_and_then_nothing_to_do() {
         let report = fastpath.converge(&wish()).await.unwrap();
         assert_eq!(report.changes, planned, "it does what it said");
         assert_eq!(report.unmet, []);
-        assert_eq!(fastpath.plan(&wish()).await.unwrap(), []);
+        assert_eq!(fastpath.plan(&wish()).await.unwrap(), Plan::default());
         assert_eq!(fastpath.converge(&wish()).await.unwrap(), Report::default());
 
         let actual = fastpath.observe().await.unwrap();
@@ -65,7 +65,7 @@ fn what_others_bend_comes_back_and_only_that() {
         links.change(name("weft-io").alias("").build()).execute().await.unwrap();
 
         let report = fastpath().converge(&wish()).await.unwrap();
-        let mut lines: Vec<String> = report.changes.iter().map(ToString::to_string).collect();
+        let mut lines: Vec<String> = report.changes.lines();
         lines.sort();
         assert_eq!(
             lines,
@@ -83,7 +83,7 @@ fn what_others_bend_comes_back_and_only_that() {
                 "weft: multicast snooping off",
             ]
         );
-        assert_eq!(fastpath().plan(&wish()).await.unwrap(), []);
+        assert_eq!(fastpath().plan(&wish()).await.unwrap(), Plan::default());
     });
 }
 
@@ -97,7 +97,7 @@ fn a_deleted_bridge_comes_back_with_its_ports_and_no_port_is_made_anew() {
     host.block_on(|| async {
         stranger().link().del(nix::net::if_::if_nametoindex("weft").unwrap()).execute().await.unwrap();
         fastpath().converge(&desired).await.unwrap();
-        assert_eq!(fastpath().plan(&desired).await.unwrap(), []);
+        assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
         let standing = fastpath().adopt().await.unwrap();
         assert_eq!(standing.len(), 1);
         assert!(standing.iter().all(|link| link.joined && link.up && link.carrier), "{standing:?}");
@@ -141,8 +141,8 @@ fn offloads_are_switched_both_ways_on_the_port_only() {
             desired.sleeve = Some(Sleeve { offloads });
             let report = fastpath().converge(&desired).await.unwrap();
             let switch = Change::Set { link: "weft-sl".into(), flag: Flag::Offloads, on: offloads };
-            assert_eq!(report.changes, [switch]);
-            assert_eq!(fastpath().plan(&desired).await.unwrap(), []);
+            assert_eq!(report.changes, Plan { links: vec![switch], ..Plan::default() });
+            assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
         }
     });
 }
@@ -159,8 +159,8 @@ fn the_hosts_own_addresses_come_and_go_and_others_stay() {
         let mut desired = wish();
         desired.addresses.extend([net("10.32.0.1/12"), net("10.32.0.2/12"), net("fd00::1/64")]);
         let changes = fastpath().converge(&desired).await.unwrap().changes;
-        assert_eq!(changes.len(), 4, "the three, and a link-local one for IPv6: {changes:?}");
-        assert_eq!(fastpath().plan(&desired).await.unwrap(), []);
+        assert_eq!(changes.lines().len(), 4, "the three, and a link-local one for IPv6: {changes:?}");
+        assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
 
         // The first of a subnet is the primary: the kernel may take the second with it.
         desired.addresses.remove(&net("10.32.0.1/12"));
@@ -183,7 +183,7 @@ fn a_smaller_foreign_port_does_not_pull_the_bridge_down_for_long() {
         let bridge = nix::net::if_::if_nametoindex("weft").unwrap();
         links.add(LinkVeth::new("a", "b").mtu(1280).controller(bridge).build()).execute().await.unwrap();
         let report = fastpath().converge(&wish()).await.unwrap();
-        assert!(report.changes.len() <= 1, "{report:?}");
+        assert!(report.changes.lines().len() <= 1, "{report:?}");
         let actual = fastpath().observe().await.unwrap();
         assert_eq!(actual.links["weft"].mtu, MTU);
         assert_eq!(actual.links["a"].bridge.as_deref(), Some("weft"), "their port stays");
@@ -201,7 +201,7 @@ fn what_a_crash_left_between_birth_and_alias_is_finished_not_made_anew() {
         assert_eq!(fastpath().observe().await.unwrap().links["weft-sl"].owner, Owner::Unmarked);
 
         fastpath().converge(&wish()).await.unwrap();
-        assert_eq!(fastpath().plan(&wish()).await.unwrap(), []);
+        assert_eq!(fastpath().plan(&wish()).await.unwrap(), Plan::default());
         assert_eq!(nix::net::if_::if_nametoindex("weft-sl").unwrap(), before);
     });
 }
@@ -222,7 +222,7 @@ fn a_container_link_without_an_alias_is_removed_if_it_is_a_port_of_our_bridge() 
             stranger().link().add(pair.build()).execute().await.unwrap();
         }
         fastpath().converge(&wish()).await.unwrap();
-        assert_eq!(fastpath().plan(&wish()).await.unwrap(), []);
+        assert_eq!(fastpath().plan(&wish()).await.unwrap(), Plan::default());
     });
     assert!(!host.has("wv1") && !host.has("in1"), "a router crashed before it could write the alias");
     assert!(host.has("wv2"), "the router of another bridge may just be making it");
@@ -236,7 +236,7 @@ fn a_sleeve_that_is_not_wanted_is_removed() {
         let mut desired = wish();
         desired.sleeve = None;
         fastpath().converge(&desired).await.unwrap();
-        assert_eq!(fastpath().plan(&desired).await.unwrap(), []);
+        assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
     });
     assert!(host.has("weft") && !host.has("weft-sl") && !host.has("weft-io"));
 }

@@ -6,9 +6,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
-use weft_fastpath::{BridgeName, Fastpath, Filter, FilterChange, FilterState, Monitor, plan_filter};
+use weft_fastpath::filter::plan_table;
+use weft_fastpath::{BridgeName, Fastpath, Filter, Monitor};
+use weft_nftables::TableChange;
 
-use crate::firewall::{plan_removal, read_filter, write_filter};
+use crate::firewall::{FilterState, plan_removal, read_filter, write_filter};
 use crate::world::{Namespace, fastpath};
 
 const SOON: Duration = Duration::from_secs(2);
@@ -46,7 +48,7 @@ fn nft(arguments: &str) -> String {
 }
 
 /// Converges as a router that has just started would.
-pub(crate) fn converge(filter: Option<&Filter>) -> Vec<FilterChange> {
+pub(crate) fn converge(filter: Option<&Filter>) -> Vec<TableChange> {
     write_filter(&mut fastpath(), filter)
 }
 
@@ -131,7 +133,7 @@ fn what_was_written_is_found_as_it_was_wanted_and_a_restart_changes_nothing() {
             let filter = Filter { destination, ..filter() };
             let mut fastpath = fastpath();
             assert_eq!(read_filter(&fastpath), FilterState::default());
-            let create = plan_filter(Some(&filter), &FilterState::default());
+            let create = plan_table(Some(&filter), None);
             assert_eq!(write_filter(&mut fastpath, Some(&filter)), create);
             assert_eq!(write_filter(&mut fastpath, Some(&filter)), []);
             assert_eq!(read_filter(&fastpath).table, Some(filter.table()));
@@ -163,7 +165,7 @@ fn elements_come_and_go_and_the_rules_stay() {
 
         filter.vxlan_port = Some(4789);
         let changes = write_filter(&mut fastpath, Some(&filter));
-        assert!(matches!(changes[..], [FilterChange::Replace { .. }]), "{changes:?}");
+        assert!(matches!(changes[..], [TableChange::Replace { .. }]), "{changes:?}");
         assert_eq!(converge(Some(&filter)), []);
     });
 }
@@ -237,7 +239,7 @@ fn a_transaction_that_is_refused_in_part_changes_nothing_and_says_what_was_refus
     alone(|| {
         converge(Some(&filter()));
         let before = nft("-a list ruleset");
-        let element = |set: &str| FilterChange::Add {
+        let element = |set: &str| TableChange::Add {
             what: "source filter",
             set: set.to_owned(),
             elements: BTreeSet::from([weft_nftables::Element::Address(ip("192.0.2.9"))]),

@@ -2,14 +2,42 @@
 
 use std::collections::BTreeMap;
 
-use weft_fastpath::{
-    Fastpath, Filter, FilterChange, FilterState, HostRules, Isolation, Part, filter, tables,
-};
+use weft_fastpath::{Fastpath, Filter, HostRules, Isolation, Part, filter, tables};
+use weft_nftables::{Count, Table, TableChange, TableState};
 
 use crate::world::{Namespace, fastpath};
 
+/// The filter that exists, and what it has dropped.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct FilterState {
+    /// The table; None: there is none.
+    pub(crate) table: Option<Table>,
+    /// What it has dropped since it was last written as a whole.
+    pub(crate) dropped: Dropped,
+}
+
+/// How much was dropped, by reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Dropped {
+    /// VXLAN that did not come from the VXLAN device of a peer, or that was sent to another address than ours.
+    pub(crate) vxlan: Count,
+    /// What containers, or others behind this host, sent to a port of the mesh or to a loopback address.
+    pub(crate) mesh: Count,
+}
+
+impl From<TableState> for FilterState {
+    fn from(state: TableState) -> Self {
+        let mut dropped = Dropped::default();
+        for ((_, why), count) in &state.counts {
+            let sum = if why == "not from a peer" { &mut dropped.vxlan } else { &mut dropped.mesh };
+            *sum = sum.plus(*count);
+        }
+        Self { table: state.table, dropped }
+    }
+}
+
 /// Writes or removes the source filter; returns what was changed.
-pub(crate) fn write_filter(fastpath: &mut Fastpath, filter: Option<&Filter>) -> Vec<FilterChange> {
+pub(crate) fn write_filter(fastpath: &mut Fastpath, filter: Option<&Filter>) -> Vec<TableChange> {
     write(fastpath, filter, &HostRules::default(), |part| part == Part::SourceFilter)
 }
 
@@ -31,7 +59,7 @@ fn write(
     filter: Option<&Filter>,
     policy: &HostRules,
     chosen: fn(Part) -> bool,
-) -> Vec<FilterChange> {
+) -> Vec<TableChange> {
     tables(&fastpath.bridge().clone(), filter, policy, &Isolation::default(), None)
         .iter()
         .filter(|table| chosen(table.part))

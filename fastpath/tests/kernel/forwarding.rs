@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
 use weft_fastpath::{
-    AddressChange, AddressMonitor, ChangedRemotes, Entry, Error, Fastpath, Forwarding, MacAddr, Remote,
+    AddressChange, AddressMonitor, ChangedRemotes, Entry, Error, Fastpath, Forwarding, MacAddr, Plan, Remote,
     RemoteId, Underlay, Uplink, UplinkPort,
 };
 
@@ -21,7 +21,7 @@ use crate::filter::run;
 use crate::mesh::{container, mesh, name, remote, wants};
 use crate::packet::{Tap, arp, arp_request};
 use crate::vxlan::{containers, udp};
-use crate::world::{Namespace, attach, fastpath, host, host_end, link};
+use crate::world::{Namespace, attach, detach, fastpath, host, host_end, link};
 
 const SOON: Duration = Duration::from_secs(2);
 const SHORT: Duration = Duration::from_millis(300);
@@ -78,7 +78,7 @@ fn one_host_alone_changes_the_carrier_and_no_ping_is_lost_or_doubled() {
                 sleep(Duration::from_millis(40)).await;
                 change_remotes(&fastpath, &switch(sleeve, vxlan)).await.unwrap();
             }
-            assert_eq!(fastpath.plan(&wants(1, Underlay::V4, 1..=2)).await.unwrap(), []);
+            assert_eq!(fastpath.plan(&wants(1, Underlay::V4, 1..=2)).await.unwrap(), Plan::default());
         });
         stop.store(true, Ordering::Relaxed);
         (pinging.join().unwrap(), carrying.join().unwrap())
@@ -186,7 +186,7 @@ fn entries_age_unless_they_are_refreshed_and_then_frames_are_flooded() {
             fastpath.entries.refresh(&desired.forwarding()).await.unwrap();
         }
         assert_eq!(here(&entries()), 2, "after ten seconds");
-        assert_eq!(fastpath.plan(&desired).await.unwrap(), []);
+        assert_eq!(fastpath.plan(&desired).await.unwrap(), Plan::default());
     });
     assert_eq!(seen_by(&mesh, &containers, &frame), (false, true), "by VXLAN only");
     mesh.hosts[0].block_on(|| async {
@@ -218,16 +218,16 @@ fn a_container_that_moves_here_is_taken_over_and_reported_and_stays() {
         assert_eq!(timeout(SOON, monitor.next()).await.expect("reported").unwrap(), learned);
         assert_eq!(fastpath.entries.learned().await.unwrap().get(&mac(2)), Some(&host_end("moved")));
         // A look and a refresh that know nothing of it yet do not send it away.
-        assert_eq!(fastpath.converge(&desired).await.unwrap().changes, []);
+        assert_eq!(fastpath.converge(&desired).await.unwrap().changes, Plan::default());
         fastpath.entries.refresh(&desired.forwarding()).await.unwrap();
         assert_eq!(fastpath.entries.learned().await.unwrap().get(&mac(2)), Some(&host_end("moved")));
         // Our own entries are no news.
         let (id, peer) = remote(Underlay::V4, 3);
         change_remotes(&fastpath, &BTreeMap::from([(id, (None, Some(peer)))])).await.unwrap();
-        fastpath.detach("moved", "eth0").await.unwrap();
+        detach(&mut fastpath, "moved").await;
         let forgotten = AddressChange::Forgotten { mac: mac(2) };
         while timeout(SOON, monitor.next()).await.expect("reported").unwrap() != forgotten {}
-        assert_eq!(fastpath.converge(&wants(1, Underlay::V4, 1..=3)).await.unwrap().changes.len(), 1);
+        assert_eq!(fastpath.converge(&wants(1, Underlay::V4, 1..=3)).await.unwrap().changes.lines().len(), 1);
     });
 }
 
@@ -242,7 +242,7 @@ fn the_first_peer_over_ipv6_needs_a_convergence() {
         assert_eq!(error.to_string(), "weft-v6: it does not exist (yet)");
         let desired = wants(1, Underlay::V6, [2]);
         assert_eq!(fastpath.converge(&desired).await.unwrap().unmet, []);
-        assert_eq!(fastpath.plan(&desired).await.unwrap(), []);
+        assert_eq!(fastpath.plan(&desired).await.unwrap(), Plan::default());
         change_remotes(&fastpath, &BTreeMap::from([(id, (Some(peer), None))])).await.unwrap();
         let actual = fastpath.observe().await.unwrap();
         assert_eq!(actual.forwarding, Forwarding::default());
@@ -315,7 +315,7 @@ fn twenty_thousand_endpoints_and_one_more() {
         change_remotes(&fastpath, &all).await.unwrap();
         let written = clock.elapsed();
         let clock = now();
-        assert_eq!(fastpath.plan(&desired).await.unwrap(), []);
+        assert_eq!(fastpath.plan(&desired).await.unwrap(), Plan::default());
         let looked = clock.elapsed();
         let clock = now();
         fastpath.entries.refresh(&desired.forwarding()).await.unwrap();

@@ -72,7 +72,7 @@ fn a_change_is_told_once_and_quiet_is_quiet() {
         // Dropped in the middle of collecting: the news is not lost.
         assert!(timeout(Duration::from_millis(20), monitor.changed()).await.is_err());
         timeout(SOON, monitor.changed()).await.expect("told after all").unwrap();
-        assert!(!fastpath().plan(&wish()).await.unwrap().is_empty());
+        assert!(!fastpath().plan(&wish()).await.unwrap().lines().is_empty());
     });
 }
 

@@ -17,10 +17,9 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use weft_fastpath::Filter;
-use weft_fastpath::filter::Dropped;
 
 use crate::filter::{converge, filter, ip, run};
-use crate::firewall::{read_filter, write_filter};
+use crate::firewall::{Dropped, read_filter, write_filter};
 use crate::world::{Namespace, attach, default_via, fastpath, link, wish_with};
 
 /// How long a packet may take that is to come.

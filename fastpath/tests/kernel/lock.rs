@@ -242,9 +242,7 @@ fn a_frame_that_no_bridge_passes_on_does_not_take_over_another_mac() {
         world
             .host
             .block_on(|| async { fastpath().converge(&wish_with(&["c1", "c2"])).await.unwrap().changes })
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>(),
+            .lines(),
         ["weft: learning from link-local frames off"]
     );
     for frame in frames.iter().cycle().take(6) {

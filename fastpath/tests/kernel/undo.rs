@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use weft_fastpath::{ContainerLink, Error};
 
-use crate::world::{Namespace, again, attach, default_via, fastpath, host, host_end, link, wish};
+use crate::world::{Namespace, again, attach, default_via, detach, fastpath, host, host_end, link, wish};
 
 /// Attaches with these descriptors and expects a refusal that leaves everything as it was.
 fn fails(host: &Namespace, container: &Namespace, link: &ContainerLink, fds: (OwnedFd, OwnedFd)) -> Error {
@@ -74,7 +74,7 @@ fn a_foreign_interface_with_the_host_ends_name_is_said_and_left() {
     });
     let error = fails(&host, &container, &link("c1", 1), descriptors(&container));
     assert!(matches!(error, Error::Conflict { .. }), "{error}");
-    host.block_on(|| async { fastpath().detach("c1", "eth0").await }).unwrap();
+    host.block_on(|| async { detach(&mut fastpath(), "c1").await });
     assert!(host.has(&host_end("c1")), "detaching ours does not take theirs");
 }
 
@@ -86,10 +86,10 @@ fn a_link_whose_maker_died_before_it_could_mark_it_is_detached() {
         tokio::spawn(connection);
         let born = rtnetlink::LinkVeth::new(&host_end("c1"), "x").append_extra_attribute(group());
         handle.link().add(born.build()).execute().await.unwrap();
-        fastpath().detach("c2", "eth0").await.unwrap();
+        detach(&mut fastpath(), "c2").await;
     });
     assert!(host.has(&host_end("c1")), "detaching another does not take it");
-    host.block_on(|| async { fastpath().detach("c1", "eth0").await }).unwrap();
+    host.block_on(|| async { detach(&mut fastpath(), "c1").await });
     assert!(!host.has(&host_end("c1")));
     attach(&host, &container, &link("c1", 1)).unwrap();
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rtnetlink::{LinkBridgePort, LinkUnspec, LinkVxlan};
 use weft_fastpath::link::Flag;
-use weft_fastpath::{Entry, Report, Underlay};
+use weft_fastpath::{Entry, Plan, Report, Underlay};
 
 use crate::filter::run;
 use crate::mesh::{Mesh, PORT, VNI, address, mesh, stranger, wants};
@@ -53,7 +53,7 @@ fn containers_of_all_hosts_reach_each_other_over_either_underlay() {
         }
         for (at, host) in mesh.hosts.iter().enumerate() {
             let desired = wants(at + 1, underlay, 1..=count);
-            host.block_on(|| async { assert_eq!(fastpath().plan(&desired).await.unwrap(), []) });
+            host.block_on(|| async { assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default()) });
         }
     }
 }
@@ -122,7 +122,7 @@ fn what_others_change_comes_back() {
         run("ip", "neigh del 10.32.0.2 dev weft");
         run("ip", "neigh add 10.32.0.9 lladdr 02:00:00:00:00:09 dev weft nud permanent");
         let report = fastpath().converge(&desired).await.unwrap();
-        let mut lines: Vec<String> = report.changes.iter().map(ToString::to_string).collect();
+        let mut lines: Vec<String> = report.changes.lines();
         lines.sort();
         assert_eq!(
             lines,
@@ -141,15 +141,15 @@ fn what_others_change_comes_back() {
                 "weft-vx: learning off",
             ]
         );
-        assert_eq!(fastpath().plan(&desired).await.unwrap(), []);
+        assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
         assert!(run("ip", "neigh show dev weft").contains("10.32.0.9"), "an entry of somebody else stays");
 
         stranger.link().del(index).execute().await.unwrap();
         fastpath().converge(&desired).await.unwrap();
-        assert_eq!(fastpath().plan(&desired).await.unwrap(), []);
+        assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
         stranger.link().del(nix::net::if_::if_nametoindex("weft").unwrap()).execute().await.unwrap();
         fastpath().converge(&desired).await.unwrap();
-        assert_eq!(fastpath().plan(&desired).await.unwrap(), []);
+        assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
     });
     let containers = containers(&mesh);
     let (one, two) = (udp(&containers[0], 1), udp(&containers[1], 2));
@@ -176,9 +176,13 @@ fn another_port_or_network_makes_the_device_anew_and_none_removes_it() {
         assert!(actual.forwarding.contains(&Entry::Flood { to }), "their port, not ours");
 
         desired.vxlan.as_mut().unwrap().local = Some(address(Underlay::V4, 1));
-        assert_eq!(fastpath().converge(&desired).await.unwrap().changes.len(), 1, "without a new device");
+        assert_eq!(
+            fastpath().converge(&desired).await.unwrap().changes.lines().len(),
+            1,
+            "without a new device"
+        );
         fastpath().converge(&wish()).await.unwrap();
-        assert_eq!(fastpath().plan(&wish()).await.unwrap(), []);
+        assert_eq!(fastpath().plan(&wish()).await.unwrap(), Plan::default());
     });
     assert!(!host.has("weft-vx") && host.has("weft-sl"));
 }
@@ -198,13 +202,12 @@ fn a_port_in_use_leaves_vxlan_out_and_all_else_stands_until_it_is_free() {
         }
         let actual = fastpath().observe().await.unwrap();
         assert!(actual.links["weft-sl"].flags[&Flag::Up], "the sleeve stands");
-        let left: Vec<String> =
-            fastpath().plan(&desired).await.unwrap().iter().map(ToString::to_string).collect();
+        let left: Vec<String> = fastpath().plan(&desired).await.unwrap().lines();
         assert!(left.contains(&"weft-vx: up".to_owned()), "{left:?}");
         drop(taken);
         let report = fastpath().converge(&desired).await.unwrap();
         assert_eq!((report.no_vxlan, report.unmet), Default::default());
-        assert_eq!(fastpath().plan(&desired).await.unwrap(), []);
+        assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
     });
 }
 

@@ -168,3 +168,10 @@ pub(crate) fn again(descriptor: &OwnedFd) -> OwnedFd {
     assert!(descriptor.as_raw_fd() >= 0);
     descriptor.try_clone().expect("a descriptor")
 }
+
+/// Removes the link `eth0` of a container, which must succeed.
+pub(crate) async fn detach(fastpath: &mut Fastpath, id: &str) {
+    let port = PortId::new(id, "eth0").unwrap();
+    let failed = fastpath.detach_all(&[port].into()).await;
+    assert!(failed.is_empty(), "{failed:?}");
+}

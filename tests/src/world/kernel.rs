@@ -16,8 +16,8 @@ use std::time::Duration;
 use weft_fastpath::link::{Flag, Owner};
 use weft_fastpath::names::Role;
 use weft_fastpath::{
-    Actual, BridgeName, Change, ContainerLink, ContainerPort, Desired, Entry, Forwarding, MacAddr, PortId,
-    Remote, RemoteId, StandingLink, Underlay, UplinkPort, plan,
+    Actual, BridgeName, Change, ContainerLink, ContainerPort, Desired, Entry, EntryChanges, Forwarding,
+    MacAddr, Plan, PortId, Remote, RemoteId, StandingLink, Underlay, UplinkPort, plan,
 };
 use weft_gossip::PeerName;
 use weft_router::node::DesiredKernel;
@@ -106,9 +106,10 @@ impl Kernel {
         self.sources = wanted.filter().sources;
         let desired = wanted.links(has_vxlan);
         let changes = plan(&desired, &self.actual).map_err(|error| error.to_string())?;
-        changes.iter().for_each(|change| self.apply(change, now));
+        changes.links.iter().for_each(|change| self.actual.after(change));
+        self.write_entries(&changes.entries, now);
         let rest = plan(&desired, &self.actual).map_err(|error| error.to_string())?;
-        if rest.is_empty() { Ok(()) } else { Err(format!("the plan does not end: {rest:?}")) }
+        if rest == Plan::default() { Ok(()) } else { Err(format!("the plan does not end: {rest:?}")) }
     }
 
     /// Writes what has changed about some peers (before, after). Returns false if an interface for it does not exist.
@@ -120,11 +121,10 @@ impl Kernel {
     ) -> bool {
         self.sources = wanted.filter().sources;
         let changes = Forwarding::changes_for(changed, self.mac);
-        let (possible, others): (Vec<Change>, Vec<Change>) = changes.into_iter().partition(|change| {
-            change.entry().and_then(Entry::port).is_none_or(|port| self.has_uplink(port))
-        });
-        possible.iter().for_each(|change| self.apply(change, now));
-        others.is_empty()
+        let mut possible = changes.clone();
+        possible.retain(|entry| entry.port().is_none_or(|port| self.has_uplink(port)));
+        self.write_entries(&possible, now);
+        possible == changes
     }
 
     /// Writes the entries again that age, as far as they are still as wanted.
@@ -136,11 +136,13 @@ impl Kernel {
         }
     }
 
-    fn apply(&mut self, change: &Change, now: Duration) {
-        if let Change::WriteEntry { entry: Entry::Port { mac, .. } } = change {
-            self.refreshed.insert(*mac, now);
+    fn write_entries(&mut self, changes: &EntryChanges, now: Duration) {
+        for entry in &changes.writes {
+            if let Entry::Port { mac, .. } = entry {
+                self.refreshed.insert(*mac, now);
+            }
         }
-        self.actual.after(change);
+        self.actual.after_entries(changes);
     }
 
     /// Makes a container link. It carries frames after [`Kernel::finish_link`].

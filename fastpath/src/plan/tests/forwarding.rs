@@ -18,8 +18,8 @@ fn step(desired: &mut Desired, actual: &mut Actual, remotes: &[(RemoteId, Remote
     desired.remotes = remotes.iter().cloned().collect();
     let changes = plan(desired, actual).unwrap();
     run(actual, &changes);
-    assert_eq!(plan(desired, actual), Ok(vec![]));
-    lines(&changes)
+    assert_eq!(plan(desired, actual), Ok(Plan::default()));
+    changes.lines()
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn an_address_that_was_learned_on_a_local_port_is_left_there() {
     assert!(!changes.contains(&format!("bridge: {mac} is behind VXLAN")), "{changes:?}");
     assert!(actual.learned.contains_key(&mac));
     actual.learned.clear();
-    assert_eq!(lines(&plan(&desired, &actual).unwrap()), [format!("bridge: {mac} is behind VXLAN")]);
+    assert_eq!(plan(&desired, &actual).unwrap().lines(), [format!("bridge: {mac} is behind VXLAN")]);
 }
 
 #[test]

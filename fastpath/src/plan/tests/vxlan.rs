@@ -22,7 +22,7 @@ fn vxlan_standing() -> (Desired, Actual) {
 #[test]
 fn a_vxlan_device_is_an_isolated_port_that_does_not_learn() {
     let changes = plan(&vxlan(), &Actual::default()).unwrap();
-    let about_device = changes.iter().filter(|change| change.link() == Some("weft-vx"));
+    let about_device = changes.links.iter().filter(|change| change.link() == "weft-vx");
     assert_eq!(
         about_device.map(ToString::to_string).collect::<Vec<_>>(),
         [
@@ -46,7 +46,7 @@ fn a_device_is_made_anew_for_a_setting_that_the_kernel_cannot_change() {
     let with = |change: &dyn Fn(&mut Vxlan)| {
         let mut desired = desired.clone();
         change(desired.vxlan.as_mut().unwrap());
-        lines(&plan(&desired, &actual).unwrap())
+        plan(&desired, &actual).unwrap().lines()
     };
     assert_eq!(with(&|vxlan| vxlan.vni = 8)[0], "delete weft-vx");
     let port = with(&|vxlan| vxlan.port = 8472);
@@ -61,7 +61,7 @@ fn a_device_is_made_anew_for_a_setting_that_the_kernel_cannot_change() {
     };
     tunnel.source_ports = (0, 0);
     assert_eq!(
-        lines(&plan(&desired, &old).unwrap())[0],
+        plan(&desired, &old).unwrap().lines()[0],
         "delete weft-vx",
         "anybody could send from its ports"
     );
@@ -72,9 +72,9 @@ fn without_vxlan_the_device_goes_and_all_endpoints_lead_to_the_sleeve() {
     let (desired, mut actual) = vxlan_standing();
     let nothing = Desired { vxlan: None, ..desired };
     let changes = plan(&nothing, &actual).unwrap();
-    assert_eq!(lines(&changes), ["delete weft-vx", "bridge: 0a:58:0a:20:00:01 is behind sleeve"]);
+    assert_eq!(changes.lines(), ["delete weft-vx", "bridge: 0a:58:0a:20:00:01 is behind sleeve"]);
     run(&mut actual, &changes);
-    assert_eq!(plan(&nothing, &actual), Ok(vec![]));
+    assert_eq!(plan(&nothing, &actual), Ok(Plan::default()));
 }
 
 #[test]
@@ -83,12 +83,12 @@ fn an_ipv6_peer_brings_a_second_device_and_takes_it_away() {
     let (id, peer) = remote(3, "2001:db8::3", Some(Uplink::Fastpath));
     desired.remotes.insert(id, peer);
     let changes = plan(&desired, &actual).unwrap();
-    assert!(changes.iter().all(|change| change.link().is_none_or(|link| link == "weft-v6")));
+    assert!(changes.links.iter().all(|change| change.link() == "weft-v6"));
     run(&mut actual, &changes);
-    assert_eq!(plan(&desired, &actual), Ok(vec![]));
+    assert_eq!(plan(&desired, &actual), Ok(Plan::default()));
     desired.remotes.remove(&id);
     assert_eq!(
-        lines(&plan(&desired, &actual).unwrap()),
+        plan(&desired, &actual).unwrap().lines(),
         ["delete weft-v6", "no longer: ARP: 10.32.0.3 has 0a:58:0a:20:00:03"]
     );
 }
@@ -98,7 +98,7 @@ fn a_foreign_device_of_that_name_is_an_obstacle_for_vxlan_only() {
     let mut actual = Actual::default();
     actual.links.insert("weft-vx".into(), Link::new(Kind::Other("dummy".into()), Owner::Foreign));
     let changes = plan(&vxlan(), &actual).unwrap();
-    assert!(changes.len() > 10 && changes.iter().all(|change| change.link() != Some("weft-vx")));
+    assert!(changes.lines().len() > 10 && changes.links.iter().all(|change| change.link() != "weft-vx"));
     let obstacles = obstacles(&vxlan(), &actual);
     assert_eq!(obstacles.len(), 1);
     assert_eq!(

@@ -39,7 +39,7 @@ async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String
     for table in desired.tables(&desired.filter(), fastpath.firewall.shares()) {
         lines.extend(fastpath.firewall.plan(&table)?.iter().map(ToString::to_string));
     }
-    lines.extend(fastpath.plan(&desired.links(true)).await?.iter().map(ToString::to_string));
+    lines.extend(fastpath.plan(&desired.links(true)).await?.lines());
     // If the interface of `--direct` cannot be used, there are no rules to compare. `weft status` says why.
     let direct = fastpath.direct.plan(desired.direct().as_ref()).await.unwrap_or_default();
     lines.extend(direct.iter().map(ToString::to_string));
