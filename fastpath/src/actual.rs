@@ -81,8 +81,8 @@ impl Actual {
                         .insert(end.clone(), born(Kind::Veth { peer: Some(other.clone()) }, &[Flag::Deaf]));
                 }
             }
-            Change::CreateVxlan { link, tunnel, mac, .. } => {
-                let mut device = born(Kind::Vxlan(*tunnel), &[]);
+            Change::CreateVxlan { link, settings, mac, .. } => {
+                let mut device = born(Kind::Vxlan(*settings), &[]);
                 device.mac = Some(*mac);
                 self.links.insert(link.clone(), device);
             }

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use crate::link::Flag;
 use crate::mac::MacAddr;
 use crate::names::Mark;
-use crate::vxlan::{Tunnel, Underlay};
+use crate::vxlan::{Underlay, VxlanSettings};
 
 /// A change to one of our interfaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum Change {
         /// What its packets travel in.
         underlay: Underlay,
         /// Its settings.
-        tunnel: Tunnel,
+        settings: VxlanSettings,
         /// Its Ethernet address.
         mac: MacAddr,
     },
@@ -47,9 +47,9 @@ pub enum Change {
         /// What its packets travel in.
         underlay: Underlay,
         /// Its settings so far.
-        from: Tunnel,
+        from: VxlanSettings,
         /// Its settings from now on.
-        to: Tunnel,
+        to: VxlanSettings,
     },
     /// Removes an interface, and the other end of a pair with it.
     Delete {
@@ -209,8 +209,8 @@ impl fmt::Display for Change {
         match self {
             Self::CreateBridge { link, mac } => write!(f, "create bridge {link} with MAC {mac}"),
             Self::CreatePair { link, peer } => write!(f, "create pair {link} and {peer}"),
-            Self::CreateVxlan { link, tunnel, mac, .. } => {
-                write!(f, "create VXLAN device {link} with MAC {mac}, {tunnel}")
+            Self::CreateVxlan { link, settings, mac, .. } => {
+                write!(f, "create VXLAN device {link} with MAC {mac}, {settings}")
             }
             Self::Retune { link, from, to, .. } => write!(f, "{link}: {from} -> {to}"),
             Self::Delete { link } => write!(f, "delete {link}"),

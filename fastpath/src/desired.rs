@@ -132,7 +132,7 @@ impl Desired {
             return forwarding;
         }
         let by_sleeve = |(id, remote): (RemoteId, &Remote)| {
-            (id, Remote { probed: false, carrier: Some(Uplink::Sleeve), ..remote.clone() })
+            (id, Remote { allows_fastpath: false, uplink: Some(Uplink::Sleeve), ..remote.clone() })
         };
         let remotes: Vec<(RemoteId, Remote)> = remotes.map(by_sleeve).collect();
         Forwarding::of(remotes.iter().map(|(id, remote)| (*id, remote)), Some(self.mac))

@@ -44,7 +44,7 @@ pub struct RemoteId(pub u64);
 pub struct Hop {
     /// Its Ethernet address.
     pub mac: MacAddr,
-    /// Whether IPv4 packets are sent there. Everything else takes the [`Remote::carrier`].
+    /// Whether IPv4 packets are sent there. Everything else takes the [`Remote::uplink`].
     pub used: bool,
 }
 
@@ -56,10 +56,10 @@ pub struct Remote {
     /// The UDP port of its VXLAN device.
     pub port: u16,
     /// Whether both ends allow fastpath. Then its VXLAN is accepted and its device is probed, whatever carries frames now.
-    pub probed: bool,
+    pub allows_fastpath: bool,
     /// What takes frames to it. None: nothing does for now. Its endpoints then lead to the sleeve port like those of
     /// [`Uplink::Sleeve`], where the router drops and counts the frames; they are not flooded.
-    pub carrier: Option<Uplink>,
+    pub uplink: Option<Uplink>,
     /// Its network card, if it takes packets without a tunnel. They are accepted from there, whatever carries frames now.
     pub direct: Option<Hop>,
     /// The MAC addresses behind it, and the IP addresses of each. The caller gives each address to one peer only.
@@ -81,12 +81,12 @@ impl Remote {
 
     /// Whether it gets a copy of every flooded frame by this uplink.
     pub fn is_flooded_by(&self, uplink: Uplink) -> bool {
-        self.carrier == Some(uplink) && !self.endpoints.is_empty()
+        self.uplink == Some(uplink) && !self.endpoints.is_empty()
     }
 
     /// The Internet protocol by which VXLAN reaches it; None if VXLAN is not used for it at all.
     pub(crate) fn underlay(&self) -> Option<Underlay> {
-        let used = self.probed || self.carrier == Some(Uplink::Fastpath);
+        let used = self.allows_fastpath || self.uplink == Some(Uplink::Fastpath);
         self.socket().filter(|_| used).map(|socket| Underlay::of(socket.ip()))
     }
 }
@@ -96,7 +96,7 @@ pub type ChangedRemotes = BTreeMap<RemoteId, (Option<Remote>, Option<Remote>)>;
 
 /// The addresses from which VXLAN is to be accepted: those of the peers with which fastpath is allowed.
 pub fn sources<'a>(remotes: impl Iterator<Item = &'a Remote>, inherited: &Forwarding) -> BTreeSet<IpAddr> {
-    let offering = remotes.filter(|remote| remote.probed).filter_map(Remote::socket);
+    let offering = remotes.filter(|remote| remote.allows_fastpath).filter_map(Remote::socket);
     offering.chain(inherited.hosts.values().copied()).map(|socket| socket.ip()).collect()
 }
 
@@ -250,11 +250,11 @@ impl Forwarding {
         let device = MacAddr::vxlan_of(id.0);
         let our_device = own.and_then(MacAddr::vxlan_beside_bridge);
         let is_taken = our_device == Some(device) || self.ports.contains_key(&device);
-        if remote.probed && socket.is_some() && !is_taken {
+        if remote.allows_fastpath && socket.is_some() && !is_taken {
             self.lead(device, socket);
         }
         self.floods.extend(socket.filter(|_| remote.is_flooded_by(Uplink::Fastpath)));
-        let fastpath = socket.filter(|_| remote.carrier == Some(Uplink::Fastpath));
+        let fastpath = socket.filter(|_| remote.uplink == Some(Uplink::Fastpath));
         for (mac, addresses) in &remote.endpoints {
             if !mac.may_be_endpoint() || own == Some(*mac) || self.ports.contains_key(mac) {
                 continue;
@@ -291,7 +291,7 @@ impl Forwarding {
     pub fn changes_to(&self, wanted: &Self) -> EntryChanges {
         EntryChanges {
             writes: wanted.entries().filter(|entry| !self.contains(entry)).collect(),
-            removals: self.entries().rev().filter(|entry| !wanted.replaces(entry)).collect(),
+            removals: self.entries().rev().filter(|entry| !wanted.has_place_of(entry)).collect(),
         }
     }
 
@@ -308,7 +308,7 @@ impl Forwarding {
     /// Takes over entries, but none in a place that is taken.
     pub(crate) fn inherit(&mut self, others: &Self) {
         for entry in others.entries() {
-            if !self.replaces(&entry) {
+            if !self.has_place_of(&entry) {
                 self.insert(entry);
             }
         }
@@ -317,11 +317,11 @@ impl Forwarding {
     /// Removes every entry that a peer has by now: what is known of it counts.
     pub fn forget(&mut self, id: RemoteId, remote: &Remote) {
         let known = Self::of([(id, remote)], None);
-        self.retain(|entry| !known.replaces(entry));
+        self.retain(|entry| !known.has_place_of(entry));
     }
 
     /// Whether there is an entry in the same place, perhaps with another content.
-    fn replaces(&self, entry: &Entry) -> bool {
+    fn has_place_of(&self, entry: &Entry) -> bool {
         match entry {
             Entry::Host { underlay, mac, .. } => self.hosts.contains_key(&(*underlay, *mac)),
             Entry::Flood { to } => self.floods.contains(to),

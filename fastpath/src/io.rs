@@ -38,7 +38,7 @@ mod survey;
 #[expect(unsafe_code, reason = "ioctl and adopting a descriptor; nothing else in this crate is unsafe")]
 mod sys;
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
-mod tunnel;
+mod vxlan;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +65,7 @@ pub use facts::Inspector;
 pub use firewall::{DropCounts, Firewall, Flows, ForwardChains, ForwardReport, check_bridge_netfilter};
 pub use forwarding::KernelEntries;
 pub use lan::{LanKeeper, LanSockets, Listener};
-pub use monitor::{Monitor, News};
+pub use monitor::{KernelNews, Monitor};
 pub use probe::{ProbeCarrier, ProbeEvent, Prober};
 pub use surroundings::Surroundings;
 pub use survey::Survey;
@@ -94,7 +94,7 @@ pub struct Fastpath {
 
 /// What converging did.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Report {
+pub struct Converged {
     /// What was changed; empty when everything was right.
     pub changes: Plan,
     /// What was not possible but is not worth failing for.
@@ -103,7 +103,7 @@ pub struct Report {
     pub no_vxlan: BTreeMap<Underlay, Error>,
 }
 
-impl Report {
+impl Converged {
     /// Whether there can be no VXLAN device for this underlay.
     fn lacks(&self, underlay: Option<Underlay>) -> bool {
         underlay.is_some_and(|underlay| self.no_vxlan.contains_key(&underlay))
@@ -186,14 +186,14 @@ impl Fastpath {
     /// Makes the kernel what is wanted: reads what exists, changes what is not right, and looks again until nothing is left.
     ///
     /// When there can be no VXLAN device because its name or its port is taken, everything else is done all the same: see
-    /// [`Report::no_vxlan`].
+    /// [`Converged::no_vxlan`].
     ///
     /// # Errors
     /// Conflict, before anything is changed; or the first change that the kernel refused (earlier ones stay, and the next call
     /// continues from there); or Restless when somebody undoes our changes.
-    pub async fn converge(&mut self, desired: &Desired) -> Result<Report, Error> {
+    pub async fn converge(&mut self, desired: &Desired) -> Result<Converged, Error> {
         self.same_bridge(desired)?;
-        let mut report = Report::default();
+        let mut report = Converged::default();
         let mut refused: Vec<Change> = Vec::new();
         let mut changes = Vec::new();
         for _ in 0..ROUNDS {
@@ -227,7 +227,7 @@ impl Fastpath {
         &self,
         changes: &[Change],
         refused: &mut Vec<Change>,
-        report: &mut Report,
+        report: &mut Converged,
     ) -> Result<(), Error> {
         for change in changes {
             if self.left_out(change, report) {
@@ -253,7 +253,7 @@ impl Fastpath {
     }
 
     /// Carries out the changes of forwarding entries. The kernel confirms each, so there is no need to look again.
-    async fn write_entries(&self, mut entries: EntryChanges, report: &mut Report) {
+    async fn write_entries(&self, mut entries: EntryChanges, report: &mut Converged) {
         entries.retain(|entry| !report.lacks(entry.port().and_then(UplinkPort::underlay)));
         let count = entries.writes.len() + entries.removals.len();
         if count == 0 {
@@ -271,7 +271,7 @@ impl Fastpath {
     }
 
     /// Whether a change is about a VXLAN device that cannot be had.
-    fn left_out(&self, change: &Change, report: &Report) -> bool {
+    fn left_out(&self, change: &Change, report: &Converged) -> bool {
         report.lacks(self.bridge.underlay_of(change.link()))
     }
 
@@ -318,7 +318,7 @@ impl Fastpath {
     ///
     /// # Errors
     /// When the kernel does not answer.
-    pub async fn adopt(&self) -> Result<BTreeSet<StandingLink>, Error> {
+    pub async fn standing_links(&self) -> Result<BTreeSet<StandingLink>, Error> {
         Ok(self.container_links(&observe::links(&self.kernel, &self.bridge).await?))
     }
 

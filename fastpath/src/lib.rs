@@ -64,9 +64,10 @@ pub use forwarding::{
 };
 pub use host_rules::{HostRules, LocalPorts, Lock, Masquerade};
 pub use io::{
-    AddressChange, AddressMonitor, DirectPath, DropCounts, Fastpath, Firewall, Flows, ForwardChains,
-    ForwardReport, Inspector, KernelEntries, LanKeeper, LanSockets, Listener, Monitor, News, OtherFirewalls,
-    ProbeCarrier, ProbeEvent, Prober, Report, Surroundings, Survey, Teardown, attach, check_bridge_netfilter,
+    AddressChange, AddressMonitor, Converged, DirectPath, DropCounts, Fastpath, Firewall, Flows,
+    ForwardChains, ForwardReport, Inspector, KernelEntries, KernelNews, LanKeeper, LanSockets, Listener,
+    Monitor, OtherFirewalls, ProbeCarrier, ProbeEvent, Prober, Surroundings, Survey, Teardown, attach,
+    check_bridge_netfilter,
 };
 pub use isolation::{Isolation, Marks, Member};
 pub use mac::MacAddr;
@@ -75,7 +76,7 @@ pub use other_interfaces::{BridgePort, OtherInterface, OtherInterfaces};
 pub use plan::{Plan, obstacles, plan};
 pub use problem::{Part, Problem, Problems};
 pub use shares::Shares;
-pub use support::{Facts, Release};
+pub use support::{Release, Support};
 pub use surroundings::Needs;
 pub use tables::{OwnTable, tables};
 pub use vxlan::{Underlay, Vxlan};

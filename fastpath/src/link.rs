@@ -11,7 +11,7 @@ use ipnet::IpNet;
 
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, Mark};
-use crate::vxlan::Tunnel;
+use crate::vxlan::VxlanSettings;
 
 /// One network interface.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,7 +43,7 @@ pub enum Kind {
         peer: Option<String>,
     },
     /// A VXLAN device.
-    Vxlan(Tunnel),
+    Vxlan(VxlanSettings),
     /// Anything else, by its kernel name (empty for hardware).
     Other(String),
 }
@@ -53,7 +53,7 @@ impl fmt::Display for Kind {
         match self {
             Self::Bridge => f.write_str("a bridge"),
             Self::Veth { .. } => f.write_str("a veth"),
-            Self::Vxlan(tunnel) => write!(f, "a VXLAN device with {tunnel}"),
+            Self::Vxlan(settings) => write!(f, "a VXLAN device with {settings}"),
             Self::Other(kind) if kind.is_empty() => f.write_str("a network device"),
             Self::Other(kind) => write!(f, "a {kind} device"),
         }

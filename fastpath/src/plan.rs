@@ -64,9 +64,14 @@ pub fn plan(desired: &Desired, actual: &Actual) -> Result<Plan, Error> {
             Kind::Veth { peer: Some(peer) } if !exists => {
                 planner.push(Change::CreatePair { link: name.clone(), peer: peer.clone() });
             }
-            Kind::Vxlan(tunnel) if !exists => {
+            Kind::Vxlan(settings) if !exists => {
                 if let (Some(underlay), Some(mac)) = (bridge.underlay_of(&name), wanted.mac) {
-                    planner.push(Change::CreateVxlan { link: name.clone(), underlay, tunnel: *tunnel, mac });
+                    planner.push(Change::CreateVxlan {
+                        link: name.clone(),
+                        underlay,
+                        settings: *settings,
+                        mac,
+                    });
                 }
             }
             Kind::Bridge | Kind::Veth { .. } | Kind::Vxlan(_) | Kind::Other(_) => {}
@@ -161,7 +166,7 @@ impl Planner {
             let Some(found) = self.model.links.get(&link) else { continue };
             let Kind::Vxlan(existing) = &found.kind else { continue };
             let keep = wanted.get(&link).is_some_and(
-                |wanted| matches!(&wanted.kind, Kind::Vxlan(tunnel) if existing.can_become(tunnel)),
+                |wanted| matches!(&wanted.kind, Kind::Vxlan(settings) if existing.can_become(settings)),
             );
             if found.owner.is_of(&desired.bridge) && !keep {
                 self.push(Change::Delete { link });

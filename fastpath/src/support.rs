@@ -25,7 +25,7 @@ impl Release {
 
 /// What was found out about this host for `weft doctor`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Facts {
+pub struct Support {
     /// Whether bridges can be made.
     pub bridge: bool,
     /// Whether pairs of interfaces (veth) can be made.

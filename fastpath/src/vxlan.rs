@@ -53,7 +53,7 @@ impl Underlay {
 
 /// A VXLAN device's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Tunnel {
+pub struct VxlanSettings {
     /// The network identifier in every packet.
     pub vni: u32,
     /// The UDP port it listens on, and sends to where an entry names no other.
@@ -72,15 +72,15 @@ pub struct Tunnel {
     pub checksum: bool,
 }
 
-impl Tunnel {
+impl VxlanSettings {
     /// Whether a device that exists can be given these settings. The kernel takes the others only when it makes a device.
     pub fn can_become(&self, wanted: &Self) -> bool {
-        let fixed = |tunnel: &Self| (tunnel.vni, tunnel.port, tunnel.source_ports, tunnel.checksum);
+        let fixed = |settings: &Self| (settings.vni, settings.port, settings.source_ports, settings.checksum);
         fixed(self) == fixed(wanted)
     }
 }
 
-impl fmt::Display for Tunnel {
+impl fmt::Display for VxlanSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (first, last) = self.source_ports;
         write!(f, "VNI {} on UDP port {}, sending from ports {first} to {last}", self.vni, self.port)?;
@@ -122,7 +122,7 @@ impl Vxlan {
     /// The device for one underlay as it must be.
     pub(crate) fn link(&self, bridge: &BridgeName, underlay: Underlay, mtu: u32) -> Link {
         let local = self.local.map(|local| local.to_canonical());
-        let tunnel = Tunnel {
+        let settings = VxlanSettings {
             vni: self.vni,
             port: self.port,
             source_ports: SOURCE_PORTS,
@@ -138,7 +138,7 @@ impl Vxlan {
             mtu,
             bridge: Some(bridge.to_string()),
             flags: Flag::of_uplink(),
-            ..Link::new(Kind::Vxlan(tunnel), Owner::Ours(mark))
+            ..Link::new(Kind::Vxlan(settings), Owner::Ours(mark))
         }
     }
 }

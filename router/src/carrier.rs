@@ -441,8 +441,8 @@ impl Peer {
         (!self.profile.other_cluster).then(|| Remote {
             address: self.profile.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
             port: self.allowed.fastpath.clone().unwrap_or_default(),
-            probed: self.is_probed(),
-            carrier: self.uplink(),
+            allows_fastpath: self.is_probed(),
+            uplink: self.uplink(),
             direct: self.allowed.direct.clone().ok().map(|mac| Hop { mac, used }),
             endpoints,
         })

@@ -46,7 +46,7 @@ use crate::node::{
 };
 use detached::Detached;
 use resources::HostResources;
-use settings::{capture_mode, direct, name_server, tunnel};
+use settings::{capture_mode, direct, name_server};
 
 /// The capacity of the queue of events. When it is full, more wait in the data half, which drops the oldest if they are too many.
 const EVENTS: usize = 1024;
@@ -452,7 +452,10 @@ impl Parts {
         let (me, noise_key) = (identity.name(), *identity.noise_key());
         let (local, remotes) = node.start(clock::now());
         let mut desired = DesiredKernel {
-            tunnel: tunnel(config, me),
+            me,
+            ports: config.ports,
+            listen: config.listen,
+            vni: config.fastpath.then_some(config.vni.get()),
             local,
             remotes,
             inherited: resources.fastpath.observe().await?.forwarding,

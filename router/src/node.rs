@@ -23,6 +23,7 @@ mod calls;
 mod config;
 pub mod containers;
 mod counters;
+mod desired;
 mod durability;
 mod lan;
 mod local;
@@ -51,10 +52,11 @@ use weft_fastpath::{Desired, OtherInterfaces, Part, ProbeEvent, Remote};
 use weft_gossip::{Connected, ConnectionId, Input, PeerName, Target};
 
 pub use config::{KernelConfig, NodeConfig};
+pub use desired::{Changed, DesiredHost, DesiredKernel};
 pub use output::{CallId, Inspection, KernelReport, Output};
 pub(crate) use overview::{SPLIT_ADVICE, without_secret};
 pub use state::{Launch, State};
-pub use wishes::{Changed, DesiredHost, DesiredKernel, Outcome, Tunnel, Wish};
+pub use wishes::{Outcome, Wish};
 
 use crate::dataplane::{Counters, Event};
 use crate::ipam::Allocator;
@@ -450,11 +452,16 @@ impl Node {
     #[must_use]
     pub fn desired_host(&self) -> DesiredHost {
         let LocalHost { containers, policies, lan, .. } = &self.local;
-        DesiredHost {
-            links: Desired { has_exits: lan.plan().has_exit_users, ..containers.desired_links() },
-            rules: containers.firewall(policies.other_interfaces(), lan.plan().kernel.clone()),
-            isolation: policies.isolation(),
-        }
+        let rules = containers.firewall(policies.other_interfaces(), lan.plan().kernel.clone());
+        let isolation = policies.isolation();
+        let links = Desired {
+            // Policies see the packets between containers only if the bridge passes them to the firewall.
+            netfilter: !isolation.is_empty(),
+            has_exits: lan.plan().has_exit_users,
+            routes_loopback: rules.nat.uses_loopback(),
+            ..containers.desired_links()
+        };
+        DesiredHost { links, rules, isolation }
     }
 
     /// Answers a call: a success when the state that it depends on is on disk, and a refusal at once.

@@ -20,7 +20,7 @@ use super::observe::ADDRESS_MARK;
 use super::offload;
 use super::removal;
 use super::settings;
-use super::tunnel;
+use super::vxlan;
 use crate::change::Change;
 use crate::desired::PROBE_ADDRESS;
 use crate::error::Error;
@@ -94,11 +94,13 @@ async fn request(kernel: &Kernel, change: &Change) -> Result<(), Error> {
     match change {
         Change::CreateBridge { mac, .. } => create(bridge(link, *mac)).await,
         Change::CreatePair { peer, .. } => create(pair(link, named(peer).link_group(GROUP).build())).await,
-        Change::CreateVxlan { underlay, tunnel, mac, .. } => {
-            match create(tunnel::create(link, *underlay, tunnel, *mac)).await {
+        Change::CreateVxlan { underlay, settings, mac, .. } => {
+            match create(vxlan::create(link, *underlay, settings, *mac)).await {
                 Err(error) if error.is(&[libc::EEXIST]) && kernel.link(link).await?.is_none() => {
-                    let found =
-                        format!("another VXLAN device with VNI {} on UDP port {}", tunnel.vni, tunnel.port);
+                    let found = format!(
+                        "another VXLAN device with VNI {} on UDP port {}",
+                        settings.vni, settings.port
+                    );
                     Err(Error::Conflict { object: "the network".to_owned(), found })
                 }
                 Err(error) if error.is(&[libc::EEXIST]) => Ok(()),
@@ -121,7 +123,7 @@ async fn request(kernel: &Kernel, change: &Change) -> Result<(), Error> {
         Change::SetMac { to, .. } => set(named(link).address(to.octets().to_vec()).build()).await,
         Change::SetMtu { to, .. } => set(named(link).mtu(*to).build()).await,
         Change::Set { flag, on, .. } => set(turn(link, *flag, *on)).await,
-        Change::Retune { underlay, to, .. } => set(tunnel::change(link, *underlay, to).build()).await,
+        Change::Retune { underlay, to, .. } => set(vxlan::change(link, *underlay, to).build()).await,
     }
 }
 

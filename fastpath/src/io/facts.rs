@@ -18,7 +18,7 @@ use super::routes;
 use crate::desired::Desired;
 use crate::error::Error;
 use crate::names::BridgeName;
-use crate::support::{Facts, Release};
+use crate::support::{Release, Support};
 use crate::vxlan::Underlay;
 
 /// The MTU of Ethernet in bytes, used when nothing better is known.
@@ -39,10 +39,10 @@ impl Inspector<'_> {
     ///
     /// # Errors
     /// When the kernel does not answer.
-    pub async fn facts(&self, desired: Option<&Desired>) -> Result<Facts, Error> {
+    pub async fn support(&self, desired: Option<&Desired>) -> Result<Support, Error> {
         let wanted: BTreeSet<String> =
             desired.map(Desired::links).into_iter().flatten().map(|(name, _)| name).collect();
-        Ok(Facts {
+        Ok(Support {
             bridge: self.knows(InfoKind::Bridge).await?,
             veth: self.knows(InfoKind::Veth).await?,
             vxlan: self.knows(InfoKind::Vxlan).await?,

@@ -188,7 +188,7 @@ pub(super) async fn read(
         let name = bridge.uplink(port);
         let Some((link, index)) = port_of(observed, bridge, &name) else { continue };
         let vxlan_port = match &link.kind {
-            Kind::Vxlan(tunnel) => tunnel.port,
+            Kind::Vxlan(settings) => settings.port,
             Kind::Bridge | Kind::Veth { .. } | Kind::Other(_) => 0,
         };
         if link.owner.is_of(bridge) {

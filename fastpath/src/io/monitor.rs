@@ -45,7 +45,7 @@ const ROUTE_GROUPS: [u32; 10] = [
 
 /// What has changed in the kernel, by whomever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum News {
+pub enum KernelNews {
     /// An interface, or one of its addresses or settings.
     Links,
     /// Some nftables table.
@@ -68,9 +68,9 @@ pub struct Monitor {
     buffer: Vec<u8>,
     /// When the change that was noticed is to be reported. Kept when a call is dropped, so none is lost.
     due: Option<Instant>,
-    news: BTreeSet<News>,
+    news: BTreeSet<KernelNews>,
     /// Reads one message.
-    read: fn(&[u8]) -> Option<News>,
+    read: fn(&[u8]) -> Option<KernelNews>,
 }
 
 impl Monitor {
@@ -90,10 +90,10 @@ impl Monitor {
     /// # Errors
     /// When the kernel gives no netfilter netlink socket.
     pub fn of_firewall() -> Result<Self, Error> {
-        Self::listen(NETLINK_NETFILTER, NEWS_GROUPS, |_| Some(News::Firewall))
+        Self::listen(NETLINK_NETFILTER, NEWS_GROUPS, |_| Some(KernelNews::Firewall))
     }
 
-    fn listen(protocol: isize, groups: u32, read: fn(&[u8]) -> Option<News>) -> Result<Self, Error> {
+    fn listen(protocol: isize, groups: u32, read: fn(&[u8]) -> Option<KernelNews>) -> Result<Self, Error> {
         let opening = |error: io::Error| Error::kernel("netlink monitor", "open", &error);
         let mut socket = TokioSocket::new(protocol).map_err(opening)?;
         socket.socket_mut().bind(&SocketAddr::new(0, groups)).map_err(opening)?;
@@ -104,7 +104,7 @@ impl Monitor {
     ///
     /// # Errors
     /// When the socket is broken; then open another and look.
-    pub async fn changed(&mut self) -> Result<BTreeSet<News>, Error> {
+    pub async fn changed(&mut self) -> Result<BTreeSet<KernelNews>, Error> {
         let due = match self.due {
             Some(due) => due,
             None => {
@@ -135,43 +135,43 @@ impl Monitor {
     fn note(&mut self, received: io::Result<()>) -> Result<(), Error> {
         match received {
             Ok(()) => self.news.extend((self.read)(&self.buffer)),
-            Err(error) if was_lost(&error) => self.news.extend([News::Lost]),
+            Err(error) if was_lost(&error) => self.news.extend([KernelNews::Lost]),
             Err(error) => return Err(failed(&error)),
         }
         Ok(())
     }
 }
 
-fn read_route_message(bytes: &[u8]) -> Option<News> {
+fn read_route_message(bytes: &[u8]) -> Option<KernelNews> {
     match NetlinkBuffer::new_checked(bytes).map(|buffer| buffer.message_type()) {
-        Ok(libc::RTM_NEWRULE | libc::RTM_DELRULE) => return Some(News::RoutingRule),
+        Ok(libc::RTM_NEWRULE | libc::RTM_DELRULE) => return Some(KernelNews::RoutingRule),
         Ok(libc::RTM_NEWROUTE | libc::RTM_DELROUTE | libc::RTM_DELNEIGH | libc::RTM_NEWADDR) => {}
-        Ok(_) | Err(_) => return Some(News::Links),
+        Ok(_) | Err(_) => return Some(KernelNews::Links),
     }
     let NetlinkPayload::InnerMessage(message) = NetlinkMessage::deserialize(bytes).ok()?.payload else {
         return None;
     };
     match message {
         RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route) => {
-            routes::destination(&route).map(News::Route)
+            routes::destination(&route).map(KernelNews::Route)
         }
         // Floating addresses are renewed all the time.
         RouteNetlinkMessage::NewAddress(address) => {
-            lan::floating_mark(&address).is_none().then_some(News::Links)
+            lan::floating_mark(&address).is_none().then_some(KernelNews::Links)
         }
         RouteNetlinkMessage::DelNeighbour(entry) => removed(&entry),
         _ => None,
     }
 }
 
-fn removed(entry: &NeighbourMessage) -> Option<News> {
+fn removed(entry: &NeighbourMessage) -> Option<KernelNews> {
     if entry.header.family == AddressFamily::Bridge {
-        return addresses::mac(entry).map(News::EntryRemoved);
+        return addresses::mac(entry).map(KernelNews::EntryRemoved);
     }
     let is_ours = entry.attributes.contains(&NeighbourAttribute::Protocol(NEIGHBOUR_MARK));
     entry.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) if is_ours => {
-            Some(News::NeighbourRemoved((*address).into()))
+            Some(KernelNews::NeighbourRemoved((*address).into()))
         }
         _ => None,
     })

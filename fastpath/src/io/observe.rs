@@ -14,14 +14,14 @@ use super::facts;
 use super::forwarding;
 use super::kernel::{Kernel, all};
 use super::offload;
-use super::tunnel;
+use super::vxlan;
 use crate::actual::Actual;
 use crate::error::Error;
 use crate::forwarding::Forwarding;
 use crate::link::{Flag, Kind, Link, Owner};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, GROUP, Mark};
-use crate::vxlan::Tunnel;
+use crate::vxlan::VxlanSettings;
 
 /// The mark on our addresses (`IFA_PROTO`). The kernel itself uses 1 to 3, and routing daemons some higher numbers.
 pub(super) const ADDRESS_MARK: AddressProtocol = AddressProtocol::Other(b'w');
@@ -241,7 +241,7 @@ fn link_of(message: &LinkMessage, names: &BTreeMap<u32, String>) -> Link {
             let here = other_end.below.filter(|_| other_end.namespace.is_none());
             Kind::Veth { peer: here.and_then(|index| names.get(&index).cloned()) }
         }
-        Some(InfoKind::Vxlan) => Kind::Vxlan(tunnel_of(message)),
+        Some(InfoKind::Vxlan) => Kind::Vxlan(vxlan_settings(message)),
         Some(other) => Kind::Other(other.to_string()),
         None => Kind::Other(String::new()),
     };
@@ -271,12 +271,12 @@ fn link_of(message: &LinkMessage, names: &BTreeMap<u32, String>) -> Link {
     link
 }
 
-fn tunnel_of(message: &LinkMessage) -> Tunnel {
+fn vxlan_settings(message: &LinkMessage) -> VxlanSettings {
     let options = info_of(message).iter().find_map(|info| match info {
         LinkInfo::Data(InfoData::Vxlan(options)) => Some(options.as_slice()),
         _ => None,
     });
-    tunnel::read(options.unwrap_or_default())
+    vxlan::read(options.unwrap_or_default())
 }
 
 /// Tells by the alias who made an interface, or at least by the link group that it was a router of Weft.

@@ -11,7 +11,7 @@ use crate::desired::{ContainerPort, Sleeve};
 use crate::forwarding::{Forwarding, Remote, RemoteId, Uplink};
 use crate::mac::MacAddr;
 use crate::names::{BridgeName, Mark, PortId, Role};
-use crate::vxlan::{Tunnel, Vxlan};
+use crate::vxlan::{Vxlan, VxlanSettings};
 
 mod forwarding;
 mod vxlan;
@@ -212,11 +212,11 @@ fn reset_removes_ports_first_and_leaves_other_routers_alone() {
 }
 
 /// A peer with one endpoint; its name and the last octet of the endpoint are the same.
-fn remote(name: u8, address: &str, carrier: Option<Uplink>) -> (RemoteId, Remote) {
+fn remote(name: u8, address: &str, uplink: Option<Uplink>) -> (RemoteId, Remote) {
     let endpoint = Ipv4Addr::new(10, 32, 0, name);
     let endpoints = BTreeMap::from([(MacAddr::from_ip(endpoint), BTreeSet::from([endpoint.into()]))]);
     let address = address.parse().unwrap();
-    let remote = Remote { address, port: 6784, probed: true, carrier, direct: None, endpoints };
+    let remote = Remote { address, port: 6784, allows_fastpath: true, uplink, direct: None, endpoints };
     (RemoteId(u64::from(name) << 32), remote)
 }
 
@@ -260,12 +260,12 @@ fn any_vxlan() -> impl Strategy<Value = Vxlan> {
 
 /// Peers, some of which claim the same addresses.
 fn any_remotes() -> impl Strategy<Value = BTreeMap<RemoteId, Remote>> {
-    let carrier = proptest::sample::select(vec![None, Some(Uplink::Fastpath), Some(Uplink::Sleeve)]);
-    let remote = (0usize..4, 1u8..5, any::<bool>(), carrier, any::<bool>());
+    let uplink = proptest::sample::select(vec![None, Some(Uplink::Fastpath), Some(Uplink::Sleeve)]);
+    let remote = (0usize..4, 1u8..5, any::<bool>(), uplink, any::<bool>());
     proptest::collection::btree_map(1u8..5, remote, 0..4).prop_map(|remotes| {
-        let remote = |(id, (host, endpoint, probed, carrier, silent)): (u8, _)| {
-            let (_, mut remote) = self::remote(endpoint, HOSTS[host], carrier);
-            remote.probed = probed;
+        let remote = |(id, (host, endpoint, allows_fastpath, uplink, silent)): (u8, _)| {
+            let (_, mut remote) = self::remote(endpoint, HOSTS[host], uplink);
+            remote.allows_fastpath = allows_fastpath;
             if silent {
                 remote.endpoints.clear();
             }
@@ -275,8 +275,8 @@ fn any_remotes() -> impl Strategy<Value = BTreeMap<RemoteId, Remote>> {
     })
 }
 
-fn any_tunnel() -> impl Strategy<Value = Tunnel> {
-    (7u32..9, 6784u16..6786, any::<[bool; 5]>(), 63u8..65).prop_map(|(vni, port, flags, ttl)| Tunnel {
+fn any_settings() -> impl Strategy<Value = VxlanSettings> {
+    (7u32..9, 6784u16..6786, any::<[bool; 5]>(), 63u8..65).prop_map(|(vni, port, flags, ttl)| VxlanSettings {
         vni,
         port,
         source_ports: if flags[0] { (512, 1023) } else { (0, 0) },
@@ -321,9 +321,9 @@ prop_compose! {
         start in proptest::sample::select(vec![Start::Absent, Start::Unmarked, Start::Ours, Start::Ours, Start::Foreign]),
         flags in any_flags(), addresses in any_addresses(), mtu in 1280u32..1501, mac in any::<[u8; 6]>(),
         bridge in proptest::option::of(proptest::sample::select(vec!["weft".to_owned(), "lan".to_owned()])),
-        tunnel in any_tunnel(),
+        settings in any_settings(),
     ) -> (Start, Link) {
-        let mut link = Link::new(Kind::Vxlan(tunnel), Owner::Foreign);
+        let mut link = Link::new(Kind::Vxlan(settings), Owner::Foreign);
         link.flags = flags;
         link.addresses = addresses;
         link.mtu = mtu;

@@ -9,7 +9,7 @@ use netlink_packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth};
 use weft_fastpath::link::{Flag, Owner};
 use weft_fastpath::names::GROUP;
-use weft_fastpath::{Change, Error, Plan, Report, Sleeve};
+use weft_fastpath::{Change, Converged, Error, Plan, Sleeve};
 
 use crate::world::{MTU, Namespace, attach, fastpath, host, host_end, link, wish, wish_with};
 
@@ -30,7 +30,7 @@ fn from_nothing_to_the_wish_and_then_nothing_to_do() {
         assert_eq!(report.changes, planned, "it does what it said");
         assert_eq!(report.unmet, []);
         assert_eq!(fastpath.plan(&wish()).await.unwrap(), Plan::default());
-        assert_eq!(fastpath.converge(&wish()).await.unwrap(), Report::default());
+        assert_eq!(fastpath.converge(&wish()).await.unwrap(), Converged::default());
 
         let actual = fastpath.observe().await.unwrap();
         let port = &actual.links["weft-sl"];
@@ -98,7 +98,7 @@ fn a_deleted_bridge_comes_back_with_its_ports_and_no_port_is_made_anew() {
         stranger().link().del(nix::net::if_::if_nametoindex("weft").unwrap()).execute().await.unwrap();
         fastpath().converge(&desired).await.unwrap();
         assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
-        let standing = fastpath().adopt().await.unwrap();
+        let standing = fastpath().standing_links().await.unwrap();
         assert_eq!(standing.len(), 1);
         assert!(standing.iter().all(|link| link.joined && link.up && link.carrier), "{standing:?}");
     });

@@ -36,7 +36,7 @@ async fn change_remotes(fastpath: &Fastpath, changed: &ChangedRemotes) -> Result
 /// Host 2 as host 1 knows it, going from one carrier to another.
 fn switch(from: Option<Uplink>, to: Option<Uplink>) -> ChangedRemotes {
     let (id, remote) = remote(Underlay::V4, 2);
-    let with = |carrier| Some(Remote { carrier, ..remote.clone() });
+    let with = |uplink| Some(Remote { uplink, ..remote.clone() });
     BTreeMap::from([(id, (with(from), with(to)))])
 }
 
@@ -291,8 +291,8 @@ fn many(peers: u32) -> BTreeMap<RemoteId, Remote> {
         let remote = Remote {
             address: Ipv4Addr::from(0xc612_0001 + peer).into(),
             port: 6784,
-            probed: true,
-            carrier: Some(Uplink::Fastpath),
+            allows_fastpath: true,
+            uplink: Some(Uplink::Fastpath),
             direct: None,
             endpoints: (0..100).map(endpoint).collect(),
         };

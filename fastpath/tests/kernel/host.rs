@@ -152,10 +152,10 @@ fn facts_tell_what_the_kernel_can_and_what_is_left_over() {
     attach(&host, &two, &link("c2", 2)).unwrap();
     let before = host.interfaces();
     host.block_on(|| async {
-        let facts = fastpath().inspector().facts(Some(&desired)).await.unwrap();
+        let facts = fastpath().inspector().support(Some(&desired)).await.unwrap();
         assert!(facts.bridge && facts.veth, "{facts:?}");
         assert_eq!(facts.leftovers, [host_end("c2")]);
-        assert_eq!(fastpath().inspector().facts(None).await.unwrap().leftovers.len(), 5);
+        assert_eq!(fastpath().inspector().support(None).await.unwrap().leftovers.len(), 5);
     });
     assert_eq!(host.interfaces(), before, "asking makes nothing");
 }

@@ -66,8 +66,8 @@ pub(crate) fn remote(underlay: Underlay, number: usize) -> (RemoteId, Remote) {
     let remote = Remote {
         address: address(underlay, number),
         port: PORT,
-        probed: true,
-        carrier: Some(Uplink::Fastpath),
+        allows_fastpath: true,
+        uplink: Some(Uplink::Fastpath),
         direct: None,
         endpoints: BTreeMap::from([(MacAddr::from_ip(endpoint), BTreeSet::from([endpoint.into()]))]),
     };

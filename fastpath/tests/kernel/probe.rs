@@ -93,7 +93,7 @@ fn a_peer_on_another_carrier_can_be_probed_all_the_same() {
     let mesh = mesh(2, Underlay::V4);
     mesh.hosts[0].block_on(|| async {
         let mut desired = wants(1, Underlay::V4, 1..=2);
-        desired.remotes.values_mut().for_each(|remote| remote.carrier = None);
+        desired.remotes.values_mut().for_each(|remote| remote.uplink = None);
         fastpath().converge(&desired).await.unwrap();
         let mut prober = open_prober(None);
         prober.send(device(2), FULL, ProbeCarrier::Vxlan);

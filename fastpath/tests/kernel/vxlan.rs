@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rtnetlink::{LinkBridgePort, LinkUnspec, LinkVxlan};
 use weft_fastpath::link::Flag;
-use weft_fastpath::{Entry, Plan, Report, Underlay};
+use weft_fastpath::{Converged, Entry, Plan, Underlay};
 
 use crate::filter::run;
 use crate::mesh::{Mesh, PORT, VNI, address, mesh, stranger, wants};
@@ -94,7 +94,7 @@ fn a_restarted_router_adopts_the_device_and_its_entries() {
     let host = &mesh.hosts[0];
     let before = (host.index("weft-vx"), host.index("weft"));
     host.block_on(|| async {
-        assert_eq!(fastpath().converge(&wants(1, Underlay::V4, 1..=2)).await.unwrap(), Report::default());
+        assert_eq!(fastpath().converge(&wants(1, Underlay::V4, 1..=2)).await.unwrap(), Converged::default());
     });
     assert_eq!((host.index("weft-vx"), host.index("weft")), before);
 }

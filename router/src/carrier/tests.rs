@@ -32,7 +32,7 @@ struct Scene {
 
 impl Scene {
     fn uplink(&self) -> Option<Uplink> {
-        self.carriers.peer(PEER)?.remote(BTreeMap::new())?.carrier
+        self.carriers.peer(PEER)?.remote(BTreeMap::new())?.uplink
     }
 
     fn hop(&self) -> Option<Hop> {

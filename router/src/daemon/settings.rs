@@ -18,7 +18,7 @@ use crate::io::dataplane;
 use crate::io::dns::NameServer;
 use crate::io::store::{Loaded, Store};
 use crate::ipam;
-use crate::node::{KernelConfig, NodeConfig, State, Tunnel, without_secret};
+use crate::node::{KernelConfig, NodeConfig, State, without_secret};
 
 /// Decodes the saved state and updates it for this run.
 pub(super) fn next_state(config: &Config, loaded: &Loaded) -> anyhow::Result<State> {
@@ -73,16 +73,6 @@ pub(super) fn reserved_ports(config: &Config) -> Reserved {
         local.extend([Protocol::Tcp, Protocol::Udp].map(|protocol| HostPort { protocol, address, port: 53 }));
     }
     Reserved { mesh, local }
-}
-
-/// Returns the VXLAN settings.
-pub(super) fn tunnel(config: &Config, me: PeerName) -> Tunnel {
-    Tunnel {
-        me,
-        ports: config.ports,
-        listen: config.listen,
-        vni: config.fastpath.then_some(config.vni.get()),
-    }
 }
 
 /// Returns the way without a tunnel, if there is to be one. `neighbours` are those whose packets are accepted so far.

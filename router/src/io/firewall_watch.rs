@@ -58,7 +58,7 @@ impl FirewallWatch {
 }
 
 fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel) -> NeededTraffic {
-    let (local, ports) = (&desired.local, desired.tunnel.ports);
+    let (local, ports) = (&desired.local, desired.ports);
     let name_server = IpAddr::V4(weft_api::DNS_ADDRESS);
     let mut networks = networks.to_vec();
     if networks.is_empty() {
@@ -67,15 +67,16 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
         networks.extend(address.map(|address| IpNet::V4(Ipv4Net::new_assert(*address, 24))));
     }
     let peers = || desired.remotes.values().filter(|peer| !peer.address.is_unspecified());
-    let over_vxlan = peers().find(|peer| peer.probed).map(|peer| peer.address.to_canonical());
+    let over_vxlan = peers().find(|peer| peer.allows_fastpath).map(|peer| peer.address.to_canonical());
     // The other peers of a gateway may be in other sites, and need no open mesh port.
-    let any_peer = peers().find(|peer| peer.probed || !is_gateway).map(|peer| peer.address.to_canonical());
+    let any_peer =
+        peers().find(|peer| peer.allows_fastpath || !is_gateway).map(|peer| peer.address.to_canonical());
     NeededTraffic {
         bridge: local.links.bridge.clone(),
         networks,
         addresses: local.links.addresses.clone(),
         name_server: local.links.addresses.contains(&name_server.into()).then_some(name_server),
-        netfilter: !local.isolation.is_empty(),
+        netfilter: local.links.netfilter,
         published: local.rules.nat.is_public(),
         mesh: any_peer.map(|peer| (ports.mesh, peer)),
         sleeve: local.links.sleeve.and(any_peer).map(|peer| (ports.mesh, peer)),

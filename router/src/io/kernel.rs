@@ -32,7 +32,7 @@ use super::firewall_watch::{Finding, FirewallWatch};
 use super::host::Places;
 use crate::node::{CallId, Changed, DesiredKernel, Inspection, KernelReport, Outcome, Wish};
 use drops::Drops;
-use watch::{Event, Watch};
+use watch::{Wakeup, Watch};
 
 /// The capacity of the queue of answers. When it is full, this task waits for the control loop.
 const ANSWERS: usize = 256;
@@ -136,6 +136,7 @@ impl Task {
             }
             apply(&mut self.fastpath, &self.desired, &std::mem::take(&mut self.changed), &mut outcome).await;
             self.report_outcome(outcome).await;
+            // The wish with the rules of a container comes before the job that connects it, so it is applied by now.
             match job.take() {
                 Some(Job::Connect(call, link, descriptors)) => self.connect(call, &link, descriptors).await,
                 Some(Job::Inspect(call, inspection, peers)) => self.inspect(call, inspection, &peers).await,
@@ -145,7 +146,7 @@ impl Task {
             // Without `biased`, a storm of containers does not keep repairs waiting.
             tokio::select! {
                 Some(next) = inbox.recv() => job = Some(next),
-                event = self.watch.next(&self.desired) => self.handle_event(event).await,
+                wakeup = self.watch.next(&self.desired) => self.handle_wakeup(wakeup).await,
             }
         }
     }
@@ -215,22 +216,22 @@ impl Task {
     }
 
     /// Handles what happens without a wish. Mostly it marks parts of the kernel as changed.
-    async fn handle_event(&mut self, event: Event) {
-        match event {
-            Event::News(all) => all.into_iter().for_each(|news| self.desired.note(news, &mut self.changed)),
-            Event::Address(change) => self.report_address(change).await,
-            Event::Firewalls(Finding::Suspected) => self.changed.other_firewalls = true,
-            Event::Firewalls(Finding::Confirmed(problems)) => {
+    async fn handle_wakeup(&mut self, wakeup: Wakeup) {
+        match wakeup {
+            Wakeup::News(all) => all.into_iter().for_each(|news| self.desired.note(news, &mut self.changed)),
+            Wakeup::Address(change) => self.report_address(change).await,
+            Wakeup::Firewalls(Finding::Suspected) => self.changed.other_firewalls = true,
+            Wakeup::Firewalls(Finding::Confirmed(problems)) => {
                 self.outcome.problems.set(Part::OtherChains, problems);
                 self.report(KernelReport::Applied(self.outcome.clone())).await;
             }
-            Event::Compare => {
+            Wakeup::Compare => {
                 self.prepare_comparison().await;
                 // A host may have a million routes, and news of them is reliable.
                 self.changed = Changed { routes: false, ..Changed::everything() };
             }
-            Event::Refresh => self.refresh().await,
-            Event::Poll => self.poll().await,
+            Wakeup::Refresh => self.refresh().await,
+            Wakeup::Poll => self.poll().await,
         }
     }
 
@@ -317,18 +318,20 @@ pub async fn apply(
     if changed.lan && !changed.links {
         write_lan(fastpath, desired, outcome).await;
     }
-    let mut compare_links = changed.links;
+    let mut is_unguarded = false;
     if shares_have_changed(fastpath, changed) || changed.tables || changed.links {
         write_tables(fastpath, desired, &mut outcome.problems);
         delete_stale_flows(fastpath, desired).await;
-        compare_links |= outcome.has_vxlan && outcome.problems.of(Part::SourceFilter).is_some();
+        is_unguarded = outcome.has_vxlan && outcome.problems.of(Part::SourceFilter).is_some();
     }
+    let mut lacks_entries = false;
     // While the VXLAN device is missing, each attempt to make it also writes the entries.
     if !changed.peers.is_empty() && outcome.problems.of(Part::Fastpath).is_none() {
         let changes = Forwarding::changes_for(&changed.peers, desired.local.links.mac);
-        compare_links |= fastpath.entries.write(&changes).await.is_err();
+        lacks_entries = fastpath.entries.write(&changes).await.is_err();
     }
-    if compare_links {
+    // Comparing the links also removes a VXLAN device that has no source filter, and makes one that entries need.
+    if changed.links || is_unguarded || lacks_entries {
         write_links(fastpath, desired, outcome).await;
         write_lan(fastpath, desired, outcome).await;
     }
@@ -381,7 +384,7 @@ async fn write_links(fastpath: &mut Fastpath, desired: &DesiredKernel, outcome: 
     let no_filter = outcome.problems.check(Part::SourceFilter).err();
     let result = fastpath.converge(&desired.links(no_filter.is_none())).await;
     if let Ok(report) = &result
-        && desired.tunnel.vni.is_some()
+        && desired.vni.is_some()
     {
         let obstacle = no_filter.or_else(|| report.no_vxlan.get(&Underlay::V4).map(ToString::to_string));
         outcome.has_vxlan = obstacle.is_none();
@@ -393,7 +396,7 @@ async fn write_links(fastpath: &mut Fastpath, desired: &DesiredKernel, outcome: 
         }
     }
     outcome.problems.set(Part::Bridge, result.err());
-    outcome.links = fastpath.adopt().await.ok().map(Vec::from_iter);
+    outcome.links = fastpath.standing_links().await.ok().map(Vec::from_iter);
 }
 
 async fn write_lan(fastpath: &mut Fastpath, desired: &DesiredKernel, outcome: &mut Outcome) {

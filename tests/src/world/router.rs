@@ -10,7 +10,7 @@ use weft_router::carrier::{self, ClearText};
 use weft_router::config::Ports;
 use weft_router::dataplane::{Dataplane, Setup};
 use weft_router::ipam::{AllocatorConfig, InitMode};
-use weft_router::node::{DesiredKernel, KernelConfig, Node, NodeConfig, State, Tunnel};
+use weft_router::node::{DesiredKernel, KernelConfig, Node, NodeConfig, State};
 use weft_router::sleeve::keys::KeyLimits;
 use weft_router::sleeve::suite::Suites;
 
@@ -118,10 +118,16 @@ impl Router {
         let config = node_config(launch, nickname, identity, &state, directory, seed);
         let mut node = Node::new(config, state, now);
         let (local, remotes) = node.start(now);
-        let tunnel =
-            Tunnel { me, ports: Ports::default(), listen: None, vni: launch.fastpath.then_some(VNI) };
-        let desired =
-            DesiredKernel { tunnel, local, remotes, inherited: Forwarding::default(), direct: None };
+        let desired = DesiredKernel {
+            me,
+            ports: Ports::default(),
+            listen: None,
+            vni: launch.fastpath.then_some(VNI),
+            local,
+            remotes,
+            inherited: Forwarding::default(),
+            direct: None,
+        };
         Self {
             node,
             data: Dataplane::new(&setup, now),

@@ -56,10 +56,10 @@ fn a_device_is_made_anew_for_a_setting_that_the_kernel_cannot_change() {
     assert_eq!(local.len(), 1, "{local:?}");
     assert!(local[0].contains("and any address") && local[0].contains("and address 192.0.2.9"), "{local:?}");
     let mut old = actual.clone();
-    let Kind::Vxlan(tunnel) = &mut old.links.get_mut("weft-vx").unwrap().kind else {
+    let Kind::Vxlan(settings) = &mut old.links.get_mut("weft-vx").unwrap().kind else {
         panic!("a VXLAN device")
     };
-    tunnel.source_ports = (0, 0);
+    settings.source_ports = (0, 0);
     assert_eq!(
         plan(&desired, &old).unwrap().lines()[0],
         "delete weft-vx",

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use weft_api::{ApiError, DoctorLine, Response};
-use weft_fastpath::{Error, Facts, Fastpath};
+use weft_fastpath::{Error, Fastpath, Support};
 
 use crate::io::host::{self, Places};
 use crate::node::{DesiredKernel, Inspection};
@@ -53,8 +53,8 @@ async fn host_lines(
     places: Places,
     peers: &[IpAddr],
 ) -> Vec<DoctorLine> {
-    let mut lines = match fastpath.inspector().facts(Some(&desired.links(true))).await {
-        Ok(facts) => facts_lines(&facts),
+    let mut lines = match fastpath.inspector().support(Some(&desired.links(true))).await {
+        Ok(support) => support_lines(&support),
         Err(error) => vec![DoctorLine::error(
             "kernel",
             format!("netlink does not answer: {error}"),
@@ -70,10 +70,10 @@ async fn host_lines(
     lines
 }
 
-/// Reports for each fact whether it is fine, and otherwise what to do.
-fn facts_lines(facts: &Facts) -> Vec<DoctorLine> {
+/// Reports whether the kernel has each kind of device and no leftovers, and otherwise what to do.
+fn support_lines(support: &Support) -> Vec<DoctorLine> {
     let mut lines = Vec::new();
-    for (what, there) in [("bridge", facts.bridge), ("veth", facts.veth)] {
+    for (what, there) in [("bridge", support.bridge), ("veth", support.veth)] {
         lines.push(if there {
             DoctorLine::fine("kernel", format!("{what} devices are supported"))
         } else {
@@ -84,7 +84,7 @@ fn facts_lines(facts: &Facts) -> Vec<DoctorLine> {
             )
         });
     }
-    lines.push(if facts.vxlan {
+    lines.push(if support.vxlan {
         DoctorLine::fine("kernel", "vxlan devices are supported")
     } else {
         DoctorLine::warning(
@@ -93,10 +93,10 @@ fn facts_lines(facts: &Facts) -> Vec<DoctorLine> {
             "the router uses sleeve instead; to use fastpath, load the kernel module: modprobe vxlan",
         )
     });
-    if facts.leftovers.is_empty() {
+    if support.leftovers.is_empty() {
         lines.push(DoctorLine::fine("leftovers", "no unused interface of Weft was found"));
     } else {
-        let names: Vec<String> = facts.leftovers.iter().map(ToString::to_string).collect();
+        let names: Vec<String> = support.leftovers.iter().map(ToString::to_string).collect();
         lines.push(DoctorLine::warning(
             "leftovers",
             format!("no attachment uses {}", names.join(", ")),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use weft_fastpath::{AddressChange, AddressMonitor, Fastpath, KernelEntries, Monitor, News};
+use weft_fastpath::{AddressChange, AddressMonitor, Fastpath, KernelEntries, KernelNews, Monitor};
 
 use crate::io::firewall_watch::{Finding, FirewallWatch};
 use crate::io::or_never;
@@ -18,9 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(800);
 
 /// Why the task wakes up.
 #[derive(Debug)]
-pub(super) enum Event {
+pub(super) enum Wakeup {
     /// Something has changed that we have made or rely on.
-    News(BTreeSet<News>),
+    News(BTreeSet<KernelNews>),
     /// The addresses on local ports have changed.
     Address(AddressChange),
     /// The rules of other programs were judged.
@@ -73,26 +73,26 @@ impl Watch {
         self.compare_at = self.compare_at.min(Instant::now() + time);
     }
 
-    /// Waits for the next event. It can be cancelled without losing one.
-    pub(super) async fn next(&mut self, desired: &DesiredKernel) -> Event {
+    /// Waits for the next reason to wake up. It can be cancelled without losing one.
+    pub(super) async fn next(&mut self, desired: &DesiredKernel) -> Wakeup {
         loop {
             let error = tokio::select! {
                 result = or_never(self.links.as_mut().map(Monitor::changed)) => match result {
-                    Ok(news) => return Event::News(news),
+                    Ok(news) => return Wakeup::News(news),
                     Err(error) => { self.links = None; error }
                 },
                 result = or_never(self.filter.as_mut().map(Monitor::changed)) => match result {
-                    Ok(news) => return Event::News(news),
+                    Ok(news) => return Wakeup::News(news),
                     Err(error) => { self.filter = None; error }
                 },
                 result = or_never(self.addresses.as_mut().map(AddressMonitor::next)) => match result {
-                    Ok(change) => return Event::Address(change),
+                    Ok(change) => return Wakeup::Address(change),
                     Err(error) => { self.addresses = None; error }
                 },
-                Some(finding) = self.firewalls.next(desired) => return Event::Firewalls(finding),
-                () = expiry(&mut self.compare_at, CONVERGE_INTERVAL) => return Event::Compare,
-                () = expiry(&mut self.refresh_at, KernelEntries::REFRESH_INTERVAL) => return Event::Refresh,
-                () = expiry(&mut self.poll_at, POLL_INTERVAL) => return Event::Poll,
+                Some(finding) = self.firewalls.next(desired) => return Wakeup::Firewalls(finding),
+                () = expiry(&mut self.compare_at, CONVERGE_INTERVAL) => return Wakeup::Compare,
+                () = expiry(&mut self.refresh_at, KernelEntries::REFRESH_INTERVAL) => return Wakeup::Refresh,
+                () = expiry(&mut self.poll_at, POLL_INTERVAL) => return Wakeup::Poll,
             };
             tracing::warn!(%error, "a netlink monitor has failed and is opened again");
         }
