@@ -11,8 +11,8 @@
 //! or kube-proxy say; what it accepts still has to pass all of their rules.
 //!
 //! As with interfaces, a pure function ([`plan_table`]) leads from the table that exists to what is wanted ([`Filter`]).
-//! What changes often is an element of a set. The rest is replaced as a whole, in one
-//! transaction, so there is no moment without a filter.
+//! What changes often is an element of a set. The rest is replaced as a whole, in one transaction, so there is no
+//! moment without a filter.
 
 use std::collections::BTreeSet;
 use std::fmt;
