@@ -56,6 +56,10 @@ pub(crate) enum Event {
     Introduced(ConnectionId, Box<Introduction>),
     /// A session begins, at this address of ours. The peer needs our record.
     Opened(Sender, Option<SocketAddr>),
+    /// A peer that had no established session has one now.
+    Gained(PeerName),
+    /// The last session with such a peer has ended.
+    Lost(PeerName),
     /// The peer at this connection may have missed messages.
     Behind(ConnectionId),
     Message(Sender, Message),
@@ -332,12 +336,14 @@ impl Connections {
             return;
         };
         let before = peer.reported.replace(link.sender.connection);
-        self.reports.counters.sessions += u64::from(before.is_none());
+        if before.is_none() {
+            self.reports.counters.sessions += 1;
+            self.reports.events.push_back(Event::Gained(name));
+        }
         if before != peer.reported {
             link.deadline = None;
-            let Connected { remote, local, .. } = link.connected;
-            let (transport, outbound) = (link.connected.transport(), link.key.is_some());
-            self.reports.output(Output::Established { peer: name, transport, remote, local, outbound });
+            let (connected, outbound) = (link.connected, link.key.is_some());
+            self.reports.output(Output::Established { peer: name, connected, outbound });
         }
     }
 
@@ -461,6 +467,7 @@ impl Connections {
         self.connector.dialer.peer_lost(name, &mut self.connector.entropy, now);
         if was_reported {
             self.reports.counters.sessions_lost += 1;
+            self.reports.events.push_back(Event::Lost(name));
             self.reports.output(Output::Lost { peer: name, reason: reason.to_owned() });
         }
         for (held, who) in self.connector.held(name) {

@@ -64,13 +64,7 @@ pub enum Output {
     /// Write what is queued if that is quick, then close; also abandons a dial. No answer is needed.
     Close { connection: ConnectionId },
     /// A peer has a session, and its record is known. Said again when another session replaces the one named before.
-    Established {
-        peer: PeerName,
-        transport: TransportKind,
-        remote: SocketAddr,
-        local: Option<SocketAddr>,
-        outbound: bool,
-    },
+    Established { peer: PeerName, connected: Connected, outbound: bool },
     /// The last session with a peer ended.
     Lost { peer: PeerName, reason: String },
     /// There are new statements about the cluster.

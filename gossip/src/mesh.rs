@@ -148,7 +148,9 @@ impl Mesh {
                 Event::Introduced(connection, who) => self.introduced(connection, *who, now),
                 Event::Opened(session, local) => self.opened(session, local, now),
                 Event::Behind(connection) => self.help_to_catch_up(connection),
-                Event::Output(output) => self.report(output, now),
+                Event::Gained(peer) => self.session_began(peer, now),
+                Event::Lost(peer) => self.reachability.session_ended(&self.directory, peer, now),
+                Event::Output(output) => self.outputs.push_back(output),
             }
         }
     }
@@ -348,17 +350,11 @@ impl Mesh {
         }
     }
 
-    /// Passes on an output of the connections, and notes which peers have a session.
-    fn report(&mut self, output: Output, now: Instant) {
-        if let Output::Established { peer, .. } = output
-            && self.reachability.session_began(peer)
-        {
-            self.load.count(now);
-            self.repair.prefer(peer, now);
-        } else if let Output::Lost { peer, .. } = output {
-            self.reachability.session_ended(&self.directory, peer, now);
-        }
-        self.outputs.push_back(output);
+    /// A peer that had no session has one now. It may know what we lack, so the next repair compares with it.
+    fn session_began(&mut self, peer: PeerName, now: Instant) {
+        self.reachability.session_began(peer);
+        self.load.count(now);
+        self.repair.prefer(peer, now);
     }
 
     /// A peer may have missed messages: it gets our record, and our hashes to compare with.

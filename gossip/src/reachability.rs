@@ -101,10 +101,10 @@ impl Reachability {
         self.silent_for(peer, now) >= LOST_AFTER && is_majority(1 + reached, 1 + others.count())
     }
 
-    /// Notes that a peer has a session with us. Returns whether it had none before.
-    pub(crate) fn session_began(&mut self, peer: PeerName) -> bool {
+    /// Notes that a peer has a session with us.
+    pub(crate) fn session_began(&mut self, peer: PeerName) {
         self.stop_questioning(peer);
-        self.sessions.insert(peer)
+        self.sessions.insert(peer);
     }
 
     /// Notes that the last session with a peer has ended. It is asked through others now, unless it was removed.

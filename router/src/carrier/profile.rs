@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use weft_fastpath::{Card, MacAddr};
-use weft_gossip::{Mesh, PeerName, Record};
+use weft_gossip::{Connected, Mesh, PeerName, Record, TransportKind};
 
 use super::offer::{ClearText, Fastpath, Offer};
 use super::reason::Reason;
@@ -82,10 +82,14 @@ impl Profiles {
     }
 
     /// Notes what a new session shows: our own address, and the port of the peer if the session runs over QUIC.
-    pub(crate) fn note_session(&mut self, peer: PeerName, ours: Option<SocketAddr>, quic_port: Option<u16>) {
-        self.our_addresses.extend(ours.map(|ours| (peer, ours.ip())));
-        self.quic_ports.remove(&peer);
-        self.quic_ports.extend(quic_port.map(|port| (peer, port)));
+    pub(crate) fn note_session(&mut self, peer: PeerName, connected: Connected) {
+        if let Some(ours) = connected.local {
+            self.our_addresses.insert(peer, ours.ip());
+        }
+        match connected.transport() {
+            TransportKind::Quic => self.quic_ports.insert(peer, connected.remote.port()),
+            TransportKind::Tcp => self.quic_ports.remove(&peer),
+        };
     }
 
     /// Forgets the sessions with a peer that was removed.

@@ -16,12 +16,12 @@ pub(super) mod naming;
 pub(super) mod status;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weft_fastpath::{MacAddr, Remote, Uplink};
-use weft_gossip::{Input, Mesh, PeerName, Record, TransportKind};
+use weft_gossip::{Connected, Input, Mesh, PeerName, Record, TransportKind};
 
 use super::Output;
 use super::config::Settings;
@@ -52,15 +52,6 @@ pub(super) struct ClusterChanges {
     pub(super) statements: bool,
     /// Whether this router has fetched all that one of its peers knows, for the first time since its start.
     pub(super) caught_up: bool,
-}
-
-/// The two ends of a new session, and which of them has dialled.
-#[derive(Clone, Copy)]
-struct Session {
-    transport: TransportKind,
-    remote: SocketAddr,
-    local: Option<SocketAddr>,
-    outbound: bool,
 }
 
 /// What is known about the other routers, and what they are told about this one.
@@ -213,8 +204,8 @@ impl Network {
             Mesh::Dial { .. } | Mesh::Send { .. } | Mesh::Close { .. } => {
                 outputs.push_back(Output::Transport(output));
             }
-            Mesh::Established { peer, transport, remote, local, outbound } => {
-                self.established(peer, Session { transport, remote, local, outbound }, outputs, now);
+            Mesh::Established { peer, connected, outbound } => {
+                self.established(peer, connected, outbound, outputs, now);
             }
             Mesh::Lost { peer, reason } => {
                 tracing::warn!(%peer, nickname = self.nickname(peer), reason, "session lost");
@@ -240,21 +231,19 @@ impl Network {
         self.mesh.set_all(self.carriers.relayed().into_iter().map(|peer| (peer, NoFrames)), now);
     }
 
-    /// Notes what a new session shows. Between gateways, datagrams must leave from where their QUIC connection does.
+    /// Notes what a new session shows, and tells the data half of a gateway from where datagrams for this peer must leave.
     fn established(
         &mut self,
         peer: PeerName,
-        session: Session,
+        connected: Connected,
+        outbound: bool,
         outputs: &mut VecDeque<Output>,
         now: Instant,
     ) {
-        let Session { transport, remote, local, outbound } = session;
-        tracing::info!(%peer, nickname = self.nickname(peer), %remote, "session established");
-        let is_quic = transport == TransportKind::Quic;
-        self.profiles.note_session(peer, local, is_quic.then_some(remote.port()));
+        tracing::info!(%peer, nickname = self.nickname(peer), remote = %connected.remote, "session established");
+        self.profiles.note_session(peer, connected);
         if self.settings.gateway {
-            let source = local.filter(|_| is_quic).map(|local| source(local, outbound));
-            outputs.push_back(Output::Data(Command::Source { peer, source }));
+            outputs.push_back(Output::Data(Command::Source { peer, source: source(connected, outbound) }));
         }
         self.record_changed(peer, now);
     }
@@ -484,7 +473,8 @@ impl Network {
     }
 }
 
-/// Returns from where datagrams must leave to take the same way as a QUIC connection with this local end.
-fn source(local: SocketAddr, outbound: bool) -> Source {
-    if outbound { Source::Port(local.port()) } else { Source::Address(local.ip()) }
+/// Returns from where datagrams must leave to take the same way as a QUIC connection; `None` for one over TCP.
+fn source(connected: Connected, outbound: bool) -> Option<Source> {
+    let local = connected.local.filter(|_| connected.transport() == TransportKind::Quic)?;
+    Some(if outbound { Source::Port(local.port()) } else { Source::Address(local.ip()) })
 }

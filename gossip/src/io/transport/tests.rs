@@ -148,8 +148,8 @@ async fn three_routers_on_the_loopback_become_a_mesh_and_talk() {
     until(&mut routers, |all| all.iter().all(|router| router.established() == 2)).await;
     talk(&mut routers, 1, 2, 3_000_000).await;
     let local = routers[1].reports.iter().find_map(|output| match output {
-        Output::Established { local, remote, outbound: true, .. } => {
-            local.map(|local| (local.ip(), remote.ip()))
+        Output::Established { connected, outbound: true, .. } => {
+            connected.local.map(|local| (local.ip(), connected.remote.ip()))
         }
         _ => None,
     });
@@ -266,7 +266,7 @@ async fn strangers_that_stay_silent_or_talk_nonsense_do_not_keep_a_peer_out() {
     assert!(start.elapsed() < Duration::from_secs(2));
     assert!(routers[0].mesh.counters().half_open_refused > 0);
     let remote = routers[0].reports.iter().find_map(|output| {
-        if let Output::Established { remote, .. } = output { Some(remote.ip()) } else { None }
+        if let Output::Established { connected, .. } = output { Some(connected.remote.ip()) } else { None }
     });
     assert_eq!(remote, Some(IpAddr::from([127, 0, 0, 2])), "a dial leaves from the address we listen on");
 }

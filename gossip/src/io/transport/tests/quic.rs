@@ -54,7 +54,9 @@ async fn two_gateways_have_a_session_over_quic_and_talk() {
         let view = router.mesh.connections().next().unwrap();
         assert_eq!(view.transport, TransportKind::Quic);
         let ends = router.reports.iter().find_map(|output| match output {
-            Output::Established { local, remote, .. } => Some((local.unwrap().ip(), remote.ip())),
+            Output::Established { connected, .. } => {
+                Some((connected.local.unwrap().ip(), connected.remote.ip()))
+            }
             _ => None,
         });
         assert_eq!(ends, Some((LOOPBACK, LOOPBACK)), "both addresses of a session are known");
