@@ -12,7 +12,7 @@
 //! io/transport.rs   bytes arrive on a socket
 //! session.rs        they are decrypted and become a wire::Message
 //! connections.rs    reports it, with the peer that sent it
-//! mesh.rs           take_record takes each record, in whatever form it has come
+//! mesh.rs           take_record takes a whole record, take_update a change of one
 //! directory.rs      checks the signature, and keeps the newest record of each peer
 //! event.rs          Output::RecordChanged tells the application
 //! ```

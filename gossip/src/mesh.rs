@@ -13,8 +13,8 @@
 //! | `Repair` | when to compare with whom, and what is still to be fetched |
 //!
 //! The owner of a record sends each change to every peer of its site: directly if there is a session, otherwise in two copies
-//! through others. Gateways pass it on to other sites. So each change costs each peer one message. However a record arrives (whole or
-//! as an update, directly or relayed), it enters through `take_record`.
+//! through others. Gateways pass it on to other sites. So each change costs each peer one message. A record arrives whole
+//! (`take_record`) or as an update (`take_update`), directly or relayed. If the directory keeps it, `record_changed` follows.
 //!
 //! This file has first what drives the mesh, in the order in which news travels, and then what the application asks and tells it.
 
@@ -162,7 +162,9 @@ impl Mesh {
             _ if usize::from(relayed.at) + 1 < relayed.path.len() => self.connections.forward(relayed),
             Content::News(news) => self.take_news(from, news, now),
             Content::Question => self.connections.forward(relayed.answer()),
-            Content::Answer => self.take_answer(relayed.path[0], now),
+            Content::Answer => {
+                self.reachability.take_answer(&self.directory, relayed.path[0], &mut self.connections, now)
+            }
         }
     }
 
@@ -180,21 +182,34 @@ impl Mesh {
         for entry in entries {
             match entry {
                 _ if !self.is_new(entry.name(), entry.stamp()) => self.notice_lost_state(from, &entry, now),
-                Entry::Record(signed) => _ = self.take_record(from, signed, None, now),
+                Entry::Record(signed) => self.take_record(from, signed, now),
                 Entry::Removed(_) => self.take_removal(from, entry, now),
             }
         }
         self.repair.handle_entries(from, &names, [before, self.hashes()], &mut self.connections, now);
     }
 
-    /// Makes the whole record from an update. If the version before is missing or the signature is wrong, the sender is asked for the whole.
+    /// Takes a new record that has come whole. Its owner may be new here, or may have restarted.
+    fn take_record(&mut self, from: Sender, signed: Signed, now: Instant) {
+        let Record { name, incarnation, boot, .. } = signed.record;
+        let restarted = self.directory.stamp(name).is_none_or(|known| known.incarnation < incarnation);
+        if self.keep_entry(Entry::Record(signed.clone())) {
+            self.record_changed(from, name, News::Entries(vec![Entry::Record(signed)]), now);
+            self.connections.confirm(name, boot);
+            self.seek_session(name, restarted, now);
+        }
+    }
+
+    /// Makes the whole record from an update. If the version before is missing or the signature is wrong, the sender is asked for
+    /// the whole. That does not count as a refused record, because the update may only have the wrong base.
     fn take_update(&mut self, from: Sender, update: Update, now: Instant) {
         let owner = update.owner;
-        if self.is_new(owner, Stamp::of_record(update.incarnation, update.version)) {
-            let signed = self.directory.apply(&update);
-            if !signed.is_some_and(|signed| self.take_record(from, signed, Some(update), now)) {
-                self.connections.send(from.connection, &Message::Want(vec![owner]));
-            }
+        if !self.is_new(owner, Stamp::of_record(update.incarnation, update.version)) {
+            return;
+        }
+        match self.directory.apply(&update).map(|signed| self.merge(Entry::Record(signed))) {
+            Some(Merge::Newer) => self.record_changed(from, owner, News::Update(update), now),
+            Some(_) | None => self.connections.send(from.connection, &Message::Want(vec![owner])),
         }
     }
 
@@ -202,35 +217,25 @@ impl Mesh {
         peer != self.me && self.directory.lacks(peer, stamp)
     }
 
-    /// Keeps a new record if its owner is admitted and has signed it, and returns whether it did. A gateway passes it on in the form
-    /// in which it has come: whole, or as this `update`.
-    fn take_record(&mut self, from: Sender, signed: Signed, update: Option<Update>, now: Instant) -> bool {
-        let Record { name, incarnation, boot, .. } = signed.record;
-        let restarted = self.directory.stamp(name).is_none_or(|known| known.incarnation < incarnation);
-        let (entry, is_whole) = (Entry::Record(signed), update.is_none());
-        let whole = || News::Entries(vec![entry.clone()]);
-        let for_others = self.is_gateway().then(|| update.map_or_else(whole, News::Update));
-        if !self.admit_and_keep(entry, is_whole) {
-            return false;
-        }
-        self.reachability.mark(name);
-        self.outputs.push_back(Output::RecordChanged { peer: name });
-        if let Some(news) = for_others {
-            self.pass_on(name, from.elsewhere, news, now);
-        }
-        if is_whole {
-            self.connections.confirm(name, boot);
-            self.seek_session(name, restarted, now);
-        }
-        true
+    /// Offers an entry that has come whole to the directory, and returns whether it was kept.
+    fn keep_entry(&mut self, entry: Entry) -> bool {
+        let merged = self.merge(entry);
+        self.connections.reports.counters.records_refused += u64::from(merged == Merge::Refused);
+        merged == Merge::Newer
     }
 
-    /// Offers an entry to the directory, and returns whether it was kept. A refused update is not counted: it may only have the wrong base.
-    fn admit_and_keep(&mut self, entry: Entry, is_whole: bool) -> bool {
-        let is_admitted = self.statements.admits(entry.signing_key());
-        let merged = if is_admitted { self.directory.merge(entry) } else { Merge::Refused };
-        self.connections.reports.counters.records_refused += u64::from(is_whole && merged == Merge::Refused);
-        merged == Merge::Newer
+    /// Keeps an entry if its owner is admitted and has signed it.
+    fn merge(&mut self, entry: Entry) -> Merge {
+        if self.statements.admits(entry.signing_key()) { self.directory.merge(entry) } else { Merge::Refused }
+    }
+
+    /// Reports that the directory has a new record of a peer. A gateway passes on the news that has brought it.
+    fn record_changed(&mut self, from: Sender, peer: PeerName, news: News, now: Instant) {
+        self.reachability.mark(peer);
+        self.outputs.push_back(Output::RecordChanged { peer });
+        if self.is_gateway() {
+            self.pass_on(peer, from.elsewhere, news, now);
+        }
     }
 
     /// Sends news of `origin` to the sites that get it from this router, and with `to_our_site` to all peers here.
@@ -259,7 +264,7 @@ impl Mesh {
         let (name, origin, places) = (removal.name(), removal.origin(), self.places(removal.name()));
         let is_allowed =
             origin == name || self.directory.record(name).is_none() || self.may_be_removed(name, now);
-        if is_allowed && self.admit_and_keep(removal.clone(), true) {
+        if is_allowed && self.keep_entry(removal.clone()) {
             if self.is_gateway() {
                 self.pass_on(origin, from.elsewhere, News::Entries(vec![removal]), now);
             }
@@ -361,10 +366,6 @@ impl Mesh {
     fn help_to_catch_up(&mut self, connection: ConnectionId) {
         give(&self.directory, &[self.me], connection, &mut self.connections);
         self.connections.send(connection, &Message::Repaired(self.hashes()));
-    }
-
-    fn take_answer(&mut self, peer: PeerName, now: Instant) {
-        self.reachability.take_answer(&self.directory, peer, &mut self.connections, now);
     }
 
     fn take_repair_message(&mut self, from: Sender, message: Message, now: Instant) {

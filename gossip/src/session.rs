@@ -193,28 +193,16 @@ impl Session {
         let State::Open { sealer } = &mut self.state else { return self.step_of_handshake(bytes) };
         let Some(chunk) = first_chunk(bytes) else { return Ok(None) };
         let plain = sealer.open(chunk).map_err(|_| SessionError::Framing("it does not open"))?;
-        match plain.split_first() {
-            Some((&LAST, message)) if self.partial.is_empty() => self.take_message(message),
-            Some((flag, part)) => self.take_part_of_long_message(*flag, part)?,
-            None => return Err(SessionError::Framing("an empty chunk")),
-        }
-        Ok(Some(HEAD + chunk.len()))
-    }
-
-    fn take_message(&mut self, message: &[u8]) {
-        self.events.push_back(Message::decode(message).map_or(Event::Unreadable, Event::Message));
-    }
-
-    fn take_part_of_long_message(&mut self, flag: u8, part: &[u8]) -> Result<(), SessionError> {
+        let (&flag, part) = plain.split_first().ok_or(SessionError::Framing("an empty chunk"))?;
         if self.partial.len() + part.len() > MESSAGE_LIMIT {
             return Err(SessionError::Framing("it is too long"));
         }
         self.partial.extend_from_slice(part);
         if flag == LAST {
-            let message = std::mem::take(&mut self.partial);
-            self.take_message(&message);
+            let message = Message::decode(&std::mem::take(&mut self.partial));
+            self.events.push_back(message.map_or(Event::Unreadable, Event::Message));
         }
-        Ok(())
+        Ok(Some(HEAD + chunk.len()))
     }
 
     /// Accepts the other side. What it has sent meanwhile is opened by the next call of `handle_bytes`.

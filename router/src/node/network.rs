@@ -260,10 +260,12 @@ impl Network {
             self.judge_links(now);
         }
         self.locate(name, claims, now);
+        self.changed.insert(name);
         self.news.peers.insert(name);
     }
 
-    /// Updates which peer each address is behind, and notes the peers for [`Self::distribute`]. Addresses that were learned here may turn out to be behind this peer.
+    /// Updates which peer each address is behind, and notes those that gain or lose one for [`Self::distribute`]. Addresses that were
+    /// learned here may turn out to be behind this peer.
     fn locate(&mut self, peer: PeerName, claims: Claims, now: Instant) {
         let affected = self.locations.replace(peer, claims);
         if affected.contains(&self.settings.me) {
@@ -271,7 +273,6 @@ impl Network {
             self.update_endpoints(now);
         }
         self.changed.extend(affected);
-        self.changed.insert(peer);
     }
 
     /// Tells the data half and the kernel about all peers that have changed, and returns these. This router may be among them.
@@ -368,6 +369,7 @@ impl Network {
         self.judge_links(now);
         self.profiles.forget(peer);
         self.locate(peer, Claims::new(), now);
+        self.changed.insert(peer);
         self.news.peers.insert(peer);
     }
 
