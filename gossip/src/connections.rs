@@ -28,7 +28,7 @@ use crate::hello::{Introduction, Refusal};
 use crate::liveness::{Liveness, VERIFY_TIMEOUT, Verdict};
 use crate::mesh::Counters;
 use crate::peer::{BootId, PeerName};
-use crate::session::{self, Session};
+use crate::session::{Received, Session};
 use crate::target::Target;
 use crate::wire::{Message, Relayed};
 use connector::{HANDSHAKE_TIMEOUT, Newcomer};
@@ -38,9 +38,9 @@ const SLOW_AT: usize = 512 << 10;
 /// …until fewer than this are waiting. (More than the shell leaves unreported: [`UNREPORTED`](crate::UNREPORTED).)
 const DRAINED_AT: usize = 64 << 10;
 
-/// A session: who is at its other end, and where an answer goes.
+/// Names a session: who is at its other end, and on which connection an answer goes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sender {
+pub(crate) struct SessionHandle {
     pub(crate) peer: PeerName,
     pub(crate) connection: ConnectionId,
     /// Whether the peer is in another site.
@@ -55,14 +55,14 @@ pub(crate) enum Event {
     /// The other side has proved who it is. Answer with [`Connections::judge`].
     Introduced(ConnectionId, Box<Introduction>),
     /// A session begins, at this address of ours. The peer needs our record.
-    Opened(Sender, Option<SocketAddr>),
+    Opened(SessionHandle, Option<SocketAddr>),
     /// A peer that had no established session has one now.
     Gained(PeerName),
     /// The last session with such a peer has ended.
     Lost(PeerName),
     /// The peer at this connection may have missed messages.
     Behind(ConnectionId),
-    Message(Sender, Message),
+    Message(SessionHandle, Message),
 }
 
 /// What has happened: the events that the mesh has not taken yet, and the counts since the start.
@@ -88,7 +88,7 @@ impl Reports {
 
 /// A connection with a session.
 struct Link {
-    sender: Sender,
+    handle: SessionHandle,
     connected: Connected,
     /// What was dialled; none if the other side dialled.
     key: Option<Key>,
@@ -102,10 +102,10 @@ struct Link {
     is_slow: bool,
 }
 
-/// A peer with at least one session.
-struct Peer {
+/// The sessions with one peer. There is at least one.
+struct PeerSessions {
     boot: BootId,
-    /// Its sessions; the last one is used.
+    /// The last one is used.
     connections: Vec<ConnectionId>,
     /// The session that was reported last; none until the peer's record has arrived.
     reported: Option<ConnectionId>,
@@ -118,7 +118,7 @@ pub(crate) struct Connections {
     links: BTreeMap<ConnectionId, Link>,
     /// When to look at each link. An entry may be too early, and is then planned anew.
     timers: Alarms<ConnectionId>,
-    peers: BTreeMap<PeerName, Peer>,
+    peers: BTreeMap<PeerName, PeerSessions>,
     pub(crate) reports: Reports,
 }
 
@@ -150,15 +150,15 @@ impl Connections {
             return self.connector.receive(connection, bytes, &mut self.reports, now);
         };
         link.liveness.heard(now);
-        let (from, result) = (link.sender, link.session.handle_bytes(bytes));
-        while let Some(event) = self.links.get_mut(&connection).and_then(|link| link.session.poll_event()) {
-            match event {
-                session::Event::Message(Message::Ping(nonce)) => self.send(connection, &Message::Pong(nonce)),
-                session::Event::Message(Message::Pong(nonce)) => self.answered(from, nonce, now),
-                session::Event::Message(Message::Refused(refusal)) => self.refused(connection, &refusal, now),
-                session::Event::Message(message) => self.report_message(from, message),
-                session::Event::Unreadable => self.reports.counters.unreadable += 1,
-                session::Event::Introduced(_) => {} // Only a handshake reports this.
+        let (from, result) = (link.handle, link.session.handle_bytes(bytes));
+        while let Some(next) = self.links.get_mut(&connection).and_then(|link| link.session.poll_received()) {
+            match next {
+                Received::Message(Message::Ping(nonce)) => self.send(connection, &Message::Pong(nonce)),
+                Received::Message(Message::Pong(nonce)) => self.answered(from, nonce, now),
+                Received::Message(Message::Refused(refusal)) => self.refused(connection, &refusal, now),
+                Received::Message(message) => self.report_message(from, message),
+                Received::Unreadable => self.reports.counters.unreadable += 1,
+                Received::Introduced(_) => {} // Only a handshake reports this.
             }
         }
         if let Err(error) = result {
@@ -166,7 +166,7 @@ impl Connections {
         }
     }
 
-    fn report_message(&mut self, from: Sender, message: Message) {
+    fn report_message(&mut self, from: SessionHandle, message: Message) {
         self.reports.counters.messages += 1;
         self.reports.counters.changes += u64::from(message.is_change());
         self.reports.events.push_back(Event::Message(from, message));
@@ -207,7 +207,7 @@ impl Connections {
 
     /// Sends a message to the peers whose session is `chosen`, except to those that read too slowly. These are reported as
     /// [`Event::Behind`] when they have caught up.
-    pub(crate) fn send_to_all(&mut self, message: &Message, chosen: impl Fn(&Sender) -> bool) {
+    pub(crate) fn send_to_all(&mut self, message: &Message, chosen: impl Fn(&SessionHandle) -> bool) {
         let bytes = message.encode();
         for session in self.sessions().filter(chosen).collect::<Vec<_>>() {
             match self.links.get_mut(&session.connection) {
@@ -236,12 +236,12 @@ impl Connections {
     }
 
     /// The session that is used for each peer.
-    pub(crate) fn sessions(&self) -> impl Iterator<Item = Sender> {
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionHandle> {
         self.peers.keys().filter_map(|peer| self.session(*peer))
     }
 
-    pub(crate) fn session(&self, peer: PeerName) -> Option<Sender> {
-        self.link(peer).map(|link| link.sender)
+    pub(crate) fn session(&self, peer: PeerName) -> Option<SessionHandle> {
+        self.link(peer).map(|link| link.handle)
     }
 
     /// The remote address of the session with a peer.
@@ -309,15 +309,15 @@ impl Connections {
         let Newcomer { connected, mut session, .. } = newcomer;
         session.accept();
         let elsewhere = who.site != self.connector.introduction().site;
-        let sender = Sender { peer: who.name(), connection, elsewhere };
+        let handle = SessionHandle { peer: who.name(), connection, elsewhere };
         let liveness = if elsewhere { Liveness::between_sites(now) } else { Liveness::new(now) };
         let deadline = Some(now + HANDSHAKE_TIMEOUT);
-        let link = Link { sender, connected, key, session, liveness, deadline, queued: 0, is_slow: false };
+        let link = Link { handle, connected, key, session, liveness, deadline, queued: 0, is_slow: false };
         self.links.insert(connection, link);
-        let fresh = Peer { boot: who.boot, connections: Vec::new(), reported: None };
+        let fresh = PeerSessions { boot: who.boot, connections: Vec::new(), reported: None };
         // In front: the older sessions are used until this one has answered.
-        self.peers.entry(sender.peer).or_insert(fresh).connections.insert(0, connection);
-        self.reports.events.push_back(Event::Opened(sender, connected.local));
+        self.peers.entry(handle.peer).or_insert(fresh).connections.insert(0, connection);
+        self.reports.events.push_back(Event::Opened(handle, connected.local));
         self.ask(connection, |liveness| liveness.measure(now));
         self.receive(connection, &[], now); // What the peer has sent meanwhile is opened now.
     }
@@ -335,7 +335,7 @@ impl Connections {
         let Some(link) = peer.connections.last().and_then(|current| self.links.get_mut(current)) else {
             return;
         };
-        let before = peer.reported.replace(link.sender.connection);
+        let before = peer.reported.replace(link.handle.connection);
         if before.is_none() {
             self.reports.counters.sessions += 1;
             self.reports.events.push_back(Event::Gained(name));
@@ -367,7 +367,7 @@ impl Connections {
     }
 
     /// A session answered a ping: it can be used, and what waited for this is decided.
-    fn answered(&mut self, from: Sender, nonce: u64, now: Instant) {
+    fn answered(&mut self, from: SessionHandle, nonce: u64, now: Instant) {
         if !self.links.get_mut(&from.connection).is_some_and(|link| link.liveness.pong(nonce, now)) {
             return;
         }
@@ -452,7 +452,7 @@ impl Connections {
             return self.connector.end(connection, reason, &mut self.reports, now);
         };
         self.reports.output(Output::Close { connection });
-        let name = link.sender.peer;
+        let name = link.handle.peer;
         let Some(peer) = self.peers.get_mut(&name) else { return };
         peer.connections.retain(|other| *other != connection);
         let was_reported = peer.reported.is_some();

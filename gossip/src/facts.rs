@@ -28,12 +28,12 @@ pub trait Fact: Serialize + DeserializeOwned {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Key {
+pub(crate) struct FactKey {
     pub(crate) kind: u16,
     pub(crate) id: Blob,
 }
 
-impl Key {
+impl FactKey {
     pub(crate) fn new<F: Fact>(id: &F::Id) -> Self {
         Self { kind: F::KIND, id: Blob(codec::encode(id)) }
     }
@@ -50,16 +50,16 @@ impl Key {
 }
 
 /// New and changed facts; `None` for one that is gone.
-pub(crate) type Changes = BTreeMap<Key, Option<Blob>>;
+pub(crate) type Changes = BTreeMap<FactKey, Option<Blob>>;
 
 /// All facts of one router. A fact that cannot be decoded counts as absent.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Facts(BTreeMap<Key, Blob>);
+pub struct Facts(BTreeMap<FactKey, Blob>);
 
 impl Facts {
     /// Returns one fact.
     pub fn get<F: Fact>(&self, id: &F::Id) -> Option<F> {
-        decode(self.0.get(&Key::new::<F>(id))?)
+        decode(self.0.get(&FactKey::new::<F>(id))?)
     }
 
     /// Returns all facts of one kind, with their ids.
@@ -72,13 +72,13 @@ impl Facts {
         self.all::<F>().count() == self.of_kind(F::KIND).count()
     }
 
-    fn of_kind(&self, kind: u16) -> impl Iterator<Item = (&Key, &Blob)> {
-        self.0.range(Key::first(kind)..).take_while(move |(key, _)| key.kind == kind)
+    fn of_kind(&self, kind: u16) -> impl Iterator<Item = (&FactKey, &Blob)> {
+        self.0.range(FactKey::first(kind)..).take_while(move |(key, _)| key.kind == kind)
     }
 
     /// Adds or replaces a fact; `None` removes it. Returns whether that is a change.
     pub fn set<F: Fact>(&mut self, id: &F::Id, fact: Option<&F>) -> bool {
-        let (key, value) = (Key::new::<F>(id), fact.map(encode));
+        let (key, value) = (FactKey::new::<F>(id), fact.map(encode));
         let changed = self.0.get(&key) != value.as_ref();
         self.change(key, value);
         changed
@@ -86,8 +86,8 @@ impl Facts {
 
     /// Replaces all facts of one kind. Returns whether that is a change.
     pub fn set_all<F: Fact>(&mut self, facts: impl IntoIterator<Item = (F::Id, F)>) -> bool {
-        let new: BTreeMap<Key, Blob> =
-            facts.into_iter().map(|(id, fact)| (Key::new::<F>(&id), encode(&fact))).collect();
+        let new: BTreeMap<FactKey, Blob> =
+            facts.into_iter().map(|(id, fact)| (FactKey::new::<F>(&id), encode(&fact))).collect();
         let changed = self.of_kind(F::KIND).ne(&new);
         if changed {
             self.0.retain(|key, _| key.kind != F::KIND);
@@ -96,7 +96,7 @@ impl Facts {
         changed
     }
 
-    pub(crate) fn change(&mut self, key: Key, value: Option<Blob>) {
+    pub(crate) fn change(&mut self, key: FactKey, value: Option<Blob>) {
         match value {
             Some(value) => self.0.insert(key, value),
             None => self.0.remove(&key),

@@ -54,7 +54,7 @@ pub fn session(bytes: &[u8]) {
     for role in [Role::Initiator, Role::Responder] {
         let mut session = Session::new(role, Arc::clone(&credentials), None, [3; 32]);
         let _ = rest.chunks(usize::from(*step).max(1)).try_for_each(|piece| session.handle_bytes(piece));
-        while session.poll_event().is_some() {}
+        while session.poll_received().is_some() {}
     }
 }
 

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 pub use config::{Counters, MeshConfig};
 
-use crate::connections::{ConnectionView, Connections, Connector, Event, Sender};
+use crate::connections::{ConnectionView, Connections, Connector, Event, SessionHandle};
 use crate::directory::{Directory, Entry, Merge, Signed, Stamp};
 use crate::event::{Connected, ConnectionId, Input, Output};
 use crate::facts::{Fact, Facts};
@@ -156,7 +156,7 @@ impl Mesh {
     }
 
     /// A relayed message has arrived: to be passed on, or for us.
-    fn take_relayed(&mut self, from: Sender, relayed: Relayed, now: Instant) {
+    fn take_relayed(&mut self, from: SessionHandle, relayed: Relayed, now: Instant) {
         match relayed.content {
             _ if !relayed.is_hop(from.peer, self.me) => self.connections.reports.counters.unroutable += 1,
             _ if usize::from(relayed.at) + 1 < relayed.path.len() => self.connections.forward(relayed),
@@ -168,7 +168,7 @@ impl Mesh {
         }
     }
 
-    fn take_news(&mut self, from: Sender, news: News, now: Instant) {
+    fn take_news(&mut self, from: SessionHandle, news: News, now: Instant) {
         match news {
             News::Entries(entries) => self.take_entries(from, entries, now),
             News::Update(update) => self.take_update(from, update, now),
@@ -177,8 +177,9 @@ impl Mesh {
     }
 
     /// Takes whole records and removals. A repair may have asked for them.
-    fn take_entries(&mut self, from: Sender, entries: Vec<Entry>, now: Instant) {
-        let (names, before): (Vec<_>, _) = (entries.iter().map(Entry::name).collect(), self.hashes());
+    fn take_entries(&mut self, from: SessionHandle, entries: Vec<Entry>, now: Instant) {
+        let names: Vec<_> = entries.iter().map(Entry::name).collect();
+        let before = self.hashes();
         for entry in entries {
             match entry {
                 _ if !self.is_new(entry.name(), entry.stamp()) => self.notice_lost_state(from, &entry, now),
@@ -190,7 +191,7 @@ impl Mesh {
     }
 
     /// Takes a new record that has come whole. Its owner may be new here, or may have restarted.
-    fn take_record(&mut self, from: Sender, signed: Signed, now: Instant) {
+    fn take_record(&mut self, from: SessionHandle, signed: Signed, now: Instant) {
         let Record { name, incarnation, boot, .. } = signed.record;
         let restarted = self.directory.stamp(name).is_none_or(|known| known.incarnation < incarnation);
         if self.keep_entry(Entry::Record(signed.clone())) {
@@ -202,7 +203,7 @@ impl Mesh {
 
     /// Makes the whole record from an update. If the version before is missing or the signature is wrong, the sender is asked for
     /// the whole. That does not count as a refused record, because the update may only have the wrong base.
-    fn take_update(&mut self, from: Sender, update: Update, now: Instant) {
+    fn take_update(&mut self, from: SessionHandle, update: Update, now: Instant) {
         let owner = update.owner;
         if !self.is_new(owner, Stamp::of_record(update.incarnation, update.version)) {
             return;
@@ -230,7 +231,7 @@ impl Mesh {
     }
 
     /// Reports that the directory has a new record of a peer. A gateway passes on the news that has brought it.
-    fn record_changed(&mut self, from: Sender, peer: PeerName, news: News, now: Instant) {
+    fn record_changed(&mut self, from: SessionHandle, peer: PeerName, news: News, now: Instant) {
         self.reachability.mark(peer);
         self.outputs.push_back(Output::RecordChanged { peer });
         if self.is_gateway() {
@@ -244,7 +245,8 @@ impl Mesh {
         if to_our_site {
             self.reachability.relay_to_all(&self.directory, &news, &mut self.connections);
         }
-        let chosen = |to: &Sender| if to.elsewhere { gateways.contains(&to.peer) } else { to_our_site };
+        let chosen =
+            |to: &SessionHandle| if to.elsewhere { gateways.contains(&to.peer) } else { to_our_site };
         self.connections.send_to_all(&Message::News(news), chosen);
     }
 
@@ -260,7 +262,7 @@ impl Mesh {
     }
 
     /// Takes a new removal, unless the peer runs and must not be removed by others. A later repair then brings it again.
-    fn take_removal(&mut self, from: Sender, removal: Entry, now: Instant) {
+    fn take_removal(&mut self, from: SessionHandle, removal: Entry, now: Instant) {
         let (name, origin, places) = (removal.name(), removal.origin(), self.places(removal.name()));
         let is_allowed =
             origin == name || self.directory.record(name).is_none() || self.may_be_removed(name, now);
@@ -273,7 +275,7 @@ impl Mesh {
     }
 
     /// An entry that is not new may show that this router or the sender has lost its state, and must raise its incarnation.
-    fn notice_lost_state(&mut self, from: Sender, entry: &Entry, now: Instant) {
+    fn notice_lost_state(&mut self, from: SessionHandle, entry: &Entry, now: Instant) {
         if entry.name() == self.me {
             self.own.outdo(entry, &self.directory, &mut self.connections.reports.counters, now);
         } else if entry.name() == from.peer && self.directory.entry(from.peer) != Some(entry) {
@@ -344,7 +346,7 @@ impl Mesh {
     }
 
     /// Each end of a new session sends its own record first.
-    fn opened(&mut self, session: Sender, local: Option<SocketAddr>, now: Instant) {
+    fn opened(&mut self, session: SessionHandle, local: Option<SocketAddr>, now: Instant) {
         if let Some(local) = local {
             self.own.seen_at(local, now);
         }
@@ -368,7 +370,7 @@ impl Mesh {
         self.connections.send(connection, &Message::Repaired(self.hashes()));
     }
 
-    fn take_repair_message(&mut self, from: Sender, message: Message, now: Instant) {
+    fn take_repair_message(&mut self, from: SessionHandle, message: Message, now: Instant) {
         let known = Known { directory: &self.directory, statements: &self.statements };
         self.repair.handle_message(from, message, known, &mut self.connections, now);
     }

@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::connections::{Connections, Sender};
+use crate::connections::{Connections, SessionHandle};
 use crate::directory::Directory;
 use crate::event::{ConnectionId, Output};
 use crate::identity::Entropy;
@@ -99,7 +99,7 @@ impl Repair {
         if now < self.due() {
             return;
         }
-        let sessions: Vec<Sender> = connections.sessions().collect();
+        let sessions: Vec<SessionHandle> = connections.sessions().collect();
         if let Some(session) = self.begin(&sessions, &mut connections.connector.entropy, now) {
             connections.send(session.connection, &Message::Compare(ours));
         }
@@ -108,7 +108,7 @@ impl Repair {
     /// Takes a message of an exchange, whichever side has begun it.
     pub(crate) fn handle_message(
         &mut self,
-        from: Sender,
+        from: SessionHandle,
         message: Message,
         known: Known<'_>,
         connections: &mut Connections,
@@ -149,7 +149,7 @@ impl Repair {
     /// and after these entries.
     pub(crate) fn handle_entries(
         &mut self,
-        from: Sender,
+        from: SessionHandle,
         names: &[PeerName],
         [before, ours]: [Hashes; 2],
         connections: &mut Connections,
@@ -177,14 +177,20 @@ impl Repair {
     }
 
     /// Begins an exchange in one of these sessions: with a preferred peer if that is still there, or with one that is drawn.
-    fn begin(&mut self, sessions: &[Sender], entropy: &mut Entropy, now: Instant) -> Option<Sender> {
+    fn begin(
+        &mut self,
+        sessions: &[SessionHandle],
+        entropy: &mut Entropy,
+        now: Instant,
+    ) -> Option<SessionHandle> {
         self.end(entropy, now); // what is still in progress has timed out
         self.preferred.retain(|peer| sessions.iter().any(|session| session.peer == *peer));
         let session = match self.preferred.pop_front() {
             Some(peer) => *sessions.iter().find(|session| session.peer == peer)?,
             None => {
                 // A gateway compares as often with other sites as with its own.
-                let (far, near): (Vec<Sender>, _) = sessions.iter().partition(|session| session.elsewhere);
+                let (far, near): (Vec<SessionHandle>, _) =
+                    sessions.iter().partition(|session| session.elsewhere);
                 let goes_far = near.is_empty() || !far.is_empty() && entropy.fraction() < 0.5;
                 entropy.pick(if goes_far { &far } else { &near })?
             }
@@ -263,7 +269,7 @@ impl Repair {
 
 /// Asks for more records, or ends an exchange. If that has changed something, some peers are told, so that they need not wait for
 /// their own.
-fn act_on(progress: Progress, with: Sender, ours: Hashes, connections: &mut Connections) {
+fn act_on(progress: Progress, with: SessionHandle, ours: Hashes, connections: &mut Connections) {
     let (changed, is_first) = match progress {
         Progress::Wait => return,
         Progress::Fetch(names) => return connections.send(with.connection, &Message::Want(names)),
@@ -316,8 +322,8 @@ mod tests {
         PeerName::from_u64(number)
     }
 
-    fn session(number: u64) -> Sender {
-        Sender { peer: name(number), connection: ConnectionId(number), elsewhere: false }
+    fn session(number: u64) -> SessionHandle {
+        SessionHandle { peer: name(number), connection: ConnectionId(number), elsewhere: false }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::hello::{Hello, Introduction};
 use crate::identity::{Entropy, Identity, Psk};
 use crate::peer::{BootId, Incarnation};
 use crate::record::Record;
-use crate::session::{Credentials, Event, Role, Session};
+use crate::session::{Credentials, Received, Role, Session};
 use crate::wire::{Message, News};
 
 /// The record of a router without anything behind it.
@@ -53,15 +53,15 @@ impl ScriptedPeer {
     /// Takes what arrived and answers it.
     pub fn receive(&mut self, bytes: &[u8]) {
         let _ = self.session.handle_bytes(bytes);
-        while let Some(event) = self.session.poll_event() {
-            match event {
-                Event::Introduced(_) => {
+        while let Some(received) = self.session.poll_received() {
+            match received {
+                Received::Introduced(_) => {
                     self.session.accept();
                     let _ = self.session.handle_bytes(&[]);
                     self.say(&Message::News(News::Entries(vec![self.entry.clone()])));
                 }
-                Event::Message(Message::Refused(_)) | Event::Unreadable => {}
-                Event::Message(message) => self.answer(&message),
+                Received::Message(Message::Refused(_)) | Received::Unreadable => {}
+                Received::Message(message) => self.answer(&message),
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The life of one connection, from the first byte to the last: bytes in, events and bytes out.
+//! The life of one connection, from the first byte to the last: bytes in, messages and bytes out.
 //!
 //! ```text
 //!  initiator                                   responder
@@ -57,9 +57,9 @@ pub(crate) struct Credentials {
     pub(crate) introduction: Introduction,
 }
 
-/// What a session reports, in order.
+/// What the other side has sent.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Event {
+pub(crate) enum Received {
     /// The other side has proved who it is; answer with `accept` or `refuse`.
     Introduced(Introduction),
     /// A message of an open session, or a refusal in place of the introduction.
@@ -90,7 +90,7 @@ enum State {
     },
     Handshake {
         handshake: Handshake,
-        step: Step,
+        expected: Expected,
     },
     /// The initiator waits for the responder's introduction; it knows the responder's key.
     Awaiting {
@@ -106,8 +106,9 @@ enum State {
     Over,
 }
 
+/// Which message of the handshake must arrive next.
 #[derive(Clone, Copy)]
-enum Step {
+enum Expected {
     First,
     Second,
     Third,
@@ -127,7 +128,7 @@ pub(crate) struct Session {
     /// The chunks of a message that is not complete yet.
     partial: Vec<u8>,
     outbox: Vec<u8>,
-    events: VecDeque<Event>,
+    received: VecDeque<Received>,
 }
 
 impl Session {
@@ -152,7 +153,7 @@ impl Session {
             inbox: Vec::new(),
             partial: Vec::new(),
             outbox,
-            events: VecDeque::new(),
+            received: VecDeque::new(),
         }
     }
 
@@ -162,9 +163,9 @@ impl Session {
         matches!(self.state, State::Open { .. })
     }
 
-    /// The next event.
-    pub(crate) fn poll_event(&mut self) -> Option<Event> {
-        self.events.pop_front()
+    /// The next thing that the other side has sent.
+    pub(crate) fn poll_received(&mut self) -> Option<Received> {
+        self.received.pop_front()
     }
 
     /// The bytes to be written, if there are any.
@@ -200,7 +201,7 @@ impl Session {
         self.partial.extend_from_slice(part);
         if flag == LAST {
             let message = Message::decode(&std::mem::take(&mut self.partial));
-            self.events.push_back(message.map_or(Event::Unreadable, Event::Message));
+            self.received.push_back(message.map_or(Received::Unreadable, Received::Message));
         }
         Ok(Some(HEAD + chunk.len()))
     }
@@ -273,14 +274,14 @@ impl Session {
         prologue.extend(binding.iter().flatten());
         let Credentials { identity, psk, .. } = &*self.credentials;
         let mut handshake = Handshake::new(Pattern::Session, identity, psk, &prologue, initiator, seed);
-        let step = if initiator {
+        let expected = if initiator {
             let first = handshake.write(&[]);
             self.put(&first);
-            Step::Second
+            Expected::Second
         } else {
-            Step::First
+            Expected::First
         };
-        self.state = State::Handshake { handshake, step };
+        self.state = State::Handshake { handshake, expected };
         Ok(Some(HELLO_LENGTH))
     }
 
@@ -297,7 +298,7 @@ impl Session {
         }
         let Some(chunk) = first_chunk(bytes) else { return Ok(None) };
         match std::mem::replace(&mut self.state, State::Over) {
-            State::Handshake { handshake, step } => self.take_handshake(handshake, step, chunk)?,
+            State::Handshake { handshake, expected } => self.take_handshake(handshake, expected, chunk)?,
             State::Awaiting { sealer, key } => self.take_answer(sealer, key, chunk)?,
             State::Hello { .. } | State::Deciding { .. } | State::Open { .. } | State::Over => {}
         }
@@ -307,23 +308,23 @@ impl Session {
     fn take_handshake(
         &mut self,
         mut handshake: Handshake,
-        step: Step,
+        expected: Expected,
         chunk: &[u8],
     ) -> Result<(), SessionError> {
         let Ok(payload) = handshake.read(chunk) else {
-            if matches!(step, Step::Third) {
+            if matches!(expected, Expected::Third) {
                 self.outbox.extend_from_slice(&[0, 0]); // see the top of this file
             }
             return Err(SessionError::Secret);
         };
-        if matches!(step, Step::First) {
+        if matches!(expected, Expected::First) {
             let second = handshake.write(&[]);
             self.put(&second);
-            self.state = State::Handshake { handshake, step: Step::Third };
+            self.state = State::Handshake { handshake, expected: Expected::Third };
             return Ok(());
         }
         let key = handshake.remote_key().ok_or(SessionError::Protocol("no key"))?;
-        if matches!(step, Step::Second) {
+        if matches!(expected, Expected::Second) {
             let third = handshake.write(&codec::encode(&self.credentials.introduction));
             self.put(&third);
             let (sealer, id) = handshake.finish();
@@ -345,7 +346,7 @@ impl Session {
         match Message::decode(message) {
             Some(Message::Introduction(introduction)) => self.introduced(sealer, &key, introduction),
             Some(refusal @ Message::Refused(_)) => {
-                self.events.push_back(Event::Message(refusal));
+                self.received.push_back(Received::Message(refusal));
                 Ok(())
             }
             Some(_) | None => Err(SessionError::Protocol("no introduction")),
@@ -362,7 +363,7 @@ impl Session {
             return Err(SessionError::Protocol("the introduction is not signed for this session"));
         }
         self.state = State::Deciding { sealer };
-        self.events.push_back(Event::Introduced(introduction));
+        self.received.push_back(Received::Introduced(introduction));
         Ok(())
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, Blob};
 use crate::directory::Merge;
-use crate::facts::{self, Fact, Key};
+use crate::facts::{self, Fact, FactKey};
 use crate::identity::{Identity, Scheme};
 use crate::peer::PeerName;
 use crate::record::Signature;
@@ -50,7 +50,7 @@ impl Membership {
 /// One fact about the cluster, or its deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Statement {
-    key: Key,
+    key: FactKey,
     version: u64,
     value: Option<Blob>,
     operator: Option<(PublicKey, Signature)>,
@@ -59,7 +59,7 @@ pub struct Statement {
 impl Statement {
     /// States a fact; `None` takes it back. It replaces all statements with the same id and a lower version.
     pub fn new<F: Fact>(id: &F::Id, fact: Option<&F>, version: u64) -> Self {
-        Self { key: Key::new::<F>(id), version, value: fact.map(facts::encode), operator: None }
+        Self { key: FactKey::new::<F>(id), version, value: fact.map(facts::encode), operator: None }
     }
 
     /// Adds the signature of an operator.
@@ -114,7 +114,7 @@ pub struct Statements {
     /// Whose statements this router obeys. None: everybody's.
     operator: Option<PublicKey>,
     /// The newest statement of each signer about each thing.
-    newest: BTreeMap<(Key, Option<PublicKey>), Statement>,
+    newest: BTreeMap<(FactKey, Option<PublicKey>), Statement>,
     /// The hashes of all of them, combined by XOR.
     hash: u128,
     size: usize,
@@ -149,7 +149,7 @@ impl Statements {
 
     /// Returns the facts of one kind that are in force.
     pub fn all<F: Fact>(&self) -> impl Iterator<Item = (F::Id, F)> {
-        let mut winners: BTreeMap<&Key, &Statement> = BTreeMap::new();
+        let mut winners: BTreeMap<&FactKey, &Statement> = BTreeMap::new();
         for statement in self.of_kind(F::KIND) {
             let winner = winners.entry(&statement.key).or_insert(statement);
             if statement.rank() > winner.rank() {
@@ -182,13 +182,13 @@ impl Statements {
         self.winner(&statement.key).is_some_and(|winner| winner.value == statement.value)
     }
 
-    fn winner(&self, key: &Key) -> Option<&Statement> {
+    fn winner(&self, key: &FactKey) -> Option<&Statement> {
         let from_key = self.newest.range((key.clone(), None)..).map(|(_, statement)| statement);
         from_key.take_while(|statement| statement.key == *key).max_by_key(|statement| statement.rank())
     }
 
     fn of_kind(&self, kind: u16) -> impl Iterator<Item = &Statement> {
-        let from_kind = self.newest.range((Key::first(kind), None)..).map(|(_, statement)| statement);
+        let from_kind = self.newest.range((FactKey::first(kind), None)..).map(|(_, statement)| statement);
         from_kind.take_while(move |statement| statement.key.kind == kind)
     }
 
@@ -237,7 +237,7 @@ impl Statements {
 
     /// What the operator says about the router with this signing key.
     fn membership(&self, router: &PublicKey) -> Option<Membership> {
-        self.newest.get(&(Key::new::<Membership>(router), self.operator))?.read()?.1
+        self.newest.get(&(FactKey::new::<Membership>(router), self.operator))?.read()?.1
     }
 
     /// Whether the holder of this signing key belongs to the cluster.

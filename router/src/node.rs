@@ -364,8 +364,8 @@ impl Node {
     /// Goes round until nothing changes any more. Then the daemon hears what data half, name server, kernel and disk must have.
     fn end_turn(&mut self, now: Instant) {
         loop {
-            let news = self.peers.network.advance(&mut self.outputs, now);
-            self.follow_cluster(&news, now);
+            let changes = self.peers.network.advance(&mut self.outputs, now);
+            self.follow_cluster(&changes, now);
             for (call, _) in std::mem::take(&mut self.waiting) {
                 self.attempt(call, now);
             }
@@ -392,20 +392,22 @@ impl Node {
     }
 
     /// Tells allocator, LAN, policies and removals who is in the cluster now, and what is stated about it.
-    fn follow_cluster(&mut self, news: &ClusterChanges, now: Instant) {
-        if !news.peers.is_empty() || news.targets || news.caught_up {
-            self.peers.addresses.peers_changed(&news.peers, news.caught_up, &self.peers.network.mesh, now);
+    fn follow_cluster(&mut self, changes: &ClusterChanges, now: Instant) {
+        let mesh = &self.peers.network.mesh;
+        if !changes.peers.is_empty() || changes.targets || changes.caught_up {
+            self.peers.addresses.peers_changed(&changes.peers, changes.caught_up, mesh, now);
         }
-        self.local.lan.peers_changed(news.peers.iter().copied(), &self.peers.network.mesh);
-        if news.statements {
+        self.local.lan.peers_changed(changes.peers.iter().copied(), mesh);
+        if changes.statements {
             self.local.follow_statements(&mut self.peers, now);
         }
         // Peers may remember a higher incarnation than ours, if our state was lost or we were removed.
         let incarnation = self.peers.network.mesh.own_record().incarnation.0;
-        if std::mem::replace(&mut self.observed.incarnation, incarnation) != incarnation || news.statements {
+        if self.observed.incarnation != incarnation || changes.statements {
+            self.observed.incarnation = incarnation;
             self.durability.change();
         }
-        self.peers.remove_overdue(&news.peers, now);
+        self.peers.remove_overdue(&changes.peers, now);
     }
 
     /// Tells disk, kernel, policies and the other routers what has changed about addresses and containers.

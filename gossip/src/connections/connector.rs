@@ -19,7 +19,7 @@ use crate::hello::{Introduction, Refusal, RefusalCode};
 use crate::identity::Entropy;
 use crate::peer::PeerName;
 use crate::record::Record;
-use crate::session::{self, Credentials, Role, Session, SessionError};
+use crate::session::{Credentials, Received, Role, Session, SessionError};
 use crate::target::Target;
 use crate::wire::Message;
 
@@ -160,16 +160,16 @@ impl Connector {
         let Some(newcomer) = self.newcomers.get_mut(&id) else { return };
         let result = newcomer.session.handle_bytes(bytes);
         out.flush(id, &mut newcomer.session);
-        match newcomer.session.poll_event() {
-            Some(session::Event::Introduced(who)) => {
+        match newcomer.session.poll_received() {
+            Some(Received::Introduced(who)) => {
                 self.handshake_ended(id, now);
                 out.events.push_back(Event::Introduced(id, Box::new(who)));
             }
-            Some(session::Event::Message(Message::Refused(refusal))) => {
+            Some(Received::Message(Message::Refused(refusal))) => {
                 self.handshake_ended(id, now);
                 self.end_refused(id, &refusal, out, now);
             }
-            Some(session::Event::Message(_) | session::Event::Unreadable) | None => {}
+            Some(Received::Message(_) | Received::Unreadable) | None => {}
         }
         if let Err(error) = result {
             self.handshake_failed(id, &error, out, now);

@@ -66,13 +66,13 @@ pub(super) fn of_candidates(dialer: &Dialer) -> impl Iterator<Item = ConnectionV
 pub(super) fn of_session(link: &Link) -> ConnectionView {
     let target = if let Some(Key::Target(target)) = &link.key { Some(target.to_string()) } else { None };
     ConnectionView {
-        connection: Some(link.sender.connection),
+        connection: Some(link.handle.connection),
         target: target.is_some(),
         address: target.unwrap_or_else(|| link.connected.remote.to_string()),
         transport: link.connected.transport(),
         outbound: link.key.is_some(),
         state: ConnectionState::Established,
-        peer: Some(link.sender.peer),
+        peer: Some(link.handle.peer),
         rtt: link.liveness.rtt(),
         error: None,
         unreachable: false,

@@ -34,7 +34,7 @@ use super::transport::Report;
 use crate::connections::source_key;
 use crate::event::Connected;
 use crate::target::Target;
-use handshakes::{Decision, Handshake, Handshakes, LIMIT};
+use handshakes::{Decision, Handshakes, LIMIT, Permit};
 use port::{LARGEST_DATAGRAM, OpenPort, Port};
 use tls::{Configs, NAME};
 
@@ -55,7 +55,7 @@ const END_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The QUIC endpoint of a gateway, and the thread that serves it.
 pub(super) struct Quic {
-    pub(super) dialer: Dialer,
+    pub(super) dialer: QuicDialer,
     /// Where dials must run.
     pub(super) runtime: Handle,
     /// What ends the thread, and the thread; taken at the end.
@@ -83,7 +83,7 @@ impl Quic {
             endpoint(port, Some(server))?
         };
         handle.spawn(accept(endpoint.clone(), local.port(), reports));
-        let dialer = Dialer { endpoint: endpoint.clone(), client, local, open_port };
+        let dialer = QuicDialer { endpoint: endpoint.clone(), client, local, open_port };
         let (end, ended) = oneshot::channel::<()>();
         let serve = async move {
             let _ = ended.await;
@@ -130,14 +130,14 @@ fn transport_config() -> Result<TransportConfig, quinn::VarIntBoundsExceeded> {
 
 /// Makes outbound connections.
 #[derive(Clone)]
-pub(super) struct Dialer {
+pub(super) struct QuicDialer {
     endpoint: Endpoint,
     client: ClientConfig,
     pub(super) local: SocketAddr,
     open_port: OpenPort,
 }
 
-impl Dialer {
+impl QuicDialer {
     pub(super) async fn dial(self, target: Target, limit: Duration) -> Result<NewConnection, String> {
         try_addresses(&target, limit, |address| self.connect(address)).await
     }
@@ -183,8 +183,8 @@ async fn accept(endpoint: Endpoint, port: u16, reports: Sender<Report>) {
     while let Some(incoming) = endpoint.accept().await {
         let source = source_key(incoming.remote_address().ip());
         match handshakes.decide(source, incoming.remote_address_validated()) {
-            Decision::Begin(handshake) => {
-                tokio::spawn(greet(incoming, port, handshake, reports.clone()));
+            Decision::Begin(permit) => {
+                tokio::spawn(greet(incoming, port, permit, reports.clone()));
             }
             Decision::Prove => drop(incoming.retry()), // it can, because the address is not proven
             Decision::Ignore => incoming.ignore(),
@@ -193,7 +193,7 @@ async fn accept(endpoint: Endpoint, port: u16, reports: Sender<Report>) {
 }
 
 /// Goes through the handshake with somebody who dialled us, and reports the connection once its stream has begun.
-async fn greet(incoming: Incoming, port: u16, handshake: Handshake, reports: Sender<Report>) {
+async fn greet(incoming: Incoming, port: u16, permit: Permit, reports: Sender<Report>) {
     let remote = incoming.remote_address();
     let greeting = async {
         let connection = QuicConnection { connection: incoming.await.map_err(|error| error.to_string())? };
@@ -208,7 +208,7 @@ async fn greet(incoming: Incoming, port: u16, handshake: Handshake, reports: Sen
         Ok(Err(error)) => tracing::debug!(%remote, error, "a QUIC handshake failed"),
         Err(_) => tracing::debug!(%remote, "a QUIC handshake took too long"),
     }
-    drop(handshake);
+    drop(permit);
 }
 
 /// A QUIC connection as a whole. Dropping it closes it.

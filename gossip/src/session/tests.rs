@@ -40,7 +40,7 @@ fn pair() -> (Session, Session) {
 }
 
 /// Carries bytes both ways until both are silent; both accept whoever is introduced.
-fn settle(one: &mut Session, two: &mut Session) -> (Vec<Event>, Vec<Event>) {
+fn settle(one: &mut Session, two: &mut Session) -> (Vec<Received>, Vec<Received>) {
     let (mut left, mut right) = (Vec::new(), Vec::new());
     loop {
         let mut moved = false;
@@ -51,8 +51,8 @@ fn settle(one: &mut Session, two: &mut Session) -> (Vec<Event>, Vec<Event>) {
                 moved = true;
                 let _ = to.handle_bytes(&bytes);
             }
-            while let Some(event) = to.poll_event() {
-                if matches!(event, Event::Introduced(_)) {
+            while let Some(event) = to.poll_received() {
+                if matches!(event, Received::Introduced(_)) {
                     to.accept();
                     to.handle_bytes(&[]).unwrap();
                 }
@@ -75,8 +75,8 @@ fn established() -> (Session, Session) {
 fn two_sessions_introduce_themselves_and_agree_on_the_number() {
     let (mut one, mut two) = pair();
     let (left, right) = settle(&mut one, &mut two);
-    assert_eq!(left, [Event::Introduced(introduction(2))]);
-    assert_eq!(right, [Event::Introduced(introduction(1))]);
+    assert_eq!(left, [Received::Introduced(introduction(2))]);
+    assert_eq!(right, [Received::Introduced(introduction(1))]);
     assert_eq!(one.id, two.id);
     assert_ne!(one.id, 0);
 }
@@ -87,7 +87,7 @@ fn a_long_message_is_cut_into_records_and_joined_again() {
     let long = state(300_000);
     assert!(say(&mut one, &long) && say(&mut one, &Message::Ping(1)));
     let (_, right) = settle(&mut one, &mut two);
-    assert_eq!(right, [Event::Message(long), Event::Message(Message::Ping(1))]);
+    assert_eq!(right, [Received::Message(long), Received::Message(Message::Ping(1))]);
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn another_secret_is_refused_and_both_ends_say_so() {
         }
     }
     assert_eq!(one.handle_bytes(&two.take_output().unwrap()), Err(SessionError::Secret));
-    assert!(one.poll_event().is_none() && two.poll_event().is_none());
+    assert!(one.poll_received().is_none() && two.poll_received().is_none());
 }
 
 #[test]
@@ -133,16 +133,16 @@ fn a_refusal_arrives_with_its_reason() {
         if let Some(bytes) = one.take_output() {
             two.handle_bytes(&bytes).unwrap();
         }
-        if two.poll_event().is_some() {
+        if two.poll_received().is_some() {
             two.refuse(refusal.clone());
         }
         if let Some(bytes) = two.take_output() {
             one.handle_bytes(&bytes).unwrap();
         }
     }
-    assert_eq!(one.poll_event(), Some(Event::Message(Message::Refused(refusal))));
+    assert_eq!(one.poll_received(), Some(Received::Message(Message::Refused(refusal))));
     assert_eq!(two.handle_bytes(b"more"), Ok(()));
-    assert!(two.poll_event().is_none());
+    assert!(two.poll_received().is_none());
 }
 
 #[test]
@@ -182,9 +182,9 @@ fn an_unreadable_message_is_skipped_and_the_session_goes_on() {
         one.send(message); // a delta of one byte, a kind from the future, and nothing at all
     }
     let (_, heard) = settle(&mut one, &mut two);
-    assert_eq!(heard, [Event::Unreadable, Event::Unreadable]);
+    assert_eq!(heard, [Received::Unreadable, Received::Unreadable]);
     say(&mut one, &Message::Ping(7));
-    assert_eq!(settle(&mut one, &mut two).1, [Event::Message(Message::Ping(7))]);
+    assert_eq!(settle(&mut one, &mut two).1, [Received::Message(Message::Ping(7))]);
 }
 
 #[test]
@@ -211,9 +211,9 @@ fn bytes_before_the_decision_wait_up_to_a_bound() {
     two.handle_bytes(&one.take_output().unwrap()).unwrap();
     one.handle_bytes(&two.take_output().unwrap()).unwrap();
     two.handle_bytes(&one.take_output().unwrap()).unwrap();
-    assert!(matches!(two.poll_event(), Some(Event::Introduced(_))));
+    assert!(matches!(two.poll_received(), Some(Received::Introduced(_))));
     two.handle_bytes(&[0; 1000]).unwrap();
-    assert!(two.poll_event().is_none());
+    assert!(two.poll_received().is_none());
     assert!(two.handle_bytes(&vec![0; WAITING_LIMIT]).is_err());
 }
 
@@ -233,9 +233,9 @@ fn conversation(mut alter: impl FnMut(usize, Vec<u8>) -> Vec<Vec<u8>>) -> usize 
                 if to.handle_bytes(&piece).is_err() {
                     return arrived;
                 }
-                while let Some(event) = to.poll_event() {
+                while let Some(event) = to.poll_received() {
                     arrived += 1;
-                    if matches!(event, Event::Introduced(_)) {
+                    if matches!(event, Received::Introduced(_)) {
                         to.accept();
                     }
                     if to.handle_bytes(&[]).is_err() {
@@ -288,7 +288,7 @@ proptest! {
         let hello = one.take_output().unwrap();
         let _ = two.handle_bytes(&hello);
         let _ = two.handle_bytes(&bytes);
-        prop_assert!(two.poll_event().is_none());
+        prop_assert!(two.poll_received().is_none());
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub(super) struct Network {
     endpoints: Endpoints,
     /// Until when this router waits for what has happened while it was away; `None` when it has heard that.
     catches_up_until: Option<Instant>,
-    news: ClusterChanges,
+    cluster_changes: ClusterChanges,
     /// The peers that may have changed since [`Network::distribute`] was last called.
     changed: BTreeSet<PeerName>,
     /// The peers of which the data half knows MAC addresses.
@@ -98,7 +98,7 @@ impl Network {
             handshakes,
             locations: Locations::default(),
             endpoints: Endpoints::default(),
-            news: ClusterChanges::default(),
+            cluster_changes: ClusterChanges::default(),
             changed: BTreeSet::new(),
             with_endpoints: BTreeSet::new(),
             flooded: BTreeSet::new(),
@@ -127,7 +127,7 @@ impl Network {
         // Before the first division of the range, the allocator waits for all targets, and must hear when one is answered.
         let standing = self.mesh.own_record().facts.get::<Standing>(&());
         let awaits_targets = standing.is_some_and(|standing| !standing.awaited.is_empty());
-        self.news.targets |= awaits_targets || self.mesh.counters().ourselves != before;
+        self.cluster_changes.targets |= awaits_targets || self.mesh.counters().ourselves != before;
     }
 
     /// Handles a handshake message of sleeve; returns false if it is refused. Only peers whose record is known are answered.
@@ -195,7 +195,7 @@ impl Network {
             }
         }
         outputs.extend(std::iter::from_fn(|| self.handshakes.poll_output()).map(Output::Data));
-        std::mem::take(&mut self.news)
+        std::mem::take(&mut self.cluster_changes)
     }
 
     fn follow_mesh(&mut self, output: weft_gossip::Output, outputs: &mut VecDeque<Output>, now: Instant) {
@@ -213,8 +213,11 @@ impl Network {
             Mesh::RecordChanged { peer } => self.record_changed(peer, now),
             Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, outputs, now),
             Mesh::Removed { peer } => self.removed(peer, now),
-            Mesh::StatementsChanged => self.news.statements = true,
-            Mesh::CaughtUp => (self.news.caught_up, self.catches_up_until) = (true, None),
+            Mesh::StatementsChanged => self.cluster_changes.statements = true,
+            Mesh::CaughtUp => {
+                self.cluster_changes.caught_up = true;
+                self.catches_up_until = None;
+            }
             Mesh::Refused { remote, reason } => tracing::warn!(%remote, reason, "connection refused"),
             Mesh::Unreached { target, reason } => {
                 tracing::warn!(%target, reason, "cannot connect to a peer; the router keeps trying");
@@ -261,7 +264,7 @@ impl Network {
         }
         self.locate(name, claims, now);
         self.changed.insert(name);
-        self.news.peers.insert(name);
+        self.cluster_changes.peers.insert(name);
     }
 
     /// Updates which peer each address is behind, and notes those that gain or lose one for [`Self::distribute`]. Addresses that were
@@ -358,7 +361,7 @@ impl Network {
         } else if self.is_elsewhere(peer) {
             outputs.push_back(Output::Data(Command::Ask { peer }));
         }
-        self.news.peers.insert(peer);
+        self.cluster_changes.peers.insert(peer);
     }
 
     /// Forgets a peer that was removed from the cluster.
@@ -370,7 +373,7 @@ impl Network {
         self.profiles.forget(peer);
         self.locate(peer, Claims::new(), now);
         self.changed.insert(peer);
-        self.news.peers.insert(peer);
+        self.cluster_changes.peers.insert(peer);
     }
 
     /// Announces the addresses of our containers and of the host itself, if they have changed.

@@ -17,15 +17,15 @@ pub(super) struct Handshakes(Arc<Mutex<Vec<IpAddr>>>);
 /// What to do with somebody who dials.
 pub(super) enum Decision {
     /// Begin the handshake, and keep this until it has ended.
-    Begin(Handshake),
+    Begin(Permit),
     /// Ask for a proof of the address.
     Prove,
     /// Do nothing. A peer tries again by itself, and a flood is not worth an answer.
     Ignore,
 }
 
-/// A handshake in progress.
-pub(super) struct Handshake(Handshakes, IpAddr);
+/// Counts as a handshake in progress until it is dropped.
+pub(super) struct Permit(Handshakes, IpAddr);
 
 impl Handshakes {
     /// Decides about somebody who dials; `proven`: the address is not forged.
@@ -39,7 +39,7 @@ impl Handshakes {
             return Decision::Ignore;
         }
         sources.push(source);
-        Decision::Begin(Handshake(self.clone(), source))
+        Decision::Begin(Permit(self.clone(), source))
     }
 
     fn sources(&self) -> MutexGuard<'_, Vec<IpAddr>> {
@@ -47,7 +47,7 @@ impl Handshakes {
     }
 }
 
-impl Drop for Handshake {
+impl Drop for Permit {
     fn drop(&mut self) {
         let mut sources = self.0.sources();
         if let Some(at) = sources.iter().position(|source| *source == self.1) {
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     /// How many of a thousand handshakes from an address begin.
-    fn flood(handshakes: &Handshakes, host: u8, proven: bool) -> Vec<Handshake> {
+    fn flood(handshakes: &Handshakes, host: u8, proven: bool) -> Vec<Permit> {
         let begun = |decision| if let Decision::Begin(handshake) = decision { Some(handshake) } else { None };
         (0..1_000).filter_map(|_| begun(handshakes.decide([10, 0, 0, host].into(), proven))).collect()
     }
