@@ -309,8 +309,7 @@ impl Dataplane {
             Command::Ask { peer } => self.change_paths(peer, |all, _| all.ask(now)),
             Command::Install { peer, keys } => self.install(peer, &keys, now),
             Command::EndSession { peer } => self.end_session(peer),
-            Command::Endpoints { peer, macs } => self.switch.set_endpoints(peer, macs),
-            Command::Flood { peers } => self.switch.flood = peers,
+            Command::Endpoints { peer, macs, flooded } => self.switch.set_endpoints(peer, macs, flooded),
             Command::Address { peer, address } => self.set_address(peer, address),
             Command::Source { peer, source } => self.addresses.set_source(peer, source),
             Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
@@ -355,6 +354,7 @@ impl Dataplane {
 
     fn end_session(&mut self, peer: PeerName) {
         self.sessions.remove(&peer);
+        self.switch.set_endpoints(peer, BTreeSet::new(), false);
         self.alarms.set(peer, None);
         Arc::make_mut(&mut self.opener).keys.retain(|_, (owner, _)| *owner != peer);
     }
@@ -487,8 +487,13 @@ impl Switch {
         Ok((destination, source))
     }
 
-    /// Replaces what is known to be behind a peer. An address that was behind another one has moved.
-    fn set_endpoints(&mut self, peer: PeerName, macs: BTreeSet<MacAddr>) {
+    /// Replaces what is known to be behind a peer, and whether it is in the flood set. An address that was behind another one has moved.
+    fn set_endpoints(&mut self, peer: PeerName, macs: BTreeSet<MacAddr>, flooded: bool) {
+        if flooded {
+            self.flood.insert(peer);
+        } else {
+            self.flood.remove(&peer);
+        }
         for mac in self.endpoints.remove(&peer).unwrap_or_default().difference(&macs) {
             if self.peers.get(mac) == Some(&peer) {
                 self.peers.remove(mac);

@@ -33,7 +33,7 @@ pub enum Command {
         /// The keys of both directions.
         keys: SessionKeys,
     },
-    /// Forget the keys, the paths and the counters of the session with the peer.
+    /// Forget the keys, the paths and the counters of the session with the peer, and what [`Command::Endpoints`] has said of it.
     EndSession {
         /// The peer.
         peer: PeerName,
@@ -68,11 +68,8 @@ pub enum Command {
         peer: PeerName,
         /// Their addresses.
         macs: BTreeSet<MacAddr>,
-    },
-    /// Who gets a copy of broadcast, multicast and unknown frames; replaces the set named before.
-    Flood {
-        /// The peers.
-        peers: BTreeSet<PeerName>,
+        /// Whether the peer gets a copy of broadcasts, multicasts and frames for unknown addresses.
+        flooded: bool,
     },
     /// Send a heartbeat on the path in use now, and report its echo with [`super::Event::Answered`].
     Ask {

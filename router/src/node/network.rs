@@ -70,10 +70,6 @@ pub(super) struct Network {
     cluster_changes: ClusterChanges,
     /// The peers that may have changed since [`Network::distribute`] was last called.
     changed: BTreeSet<PeerName>,
-    /// The peers of which the data half knows MAC addresses.
-    with_endpoints: BTreeSet<PeerName>,
-    /// The peers to which the data half sends broadcasts.
-    flooded: BTreeSet<PeerName>,
 }
 
 impl Network {
@@ -100,8 +96,6 @@ impl Network {
             endpoints: Endpoints::default(),
             cluster_changes: ClusterChanges::default(),
             changed: BTreeSet::new(),
-            with_endpoints: BTreeSet::new(),
-            flooded: BTreeSet::new(),
         };
         for peer in network.mesh.records().map(|record| record.name).collect::<Vec<_>>() {
             network.record_changed(peer, now);
@@ -175,24 +169,13 @@ impl Network {
 
     /// Passes on what the parts have to say to each other, and adds what the daemon has to do to `outputs`.
     pub(super) fn advance(&mut self, outputs: &mut VecDeque<Output>, now: Instant) -> ClusterChanges {
-        use carrier::Output as Carriers;
         self.catches_up_until.take_if(|until| *until <= now);
         loop {
             while let Some(output) = self.mesh.poll_output() {
                 self.follow_mesh(output, outputs, now);
             }
             let Some(output) = self.carriers.poll_output() else { break };
-            match output {
-                Carriers::Probe { mac, size, way } => outputs.push_back(Output::Probe { mac, size, way }),
-                Carriers::Data(command) => outputs.push_back(Output::Data(command)),
-                Carriers::SleeveEnded { peer } => {
-                    self.handshakes.forget(peer);
-                    outputs.push_back(Output::Data(Command::EndSession { peer }));
-                }
-                Carriers::Changed { peer } => self.carrier_changed(peer, now),
-                Carriers::FindRelays { peer } => self.look_for_relays(peer, now),
-                Carriers::OfferChanged => self.mesh.set(&(), Some(&self.carriers.offer()), now),
-            }
+            self.follow_carriers(output, outputs, now);
         }
         outputs.extend(std::iter::from_fn(|| self.handshakes.poll_output()).map(Output::Data));
         std::mem::take(&mut self.cluster_changes)
@@ -222,6 +205,20 @@ impl Network {
             Mesh::Unreached { target, reason } => {
                 tracing::warn!(%target, reason, "cannot connect to a peer; the router keeps trying");
             }
+        }
+    }
+
+    fn follow_carriers(&mut self, output: carrier::Output, outputs: &mut VecDeque<Output>, now: Instant) {
+        match output {
+            carrier::Output::Probe { mac, size, way } => outputs.push_back(Output::Probe { mac, size, way }),
+            carrier::Output::Data(command) => outputs.push_back(Output::Data(command)),
+            carrier::Output::SleeveEnded { peer } => {
+                self.handshakes.forget(peer);
+                outputs.push_back(Output::Data(Command::EndSession { peer }));
+            }
+            carrier::Output::Changed { peer } => self.carrier_changed(peer, now),
+            carrier::Output::FindRelays { peer } => self.look_for_relays(peer, now),
+            carrier::Output::OfferChanged => self.mesh.set(&(), Some(&self.carriers.offer()), now),
         }
     }
 
@@ -286,17 +283,12 @@ impl Network {
         outputs: &mut VecDeque<Output>,
     ) -> BTreeSet<PeerName> {
         let (changed, me) = (std::mem::take(&mut self.changed), self.settings.me);
-        let mut flooded_has_changed = false;
         for peer in changed.iter().copied().filter(|peer| *peer != me) {
             let remote = self.remote(peer);
-            let is_flooded = remote.as_ref().is_some_and(|remote| remote.is_flooded_by(Uplink::Sleeve));
-            flooded_has_changed |=
-                if is_flooded { self.flooded.insert(peer) } else { self.flooded.remove(&peer) };
-            outputs.extend(self.endpoints_command(peer, remote.as_ref()).map(Output::Data));
+            if self.carriers.peer(peer).is_some_and(Peer::has_sleeve) {
+                outputs.push_back(Output::Data(endpoints_command(peer, remote.as_ref())));
+            }
             wishes.change_remote(peer, remote);
-        }
-        if flooded_has_changed {
-            outputs.push_back(Output::Data(Command::Flood { peers: self.flooded.clone() }));
         }
         changed
     }
@@ -311,19 +303,6 @@ impl Network {
     /// Returns what the kernel must know of every peer.
     pub(super) fn remotes(&self) -> BTreeMap<PeerName, Remote> {
         self.mesh.records().filter_map(|record| Some((record.name, self.remote(record.name)?))).collect()
-    }
-
-    /// Returns what the data half must hear of the MAC addresses behind a peer. It knows them only while sleeve is ready for it.
-    fn endpoints_command(&mut self, peer: PeerName, remote: Option<&Remote>) -> Option<Command> {
-        let has_sleeve = self.carriers.peer(peer).is_some_and(Peer::has_sleeve);
-        let Some(remote) = remote.filter(|remote| has_sleeve && !remote.endpoints.is_empty()) else {
-            return self
-                .with_endpoints
-                .remove(&peer)
-                .then(|| Command::Endpoints { peer, macs: BTreeSet::new() });
-        };
-        self.with_endpoints.insert(peer);
-        Some(Command::Endpoints { peer, macs: remote.endpoints.keys().copied().collect() })
     }
 
     /// Frames do not arrive. Perhaps the whole host is silent, which its session would notice late.
@@ -476,6 +455,13 @@ impl Network {
         }
         self.mesh.record(peer).map_or_else(|| peer.to_string(), |record| record.nickname.clone())
     }
+}
+
+/// Returns what the data half must know of a peer while sleeve is ready for it. It forgets this when the session ends.
+fn endpoints_command(peer: PeerName, remote: Option<&Remote>) -> Command {
+    let macs = remote.map(|remote| remote.endpoints.keys().copied().collect()).unwrap_or_default();
+    let flooded = remote.is_some_and(|remote| remote.is_flooded_by(Uplink::Sleeve));
+    Command::Endpoints { peer, macs, flooded }
 }
 
 /// Returns from where datagrams must leave to take the same way as a QUIC connection; `None` for one over TCP.

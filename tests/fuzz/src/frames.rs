@@ -80,8 +80,8 @@ impl Half {
             Command::Measure { peer: PEER, paths: vec![Path::STRAIGHT], other_site: false },
             Command::Use { peer: PEER, path: Some(Path::STRAIGHT) },
             Command::Use { peer: FAR, path: Some(through) },
-            Command::Endpoints { peer: PEER, macs: [MacAddr::new([2, 0, 0, 0, 0, 2])].into() },
-            Command::Flood { peers: [PEER, FAR].into() },
+            Command::Endpoints { peer: PEER, macs: [MacAddr::new([2, 0, 0, 0, 0, 2])].into(), flooded: true },
+            Command::Endpoints { peer: FAR, macs: [].into(), flooded: true },
         ] {
             half.data.handle_command(command, now);
         }

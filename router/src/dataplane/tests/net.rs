@@ -165,8 +165,6 @@ impl Net {
     pub(super) fn connect_all(&mut self) {
         for one in 0..self.nodes.len() {
             (0..self.nodes.len()).filter(|two| *two != one).for_each(|two| self.connect(one, two));
-            let peers = (0..self.nodes.len()).filter(|other| *other != one).map(name).collect();
-            self.command(one, Command::Flood { peers });
         }
     }
 
@@ -174,7 +172,7 @@ impl Net {
     pub(super) fn connect(&mut self, node: usize, other: usize) {
         let (peer, address) = (name(other), Some(self.addresses[other]));
         self.command(node, Command::Address { peer, address });
-        self.command(node, Command::Endpoints { peer, macs: [mac(other)].into() });
+        self.command(node, Command::Endpoints { peer, macs: [mac(other)].into(), flooded: true });
         self.measure(node, other, &[Path::STRAIGHT]);
         self.use_path(node, other, Some(Path::STRAIGHT));
     }
@@ -192,8 +190,6 @@ impl Net {
     pub(super) fn restart(&mut self, node: usize) {
         self.nodes[node] = self.node(node);
         (0..self.nodes.len()).filter(|other| *other != node).for_each(|other| self.connect(node, other));
-        let peers = (0..self.nodes.len()).filter(|other| *other != node).map(name).collect();
-        self.command(node, Command::Flood { peers });
     }
 
     pub(super) fn command(&mut self, node: usize, command: Command) {

@@ -64,7 +64,10 @@ fn apply(net: &mut Net, step: Step, mark: u64, sent: &mut BTreeSet<Vec<u8>>) {
         Step::Flood(from, length) => capture(net, from, MacAddr::BROADCAST, length),
         Step::Wait(millis) => net.run(MILLI * u32::try_from(millis).unwrap()),
         Step::Restart(node) => net.restart(node),
-        Step::EndSession(one, two) => net.command(one, Command::EndSession { peer: name(two) }),
+        Step::EndSession(one, two) => {
+            net.command(one, Command::EndSession { peer: name(two) });
+            net.command(one, Command::Endpoints { peer: name(two), macs: [mac(two)].into(), flooded: true });
+        }
         Step::Wire(kind) => net.wire = wire(kind),
         Step::Address(node) => net.addresses[node].set_port(7000 + u16::try_from(mark).unwrap()),
         Step::Path(from, to, relayed) => {

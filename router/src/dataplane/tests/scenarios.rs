@@ -79,7 +79,7 @@ fn a_stream_of_frames_slightly_too_large_costs_hardly_more_datagrams_than_frames
 #[test]
 fn broadcasts_and_unknown_addresses_cost_one_copy_for_each_peer_of_the_flood_set() {
     let mut net = Net::mesh(4);
-    net.command(0, Command::Flood { peers: [name(1), name(2)].into() });
+    net.command(0, Command::Endpoints { peer: name(3), macs: [mac(3)].into(), flooded: false });
     for (to, length) in [(MacAddr::BROADCAST, 60), (MacAddr::new([2; 6]), 20_000)] {
         let sent = frame(mac(0), to, length, 9);
         net.capture(0, &sent);
@@ -106,6 +106,7 @@ fn frames_for_a_peer_without_a_path_are_dropped_and_counted() {
     assert_eq!(net.frames(0).len(), 1, "what the peer sends is taken all the same");
     net.command(0, Command::EndSession { peer: name(1) });
     assert!(net.nodes[0].data.counters().sessions.is_empty());
+    assert_eq!(net.nodes[0].data.counters().macs, 0, "its addresses end with the session");
 }
 
 #[test]

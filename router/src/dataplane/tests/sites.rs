@@ -67,12 +67,8 @@ impl Sites {
             };
             let peer = name(two);
             sites.net.command(one, Command::Address { peer, address });
-            sites.net.command(one, Command::Endpoints { peer, macs: [mac(two)].into() });
+            sites.net.command(one, Command::Endpoints { peer, macs: [mac(two)].into(), flooded: true });
             sites.carriers[one].set_peer(peer, profile, sites.net.now);
-        }
-        for router in 0..ROUTERS {
-            let peers = (0..ROUTERS).filter(|other| *other != router).map(name).collect();
-            sites.net.command(router, Command::Flood { peers });
         }
         sites
     }

@@ -15,19 +15,19 @@ const THEIRS: MacAddr = MacAddr::new([2, 0, 0, 0, 0, 2]);
 fn a_known_address_is_forwarded_and_everything_else_is_flooded() {
     let mut switch = Switch::new(Instant::now());
     assert_eq!(switch.peers.get(&THEIRS).copied(), None);
-    switch.set_endpoints(ONE, [THEIRS, MacAddr::BROADCAST].into());
+    switch.set_endpoints(ONE, [THEIRS, MacAddr::BROADCAST].into(), false);
     assert_eq!(switch.peers.get(&THEIRS).copied(), Some(ONE));
     assert_eq!(switch.peers.get(&MacAddr::BROADCAST).copied(), None);
-    switch.set_endpoints(ONE, BTreeSet::new());
+    switch.set_endpoints(ONE, BTreeSet::new(), false);
     assert_eq!((switch.peers.get(&THEIRS).copied(), switch.peers.len()), (None, 0));
 }
 
 #[test]
 fn an_address_that_moved_stays_with_its_new_peer_when_the_old_one_gives_it_up() {
     let mut switch = Switch::new(Instant::now());
-    switch.set_endpoints(ONE, [THEIRS].into());
-    switch.set_endpoints(TWO, [THEIRS].into());
-    switch.set_endpoints(ONE, BTreeSet::new());
+    switch.set_endpoints(ONE, [THEIRS].into(), false);
+    switch.set_endpoints(TWO, [THEIRS].into(), false);
+    switch.set_endpoints(ONE, BTreeSet::new(), false);
     assert_eq!(switch.peers.get(&THEIRS).copied(), Some(TWO));
 }
 

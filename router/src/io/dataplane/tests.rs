@@ -93,7 +93,7 @@ impl Host {
     fn connect(&self, other: &Self) {
         let (peer, address) = (other.identity.name(), SocketAddr::from(([127, 0, 0, 1], other.port)));
         self.send(Command::Address { peer, address: Some(address) });
-        self.send(Command::Flood { peers: [peer].into() });
+        self.send(Command::Endpoints { peer, macs: [].into(), flooded: true });
         self.send(Command::Measure { peer, paths: vec![Path::STRAIGHT], other_site: false });
         self.send(Command::Use { peer, path: Some(Path::STRAIGHT) });
     }
