@@ -365,7 +365,9 @@ impl Peer {
                 self.paths = Some(Paths::new(straight, now));
                 outputs.extend(self.measure());
             }
-        } else if self.paths.is_some() && now >= *self.keep_until.get_or_insert(now + KEEP_SLEEVE) {
+        } else if self.paths.is_some() && self.keep_until.is_none() {
+            self.keep_until = Some(now + KEEP_SLEEVE);
+        } else if self.keep_until.is_some_and(|until| now >= until) {
             (self.paths, self.keep_until) = (None, None);
             outputs.extend([Output::SleeveEnded { peer: self.name }, Output::Changed { peer: self.name }]);
         }

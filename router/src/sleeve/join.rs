@@ -127,24 +127,19 @@ impl Frame {
 
     /// Notes the stretch; false when it overlaps another or there are too many.
     fn note(&mut self, start: u32, end: u32) -> bool {
-        let at = self.have.partition_point(|(_, there)| *there <= start);
-        let before = at.checked_sub(1).map(|before| self.have[before].1);
-        if before.is_some_and(|end| end > start) {
+        let at = self.have.partition_point(|(_, its_end)| *its_end <= start);
+        let next_start = self.have.get(at).map(|(its_start, _)| *its_start);
+        if next_start.is_some_and(|next_start| next_start < end) {
             return false;
         }
-        let follows = before == Some(start);
-        match self.have.get(at).copied() {
-            Some((next, _)) if next < end => return false,
-            Some((next, last)) if next == end => {
-                self.have[at].0 = start;
-                if follows {
-                    self.have[at - 1].1 = last;
-                    self.have.remove(at);
-                }
-            }
-            _ if follows => self.have[at - 1].1 = end,
-            _ if self.have.len() >= STRETCHES => return false,
-            _ => self.have.insert(at, (start, end)),
+        let touches_previous = at > 0 && self.have[at - 1].1 == start;
+        let touches_next = next_start == Some(end);
+        match (touches_previous, touches_next) {
+            (true, true) => self.have[at - 1].1 = self.have.remove(at).1,
+            (true, false) => self.have[at - 1].1 = end,
+            (false, true) => self.have[at].0 = start,
+            (false, false) if self.have.len() >= STRETCHES => return false,
+            (false, false) => self.have.insert(at, (start, end)),
         }
         true
     }

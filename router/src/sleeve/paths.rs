@@ -41,12 +41,11 @@ pub struct MeasuredPaths {
     other_site: bool,
     /// When the data half began: idle heartbeats of all peers are counted from here.
     epoch: Instant,
-    /// What is known of the paths in `measured` and of the one in `used`.
+    /// What is known of the paths in `wanted` and of the one in use.
     all: Vec<MeasuredPath>,
-    /// The paths that the control half wants measured, and the one that it has chosen for frames.
-    measured: Vec<Path>,
-    used: Option<Path>,
-    /// The place of the path in use.
+    /// The paths that the control half wants measured.
+    wanted: Vec<Path>,
+    /// The place in `all` of the path that the control half has chosen for frames.
     used_at: Option<usize>,
     next_number: u8,
     lanes: Lanes,
@@ -64,8 +63,7 @@ impl MeasuredPaths {
             other_site: false,
             epoch: settings.epoch,
             all: Vec::new(),
-            measured: Vec::new(),
-            used: None,
+            wanted: Vec::new(),
             used_at: None,
             next_number: 0,
             lanes: Lanes::new(settings.lanes, now),
@@ -81,7 +79,7 @@ impl MeasuredPaths {
 
     /// The lane for the frames that this thread sends now.
     pub fn choose_lane(&mut self, thread: u8, now: Instant) -> u8 {
-        let has_lanes = !self.other_site && self.used.as_ref().is_some_and(Path::is_straight);
+        let has_lanes = !self.other_site && self.in_use().is_some_and(|used| used.path.is_straight());
         if has_lanes { self.lanes.choose(thread, now) } else { 0 }
     }
 
@@ -89,7 +87,9 @@ impl MeasuredPaths {
     pub fn note_sent(&mut self, batch: &Batch, turn: &mut Turn) {
         let Some(path) = self.in_use() else { return };
         let largest = batch.lengths().iter().max().unwrap_or(&0) + usize::from(udp_overhead(batch.to()));
-        if path.live.frame_sent(turn.now) | path.mtu.sent(largest, turn.now) {
+        let needs_heartbeat = path.live.frame_sent(turn.now);
+        let needs_mtu_check = path.mtu.sent(largest, turn.now);
+        if needs_heartbeat || needs_mtu_check {
             turn.note_change(self.peer);
         }
     }
@@ -122,8 +122,8 @@ impl MeasuredPaths {
     /// Measures exactly these paths and the one in use.
     pub fn measure(&mut self, paths: Vec<Path>, other_site: bool, addresses: &Addresses, now: Instant) {
         self.other_site = other_site;
-        self.measured = paths;
-        self.arrange(addresses, now);
+        self.wanted = paths;
+        self.arrange(self.used(), addresses, now);
         if let Some(straight) = self.straight() {
             straight.live.is_site_link = other_site;
         }
@@ -132,22 +132,23 @@ impl MeasuredPaths {
     /// Frames take this path from now on. It may have shrunk while it carried nothing large, so they go in small datagrams
     /// until larger ones are known to pass, which takes a round trip.
     pub fn use_path(&mut self, path: Option<Path>, addresses: &Addresses, now: Instant) {
-        let changed = std::mem::replace(&mut self.used, path) != path;
-        self.arrange(addresses, now);
+        let changed = self.used() != path;
+        self.arrange(path, addresses, now);
         if let Some(used) = self.in_use().filter(|used| changed && used.mtu.is_settled()) {
             used.search_mtu(now);
         }
     }
 
-    fn arrange(&mut self, addresses: &Addresses, now: Instant) {
-        self.all.retain(|known| self.measured.contains(&known.path) || self.used == Some(known.path));
-        for path in self.measured.iter().copied().chain(self.used) {
+    /// Keeps exactly the wanted paths and the one that frames are to take.
+    fn arrange(&mut self, used: Option<Path>, addresses: &Addresses, now: Instant) {
+        self.all.retain(|known| self.wanted.contains(&known.path) || used == Some(known.path));
+        for path in self.wanted.iter().copied().chain(used) {
             if !self.all.iter().any(|known| known.path == path) {
                 self.next_number = self.next_number.wrapping_add(1);
                 self.all.push(MeasuredPath::new(path, self.next_number, self.epoch, now));
             }
         }
-        self.used_at = self.all.iter().position(|known| Some(known.path) == self.used);
+        self.used_at = self.all.iter().position(|known| Some(known.path) == used);
         self.readdress(addresses, now);
     }
 
@@ -167,7 +168,7 @@ impl MeasuredPaths {
 
     /// The path in use.
     pub fn used(&self) -> Option<Path> {
-        self.used
+        Some(self.all.get(self.used_at?)?.path)
     }
 
     /// The path without relays, if there is one.
@@ -243,9 +244,9 @@ impl MeasuredPaths {
 
     /// The peer has answered a heartbeat.
     fn echoed(&mut self, heartbeat: Heartbeat, keys: &mut Keys, turn: &mut Turn) {
-        let Some(known) = self.all.iter_mut().find(|known| known.number == heartbeat.path) else { return };
-        let round_trip = known.live.echoed(heartbeat.sequence, turn.now);
-        if let Some(round_trip) = round_trip.filter(|_| self.asked && Some(known.path) == self.used) {
+        let Some(at) = self.all.iter().position(|known| known.number == heartbeat.path) else { return };
+        let round_trip = self.all[at].live.echoed(heartbeat.sequence, turn.now);
+        if let Some(round_trip) = round_trip.filter(|_| self.asked && Some(at) == self.used_at) {
             self.asked = false;
             turn.events.push_back(Event::Answered { peer: self.peer, round_trip });
         }

@@ -156,9 +156,11 @@ impl Coordinator {
     /// Captures frames only while some peer is on sleeve.
     fn set_filter(&mut self) {
         let wanted = self.turns.shared.machine().data.wants_frames();
-        if std::mem::replace(&mut self.frames, wanted) != wanted
-            && let Err(error) = self.sockets.iter().try_for_each(|socket| filter(socket.as_fd(), wanted))
-        {
+        if self.frames == wanted {
+            return;
+        }
+        self.frames = wanted;
+        if let Err(error) = self.sockets.iter().try_for_each(|socket| filter(socket.as_fd(), wanted)) {
             self.lose_captures(&error);
         }
     }

@@ -268,18 +268,22 @@ impl Liveness {
 
     /// Whether an echo is overdue, and no other has come since its heartbeat was sent.
     pub fn has_missed(&self, now: Instant) -> bool {
-        self.is_overdue(now) && self.last_echo < self.unanswered
+        let is_silent_since = |sent| self.last_echo.is_none_or(|echo| echo < sent);
+        self.is_overdue(now) && self.unanswered.is_some_and(is_silent_since)
     }
 
-    /// Whether the path is up, but the echo of a heartbeat should have come by now.
     fn is_overdue(&self, now: Instant) -> bool {
-        self.stage == Stage::Up && self.unanswered.is_some_and(|sent| now >= sent + self.echo_timeout())
+        self.echo_due().is_some_and(|due| now >= due)
+    }
+
+    /// When the echo of the first unanswered heartbeat should have come, while the path is up.
+    fn echo_due(&self) -> Option<Instant> {
+        self.unanswered.filter(|_| self.stage == Stage::Up).map(|sent| sent + self.echo_timeout())
     }
 
     /// When [`Liveness::timeout`] is due.
     fn deadline(&self) -> Instant {
-        let miss = self.unanswered.filter(|_| self.stage == Stage::Up).map(|sent| sent + self.echo_timeout());
-        miss.map_or(self.next, |miss| miss.min(self.next))
+        self.echo_due().map_or(self.next, |due| due.min(self.next))
     }
 
     /// Sends the next heartbeat at once. A path that was down counts as new.
@@ -293,7 +297,9 @@ impl Liveness {
     /// A frame is being sent on this path. Returns whether it is the first after a pause, which makes a heartbeat due.
     pub fn frame_sent(&mut self, now: Instant) -> bool {
         let is_first = !self.is_busy(now);
-        self.next = if is_first { self.next.min(now) } else { self.next };
+        if is_first {
+            self.next = self.next.min(now);
+        }
         self.last_frame = Some(now);
         is_first
     }
@@ -337,7 +343,7 @@ impl Liveness {
             Stage::Up => self.next_idle(now),
             Stage::Trying | Stage::Suspect | Stage::Down => now + self.retry_silent_path(now),
         };
-        self.unanswered = self.unanswered.or(Some(now));
+        self.unanswered.get_or_insert(now);
         Some(sequence)
     }
 
