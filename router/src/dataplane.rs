@@ -34,7 +34,7 @@ pub use counters::{Counters, ShellCounters, Tally};
 pub use event::Event;
 
 use crate::sleeve::{
-    Frame, Refusal, Session, Settings, Turn,
+    Frame, Refusal, Session, SessionConfig, Turn,
     drop_reason::DropReason,
     handshake::FirstCheck,
     keys::{Cipher, KeyLimits, SessionKeys},
@@ -89,7 +89,7 @@ pub struct Reader {
 
 /// The data half of one router.
 pub struct Dataplane {
-    settings: Settings,
+    config: SessionConfig,
     switch: Switch,
     sessions: BTreeMap<PeerName, Session>,
     /// Threads keep a copy while they decrypt what they have just read.
@@ -110,7 +110,7 @@ impl Dataplane {
     /// A data half that knows nobody.
     pub fn new(setup: &Setup, now: Instant) -> Self {
         Self {
-            settings: Settings { me: setup.me, limits: setup.limits, lanes: 1, epoch: now },
+            config: SessionConfig { me: setup.me, limits: setup.limits, lanes: 1, epoch: now },
             switch: Switch::new(now),
             sessions: BTreeMap::new(),
             opener: Arc::new(Opener::new(setup.me)),
@@ -127,7 +127,7 @@ impl Dataplane {
     /// Gives each session this many lanes instead of one; at most [`crate::sleeve::packet::LANES`].
     #[must_use]
     pub fn with_lanes(mut self, lanes: u8) -> Self {
-        self.settings.lanes = lanes;
+        self.config.lanes = lanes;
         self
     }
 
@@ -330,14 +330,14 @@ impl Dataplane {
 
     /// Changes the paths to a peer. The session begins now if there is none.
     fn change_paths(&mut self, peer: PeerName, change: impl FnOnce(&mut MeasuredPaths, &Addresses)) {
-        let begin = || Session::new(peer, &self.settings, self.turn.now);
+        let begin = || Session::new(peer, &self.config, self.turn.now);
         change(&mut self.sessions.entry(peer).or_insert_with(begin).paths, &self.addresses);
         self.turn.note_change(peer);
     }
 
     /// Takes the keys of a handshake. The opener gets the one that decrypts.
     fn install(&mut self, peer: PeerName, keys: &SessionKeys, now: Instant) {
-        let session = self.sessions.entry(peer).or_insert_with(|| Session::new(peer, &self.settings, now));
+        let session = self.sessions.entry(peer).or_insert_with(|| Session::new(peer, &self.config, now));
         let dropped = session.install(keys, now);
         self.turn.note_change(peer);
         self.forget_keys(dropped);

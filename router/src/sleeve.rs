@@ -69,7 +69,7 @@ const SPARE: usize = 4 << 20;
 
 /// What all sessions of a router have in common.
 #[derive(Debug, Clone, Copy)]
-pub struct Settings {
+pub struct SessionConfig {
     /// This router.
     pub me: PeerName,
     /// When keys are replaced.
@@ -110,11 +110,11 @@ pub struct Session {
 
 impl Session {
     /// A session without keys.
-    pub fn new(peer: PeerName, settings: &Settings, now: Instant) -> Self {
+    pub fn new(peer: PeerName, config: &SessionConfig, now: Instant) -> Self {
         Self {
             peer,
-            keys: Keys::new(settings.limits),
-            paths: MeasuredPaths::new(peer, settings, now),
+            keys: Keys::new(config.limits),
+            paths: MeasuredPaths::new(peer, config, now),
             batch: None,
             joiner: Joiner::default(),
             frame_id: 0,
@@ -154,7 +154,7 @@ impl Session {
     pub fn flush(&mut self, turn: &mut Turn) {
         let Some(batch) = self.batch.take() else { return };
         let lane = self.paths.choose_lane(turn.thread, turn.now);
-        let Some(batch) = batch.number(&mut self.keys, lane) else { return };
+        let Some(batch) = batch.take_counters(&mut self.keys, lane) else { return };
         self.counters.sent_datagrams += batch.lengths().len() as u64;
         self.counters.sent_bytes += batch.lengths().iter().sum::<usize>() as u64;
         self.paths.note_sent(&batch, turn);
@@ -314,7 +314,7 @@ impl Turn {
     ) {
         let mut batch = Batch::new(route.clone(), self.for_batches.take());
         batch.add_control(control, length);
-        self.batches.extend(batch.number(keys, lane));
+        self.batches.extend(batch.take_counters(keys, lane));
     }
 
     /// Sends a datagram as it is. Those for one hop that follow each other leave together.

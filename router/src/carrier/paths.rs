@@ -29,8 +29,9 @@ const RECOVERY: Duration = Duration::from_secs(3);
 /// How many paths through relays are tried at a time.
 pub(super) const RELAY_PATHS: usize = 2;
 
+/// A path that frames could take, with what the data half has reported of it.
 #[derive(Clone, Copy, Debug)]
-struct Measured {
+struct Candidate {
     path: Path,
     state: PathState,
     /// Since when heartbeats on it are answered; `None` while they are not.
@@ -48,7 +49,7 @@ pub(super) struct Quality {
     pub(super) loss: u8,
 }
 
-impl Measured {
+impl Candidate {
     fn new(path: Path) -> Self {
         Self { path, state: PathState::Trying, works_since: None, quality: None }
     }
@@ -62,7 +63,7 @@ impl Measured {
 #[derive(Clone, Debug)]
 pub(super) struct Paths {
     /// In the order in which they are preferred.
-    measured: Vec<Measured>,
+    candidates: Vec<Candidate>,
     used: Option<Path>,
     /// When the paths fell silent. It has no meaning while one answers.
     since: Instant,
@@ -76,7 +77,7 @@ impl Paths {
     /// Begins with the straight path, if there is one.
     pub(super) fn new(has_straight: bool, now: Instant) -> Self {
         Self {
-            measured: if has_straight { vec![Measured::new(Path::STRAIGHT)] } else { Vec::new() },
+            candidates: if has_straight { vec![Candidate::new(Path::STRAIGHT)] } else { Vec::new() },
             used: None,
             since: now,
             searched: None,
@@ -86,7 +87,7 @@ impl Paths {
 
     /// The paths that heartbeats are to be sent on.
     pub(super) fn all(&self) -> Vec<Path> {
-        self.measured.iter().map(|measured| measured.path).collect()
+        self.candidates.iter().map(|known| known.path).collect()
     }
 
     /// The path that frames take; `None` while none works.
@@ -96,7 +97,7 @@ impl Paths {
 
     /// Says why no path is in use.
     pub(super) fn why_none_works(&self) -> Reason {
-        if self.measured.is_empty() {
+        if self.candidates.is_empty() {
             Reason::NoGateway
         } else if self.is_untried() {
             Reason::SleeveUntried
@@ -107,7 +108,7 @@ impl Paths {
 
     /// How good the path in use is.
     pub(super) fn quality(&self) -> Option<Quality> {
-        self.measured.iter().find(|measured| Some(measured.path) == self.used)?.quality
+        self.candidates.iter().find(|known| Some(known.path) == self.used)?.quality
     }
 
     /// Whether frames go through relays although the straight path is preferred, because that does not work.
@@ -122,27 +123,27 @@ impl Paths {
 
     /// Whether all paths still wait for their first answer, and none is down yet.
     pub(super) fn is_untried(&self) -> bool {
-        self.measured.iter().all(|measured| measured.state == PathState::Trying)
+        self.candidates.iter().all(|known| known.state == PathState::Trying)
     }
 
     /// Whether one of the paths leads through no relay.
     pub(super) fn has_straight(&self) -> bool {
-        self.measured.iter().any(|known| known.path.is_straight())
+        self.candidates.iter().any(|known| known.path.is_straight())
     }
 
     /// The data half has measured a path.
     pub(super) fn handle_path(&mut self, path: Path, state: PathState, now: Instant) {
         let answered = self.answers();
-        if let Some(measured) = self.measured.iter_mut().find(|measured| measured.path == path) {
-            measured.state = state;
+        if let Some(known) = self.candidates.iter_mut().find(|known| known.path == path) {
+            known.state = state;
             match state {
                 PathState::Up { rtt, mtu, loss } => {
-                    measured.works_since.get_or_insert(now);
-                    measured.quality = Some(Quality { round_trip: rtt, mtu, loss });
+                    known.works_since.get_or_insert(now);
+                    known.quality = Some(Quality { round_trip: rtt, mtu, loss });
                 }
                 // One heartbeat was missed: other paths are prepared, in case it stays so.
                 PathState::Suspect => {}
-                PathState::Trying | PathState::Down => measured.works_since = None,
+                PathState::Trying | PathState::Down => known.works_since = None,
             }
         }
         if self.answers() {
@@ -165,17 +166,17 @@ impl Paths {
             self.silent_relays.clear();
             found = find(unreached);
         }
-        let before = std::mem::take(&mut self.measured);
+        let before = std::mem::take(&mut self.candidates);
         let known = |path: &Path| before.iter().find(|known| known.path == *path).copied();
         let relayed = found.iter().filter(|path| !path.is_straight()).take(RELAY_PATHS);
-        self.measured = relayed.map(|path| known(path).unwrap_or(Measured::new(*path))).collect();
+        self.candidates = relayed.map(|path| known(path).unwrap_or(Candidate::new(*path))).collect();
         if let Some(straight) = known(&Path::STRAIGHT) {
             let place = found.iter().position(Path::is_straight).unwrap_or(0);
-            self.measured.insert(place.min(self.measured.len()), straight);
+            self.candidates.insert(place.min(self.candidates.len()), straight);
         }
-        let used = self.used.and_then(|used| known(&used)).filter(Measured::works);
+        let used = self.used.and_then(|used| known(&used)).filter(Candidate::works);
         if let Some(used) = used.filter(|used| !self.all().contains(&used.path)) {
-            self.measured.push(used);
+            self.candidates.push(used);
         }
     }
 
@@ -206,14 +207,14 @@ impl Paths {
     fn begin_search(&mut self, now: Instant) {
         self.searched = Some(now);
         if !self.answers() {
-            let silent = self.measured.iter().filter(|measured| !measured.works());
-            self.silent_relays.extend(silent.flat_map(|measured| measured.path.relays()));
+            let silent = self.candidates.iter().filter(|known| !known.works());
+            self.silent_relays.extend(silent.flat_map(|known| known.path.relays()));
         }
     }
 
     /// Whether heartbeats are answered on any path.
     fn answers(&self) -> bool {
-        self.measured.iter().any(|path| matches!(path.state, PathState::Up { .. }))
+        self.candidates.iter().any(|known| matches!(known.state, PathState::Up { .. }))
     }
 
     /// When relays are to be looked for; `None` while there is no need.
@@ -231,13 +232,13 @@ impl Paths {
     }
 
     /// The paths that are preferred to the one in use.
-    fn better(&self) -> impl Iterator<Item = &Measured> {
-        self.measured.iter().take_while(|known| Some(known.path) != self.used)
+    fn better(&self) -> impl Iterator<Item = &Candidate> {
+        self.candidates.iter().take_while(|known| Some(known.path) != self.used)
     }
 
     /// Stays on the path in use as long as that works and no better one has worked for a while.
     fn choose(&mut self, now: Instant) {
-        let works = |used: &Path| self.measured.iter().any(|known| known.path == *used && known.works());
+        let works = |used: &Path| self.candidates.iter().any(|known| known.path == *used && known.works());
         self.used = self.used.filter(works);
         let lasts = |since: Instant| self.used.is_none() || now >= since + RECOVERY;
         let better = self.better().find(|known| known.works_since.is_some_and(lasts));

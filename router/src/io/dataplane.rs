@@ -35,7 +35,7 @@ use std::{
 };
 use tokio::sync::mpsc;
 use weft_gossip::PeerName;
-use worker::{Shared, Turns, Worker};
+use worker::{Driver, Shared, Worker};
 
 /// More threads than this would mostly wait for their turns.
 const MOST_THREADS: u8 = 8;
@@ -74,8 +74,8 @@ pub fn spawn(
     let lanes = sockets.share(count)?;
     let setup = Setup { me: config.me, noise_key: config.noise_key, limits: KeyLimits::default() };
     let data = Dataplane::new(&setup, now()).with_lanes(lanes);
-    let (messages, inbox) = channel();
-    let shared = Arc::new(Shared::new(data, sockets, messages, count)?);
+    let (notices, inbox) = channel();
+    let shared = Arc::new(Shared::new(data, sockets, notices, count)?);
     let mut handle = DataplaneHandle { shared: Arc::clone(&shared), threads: Vec::new() };
     let thread = |name: &str| std::thread::Builder::new().name(name.into()).stack_size(STACK);
     let mut workers = Vec::new();
@@ -85,7 +85,7 @@ pub fn spawn(
         handle.threads.push(thread("weft-data").spawn(move || worker.run())?);
         workers.push(sender);
     }
-    let mut coordinator = Coordinator::new(Turns::new(shared), workers, config, kind, events);
+    let mut coordinator = Coordinator::new(Driver::new(shared), workers, config, kind, events);
     match coordinator.open_captures() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         opened => opened?,

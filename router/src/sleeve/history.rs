@@ -16,7 +16,7 @@ const RECENT: usize = 32;
 /// The round trip is the shortest within this time, which leaves out what heartbeats have waited in queues.
 const SHORTEST_WITHIN: Duration = Duration::from_secs(3);
 
-struct Heartbeat {
+struct SentHeartbeat {
     sent: Instant,
     round_trip: Option<Duration>,
 }
@@ -38,7 +38,7 @@ pub struct Summary {
 #[derive(Default)]
 pub struct History {
     /// The newest comes first.
-    heartbeats: VecDeque<Heartbeat>,
+    heartbeats: VecDeque<SentHeartbeat>,
     /// The sequence number of the newest.
     sequence: u32,
 }
@@ -48,7 +48,7 @@ impl History {
     pub fn send(&mut self, now: Instant) -> u32 {
         let alive = self.heartbeats.partition_point(|heartbeat| now < heartbeat.sent + LIFETIME);
         self.heartbeats.truncate(alive.min(KEPT - 1));
-        self.heartbeats.push_front(Heartbeat { sent: now, round_trip: None });
+        self.heartbeats.push_front(SentHeartbeat { sent: now, round_trip: None });
         self.sequence = self.sequence.wrapping_add(1);
         self.sequence
     }

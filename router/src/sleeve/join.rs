@@ -24,11 +24,11 @@ const STRETCHES: usize = 32;
 /// The incomplete frames of one peer.
 #[derive(Default)]
 pub struct Joiner {
-    frames: Vec<Frame>,
+    frames: Vec<PartialFrame>,
     lost: u64,
 }
 
-struct Frame {
+struct PartialFrame {
     lane: u8,
     id: u32,
     total: u32,
@@ -72,7 +72,8 @@ impl Joiner {
     /// Gives up the frames of a lane that stand before this place and have had time to arrive. Segments of a TCP stream are
     /// worth something without the others, so those that have arrived are delivered.
     fn rescue_overtaken(&mut self, place: usize, lane: u8, turn: &mut Turn) {
-        let is_overtaken = |older: &mut Frame| older.lane == lane && turn.now >= older.began + OVERTAKING;
+        let is_overtaken =
+            |older: &mut PartialFrame| older.lane == lane && turn.now >= older.began + OVERTAKING;
         for mut lost in self.frames.extract_if(..place, is_overtaken) {
             self.lost += 1;
             let Some(vnet) = lost.vnet else { continue };
@@ -99,12 +100,12 @@ impl Joiner {
     /// Begins a frame in an empty buffer, and returns its place.
     fn begin(&mut self, lane: u8, Part { id, total, .. }: Part, bytes: Vec<u8>, now: Instant) -> usize {
         self.lose(usize::from(self.frames.len() >= FRAMES));
-        self.frames.push(Frame { lane, id, total, began: now, vnet: None, bytes, have: vec![(0, 0)] });
+        self.frames.push(PartialFrame { lane, id, total, began: now, vnet: None, bytes, have: vec![(0, 0)] });
         self.frames.len() - 1
     }
 }
 
-impl Frame {
+impl PartialFrame {
     /// Adds bytes; false when they overlap others, or when the frame has too many gaps. Parts mostly come in order.
     fn add(&mut self, start: u32, bytes: &[u8]) -> bool {
         let Some((_, end)) = self.have.last_mut().filter(|(_, end)| *end == start) else {

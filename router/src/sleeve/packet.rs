@@ -8,7 +8,7 @@
 //! └────────┴───────────┴───────────────────┴──────────────────────────────┴─────────────┘
 //!
 //!  during the turn       at its end                      after it, while other threads have their turns
-//!  Batch::add_frame ───▶ Batch::number takes counters ─▶ Batch::seal encrypts, Batch::runs are sent
+//!  Batch::add_frame ───▶ Batch::take_counters ─────────▶ Batch::seal encrypts, Batch::runs are sent
 //! ```
 //!
 //! High half of the first byte: 2, the version of this format. Low half: the kind. Kinds 1 to 4 are those of
@@ -137,8 +137,8 @@ pub struct Batch {
     bytes: Vec<u8>,
     /// The lengths of the finished datagrams.
     lengths: Vec<usize>,
-    /// Where the datagram begins that still takes pieces. If there is none, that is the end of `bytes`.
-    open: usize,
+    /// The bytes of the finished datagrams. Behind them begins the one that still takes pieces, if there is one.
+    finished: usize,
     /// The header of the first datagram, and the key for all. `None`: they are sent as they are.
     key: Option<(Header, Cipher)>,
 }
@@ -164,7 +164,7 @@ impl Run<'_> {
 impl Batch {
     /// No datagrams yet. They will be made in this empty buffer.
     pub fn new(route: Route, buffer: Vec<u8>) -> Self {
-        Self { source: None, route, bytes: buffer, lengths: Vec::new(), open: 0, key: None }
+        Self { source: None, route, bytes: buffer, lengths: Vec::new(), finished: 0, key: None }
     }
 
     /// Adds a frame to datagrams that hold `limit` bytes of pieces. If it is too large for one, it is cut into parts with this id.
@@ -176,7 +176,7 @@ impl Batch {
         }
         let mut done = 0;
         while done < frame.len() {
-            let part = Part { id, total: number(frame.len()), offset: number(done) };
+            let part = Part { id, total: to_u32(frame.len()), offset: to_u32(done) };
             let head = FrameHead { part: Some(part), vnet: vnet.filter(|_| done == 0) };
             let room = self.make_room(head.length() + SMALLEST_PART.min(frame.len() - done), limit);
             let end = frame.len().min(done + room - head.length());
@@ -189,41 +189,41 @@ impl Batch {
     pub fn add_control(&mut self, control: Control, length: usize) {
         self.make_room(length, length);
         control.write(&mut self.bytes);
-        self.bytes.resize(self.bytes.len().max(self.open + length.saturating_sub(TAG)), 0);
-        self.close();
+        self.bytes.resize(self.bytes.len().max(self.finished + length.saturating_sub(TAG)), 0);
+        self.finish_datagram();
     }
 
     /// Adds a datagram that is sent as it is: a handshake message, or one that this router passes on for others.
     pub fn add_datagram(&mut self, datagram: &[u8]) {
         self.bytes.extend_from_slice(&self.route.relays);
         self.bytes.extend_from_slice(datagram);
-        self.lengths.push(self.bytes.len() - self.open);
-        self.open = self.bytes.len();
+        self.lengths.push(self.bytes.len() - self.finished);
+        self.finished = self.bytes.len();
     }
 
-    /// Begins a datagram unless the open one has room for `needed` bytes. Returns the room that there is.
+    /// Begins a datagram unless the unfinished one has room for `needed` bytes. Returns the room that there is.
     fn make_room(&mut self, needed: usize, limit: usize) -> usize {
-        let full = self.open + self.route.relays.len() + HEADER + limit;
-        if self.bytes.len() > self.open && self.bytes.len() + needed <= full {
+        let full = self.finished + self.route.relays.len() + HEADER + limit;
+        if self.bytes.len() > self.finished && self.bytes.len() + needed <= full {
             return full - self.bytes.len();
         }
-        self.close();
+        self.finish_datagram();
         self.bytes.extend_from_slice(&self.route.relays);
         self.bytes.extend_from_slice(&[0; HEADER]);
         limit
     }
 
-    fn close(&mut self) {
-        if self.bytes.len() > self.open {
+    fn finish_datagram(&mut self) {
+        if self.bytes.len() > self.finished {
             self.bytes.extend_from_slice(&[0; TAG]);
-            self.lengths.push(self.bytes.len() - self.open);
-            self.open = self.bytes.len();
+            self.lengths.push(self.bytes.len() - self.finished);
+            self.finished = self.bytes.len();
         }
     }
 
     /// Takes a counter of this lane for each datagram. `None`: there is no key, and nothing may be sent.
-    pub fn number(mut self, keys: &mut Keys, lane: u8) -> Option<Self> {
-        self.close();
+    pub fn take_counters(mut self, keys: &mut Keys, lane: u8) -> Option<Self> {
+        self.finish_datagram();
         self.key = Some(keys.reserve(lane, self.lengths.len() as u64)?);
         self.source = (lane != 0).then_some(Source::Lane(lane));
         Some(self)
@@ -281,7 +281,7 @@ impl Batch {
     }
 }
 
-fn number(length: usize) -> u32 {
+fn to_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 

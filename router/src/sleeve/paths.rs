@@ -5,13 +5,13 @@ mod measured;
 pub use measured::MeasuredPath;
 
 use super::{
-    Settings, Turn,
+    SessionConfig, Turn,
     distance::Distance,
     echo::{Arrival, LastHeartbeat},
     keys::Keys,
     packet::Batch,
     path::Path,
-    piece::{Control, Heartbeat, Probe, VNET_HEADER},
+    piece::{Control, Heartbeat, MtuProbe, VNET_HEADER},
     route::{Addresses, Route, udp_overhead},
 };
 use crate::dataplane::Event;
@@ -56,17 +56,17 @@ pub struct MeasuredPaths {
 
 impl MeasuredPaths {
     /// No paths yet.
-    pub fn new(peer: PeerName, settings: &Settings, now: Instant) -> Self {
+    pub fn new(peer: PeerName, config: &SessionConfig, now: Instant) -> Self {
         Self {
-            me: settings.me,
+            me: config.me,
             peer,
             other_site: false,
-            epoch: settings.epoch,
+            epoch: config.epoch,
             all: Vec::new(),
             wanted: Vec::new(),
             used_at: None,
             next_number: 0,
-            lanes: Lanes::new(settings.lanes, now),
+            lanes: Lanes::new(config.lanes, now),
             last_heartbeat: None,
             asked: false,
         }
@@ -183,7 +183,7 @@ impl MeasuredPaths {
 
     /// How many lanes are open, with lane 0.
     pub fn open_lanes(&self) -> usize {
-        self.lanes.open()
+        self.lanes.count_open()
     }
 
     /// Whether there are paths and none of them works.
@@ -220,8 +220,8 @@ impl MeasuredPaths {
                 self.answer(Control::Echo(heartbeat), arrival, keys, turn);
             }
             Control::Echo(heartbeat) => self.echoed(heartbeat, keys, turn),
-            Control::Probe(probe) => self.answer(Control::ProbeEcho(probe), arrival, keys, turn),
-            Control::ProbeEcho(probe) => self.mtu_probe_echoed(probe, turn.now),
+            Control::MtuProbe(probe) => self.answer(Control::MtuEcho(probe), arrival, keys, turn),
+            Control::MtuEcho(probe) => self.mtu_probe_echoed(probe, turn.now),
             Control::LaneProbe(lane) => self.answer_lane_probe(lane, keys, turn),
             Control::LaneEcho(lane) => self.lanes.answered(lane),
         }
@@ -253,7 +253,7 @@ impl MeasuredPaths {
         self.probe_lanes(heartbeat, keys, turn);
     }
 
-    fn mtu_probe_echoed(&mut self, probe: Probe, now: Instant) {
+    fn mtu_probe_echoed(&mut self, probe: MtuProbe, now: Instant) {
         if let Some(known) = self.all.iter_mut().find(|known| known.number == probe.path) {
             known.mtu.answered(probe.round, probe.size, now);
         }
@@ -367,7 +367,7 @@ impl Lanes {
     }
 
     /// How many lanes are open, with lane 0.
-    fn open(&self) -> usize {
+    fn count_open(&self) -> usize {
         1 + self.all.iter().filter(|lane| lane.unanswered < UNANSWERED).count()
     }
 

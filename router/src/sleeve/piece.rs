@@ -47,9 +47,9 @@ pub enum Control {
     /// The answer to a heartbeat. Sent again while many datagrams come on the same path.
     Echo(Heartbeat),
     /// This datagram is padded; say so if it arrives.
-    Probe(Probe),
-    /// The answer to a probe.
-    ProbeEcho(Probe),
+    MtuProbe(MtuProbe),
+    /// The answer to an MTU probe.
+    MtuEcho(MtuProbe),
     /// Does the lane with this number work?
     LaneProbe(u8),
     /// The answer to that.
@@ -67,7 +67,7 @@ pub struct Heartbeat {
 
 /// What identifies an MTU probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Probe {
+pub struct MtuProbe {
     /// The sender's number for the path.
     pub path: u8,
     /// The search round it belongs to.
@@ -158,8 +158,8 @@ impl Control {
         match self {
             Self::Heartbeat(heartbeat) => heartbeat.write(1, out),
             Self::Echo(heartbeat) => heartbeat.write(2, out),
-            Self::Probe(probe) => probe.write(3, out),
-            Self::ProbeEcho(probe) => probe.write(4, out),
+            Self::MtuProbe(probe) => probe.write(3, out),
+            Self::MtuEcho(probe) => probe.write(4, out),
             Self::LaneProbe(lane) => out.extend([6 << 4, lane]),
             Self::LaneEcho(lane) => out.extend([7 << 4, lane]),
         }
@@ -173,7 +173,7 @@ impl Heartbeat {
     }
 }
 
-impl Probe {
+impl MtuProbe {
     fn write(self, kind: u8, out: &mut Vec<u8>) {
         out.extend([kind << 4, self.path]);
         out.extend(self.round.to_be_bytes());
@@ -197,7 +197,7 @@ impl<'a> Pieces<'a> {
     }
 
     /// Reads a big-endian number of up to four bytes.
-    fn number<const N: usize>(&mut self) -> Result<u32, Refusal> {
+    fn integer<const N: usize>(&mut self) -> Result<u32, Refusal> {
         Ok(self.take::<N>()?.into_iter().fold(0, |number, byte| number << 8 | u32::from(byte)))
     }
 
@@ -205,8 +205,8 @@ impl<'a> Pieces<'a> {
         Ok(match kind {
             1 => Control::Heartbeat(self.heartbeat()?),
             2 => Control::Echo(self.heartbeat()?),
-            3 => Control::Probe(self.probe()?),
-            4 => Control::ProbeEcho(self.probe()?),
+            3 => Control::MtuProbe(self.mtu_probe()?),
+            4 => Control::MtuEcho(self.mtu_probe()?),
             6 => Control::LaneProbe(u8::from_be_bytes(self.take()?)),
             7 => Control::LaneEcho(u8::from_be_bytes(self.take()?)),
             _ => return Err(Refusal::Malformed),
@@ -215,16 +215,16 @@ impl<'a> Pieces<'a> {
 
     fn heartbeat(&mut self) -> Result<Heartbeat, Refusal> {
         let [path] = self.take()?;
-        Ok(Heartbeat { path, sequence: self.number::<4>()? })
+        Ok(Heartbeat { path, sequence: self.integer::<4>()? })
     }
 
-    fn probe(&mut self) -> Result<Probe, Refusal> {
+    fn mtu_probe(&mut self) -> Result<MtuProbe, Refusal> {
         let [path] = self.take()?;
-        Ok(Probe { path, round: self.number::<4>()?, size: u16::from_be_bytes(self.take()?) })
+        Ok(MtuProbe { path, round: self.integer::<4>()?, size: u16::from_be_bytes(self.take()?) })
     }
 
     fn frame(&mut self, flags: u8) -> Result<Piece<'a>, Refusal> {
-        let length = self.number::<2>()? as usize;
+        let length = self.integer::<2>()? as usize;
         let part = if flags & PART != 0 { Some(self.part(length)?) } else { None };
         let vnet = if flags & VNET != 0 { Some(VnetHeader(reorder(self.take()?))) } else { None };
         let bytes = self.0.split_off(..length).ok_or(Refusal::Malformed)?;
@@ -232,7 +232,8 @@ impl<'a> Pieces<'a> {
     }
 
     fn part(&mut self, length: usize) -> Result<Part, Refusal> {
-        let part = Part { id: self.number::<4>()?, total: self.number::<3>()?, offset: self.number::<3>()? };
+        let part =
+            Part { id: self.integer::<4>()?, total: self.integer::<3>()?, offset: self.integer::<3>()? };
         let end = part.offset as usize + length;
         if length == 0 || end > part.total as usize || part.total as usize > MAX_FRAME {
             return Err(Refusal::Malformed);
@@ -269,13 +270,13 @@ mod tests {
         ) {
             let part = part.map(|(id, offset)| Part { id, offset, total: 65_000 });
             let head = FrameHead { part, vnet: vnet.map(VnetHeader) };
-            let (beat, probe) = (Heartbeat { path, sequence: number }, Probe { path, round: number, size });
+            let (beat, probe) = (Heartbeat { path, sequence: number }, MtuProbe { path, round: number, size });
             let pieces = [
                 Piece::Frame(head, &bytes),
                 Piece::Control(Control::Heartbeat(beat)),
                 Piece::Control(Control::Echo(beat)),
-                Piece::Control(Control::Probe(probe)),
-                Piece::Control(Control::ProbeEcho(probe)),
+                Piece::Control(Control::MtuProbe(probe)),
+                Piece::Control(Control::MtuEcho(probe)),
                 Piece::Control(Control::LaneProbe(path)),
                 Piece::Control(Control::LaneEcho(path)),
                 Piece::Frame(head, &bytes),
@@ -305,7 +306,7 @@ mod tests {
         assert_eq!(wire, [0x53, 0, 2, 0, 0, 0, 4, 5, 6, 7, 0, 0, 8, 1, 2, 0, 3, 0, 0, 0, 0, 0, 0, 9, 10]);
         wire.clear();
         Piece::Control(Control::Heartbeat(Heartbeat { path: 1, sequence: 2 })).write(&mut wire);
-        Piece::Control(Control::ProbeEcho(Probe { path: 3, round: 4, size: 1500 })).write(&mut wire);
+        Piece::Control(Control::MtuEcho(MtuProbe { path: 3, round: 4, size: 1500 })).write(&mut wire);
         assert_eq!(wire, [0x10, 1, 0, 0, 0, 2, 0x40, 3, 0, 0, 0, 4, 5, 220]);
     }
 

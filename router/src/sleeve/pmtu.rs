@@ -63,11 +63,11 @@ pub struct PathMtu {
     shrunk: u64,
 }
 
-/// Probes to send now: round and sizes.
+/// The probes of a round that are to be sent now.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Probes {
-    /// The round they belong to.
-    pub round: u32,
+pub struct Round {
+    /// Counts the rounds.
+    pub number: u32,
     /// Bytes of the IP packets.
     pub sizes: Vec<u16>,
 }
@@ -135,14 +135,14 @@ impl PathMtu {
     }
 
     /// Time passed: what to send.
-    pub fn timeout(&mut self, rtt: Option<Duration>, now: Instant) -> Option<Probes> {
+    pub fn timeout(&mut self, rtt: Option<Duration>, now: Instant) -> Option<Round> {
         if self.next.is_none_or(|next| now < next) {
             return None;
         }
         match self.phase {
             Phase::Settled => self.check(now),
-            Phase::Searching if self.tries >= TRIES || self.waiting.is_empty() => self.close(now),
-            Phase::Checking if self.tries >= CHECK_TRIES || self.waiting.is_empty() => self.close(now),
+            Phase::Searching if self.tries >= TRIES || self.waiting.is_empty() => self.end_round(now),
+            Phase::Checking if self.tries >= CHECK_TRIES || self.waiting.is_empty() => self.end_round(now),
             Phase::Searching | Phase::Checking => {}
         }
         if self.phase == Phase::Settled {
@@ -153,7 +153,7 @@ impl PathMtu {
         // that has shrunk would not carry large frames again within three seconds.
         let gap = rtt.map_or(FASTEST_TRY, |rtt| (rtt * 3 / 2).max(FASTEST_TRY));
         self.next = Some(now + gap.min(BUSY_CHECK));
-        Some(Probes { round: self.round, sizes: self.waiting.clone() })
+        Some(Round { number: self.round, sizes: self.waiting.clone() })
     }
 
     /// A probe was answered.
@@ -190,10 +190,10 @@ impl PathMtu {
     fn search(&mut self, low: u16, high: u16, now: Instant) {
         (self.phase, self.low, self.high) = (Phase::Searching, low, high);
         self.full = Some(now + CHECK);
-        self.open(LADDER.iter().copied().filter(|size| *size > low && *size < high), now);
+        self.begin_round(LADDER.iter().copied().filter(|size| *size > low && *size < high), now);
     }
 
-    fn open(&mut self, sizes: impl Iterator<Item = u16>, now: Instant) {
+    fn begin_round(&mut self, sizes: impl Iterator<Item = u16>, now: Instant) {
         self.round = self.round.wrapping_add(1);
         self.waiting.clear();
         self.waiting.extend(sizes);
@@ -212,11 +212,11 @@ impl PathMtu {
         let usable = self.usable;
         (self.low, self.high) = (FLOOR, if whole { u16::MAX } else { usable + 1 });
         let above = LADDER.iter().copied().filter(move |size| whole && *size > usable);
-        self.open(std::iter::once(usable).chain(above), now);
+        self.begin_round(std::iter::once(usable).chain(above), now);
     }
 
     /// The round has ended: everything was answered, or the last try was not.
-    fn close(&mut self, now: Instant) {
+    fn end_round(&mut self, now: Instant) {
         if self.phase == Phase::Checking && self.low < self.usable {
             self.shrink(now);
             return;
@@ -235,7 +235,7 @@ impl PathMtu {
         }
         self.phase = Phase::Searching;
         let (low, quarter) = (self.low, (gap / 4).max(1));
-        self.open((1..4).map(move |part| low + quarter * part), now);
+        self.begin_round((1..4).map(move |part| low + quarter * part), now);
     }
 
     fn settle(&mut self, now: Instant) {
@@ -282,7 +282,7 @@ mod tests {
                 let Some(probes) = self.mtu.timeout(Some(RTT), self.now) else { continue };
                 self.sent += probes.sizes.len();
                 for size in probes.sizes.into_iter().filter(|size| *size <= limit) {
-                    self.mtu.answered(probes.round, size, self.now + RTT);
+                    self.mtu.answered(probes.number, size, self.now + RTT);
                 }
             }
             self.now = end;
@@ -347,7 +347,7 @@ mod tests {
             path.now += Duration::from_millis(300);
             path.mtu.sent(1500, path.now);
         }
-        path.mtu.answered(probes.round, 1500, path.now);
+        path.mtu.answered(probes.number, 1500, path.now);
         path.run(1300, Duration::from_millis(800));
         path.mtu.sent(1500, path.now);
         path.run(1300, Duration::from_millis(600));
@@ -372,7 +372,7 @@ mod tests {
         let mut path = Path::new();
         let probes = path.mtu.timeout(None, path.now).unwrap();
         path.mtu.refused(8896, path.now);
-        path.mtu.answered(probes.round, 1500, path.now);
+        path.mtu.answered(probes.number, 1500, path.now);
         path.run(1500, RTT);
         assert_eq!((path.mtu.usable(), path.mtu.is_settled()), (1500, true));
         path.mtu.refused(1500, path.now);

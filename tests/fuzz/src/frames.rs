@@ -12,7 +12,7 @@ use weft_router::sleeve::join::Joiner;
 use weft_router::sleeve::keys::{KeyLimits, Keys, SessionKeys, TAG};
 use weft_router::sleeve::packet::{Destination, Header};
 use weft_router::sleeve::path::Path;
-use weft_router::sleeve::piece::{Control, FrameHead, Heartbeat, Part, Piece, Pieces, Probe};
+use weft_router::sleeve::piece::{Control, FrameHead, Heartbeat, MtuProbe, Part, Piece, Pieces};
 use weft_router::sleeve::suite::{Suite, Suites};
 
 use super::decoders::parts;
@@ -201,12 +201,12 @@ fn frame() -> Vec<u8> {
 fn pieces() -> Vec<Vec<u8>> {
     let frame = frame();
     let part = |offset| FrameHead { part: Some(Part { id: 5, total: 54, offset }), vnet: None };
-    let (heartbeat, probe) = (Heartbeat { path: 0, sequence: 1 }, Probe { path: 0, round: 3, size: 1400 });
+    let (heartbeat, probe) = (Heartbeat { path: 0, sequence: 1 }, MtuProbe { path: 0, round: 3, size: 1400 });
     let pieces = [
         Piece::Control(Control::Heartbeat(heartbeat)),
         Piece::Control(Control::Echo(heartbeat)),
-        Piece::Control(Control::Probe(probe)),
-        Piece::Control(Control::ProbeEcho(probe)),
+        Piece::Control(Control::MtuProbe(probe)),
+        Piece::Control(Control::MtuEcho(probe)),
         Piece::Frame(FrameHead::default(), &frame),
         Piece::Frame(part(0), &frame[..30]),
         Piece::Frame(part(30), &frame[30..]),

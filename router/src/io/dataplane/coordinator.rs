@@ -3,7 +3,7 @@
 //! It carries no frames. So the other threads sleep without a timer, and no frame waits for any of this. The control half reaches it
 //! through the [`DataplaneHandle`].
 
-use super::{DataplaneConfig, Shared, Turns, now};
+use super::{DataplaneConfig, Driver, Shared, now};
 use crate::{
     dataplane::{Command, Event, Reader},
     io::capture::{Capture, CaptureKind, filter},
@@ -24,8 +24,8 @@ use tokio::sync::mpsc;
 
 /// Commands that may wait: several for each of ten thousand peers.
 const COMMANDS: usize = 100_000;
-/// Messages that are taken before the timers are looked at.
-const MESSAGES_AT_ONCE: usize = 1000;
+/// Notices that are taken before the timers are looked at.
+const NOTICES_AT_ONCE: usize = 1000;
 /// Reports that may wait for a control half that is busy, beyond what the channel holds.
 const BACKLOG: usize = 4096;
 const BACKLOG_RETRY: Duration = Duration::from_millis(20);
@@ -59,7 +59,7 @@ impl DataplaneHandle {
             return Err(SendError::Full);
         }
         self.shared.waiting.fetch_add(1, Ordering::Relaxed);
-        self.shared.messages.send(Message::Command(command)).map_err(|_| SendError::Ended)
+        self.shared.notices.send(Notice::Command(command)).map_err(|_| SendError::Ended)
     }
 }
 
@@ -73,7 +73,7 @@ impl Drop for DataplaneHandle {
 }
 
 /// What the coordinator is told.
-pub(super) enum Message {
+pub(super) enum Notice {
     Command(Command),
     /// Something is due earlier than it has planned.
     Wake,
@@ -83,7 +83,7 @@ pub(super) enum Message {
 
 /// The coordinator.
 pub(super) struct Coordinator {
-    turns: Turns,
+    driver: Driver,
     /// Where the workers get their captures from.
     workers: Vec<Sender<Box<dyn Capture>>>,
     /// The sockets of those captures; none while the interface is missing.
@@ -101,14 +101,14 @@ pub(super) struct Coordinator {
 
 impl Coordinator {
     pub(super) fn new(
-        turns: Turns,
+        driver: Driver,
         workers: Vec<Sender<Box<dyn Capture>>>,
         config: DataplaneConfig,
         kind: CaptureKind,
         events: mpsc::Sender<Event>,
     ) -> Self {
         Self {
-            turns,
+            driver,
             workers,
             sockets: Vec::new(),
             frames: false,
@@ -121,21 +121,21 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn run(mut self, messages: &Receiver<Message>) {
-        while !self.turns.shared.stop.load(Ordering::Acquire) && !self.events.is_closed() {
-            let first = messages.recv_timeout(self.pause());
-            for message in first.into_iter().chain(messages.try_iter().take(MESSAGES_AT_ONCE)) {
-                match message {
-                    Message::Command(command) => {
-                        self.turns.shared.waiting.fetch_sub(1, Ordering::Relaxed);
-                        self.turns
-                            .work_and_send(Reader::default(), |data, now| data.handle_command(command, now));
+    pub(super) fn run(mut self, notices: &Receiver<Notice>) {
+        while !self.driver.shared.stop.load(Ordering::Acquire) && !self.events.is_closed() {
+            let first = notices.recv_timeout(self.pause());
+            for notice in first.into_iter().chain(notices.try_iter().take(NOTICES_AT_ONCE)) {
+                match notice {
+                    Notice::Command(command) => {
+                        self.driver.shared.waiting.fetch_sub(1, Ordering::Relaxed);
+                        self.driver
+                            .take_turn(Reader::default(), |data, now| data.handle_command(command, now));
                     }
-                    Message::CaptureLost(error) => self.lose_captures(&error),
-                    Message::Wake => {}
+                    Notice::CaptureLost(error) => self.lose_captures(&error),
+                    Notice::Wake => {}
                 }
             }
-            self.turns.work_and_send(Reader::default(), |data, now| data.handle_timeout(now));
+            self.driver.take_turn(Reader::default(), |data, now| data.handle_timeout(now));
             self.reopen_captures();
             self.set_filter();
             self.report();
@@ -147,7 +147,7 @@ impl Coordinator {
         let now = now();
         let retry = (!self.backlog.is_empty()).then(|| now + BACKLOG_RETRY);
         let missing = self.sockets.is_empty().then_some(self.reopen_at);
-        let mut machine = self.turns.shared.machine();
+        let mut machine = self.driver.shared.machine();
         machine.wakes_at = [retry, missing].into_iter().flatten().fold(now + LONGEST_WAIT, Instant::min);
         machine.plan_wake(now);
         machine.wakes_at.saturating_duration_since(now)
@@ -155,7 +155,7 @@ impl Coordinator {
 
     /// Captures frames only while some peer is on sleeve.
     fn set_filter(&mut self) {
-        let wanted = self.turns.shared.machine().data.wants_frames();
+        let wanted = self.driver.shared.machine().data.wants_frames();
         if self.frames == wanted {
             return;
         }
@@ -167,7 +167,7 @@ impl Coordinator {
 
     /// Hands over as many reports as the channel takes. The others wait, and the oldest are lost if too many do.
     fn report(&mut self) {
-        let mut machine = self.turns.shared.machine();
+        let mut machine = self.driver.shared.machine();
         while let Some(event) = machine.data.poll_event() {
             if matches!(event, Event::Handshake { .. }) && self.is_channel_half_full() {
                 machine.data.handle_handshake_dropped();
@@ -192,7 +192,7 @@ impl Coordinator {
         if !self.sockets.is_empty() {
             tracing::warn!(interface = self.config.interface, %error, "the capture interface is gone");
             self.sockets.clear();
-            self.turns.shared.machine().data.shell_counters().capture.clear();
+            self.driver.shared.machine().data.shell_counters().capture.clear();
             self.reopen_at = now() + self.reopen;
         }
     }
@@ -229,11 +229,11 @@ impl Coordinator {
             // A thread that has ended takes the others with it.
             let _ = worker.send(capture);
         }
-        let mut machine = self.turns.shared.machine();
+        let mut machine = self.driver.shared.machine();
         machine.data.shell_counters().capture = self.kind.to_string();
         machine.data.shell_counters().capture_opened += 1;
         drop(machine);
-        self.turns.shared.wake_workers();
+        self.driver.shared.wake_workers();
         Ok(())
     }
 }

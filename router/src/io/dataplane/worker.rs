@@ -1,9 +1,9 @@
 //! One thread with its share of the traffic. It sleeps until its capture or one of its sockets has something, and reads that once.
 //!
-//! Then it takes its turn with the data half ([`Turns`]), and afterwards does what the data half wants done. The data half and
-//! all else that the threads have in common is in [`Shared`].
+//! Then it takes its turn with the data half ([`Driver::take_turn`]), and afterwards does what the data half wants done. The data half
+//! and all else that the threads have in common is in [`Shared`].
 
-use super::{coordinator::Message, now};
+use super::{coordinator::Notice, now};
 use crate::{
     dataplane::{Dataplane, Outputs, Reader},
     io::{
@@ -39,60 +39,60 @@ const DATAGRAMS: usize = 64;
 /// The most senders that the filter of a capture names.
 const MOST_EXCLUDED: usize = 16;
 
-/// One thread's sources, and its turns with the data half.
+/// One thread and its sources.
 pub(super) struct Worker {
-    number: u8,
+    thread: u8,
     epoll: Epoll,
-    turns: Turns,
+    driver: Driver,
     inbox: Inbox,
     /// The way from and to the bridge; `None` while the interface is missing.
     capture: Option<Box<dyn Capture>>,
     /// The coordinator sends new captures here.
     captures: Receiver<Box<dyn Capture>>,
     /// Whether the capture was about to overflow after the last read.
-    is_crowded: bool,
+    capture_is_crowded: bool,
     /// The senders whose frames the kernel keeps out of the capture.
     excluded: Vec<MacAddr>,
 }
 
 impl Worker {
     pub(super) fn new(
-        number: u8,
+        thread: u8,
         shared: &Arc<Shared>,
         captures: Receiver<Box<dyn Capture>>,
     ) -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        epoll.add(&shared.wakes[usize::from(number)], readable(COORDINATOR))?;
-        for (place, socket) in (0..).zip(shared.sockets.of(number)) {
+        epoll.add(&shared.wakes[usize::from(thread)], readable(COORDINATOR))?;
+        for (place, socket) in (0..).zip(shared.sockets.of(thread)) {
             epoll.add(socket, readable(place))?;
         }
         // Only one thread reads the spare ports, so that their datagrams keep their order.
-        if let Some(spare) = shared.sockets.spare_fd().filter(|_| number == 0) {
+        if let Some(spare) = shared.sockets.spare_fd().filter(|_| thread == 0) {
             epoll.add(spare, readable(SPARE_PORTS))?;
         }
-        let turns = Turns::new(Arc::clone(shared));
+        let driver = Driver::new(Arc::clone(shared));
         Ok(Self {
-            number,
+            thread,
             epoll,
-            turns,
+            driver,
             inbox: Inbox::new(),
             capture: None,
             captures,
-            is_crowded: false,
+            capture_is_crowded: false,
             excluded: Vec::new(),
         })
     }
 
     /// Carries traffic until the data half ends.
     pub(super) fn run(mut self) {
-        let shared = Arc::clone(&self.turns.shared);
-        let sockets = shared.sockets.of(self.number);
+        let shared = Arc::clone(&self.driver.shared);
+        let sockets = shared.sockets.of(self.thread);
         let (mut events, mut last_source) = ([EpollEvent::empty(); 5], COORDINATOR);
         while !shared.stop.load(Ordering::Acquire) {
             // Only a signal can make this fail.
             let count = self.epoll.wait(&mut events, EpollTimeout::NONE).unwrap_or(0);
             for event in &events[..count] {
-                // If capture and socket take turns, as for a ping and its answer, no second packet waits. Asking for one would delay the first.
+                // If capture and socket alternate, as for a ping and its answer, no second packet waits. Asking for one would delay the first.
                 let only_one = count == 1 && event.data() != last_source;
                 last_source = event.data();
                 match event.data() {
@@ -110,11 +110,12 @@ impl Worker {
     fn read_capture(&mut self, only_one: bool) {
         let Some(capture) = &mut self.capture else { return };
         let read = capture.read(only_one);
-        self.turns.work_and_send(Reader { thread: self.number, is_crowded: self.is_crowded }, |data, now| {
+        let reader = Reader { thread: self.thread, is_crowded: self.capture_is_crowded };
+        self.driver.take_turn(reader, |data, now| {
             capture.hand_over(&mut |frame, vnet| data.handle_captured(frame, vnet, now));
         });
         match read {
-            Ok(may_have_more) if may_have_more || self.is_crowded => self.shed_load(may_have_more),
+            Ok(may_have_more) if may_have_more || self.capture_is_crowded => self.shed_load(may_have_more),
             Ok(_) => {}
             Err(error) => self.capture_failed(error),
         }
@@ -126,24 +127,24 @@ impl Worker {
             Ok(may_have_more) => may_have_more,
             Err(error) => return self.socket_failed(&error),
         };
-        let reader = Reader { thread: self.number, is_crowded: may_have_more && socket.is_crowded() };
-        let opener = self.turns.shared.machine().data.opener();
+        let reader = Reader { thread: self.thread, is_crowded: may_have_more && socket.is_crowded() };
+        let opener = self.driver.shared.machine().data.opener();
         let (mut datagrams, mut opened) = (socket.datagrams(&mut self.inbox), Vec::new());
         loop {
             opened.extend(datagrams.by_ref().take(DATAGRAMS).map(|(from, bytes)| opener.open(from, bytes)));
             if opened.is_empty() {
                 return;
             }
-            self.turns.work_and_send(reader, |data, now| {
+            self.driver.take_turn(reader, |data, now| {
                 opened.drain(..).for_each(|datagram| data.handle_datagram(&datagram, now));
             });
-            self.turns.inject(&mut self.capture);
+            self.driver.inject(&mut self.capture);
         }
     }
 
     /// Reads the ports that a gateway has beside the router's own.
     fn read_spare_ports(&mut self) {
-        let shared = Arc::clone(&self.turns.shared);
+        let shared = Arc::clone(&self.driver.shared);
         shared.sockets.readable_spares().for_each(|spare| self.read_socket(&spare, false));
     }
 
@@ -151,15 +152,15 @@ impl Worker {
     /// segmentation offload, a container can make frames faster than this thread can read them.
     fn shed_load(&mut self, may_have_more: bool) {
         let Some(capture) = &mut self.capture else { return };
-        self.is_crowded = may_have_more && capture.is_crowded();
-        if !self.is_crowded && self.excluded.is_empty() {
+        self.capture_is_crowded = may_have_more && capture.is_crowded();
+        if !self.capture_is_crowded && self.excluded.is_empty() {
             return;
         }
         let dropped = capture.dropped();
-        let mut machine = self.turns.shared.machine();
+        let mut machine = self.driver.shared.machine();
         machine.data.shell_counters().capture_dropped += dropped;
-        let busiest = machine.data.busiest_senders().take(if self.is_crowded { MOST_EXCLUDED } else { 0 });
-        let busiest: Vec<MacAddr> = busiest.collect();
+        let most = if self.capture_is_crowded { MOST_EXCLUDED } else { 0 };
+        let busiest: Vec<MacAddr> = machine.data.busiest_senders().take(most).collect();
         if busiest == self.excluded {
             return;
         }
@@ -185,7 +186,7 @@ impl Worker {
 
     /// A datagram with a wrong checksum wakes the thread, and is then not there.
     fn socket_failed(&self, error: &io::Error) {
-        self.turns.shared.machine().data.shell_counters().receive_failed +=
+        self.driver.shared.machine().data.shell_counters().receive_failed +=
             u64::from(error.kind() != io::ErrorKind::WouldBlock);
     }
 
@@ -196,21 +197,21 @@ impl Worker {
         if error.raw_os_error() == Some(libc::EINVAL) {
             // The virtio header cannot describe a frame, and the kernel has dropped it. An empty one is counted in its place.
             return self
-                .turns
-                .work_and_send(Reader::default(), |data, now| data.handle_captured(&[], None, now));
+                .driver
+                .take_turn(Reader::default(), |data, now| data.handle_captured(&[], None, now));
         }
         self.close_capture();
         // The kernel still gives this thread its share of the flows, so all captures are opened again.
-        self.turns.shared.tell(Message::CaptureLost(error));
+        self.driver.shared.tell(Notice::CaptureLost(error));
     }
 
     fn replace_capture(&mut self) {
-        let _ = self.turns.shared.wakes[usize::from(self.number)].read();
+        let _ = self.driver.shared.wakes[usize::from(self.thread)].read();
         let Some(capture) = self.captures.try_iter().last() else { return };
         self.close_capture();
         match self.epoll.add(capture.fd(), readable(CAPTURE)) {
             Ok(()) => self.capture = Some(capture),
-            Err(errno) => self.turns.shared.tell(Message::CaptureLost(errno.into())),
+            Err(errno) => self.driver.shared.tell(Notice::CaptureLost(errno.into())),
         }
     }
 
@@ -219,7 +220,7 @@ impl Worker {
             // Closing it would not remove it from epoll, because the coordinator has a copy of the descriptor.
             let _ = self.epoll.delete(capture.fd());
         }
-        self.is_crowded = false;
+        self.capture_is_crowded = false;
         self.excluded.clear();
     }
 }
@@ -228,20 +229,20 @@ fn readable(source: u64) -> EpollEvent {
     EpollEvent::new(EpollFlags::EPOLLIN, source)
 }
 
-/// The turns of one thread with the data half. The coordinator takes turns, too.
-pub(super) struct Turns {
+/// Lets one thread take turns with the data half. Each worker has one, and so has the coordinator.
+pub(super) struct Driver {
     pub(super) shared: Arc<Shared>,
     /// What the last turn wanted done. Its memory goes back to the data half in the next.
     outputs: Outputs,
 }
 
-impl Turns {
+impl Driver {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         Self { shared, outputs: Outputs::default() }
     }
 
     /// Waits for this thread's turn, lets the data half work, ends the turn, and sends the datagrams that follow from it.
-    pub(super) fn work_and_send(&mut self, reader: Reader, work: impl FnOnce(&mut Dataplane, Instant)) {
+    pub(super) fn take_turn(&mut self, reader: Reader, work: impl FnOnce(&mut Dataplane, Instant)) {
         let mut machine = self.shared.machine();
         let now = now(); // Read within the turn, so that time never goes back for the data half.
         machine.data.begin_turn(reader, &mut self.outputs);
@@ -251,7 +252,7 @@ impl Turns {
         drop(machine);
         self.outputs.batches.iter_mut().for_each(|batch| transmit(&self.shared, batch));
         if is_due_earlier {
-            self.shared.tell(Message::Wake);
+            self.shared.tell(Notice::Wake);
         }
     }
 
@@ -282,14 +283,14 @@ fn send_failed(shared: &Shared, error: &io::Error, run: Run<'_>) {
         Some(libc::EMSGSIZE) => {
             machine.data.shell_counters().send_too_large += 1;
             machine.data.handle_too_large(run.to, run.segment, now());
-            shared.tell(Message::Wake);
+            shared.tell(Notice::Wake);
         }
         Some(libc::ENOBUFS | libc::EAGAIN) => machine.data.shell_counters().send_full += 1,
         _ => machine.data.shell_counters().send_failed += 1,
     }
 }
 
-impl Drop for Turns {
+impl Drop for Driver {
     /// No thread goes on without the others: each has its share of the flows.
     fn drop(&mut self) {
         self.shared.end();
@@ -301,7 +302,7 @@ pub(super) struct Shared {
     machine: Mutex<Machine>,
     sockets: Sockets,
     /// To the coordinator.
-    pub(super) messages: Sender<Message>,
+    pub(super) notices: Sender<Notice>,
     /// How many commands wait there.
     pub(super) waiting: AtomicUsize,
     /// Wakes each of the workers.
@@ -313,14 +314,14 @@ impl Shared {
     pub(super) fn new(
         data: Dataplane,
         sockets: Sockets,
-        messages: Sender<Message>,
+        notices: Sender<Notice>,
         workers: u8,
     ) -> io::Result<Self> {
         let eventfd = |_| EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC);
         Ok(Self {
             machine: Mutex::new(Machine { data, wakes_at: now() }),
             sockets,
-            messages,
+            notices,
             waiting: AtomicUsize::new(0),
             wakes: (0..workers).map(eventfd).collect::<nix::Result<_>>()?,
             stop: AtomicBool::new(false),
@@ -331,9 +332,9 @@ impl Shared {
         self.machine.lock().expect("the data half ends when one of its threads panics")
     }
 
-    pub(super) fn tell(&self, message: Message) {
+    pub(super) fn tell(&self, notice: Notice) {
         // If the coordinator has ended, all threads do.
-        let _ = self.messages.send(message);
+        let _ = self.notices.send(notice);
     }
 
     pub(super) fn wake_workers(&self) {
@@ -345,7 +346,7 @@ impl Shared {
 
     pub(super) fn end(&self) {
         self.stop.store(true, Ordering::Release);
-        self.tell(Message::Wake);
+        self.tell(Notice::Wake);
         self.wake_workers();
     }
 }

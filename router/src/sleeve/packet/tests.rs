@@ -75,7 +75,7 @@ proptest! {
         let route = Route { to: "10.0.0.1:1".parse().unwrap(), relays: vec![7; relays] };
         let mut batch = Batch::new(route.clone(), Vec::new());
         sizes.iter().for_each(|size| batch.add_frame(&vec![9; *size], None, 1, limit));
-        let mut batch = batch.number(&mut keys(), 0).unwrap();
+        let mut batch = batch.take_counters(&mut keys(), 0).unwrap();
         batch.seal();
         prop_assert!(batch.runs().all(|run| run.bytes.len() <= 65_507 && run.bytes.len() <= 64 * run.segment));
         prop_assert_eq!(batch.datagrams().map(<[u8]>::len).collect::<Vec<_>>(), batch.lengths());

@@ -28,7 +28,7 @@ use crate::sleeve::{
     history::{History, SAMPLE, Summary},
     keys::Keys,
     path::{Path, PathState},
-    piece::{Control, Heartbeat, Probe},
+    piece::{Control, Heartbeat, MtuProbe},
     pmtu::PathMtu,
     route::{Route, udp_overhead},
 };
@@ -108,12 +108,12 @@ impl MeasuredPath {
 
     /// Sends the padded probes that the search for the MTU wants now.
     fn probe_mtu(&mut self, keys: &mut Keys, turn: &mut Turn) {
-        let probes =
+        let round =
             if self.may_search_mtu() { self.mtu.timeout(self.live.current_rtt(), turn.now) } else { None };
-        let (Some(probes), Some(route)) = (probes, &self.route) else { return };
-        for size in probes.sizes {
+        let (Some(round), Some(route)) = (round, &self.route) else { return };
+        for size in round.sizes {
             let length = usize::from(size.saturating_sub(udp_overhead(route.to)));
-            let probe = Control::Probe(Probe { path: self.number, round: probes.round, size });
+            let probe = Control::MtuProbe(MtuProbe { path: self.number, round: round.number, size });
             turn.send_control(keys, route, 0, probe, length);
         }
     }
