@@ -31,7 +31,7 @@ use super::{
 };
 use crate::dataplane::Command;
 use flood::{Admission, COOKIE_LIFE, FloodGuard};
-use message::{Code, Message, NONCE, OFFER};
+use message::{Code, Message, OFFER};
 use std::{
     collections::{BTreeMap, VecDeque},
     time::{Duration, Instant},
@@ -211,7 +211,14 @@ impl Handshakes {
                 }
             }
             Message::Response { sender, receiver, noise } => self.complete(sender, receiver, noise),
-            Message::Cookie { receiver, nonce, sealed } => self.take_cookie(receiver, nonce, sealed, now),
+            Message::Cookie { receiver, nonce, sealed } => {
+                let (_, attempt) = self.awaiting(receiver)?;
+                let sent = attempt.sent.as_ref().ok_or(HandshakeError::Unexpected)?;
+                let cookie = flood::open(&attempt.noise_key, nonce, sealed, &sent.first_code);
+                attempt.cookie = Some((sent.path, cookie.ok_or(HandshakeError::Unopened)?, now));
+                attempt.next = now;
+                Ok(())
+            }
         }
     }
 
@@ -232,7 +239,6 @@ impl Handshakes {
         due.into_iter().for_each(|peer| self.initiate(peer, now));
     }
 
-    /// Sends an initiation on the next path of the attempt.
     fn initiate(&mut self, peer: PeerName, now: Instant) {
         let (index, seed) = (self.next_index(), self.entropy.bytes());
         let Some(attempt) = self.attempts.get_mut(&peer) else { return };
@@ -254,7 +260,6 @@ impl Handshakes {
         self.output.push_back(Command::Handshake { to: Destination::Peer(peer, path), bytes });
     }
 
-    /// Answers an initiation if it is new and comes from a known peer, and installs the keys.
     fn respond(
         &mut self,
         reply_to: Destination,
@@ -297,7 +302,6 @@ impl Handshakes {
         Ok(())
     }
 
-    /// Takes the response to our last initiation, and installs the keys.
     fn complete(&mut self, sender: u32, receiver: u32, noise: &[u8]) -> Result<(), HandshakeError> {
         let (peer, attempt) = self.awaiting(receiver)?;
         let sent = attempt.sent.as_mut().ok_or(HandshakeError::Unexpected)?;
@@ -315,22 +319,6 @@ impl Handshakes {
             initiator: true,
         };
         self.output.push_back(Command::Install { peer, keys });
-        Ok(())
-    }
-
-    /// The peer has too many handshakes, and asks for proof of our address. The initiation is repeated at once, with its cookie.
-    fn take_cookie(
-        &mut self,
-        receiver: u32,
-        nonce: &[u8; NONCE],
-        sealed: &[u8; 32],
-        now: Instant,
-    ) -> Result<(), HandshakeError> {
-        let (_, attempt) = self.awaiting(receiver)?;
-        let sent = attempt.sent.as_ref().ok_or(HandshakeError::Unexpected)?;
-        let cookie = flood::open(&attempt.noise_key, nonce, sealed, &sent.first_code);
-        attempt.cookie = Some((sent.path, cookie.ok_or(HandshakeError::Unopened)?, now));
-        attempt.next = now;
         Ok(())
     }
 

@@ -6,7 +6,7 @@
 //!
 //! `ca` and `cb` stand for the bridges: the test writes and reads frames there. It plays the control half of both.
 
-use super::{coordinator::Message, *};
+use super::{coordinator::Notice, *};
 use crate::{
     dataplane::{Command, Counters},
     io::{
@@ -349,7 +349,7 @@ fn when_any_thread_loses_its_capture_all_get_new_ones() {
         let mut one = Host::with_threads(1, "sa", CaptureMode::Vnet, 3);
         let mut two = Host::start(2, "sb", CaptureMode::Vnet);
         connect(&mut one, &mut two);
-        one.handle.shared.tell(Message::CaptureLost(io::Error::from_raw_os_error(libc::ENETDOWN)));
+        one.handle.shared.tell(Notice::CaptureLost(io::Error::from_raw_os_error(libc::ENETDOWN)));
         until(|| (one.counters(&mut two).shell.capture_opened == 2).then_some(()));
 
         let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
