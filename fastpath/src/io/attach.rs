@@ -87,11 +87,14 @@ pub async fn attach(
 ) -> Result<(), Error> {
     let port = link.port()?;
     verify(&host.kernel, namespace, netlink.as_fd())?;
-    let pair = Pair { host, link, host_end: host.bridge.host_end(&port), port, namespace };
-    let mut undo = Undo { kernel: &host.kernel, done: Vec::new() };
-    let connected = pair.connect(netlink, &mut undo).await;
-    let host_end = undo.unless_ok(connected).await?;
-    host.survey.note(observe::seen(&host_end).namespace);
+    let mut pair =
+        Pair { host, link, host_end: host.bridge.host_end(&port), port, namespace, done: Vec::new() };
+    let made = pair.take_steps(netlink).await;
+    let done = pair.into_changes();
+    if made.is_err() {
+        undo(host.kernel.clone(), done).await;
+    }
+    host.survey.note(observe::seen(&made?).namespace);
     Ok(())
 }
 
@@ -104,20 +107,23 @@ struct Pair<'a> {
     host_end: String,
     /// The container's namespace.
     namespace: BorrowedFd<'a>,
+    /// What has been changed on the host so far.
+    done: Vec<Change>,
 }
 
 impl Pair<'_> {
     /// Takes the steps from 2 to 5, and returns the host end.
-    async fn connect(&self, netlink: OwnedFd, undo: &mut Undo<'_>) -> Result<LinkMessage, Error> {
-        let Self { host, host_end, .. } = self;
+    async fn take_steps(&mut self, netlink: OwnedFd) -> Result<LinkMessage, Error> {
+        let host = self.host;
         let inside = Kernel::through(&netlink)?;
-        let before = observe::pair(&host.kernel, &host.bridge, host_end).await?;
+        let before = observe::pair(&host.kernel, &host.bridge, &self.host_end).await?;
         let bridge_index = bridge_index(&before, &host.bridge)?;
-        let created = !self.reuse_existing(&before, &inside, undo).await?;
+        let created = !self.reuse_existing(&before, &inside).await?;
         if created {
-            self.make(bridge_index, undo).await?;
+            self.make(bridge_index).await?;
         }
         self.configure_inside(&inside, netlink, created).await?;
+        let host_end = &self.host_end;
         let gone = || Error::kernel(host_end, "look up", &io::Error::from_raw_os_error(libc::ENODEV));
         let port = forwarding(&host.kernel, host_end).await?.ok_or_else(gone)?;
         announce(&inside, self.link).await?;
@@ -128,13 +134,8 @@ impl Pair<'_> {
 
     /// Puts the host end right if the pair exists between the host and this container, and returns whether it does. One that
     /// leads to another namespace belonged to an earlier container with the same id, and is removed. A foreign one is refused.
-    async fn reuse_existing(
-        &self,
-        before: &Observed,
-        inside: &Kernel,
-        undo: &mut Undo<'_>,
-    ) -> Result<bool, Error> {
-        let Self { host, link, host_end, .. } = self;
+    async fn reuse_existing(&mut self, before: &Observed, inside: &Kernel) -> Result<bool, Error> {
+        let (host, link, host_end) = (self.host, self.link, &self.host_end);
         let Some(near) = before.seen.get(host_end) else { return Ok(false) };
         let port = ContainerPort { mtu: link.mtu, up: true, hairpin: link.hairpin };
         let wanted = Link { mac: link.host_mac(), ..port.link(&host.bridge, &self.port) };
@@ -152,13 +153,13 @@ impl Pair<'_> {
         }
         for change in changes {
             apply(&host.kernel, &change).await?;
-            undo.done.push(change);
+            self.done.push(change);
         }
         Ok(true)
     }
 
     /// Makes the pair, and sets its host end up as [`ContainerPort::link`] wants it.
-    async fn make(&self, bridge_index: u32, undo: &mut Undo<'_>) -> Result<(), Error> {
+    async fn make(&mut self, bridge_index: u32) -> Result<(), Error> {
         let (link, host_end) = (self.link, self.host_end.as_str());
         let mark = Mark { bridge: self.host.bridge.clone(), role: Role::Container(self.port.clone()) };
         let no_addresses = named(host_end).append_extra_attribute(apply::address_generation(false)).build();
@@ -169,11 +170,11 @@ impl Pair<'_> {
             Step::new(host_end, "set up", (NewLink(no_addresses), 0)).tolerating(libc::EAFNOSUPPORT),
             Step::new(host_end, "set up", (NewLink(port), 0)),
         ];
-        undo.done.push(Change::CreatePair { link: host_end.to_owned(), peer: link.ifname.clone() });
+        self.done.push(Change::CreatePair { link: host_end.to_owned(), peer: link.ifname.clone() });
         match self.host.batches.carry_out(steps).await {
             // It must be the name in the container, because the one on the host was free.
             Err(error) if error.is(&[libc::EEXIST]) => {
-                undo.done.pop();
+                self.done.pop();
                 Err(Error::refused(format!("interface `{}`", link.ifname), NAME_IS_TAKEN))
             }
             made => made,
@@ -215,6 +216,20 @@ impl Pair<'_> {
         steps.extend([set_up(name), set_up("lo")]);
         steps.extend(routes?);
         Batches::through(netlink).map_err(failed)?.carry_out(steps).await.map_err(apply::explain_address)
+    }
+
+    /// Ends the work, and leaves it to the caller to keep or undo the changes.
+    fn into_changes(mut self) -> Vec<Change> {
+        std::mem::take(&mut self.done)
+    }
+}
+
+/// If the call was dropped halfway, another task undoes its changes.
+impl Drop for Pair<'_> {
+    fn drop(&mut self) {
+        if let (false, Ok(runtime)) = (self.done.is_empty(), tokio::runtime::Handle::try_current()) {
+            runtime.spawn(undo(self.host.kernel.clone(), std::mem::take(&mut self.done)));
+        }
     }
 }
 
@@ -377,33 +392,8 @@ fn inner(object: &str) -> String {
     format!("{object} in the container")
 }
 
-/// What has been done on the host so far, to be undone in reverse order.
-struct Undo<'a> {
-    kernel: &'a Kernel,
-    done: Vec<Change>,
-}
-
-impl Undo<'_> {
-    /// Keeps everything after a success, and undoes everything after a failure.
-    async fn unless_ok<T>(mut self, result: Result<T, Error>) -> Result<T, Error> {
-        let done = std::mem::take(&mut self.done);
-        if result.is_err() {
-            undo_all(self.kernel.clone(), done).await;
-        }
-        result
-    }
-}
-
-/// The call was dropped halfway: another task undoes the rest.
-impl Drop for Undo<'_> {
-    fn drop(&mut self) {
-        if let (false, Ok(runtime)) = (self.done.is_empty(), tokio::runtime::Handle::try_current()) {
-            runtime.spawn(undo_all(self.kernel.clone(), std::mem::take(&mut self.done)));
-        }
-    }
-}
-
-async fn undo_all(kernel: Kernel, done: Vec<Change>) {
+/// Undoes these changes, the last one first.
+async fn undo(kernel: Kernel, done: Vec<Change>) {
     for change in done.iter().rev().filter_map(Change::inverse) {
         if let Err(error) = apply(&kernel, &change).await {
             tracing::warn!(%change, %error, "cannot undo");
