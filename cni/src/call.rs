@@ -1,4 +1,4 @@
-//! What the runtime asks for, read and checked. The verb and its pod come from environment variables ([`Call`]), and the configuration
+//! What the runtime asks for, read and checked. The verb and its pod come from environment variables ([`CniCall`]), and the configuration
 //! of the network from stdin ([`NetConf`]).
 //!
 //! ```text
@@ -19,7 +19,7 @@ use weft_api::CniName;
 use crate::{
     arguments::Arguments,
     error::Error,
-    result::{Dns, Outcome, Route},
+    result::{CniResult, Dns, Route},
 };
 
 /// What [`is_name`] demands.
@@ -93,7 +93,7 @@ impl Verb {
 
 /// A checked call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Call {
+pub(crate) struct CniCall {
     /// The verb.
     pub(crate) verb: Verb,
     /// Which interface of which pod; empty if the verb is not about one pod.
@@ -104,7 +104,7 @@ pub(crate) struct Call {
     pub(crate) arguments: Arguments,
 }
 
-impl Call {
+impl CniCall {
     /// Checks the variables that the verb needs. The error names every variable that is missing or wrong.
     pub(crate) fn parse(verb: Verb, environment: &Environment) -> Result<Self, Error> {
         let mut wrong = Vec::new();
@@ -208,7 +208,7 @@ pub(crate) struct NetConf {
     runtime_config: Option<RuntimeConfig>,
     prev_result: Option<serde_json::Value>,
     #[serde(rename = "cni.dev/valid-attachments", default, deserialize_with = "given")]
-    valid: Option<Vec<Attachment>>,
+    valid: Option<Vec<ValidAttachment>>,
 }
 
 /// How addresses are allocated.
@@ -264,14 +264,14 @@ impl PortMapping {
 
 /// One attachment that is in use.
 #[derive(Debug, Deserialize)]
-struct Attachment {
+struct ValidAttachment {
     #[serde(rename = "containerID")]
     container: String,
     ifname: String,
 }
 
 /// Reads `null` as an empty list, so that only a missing list is `None`.
-fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Attachment>>, D::Error> {
+fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<ValidAttachment>>, D::Error> {
     Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
 }
 
@@ -335,10 +335,10 @@ impl NetConf {
     }
 
     /// The result of the previous plugin in the chain, or of the ADD of this pod.
-    pub(crate) fn previous(&self) -> Result<Option<Outcome>, Error> {
+    pub(crate) fn previous(&self) -> Result<Option<CniResult>, Error> {
         let previous = self.prev_result.as_ref().filter(|previous| !previous.is_null());
         previous
-            .map(Outcome::parse)
+            .map(CniResult::parse)
             .transpose()
             .map_err(|error| Error::configuration(format!("prevResult cannot be decoded: {error}")))
     }

@@ -5,21 +5,21 @@
 use weft_api::{CniLease, CniNote, Request, Response};
 
 use crate::{
-    call::{Call, NetConf},
+    call::{CniCall, NetConf},
     error::Error,
     io::fault,
-    result::{Ip, Outcome},
+    result::{CniResult, Ip},
     system::System,
     verbs::{ADDRESS_TIMEOUT_MS, remove, unexpected_response},
 };
 
-pub(crate) fn add(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Outcome, Error> {
+pub(crate) fn add(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<CniResult, Error> {
     let note = CniNote::Release(call.name.clone());
-    system.carry_out(&note)?;
+    system.carry_out_note(&note)?;
     let asked = conf.addresses(&call.arguments.addresses);
     let each: Vec<Option<String>> =
         if asked.is_empty() { vec![None] } else { asked.into_iter().map(Some).collect() };
-    let mut outcome = Outcome { dns: conf.dns.clone().unwrap_or_default(), ..Outcome::default() };
+    let mut result = CniResult { dns: conf.dns.clone().unwrap_or_default(), ..CniResult::default() };
     for address in each {
         let lease = CniLease {
             name: call.name.clone(),
@@ -38,7 +38,7 @@ pub(crate) fn add(call: &Call, conf: &NetConf, system: &mut impl System) -> Resu
                     let gateway = conf.ipam.gateway.clone().filter(|_| !address.contains(':'));
                     Ip::new(address, gateway, None)
                 };
-                outcome.ips.extend(addresses.into_iter().map(ip));
+                result.ips.extend(addresses.into_iter().map(ip));
             }
             Ok(_) => return Err(unexpected_response()),
             Err(error) => {
@@ -48,15 +48,15 @@ pub(crate) fn add(call: &Call, conf: &NetConf, system: &mut impl System) -> Resu
             }
         }
     }
-    outcome.routes = conf.ipam.routes.clone().unwrap_or_default();
-    Ok(outcome)
+    result.routes = conf.ipam.routes.clone().unwrap_or_default();
+    Ok(result)
 }
 
-pub(crate) fn del(call: &Call, system: &mut impl System) -> Result<(), Error> {
+pub(crate) fn del(call: &CniCall, system: &mut impl System) -> Result<(), Error> {
     remove(system, &CniNote::Release(call.name.clone()))
 }
 
-pub(crate) fn check(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
+pub(crate) fn check(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     let asked = Request::IpamLookup { id: call.name.lease_id(), cidr: None };
     let Response::Addresses(held) = system.ask(&asked)? else { return Err(unexpected_response()) };
     let bare = |address: &str| address.split('/').next().unwrap_or_default().to_owned();

@@ -16,10 +16,10 @@ mod version;
 
 use std::process::ExitCode;
 
-use call::{Call, NetConf, Verb};
+use call::{CniCall, NetConf, Verb};
 use error::Error;
 use io::{environment, stdio};
-use result::Outcome;
+use result::CniResult;
 use system::System;
 use version::Version;
 
@@ -41,12 +41,12 @@ fn run(version: &mut Version) -> Result<Document, Error> {
         // This question must be answered even without a valid configuration.
         return Ok(Some(version::document(&stdio::read().unwrap_or_default())));
     }
-    let call = Call::parse(Verb::parse(environment.command.as_deref())?, &environment)?;
+    let call = CniCall::parse(Verb::parse(environment.command.as_deref())?, &environment)?;
     let input = stdio::read()?;
     *version = Version::of(&input)?;
     version.allows(call.verb)?;
     let conf = NetConf::parse(&input)?;
-    let mut host = io::host::Host::new(&conf, &environment, input);
+    let mut host = io::host::ThisHost::new(&conf, &environment, input);
     io::fault::reached("parsed");
     let plugin = if environment.name == "weft-ipam" { run_ipam } else { run_net };
     let result = plugin(&call, &conf, &mut host)?;
@@ -55,7 +55,7 @@ fn run(version: &mut Version) -> Result<Document, Error> {
 }
 
 /// Runs a verb of `weft-net`.
-fn run_net(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Option<Outcome>, Error> {
+fn run_net(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<Option<CniResult>, Error> {
     match call.verb {
         Verb::Add => verbs::add(call, conf, system).map(Some),
         Verb::Del => verbs::del(call, conf, system).map(|()| None),
@@ -66,7 +66,7 @@ fn run_net(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Opti
 }
 
 /// Runs a verb of `weft-ipam`.
-fn run_ipam(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Option<Outcome>, Error> {
+fn run_ipam(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<Option<CniResult>, Error> {
     match call.verb {
         Verb::Add => ipam::add(call, conf, system).map(Some),
         Verb::Del => ipam::del(call, system).map(|()| None),

@@ -19,7 +19,7 @@ const NEW_OF_ROUTE: [&str; 5] = ["mtu", "advmss", "priority", "table", "scope"];
 /// The result of a verb in the newest format.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub(crate) struct Outcome {
+pub(crate) struct CniResult {
     /// The interfaces on the host and in the pod.
     #[serde(deserialize_with = "lenient")]
     pub(crate) interfaces: Vec<Interface>,
@@ -142,19 +142,19 @@ impl Route {
     }
 }
 
-impl Outcome {
+impl CniResult {
     /// Reads a result of any version.
     pub(crate) fn parse(value: &Value) -> Result<Self, serde_json::Error> {
         if value.get("ip4").is_none() && value.get("ip6").is_none() {
             return Self::deserialize(value);
         }
         let Old { ip4, ip6, dns } = Old::deserialize(value)?;
-        let mut outcome = Self { dns, ..Self::default() };
+        let mut result = Self { dns, ..Self::default() };
         for OldIp { ip, gateway, routes } in ip4.into_iter().chain(ip6) {
-            outcome.ips.push(Ip::new(ip, gateway, None));
-            outcome.routes.extend(routes);
+            result.ips.push(Ip::new(ip, gateway, None));
+            result.routes.extend(routes);
         }
-        Ok(outcome)
+        Ok(result)
     }
 
     /// Appends this result to that of the previous plugins in the chain. Its DNS settings replace theirs, if it has any.

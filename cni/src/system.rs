@@ -1,15 +1,18 @@
 //! The interface between the verbs and the system: the router, the pod's namespace, other plugins and notes.
 //!
-//! The plugin uses `io::host::Host`; tests have their own implementation.
+//! The plugin uses `io::host::ThisHost`; tests have their own implementation.
 
 use std::net::IpAddr;
 
 use weft_api::{ApiError, CniAdd, CniNote, Request, Response};
 
-use crate::{call::Verb, error::Error, result::Outcome};
+use crate::{call::Verb, error::Error, result::CniResult};
 
 /// What a verb can do on this host.
 pub(crate) trait System {
+    /// An open network namespace.
+    type Namespace;
+
     /// Sends a request to the router.
     fn ask(&mut self, request: &Request) -> Result<Response, ApiError>;
 
@@ -17,25 +20,25 @@ pub(crate) trait System {
     fn wait_for_router(&mut self) -> bool;
 
     /// Opens the network namespace of a pod. The namespace of the host is refused.
-    fn open(&mut self, netns: &str) -> Result<(), Error>;
+    fn open(&mut self, netns: &str) -> Result<Self::Namespace, Error>;
 
-    /// Asks the router to connect the namespace that was opened last.
-    fn attach(&mut self, add: CniAdd) -> Result<Response, Error>;
+    /// Asks the router to connect a namespace.
+    fn send_add(&mut self, add: CniAdd, namespace: Self::Namespace) -> Result<Response, Error>;
 
     /// Runs another plugin with the same configuration and environment but another verb.
-    fn delegate(&mut self, plugin: &str, verb: Verb) -> Result<Option<Outcome>, Error>;
+    fn delegate(&mut self, plugin: &str, verb: Verb) -> Result<Option<CniResult>, Error>;
 
     /// Stores a deletion for a router that does not run.
     fn store_note(&mut self, note: &CniNote) -> Result<(), Error>;
 
     /// Carries out a stored deletion, if there is one, before the same pod is created again.
-    fn carry_out(&mut self, note: &CniNote) -> Result<(), Error>;
+    fn carry_out_note(&mut self, note: &CniNote) -> Result<(), Error>;
 
     /// The names of the interfaces on the host.
     fn host_interfaces(&mut self) -> Result<Vec<String>, Error>;
 
-    /// An interface in the namespace that was opened last; `None` if it does not exist.
-    fn inside(&mut self, ifname: &str) -> Result<Option<Inside>, Error>;
+    /// An interface in a namespace; `None` if it does not exist.
+    fn inside(&mut self, namespace: Self::Namespace, ifname: &str) -> Result<Option<Inside>, Error>;
 }
 
 /// An interface in a pod.

@@ -12,11 +12,19 @@ pub(crate) use del::{del, remove};
 pub(crate) use gc::{collect, gc};
 pub(crate) use status::status;
 
-use crate::error::Error;
+use crate::{call::Verb, error::Error, system::System};
 
 /// How long the router may wait for an address, in milliseconds. With the three seconds that it may take for
 /// everything else, a verb still ends within [`crate::io::host::ROUTER_TIMEOUT`].
 pub(crate) const ADDRESS_TIMEOUT_MS: u64 = 5_000;
+
+/// Runs a verb of the plugin that allocates addresses instead of the router, if there is one.
+fn pass_on(system: &mut impl System, delegate: Option<&str>, verb: Verb) -> Result<(), Error> {
+    if let Some(plugin) = delegate {
+        system.delegate(plugin, verb)?;
+    }
+    Ok(())
+}
 
 /// The error for a response that does not belong to the request.
 pub(crate) fn unexpected_response() -> Error {

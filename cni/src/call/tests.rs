@@ -16,7 +16,7 @@ fn good() -> Environment {
 
 #[test]
 fn every_missing_variable_is_named_at_once() {
-    let error = Call::parse(Verb::Add, &Environment::default()).unwrap_err();
+    let error = CniCall::parse(Verb::Add, &Environment::default()).unwrap_err();
     assert_eq!(error.code, 4);
     for name in ["CNI_CONTAINERID", "CNI_IFNAME", "CNI_NETNS"] {
         assert!(error.msg.contains(name), "{}", error.msg);
@@ -28,10 +28,10 @@ fn every_missing_variable_is_named_at_once() {
 #[test]
 fn del_needs_no_namespace_and_gc_needs_no_pod() {
     let environment = Environment { netns: None, ..good() };
-    assert!(Call::parse(Verb::Del, &environment).is_ok());
-    assert_eq!(Call::parse(Verb::Check, &environment).unwrap_err().code, 4);
-    assert!(Call::parse(Verb::Gc, &Environment::default()).is_ok());
-    assert!(Call::parse(Verb::Status, &Environment::default()).is_ok());
+    assert!(CniCall::parse(Verb::Del, &environment).is_ok());
+    assert_eq!(CniCall::parse(Verb::Check, &environment).unwrap_err().code, 4);
+    assert!(CniCall::parse(Verb::Gc, &Environment::default()).is_ok());
+    assert!(CniCall::parse(Verb::Status, &Environment::default()).is_ok());
 }
 
 #[test]
@@ -39,17 +39,17 @@ fn invalid_values_are_refused_with_the_name_of_the_variable() {
     let long = "x".repeat(300);
     for bad in ["../../x", ";rm -rf", "a/b", "-a", ".a", "ä", "a\nb", "a b", "", &long] {
         let environment = Environment { container: Some(bad.into()), ..good() };
-        let error = Call::parse(Verb::Add, &environment).unwrap_err();
+        let error = CniCall::parse(Verb::Add, &environment).unwrap_err();
         assert!(error.code == 4 && error.msg.contains("CNI_CONTAINERID"), "{bad:?}: {}", error.msg);
     }
     for bad in ["a/b", "a:b", "a b", ".", "..", "sixteen-bytes-xx", "a\nb", "a%d", ""] {
         let environment = Environment { ifname: Some(bad.into()), ..good() };
-        let error = Call::parse(Verb::Del, &environment).unwrap_err();
+        let error = CniCall::parse(Verb::Del, &environment).unwrap_err();
         assert!(error.code == 4 && error.msg.contains("CNI_IFNAME"), "{bad:?}: {}", error.msg);
     }
     for bad in ["c1", "../netns", ""] {
         let environment = Environment { netns: Some(bad.into()), ..good() };
-        let error = Call::parse(Verb::Add, &environment).unwrap_err();
+        let error = CniCall::parse(Verb::Add, &environment).unwrap_err();
         assert!(error.code == 4 && error.msg.contains("CNI_NETNS"), "{bad:?}: {}", error.msg);
     }
 }

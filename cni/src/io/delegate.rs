@@ -15,7 +15,7 @@ use std::{
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
-use crate::{call::Verb, error::Error, result::Outcome};
+use crate::{call::Verb, error::Error, result::CniResult};
 
 /// Longest answer in bytes.
 const ANSWER_LIMIT: u64 = 1 << 20;
@@ -30,7 +30,7 @@ pub(super) fn run(
     folders: Option<&str>,
     verb: Verb,
     input: &[u8],
-) -> Result<Option<Outcome>, Error> {
+) -> Result<Option<CniResult>, Error> {
     let program = find(plugin, folders.unwrap_or_default())?;
     let failed = |error: io::Error| Error::refused(format!("IPAM plugin {}: {error}", program.display()));
     let mut command = Command::new(&program);
@@ -48,7 +48,7 @@ pub(super) fn run(
     if verb != Verb::Add {
         return Ok(None);
     }
-    let read = serde_json::from_slice(&output).and_then(|value| Outcome::parse(&value));
+    let read = serde_json::from_slice(&output).and_then(|value| CniResult::parse(&value));
     read.map(Some).map_err(|error| Error::refused(format!("IPAM plugin {plugin}: invalid result: {error}")))
 }
 

@@ -2,13 +2,15 @@
 
 use std::{path::PathBuf, thread, time::Duration};
 
-use weft_api::{ApiError, Client, CniAdd, CniNote, Namespace, NetnsError, Request, Response};
+use weft_api::{
+    ApiError, Client, CniAdd, CniNote, Namespace, NetnsError, Request, Response, notes_directory,
+};
 
-use super::{delegate, inside, notes::Notes};
+use super::{delegate, inside, notes};
 use crate::{
     call::{Environment, NetConf, Verb},
     error::Error,
-    result::Outcome,
+    result::CniResult,
     system::{Inside, System},
 };
 
@@ -22,20 +24,19 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const START_RETRIES: u32 = 60;
 
 /// The host this plugin runs on.
-pub(crate) struct Host {
+pub(crate) struct ThisHost {
     router: Client,
     socket: PathBuf,
     path: Option<String>,
     input: Vec<u8>,
-    namespace: Option<Namespace>,
 }
 
-impl Host {
+impl ThisHost {
     /// Creates a client of the configured router; `input` is passed on to other plugins.
     pub(crate) fn new(conf: &NetConf, environment: &Environment, input: Vec<u8>) -> Self {
         let socket = PathBuf::from(conf.socket());
         let path = environment.path.clone();
-        Self { router: Client::new(&socket).within(ROUTER_TIMEOUT), socket, path, input, namespace: None }
+        Self { router: Client::new(&socket).within(ROUTER_TIMEOUT), socket, path, input }
     }
 
     /// Waits a short while for a router that is starting.
@@ -47,13 +48,11 @@ impl Host {
             }
         }
     }
-
-    fn opened(&mut self) -> Result<Namespace, Error> {
-        self.namespace.take().ok_or_else(|| Error::refused("no namespace is open"))
-    }
 }
 
-impl System for Host {
+impl System for ThisHost {
+    type Namespace = Namespace;
+
     fn ask(&mut self, request: &Request) -> Result<Response, ApiError> {
         self.router.call(request)
     }
@@ -64,31 +63,30 @@ impl System for Host {
         self.router.has_time()
     }
 
-    fn open(&mut self, path: &str) -> Result<(), Error> {
+    fn open(&mut self, path: &str) -> Result<Namespace, Error> {
         let namespace = Namespace::open(path).map_err(refused)?;
         namespace.refuse_own().map_err(refused)?;
-        self.namespace = Some(namespace);
-        Ok(())
+        Ok(namespace)
     }
 
-    fn attach(&mut self, add: CniAdd) -> Result<Response, Error> {
-        let descriptors = self.opened()?.into_descriptors().map_err(refused)?;
+    fn send_add(&mut self, add: CniAdd, namespace: Namespace) -> Result<Response, Error> {
+        let descriptors = namespace.into_descriptors().map_err(refused)?;
         self.wait_for_start();
         Ok(self.router.call_with(&Request::CniAdd(Box::new(add)), &descriptors)?)
     }
 
-    fn delegate(&mut self, plugin: &str, verb: Verb) -> Result<Option<Outcome>, Error> {
+    fn delegate(&mut self, plugin: &str, verb: Verb) -> Result<Option<CniResult>, Error> {
         delegate::run(plugin, self.path.as_deref(), verb, &self.input)
     }
 
     fn store_note(&mut self, note: &CniNote) -> Result<(), Error> {
         let failed =
             |error| Error::later(format!("cannot store a note next to {}: {error}", self.socket.display()));
-        Notes::of(&self.socket).store(note).map_err(failed)
+        notes::store(&notes_directory(&self.socket), note).map_err(failed)
     }
 
-    fn carry_out(&mut self, note: &CniNote) -> Result<(), Error> {
-        Ok(Notes::of(&self.socket).carry_out(note, &self.router)?)
+    fn carry_out_note(&mut self, note: &CniNote) -> Result<(), Error> {
+        Ok(notes::carry_out(&notes_directory(&self.socket), note, &self.router)?)
     }
 
     fn host_interfaces(&mut self) -> Result<Vec<String>, Error> {
@@ -96,8 +94,7 @@ impl System for Host {
             .map_err(|error| Error::refused(format!("cannot list the host's interfaces: {error}")))
     }
 
-    fn inside(&mut self, ifname: &str) -> Result<Option<Inside>, Error> {
-        let namespace = self.opened()?;
+    fn inside(&mut self, namespace: Namespace, ifname: &str) -> Result<Option<Inside>, Error> {
         let shown = namespace.path().display().to_string();
         inside::enter(&namespace, ifname)
             .map_err(|error| Error::refused(format!("cannot look into {shown}: {error}")))

@@ -8,73 +8,61 @@ use std::{
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
     io::{self, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
-    path::{Path, PathBuf},
+    path::Path,
     process, thread,
     time::Duration,
 };
 
-use weft_api::{ApiError, Client, CniNote, notes_directory};
+use weft_api::{ApiError, Client, CniNote};
 
 use super::fault;
 
 /// Interval between two attempts to lock the directory.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The notes of one router.
-pub(super) struct Notes {
-    directory: PathBuf,
+/// Stores a note. Storing it again has no effect.
+pub(super) fn store(directory: &Path, note: &CniNote) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let path = directory.join(note.file());
+    let temporary = directory.join(format!(".{}", process::id()));
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
+    fault::reached("noting");
+    let mut file = options.open(&temporary)?;
+    file.lock()?;
+    file.write_all(crate::result::json(note).as_bytes())?;
+    file.sync_all()?;
+    fault::reached("noted-aside");
+    fs::rename(&temporary, &path)?;
+    fault::reached("noted");
+    File::open(directory)?.sync_all()
 }
 
-impl Notes {
-    /// The notes for the router behind a socket.
-    pub(super) fn of(socket: &Path) -> Self {
-        Self { directory: notes_directory(socket) }
+/// Sends the request of a note to the router and removes the note, if it exists.
+pub(super) fn carry_out(directory: &Path, note: &CniNote, router: &Client) -> Result<(), ApiError> {
+    let path = directory.join(note.file());
+    if fs::symlink_metadata(&path).is_err() {
+        return Ok(());
     }
-
-    /// Stores a note. Storing it again has no effect.
-    pub(super) fn store(&self, note: &CniNote) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        let path = self.directory.join(note.file());
-        let temporary = self.directory.join(format!(".{}", process::id()));
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
-        fault::reached("noting");
-        let mut file = options.open(&temporary)?;
-        file.lock()?;
-        file.write_all(crate::result::json(note).as_bytes())?;
-        file.sync_all()?;
-        fault::reached("noted-aside");
-        fs::rename(&temporary, &path)?;
-        fault::reached("noted");
-        File::open(&self.directory)?.sync_all()
-    }
-
-    /// Sends the request of a note to the router and removes the note, if it exists.
-    pub(super) fn carry_out(&self, note: &CniNote, router: &Client) -> Result<(), ApiError> {
-        let path = self.directory.join(note.file());
-        if fs::symlink_metadata(&path).is_err() {
-            return Ok(());
-        }
-        let broken = |error: io::Error| ApiError::failed(format!("{}: {error}", path.display()));
-        let directory = File::open(&self.directory).map_err(broken)?;
-        loop {
-            match directory.try_lock() {
-                Ok(()) => break,
-                Err(TryLockError::Error(error)) => return Err(broken(error)),
-                Err(TryLockError::WouldBlock) if !router.has_time() => {
-                    return Err(ApiError::not_now("the router is still busy with earlier deletions"));
-                }
-                #[expect(
-                    clippy::disallowed_methods,
-                    reason = "there is no way to wait for a file lock with a timeout"
-                )]
-                Err(TryLockError::WouldBlock) => thread::sleep(LOCK_RETRY_INTERVAL),
+    let broken = |error: io::Error| ApiError::failed(format!("{}: {error}", path.display()));
+    let lock = File::open(directory).map_err(broken)?;
+    loop {
+        match lock.try_lock() {
+            Ok(()) => break,
+            Err(TryLockError::Error(error)) => return Err(broken(error)),
+            Err(TryLockError::WouldBlock) if !router.has_time() => {
+                return Err(ApiError::not_now("the router is still busy with earlier deletions"));
             }
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "there is no way to wait for a file lock with a timeout"
+            )]
+            Err(TryLockError::WouldBlock) => thread::sleep(LOCK_RETRY_INTERVAL),
         }
-        if fs::symlink_metadata(&path).is_err() {
-            return Ok(()); // The router has carried it out in the meantime.
-        }
-        router.call(&note.request())?;
-        fs::remove_file(&path).map_err(broken)
     }
+    if fs::symlink_metadata(&path).is_err() {
+        return Ok(()); // The router has carried it out in the meantime.
+    }
+    router.call(&note.request())?;
+    fs::remove_file(&path).map_err(broken)
 }

@@ -2,9 +2,9 @@
 
 use super::*;
 
-fn outcome() -> Outcome {
+fn outcome() -> CniResult {
     let more = Map::from_iter([("mtu".to_owned(), Value::from(1450))]);
-    Outcome {
+    CniResult {
         interfaces: vec![
             Interface::on_host("weft".into(), "0e:ff:1f:0a:3b:e2".into()),
             Interface::on_host("wv0123456789a".into(), "02:58:0a:20:00:05".into()),
@@ -79,7 +79,7 @@ fn version_1_0_does_not_and_1_1_adds_the_mtu() {
 fn a_result_of_any_version_is_read_back() {
     for version in Version::ALL {
         let value: Value = serde_json::from_str(&outcome().document(version)).unwrap();
-        let read = Outcome::parse(&value).unwrap();
+        let read = CniResult::parse(&value).unwrap();
         assert_eq!(read.document(version), outcome().document(version), "{version:?}");
     }
 }
@@ -91,7 +91,7 @@ fn what_others_say_of_a_route_is_kept_where_the_version_knows_it() {
         "ips": [{"address": "fd00::5/64"}],
         "routes": [{"dst": "fd01::/16", "mtu": 1400, "table": 7, "own": true}],
     });
-    let read = Outcome::parse(&value).unwrap();
+    let read = CniResult::parse(&value).unwrap();
     assert_eq!(
         read.document(Version::V1_1_0),
         r#"{"cniVersion":"1.1.0","ips":[{"address":"fd00::5/64"}],"routes":[{"dst":"fd01::/16","mtu":1400,"own":true,"table":7}]}"#

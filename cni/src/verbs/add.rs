@@ -9,26 +9,26 @@ use weft_api::{CniAdd, CniAttached, CniName, CniNote, CniRoute, Response, contai
 
 use super::{ADDRESS_TIMEOUT_MS, unexpected_response};
 use crate::{
-    call::{Call, NetConf, Verb},
+    call::{CniCall, NetConf, Verb},
     error::Error,
     io::fault,
-    result::{Dns, Interface, Ip, Outcome, Route},
+    result::{CniResult, Dns, Interface, Ip, Route},
     system::System,
 };
 
 /// The position of the pod's interface among those in our result.
 const INSIDE: usize = 2;
 
-pub(crate) fn add(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<Outcome, Error> {
+pub(crate) fn add(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<CniResult, Error> {
     let previous = conf.previous()?;
     // First, because without a namespace there is nothing to do.
-    system.open(&call.netns)?;
+    let namespace = system.open(&call.netns)?;
     fault::reached("opened");
     // An earlier DEL of this interface may have left a note. If so, it is carried out now, so that it cannot undo this ADD.
-    system.carry_out(&CniNote::Del(call.name.clone()))?;
+    system.carry_out_note(&CniNote::Del(call.name.clone()))?;
     let mut ours = match conf.delegate() {
-        None => outcome(call, attach(system, request(call, conf))?),
-        Some(plugin) => add_delegated(plugin, call, conf, system)?,
+        None => result(call, ask_router(system, request(call, conf), namespace)?),
+        Some(plugin) => add_delegated(plugin, call, conf, system, namespace)?,
     };
     if let Some(dns) = conf.dns.as_ref().filter(|dns| !dns.is_empty()) {
         ours.dns = dns.clone();
@@ -37,16 +37,17 @@ pub(crate) fn add(call: &Call, conf: &NetConf, system: &mut impl System) -> Resu
 }
 
 /// Connects a pod with the addresses of another plugin, and releases them if that fails.
-fn add_delegated(
+fn add_delegated<S: System>(
     plugin: &str,
-    call: &Call,
+    call: &CniCall,
     conf: &NetConf,
-    system: &mut impl System,
-) -> Result<Outcome, Error> {
+    system: &mut S,
+    namespace: S::Namespace,
+) -> Result<CniResult, Error> {
     let given = system.delegate(plugin, Verb::Add)?.unwrap_or_default();
     fault::reached("delegated");
-    match request_with(call, conf, &given).and_then(|request| attach(system, request)) {
-        Ok(attached) => Ok(with_given(outcome(call, attached), given)),
+    match request_with(call, conf, &given).and_then(|request| ask_router(system, request, namespace)) {
+        Ok(attached) => Ok(with_given(result(call, attached), given)),
         Err(error) => Err(match system.delegate(plugin, Verb::Del) {
             Ok(_) => error,
             Err(other) => error.with_details(format!("{plugin} did not release its address: {}", other.msg)),
@@ -55,10 +56,10 @@ fn add_delegated(
 }
 
 /// Asks the router to connect the pod.
-fn attach(system: &mut impl System, add: CniAdd) -> Result<CniAttached, Error> {
+fn ask_router<S: System>(system: &mut S, add: CniAdd, namespace: S::Namespace) -> Result<CniAttached, Error> {
     let name = add.name.clone();
     fault::reached("asking");
-    let response = system.attach(add);
+    let response = system.send_add(add, namespace);
     fault::reached("asked");
     let response = response.inspect_err(|error| remove_if_unanswered(system, &name, error))?;
     let Response::CniAttached(attached) = response else { return Err(unexpected_response()) };
@@ -73,7 +74,7 @@ fn remove_if_unanswered(system: &mut impl System, name: &CniName, error: &Error)
 }
 
 /// The request if the router allocates the addresses.
-fn request(call: &Call, conf: &NetConf) -> CniAdd {
+fn request(call: &CniCall, conf: &NetConf) -> CniAdd {
     let routes = conf.ipam.routes.as_ref();
     CniAdd {
         name: call.name.clone(),
@@ -97,7 +98,7 @@ fn request(call: &Call, conf: &NetConf) -> CniAdd {
 }
 
 /// The request if another plugin has allocated the addresses.
-fn request_with(call: &Call, conf: &NetConf, given: &Outcome) -> Result<CniAdd, Error> {
+fn request_with(call: &CniCall, conf: &NetConf, given: &CniResult) -> Result<CniAdd, Error> {
     if given.ips.is_empty() {
         return Err(Error::configuration("the IPAM plugin returned no address"));
     }
@@ -122,7 +123,7 @@ fn cni_route(route: &Route) -> CniRoute {
 }
 
 /// The result: our interfaces, and the addresses and routes of the pod.
-fn outcome(call: &Call, attached: CniAttached) -> Outcome {
+fn result(call: &CniCall, attached: CniAttached) -> CniResult {
     let ips = attached.addresses.iter().map(|address| ip(address, &attached)).collect();
     let route = |CniRoute { dst, gw }| Route { dst, gw, ..Route::default() };
     let interfaces = vec![
@@ -135,7 +136,12 @@ fn outcome(call: &Call, attached: CniAttached) -> Outcome {
             more: [("mtu".to_owned(), attached.mtu.into())].into_iter().collect(),
         },
     ];
-    Outcome { interfaces, ips, routes: attached.routes.into_iter().map(route).collect(), dns: Dns::default() }
+    CniResult {
+        interfaces,
+        ips,
+        routes: attached.routes.into_iter().map(route).collect(),
+        dns: Dns::default(),
+    }
 }
 
 /// An address of the pod, with the gateway of its family.
@@ -145,9 +151,9 @@ fn ip(address: &str, attached: &CniAttached) -> Ip {
 }
 
 /// Our result with what another plugin has given. That one has not heard of the IPv6 addresses, which follow from its own.
-fn with_given(ours: Outcome, given: Outcome) -> Outcome {
+fn with_given(ours: CniResult, given: CniResult) -> CniResult {
     let given_ips = given.ips.into_iter().map(|ip| Ip { interface: Some(INSIDE), ..ip });
-    Outcome {
+    CniResult {
         interfaces: ours.interfaces,
         ips: given_ips.chain(ours.ips.into_iter().filter(Ip::is_ipv6)).collect(),
         routes: given.routes.into_iter().chain(ours.routes.into_iter().filter(Route::is_ipv6)).collect(),

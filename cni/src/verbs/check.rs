@@ -6,18 +6,18 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weft_api::{Request, Response};
 
-use super::unexpected_response;
+use super::{pass_on, unexpected_response};
 use crate::{
-    call::{Call, NetConf, Verb},
+    call::{CniCall, NetConf, Verb},
     error::Error,
-    result::{Outcome, Route},
+    result::{CniResult, Route},
     system::{Inside, System},
 };
 
-pub(crate) fn check(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
+pub(crate) fn check(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     let missing = || Error::configuration("prevResult is missing");
     let previous = conf.previous()?.ok_or_else(missing)?;
-    system.open(&call.netns)?;
+    let namespace = system.open(&call.netns)?;
     let asked = Request::CniCheck(call.name.clone());
     let Response::Addresses(held) = system.ask(&asked)? else { return Err(unexpected_response()) };
     let ifname = &call.name.ifname;
@@ -27,23 +27,20 @@ pub(crate) fn check(call: &Call, conf: &NetConf, system: &mut impl System) -> Re
         return Err(Error::refused(format!("interface {gone} is gone from the host")));
     }
     let absent = || Error::refused(format!("interface {ifname} is not in {}", call.netns));
-    let inside = system.inside(ifname)?.ok_or_else(absent)?;
+    let inside = system.inside(namespace, ifname)?.ok_or_else(absent)?;
     let place = previous.interfaces.iter().position(|one| one.name == *ifname && one.sandbox == call.netns);
     let place = place.ok_or_else(|| {
         Error::configuration(format!("prevResult has no interface {ifname} in {}", call.netns))
     })?;
     compare(ifname, &inside, &previous, place, &held)?;
-    match conf.delegate() {
-        Some(plugin) => system.delegate(plugin, Verb::Check).map(drop),
-        None => Ok(()),
-    }
+    pass_on(system, conf.delegate(), Verb::Check)
 }
 
 /// Compares the interface in the pod with the result of ADD and with the addresses that the router knows.
 fn compare(
     ifname: &str,
     inside: &Inside,
-    previous: &Outcome,
+    previous: &CniResult,
     place: usize,
     held: &[String],
 ) -> Result<(), Error> {

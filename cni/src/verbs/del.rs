@@ -4,20 +4,18 @@
 
 use weft_api::{CniNote, ErrorCode};
 
+use super::pass_on;
 use crate::{
-    call::{Call, NetConf, Verb},
+    call::{CniCall, NetConf, Verb},
     error::Error,
     io::fault,
     system::System,
 };
 
-pub(crate) fn del(call: &Call, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
+pub(crate) fn del(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     remove(system, &CniNote::Del(call.name.clone()))?;
     // Only now, because the addresses were in use until the interface was removed.
-    match conf.delegate() {
-        Some(plugin) => system.delegate(plugin, Verb::Del).map(drop),
-        None => Ok(()),
-    }
+    pass_on(system, conf.delegate(), Verb::Del)
 }
 
 /// Sends a deletion to the router, or stores it if the router does not answer.

@@ -2,6 +2,7 @@
 
 use weft_api::Request;
 
+use super::pass_on;
 use crate::{
     call::{NetConf, Verb},
     error::Error,
@@ -10,10 +11,7 @@ use crate::{
 
 pub(crate) fn gc(conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     collect(conf, system)?;
-    match conf.delegate() {
-        Some(plugin) => system.delegate(plugin, Verb::Gc).map(drop),
-        None => Ok(()),
-    }
+    pass_on(system, conf.delegate(), Verb::Gc)
 }
 
 /// Asks the router to remove what it has of this network.

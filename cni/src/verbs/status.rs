@@ -2,6 +2,7 @@
 
 use weft_api::{ErrorCode, Request};
 
+use super::pass_on;
 use crate::{call::Verb, error::Error, system::System};
 
 /// Asks the router, and the plugin that allocates addresses instead of it, if there is one.
@@ -16,8 +17,5 @@ pub(crate) fn status(system: &mut impl System, delegate: Option<&str>) -> Result
             Err(error) => return Err(Error::unavailable(error.message)),
         }
     }
-    match delegate {
-        Some(plugin) => system.delegate(plugin, Verb::Status).map(drop),
-        None => Ok(()),
-    }
+    pass_on(system, delegate, Verb::Status)
 }

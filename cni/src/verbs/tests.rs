@@ -7,8 +7,8 @@ use weft_api::{ApiError, CniAdd, CniAttached, CniName, CniNote, CniRoute, Reques
 
 use super::*;
 use crate::{
-    call::{Call, Environment, NetConf, Verb},
-    result::Outcome,
+    call::{CniCall, Environment, NetConf, Verb},
+    result::CniResult,
     run_ipam, run_net,
     system::{Inside, System},
     version::Version,
@@ -19,7 +19,7 @@ struct Fake {
     /// The answers of the router in order; after the last one the router does not run.
     answers: VecDeque<Result<Response, ApiError>>,
     /// The answers of other plugins in order.
-    plugins: VecDeque<Result<Option<Outcome>, Error>>,
+    plugins: VecDeque<Result<Option<CniResult>, Error>>,
     inside: Option<Inside>,
     noteless: bool,
     /// How often a verb may wait for the router.
@@ -35,6 +35,8 @@ impl Fake {
 }
 
 impl System for Fake {
+    type Namespace = ();
+
     fn ask(&mut self, request: &Request) -> Result<Response, ApiError> {
         let request = serde_json::to_value(request).unwrap();
         self.log.push(format!("ask {}", request["verb"].as_str().unwrap()));
@@ -54,13 +56,13 @@ impl System for Fake {
         Ok(())
     }
 
-    fn attach(&mut self, add: CniAdd) -> Result<Response, Error> {
+    fn send_add(&mut self, add: CniAdd, (): ()) -> Result<Response, Error> {
         self.log.push("attach".into());
         self.last = Some(add);
         Ok(self.answer()?)
     }
 
-    fn delegate(&mut self, plugin: &str, verb: Verb) -> Result<Option<Outcome>, Error> {
+    fn delegate(&mut self, plugin: &str, verb: Verb) -> Result<Option<CniResult>, Error> {
         self.log.push(format!("{plugin} {}", verb.as_str()));
         self.plugins.pop_front().unwrap_or(Ok(None))
     }
@@ -70,7 +72,7 @@ impl System for Fake {
         if self.noteless { Err(Error::later("read-only")) } else { Ok(()) }
     }
 
-    fn carry_out(&mut self, _: &CniNote) -> Result<(), Error> {
+    fn carry_out_note(&mut self, _: &CniNote) -> Result<(), Error> {
         Ok(())
     }
 
@@ -78,19 +80,19 @@ impl System for Fake {
         Ok(vec!["weft".into(), "wv1".into()])
     }
 
-    fn inside(&mut self, _: &str) -> Result<Option<Inside>, Error> {
+    fn inside(&mut self, (): (), _: &str) -> Result<Option<Inside>, Error> {
         Ok(self.inside.clone())
     }
 }
 
-fn call(verb: Verb) -> Call {
+fn call(verb: Verb) -> CniCall {
     let environment = Environment {
         container: Some("c1".into()),
         netns: Some("/run/netns/c1".into()),
         ifname: Some("eth0".into()),
         ..Environment::default()
     };
-    Call::parse(verb, &environment).unwrap()
+    CniCall::parse(verb, &environment).unwrap()
 }
 
 fn conf(extra: serde_json::Value) -> NetConf {
@@ -159,7 +161,7 @@ fn an_add_of_both_families_tells_the_gateway_and_the_default_route_of_each() {
     let given = json!({"ips": [{"address": "10.32.0.5/12", "gateway": "10.32.0.1"}], "routes": [{"dst": "0.0.0.0/0", "gw": "10.32.0.1"}]});
     for ipam in ["", "host-local"] {
         let mut system = system([Ok(attached_twice())]);
-        system.plugins.push_back(Ok(Some(Outcome::parse(&given).unwrap())));
+        system.plugins.push_back(Ok(Some(CniResult::parse(&given).unwrap())));
         let conf = conf(json!({"ipam": {"type": ipam}}));
         let outcome = run_net(&call(Verb::Add), &conf, &mut system).unwrap().unwrap();
         let document = outcome.document(Version::V1_0_0);
@@ -185,7 +187,7 @@ fn an_add_in_a_chain_keeps_what_was_there_and_counts_on_from_it() {
 fn an_add_that_another_plugin_addresses_gives_the_address_back_when_the_router_refuses() {
     let given = || {
         let value = json!({"ips": [{"address": "10.22.0.7/16", "gateway": "10.22.0.1"}], "routes": [{"dst": "0.0.0.0/0"}]});
-        Ok(Some(Outcome::parse(&value).unwrap()))
+        Ok(Some(CniResult::parse(&value).unwrap()))
     };
     let conf = conf(json!({"ipam": {"type": "host-local"}}));
     let mut system = system([Err(ApiError::failed("no"))]);
@@ -199,7 +201,7 @@ fn an_add_that_another_plugin_addresses_gives_the_address_back_when_the_router_r
 
     system.log.clear();
     let six = json!({"ips": [{"address": "fd00::7/64"}]});
-    system.plugins.push_back(Ok(Some(Outcome::parse(&six).unwrap())));
+    system.plugins.push_back(Ok(Some(CniResult::parse(&six).unwrap())));
     assert!(run_net(&call(Verb::Add), &conf, &mut system).unwrap_err().msg.contains("fd00::7/64"));
     assert_eq!(system.log, ["open", "host-local ADD", "host-local DEL"], "the router was not even asked");
 }
@@ -215,7 +217,7 @@ fn an_add_without_a_router_is_to_be_tried_again_and_leaves_nothing_that_could_co
 #[test]
 fn an_add_for_no_namespace_asks_nobody() {
     let mut system = Fake::default();
-    let call = Call { netns: "/run/netns/missing".into(), ..call(Verb::Add) };
+    let call = CniCall { netns: "/run/netns/missing".into(), ..call(Verb::Add) };
     let conf = conf(json!({"ipam": {"type": "host-local"}}));
     assert_eq!(run_net(&call, &conf, &mut system).unwrap_err().code, 4);
     assert!(system.log.is_empty());
