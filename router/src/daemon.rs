@@ -31,7 +31,7 @@ use crate::carrier::Size;
 use crate::config::{Config, InterfaceName};
 use crate::dataplane::{Command, Event};
 use crate::io::bridge::BridgeClaim;
-use crate::io::call::{Call, Callers};
+use crate::io::call::{Callers, IncomingCall};
 use crate::io::capture::CaptureKind;
 use crate::io::dataplane::{DataplaneConfig, DataplaneHandle};
 use crate::io::dns::NameServer;
@@ -129,7 +129,7 @@ struct Daemon {
     directory_timer: Interval,
     /// The MTU of containers, which is the size of a full probe.
     mtu: u16,
-    calls: mpsc::Receiver<Call>,
+    calls: mpsc::Receiver<IncomingCall>,
     signals: signals::Signals,
     callers: Callers,
     detached: Detached,
@@ -288,7 +288,7 @@ impl Daemon {
                 Output::AttachAgain(attachment) => self.attach_again(&attachment),
                 Output::Persist => self.store.write(self.node.state().encode()),
                 Output::Wish(wish) => self.send_job(Job::Wish(wish)),
-                Output::Connect(call, link) => self.connect(call, link),
+                Output::Connect(call, link) => self.send_with_descriptors(call, link),
                 Output::Inspect(call, inspection) => self.inspect(call, inspection),
                 Output::Reply(call, result) => self.answer(call, result),
                 Output::Probe { mac, size: Size::Full, way } => self.prober.send(mac, self.mtu, way),
@@ -330,7 +330,8 @@ impl Daemon {
         self.send_job(Job::Inspect(call, inspection, peers));
     }
 
-    fn connect(&mut self, call: CallId, link: Box<ContainerLink>) {
+    /// Gives the kernel task a link to make, with the descriptors that came with its call.
+    fn send_with_descriptors(&mut self, call: CallId, link: Box<ContainerLink>) {
         match self.callers.take_descriptors(call) {
             Some(descriptors) => self.send_job(Job::Connect(call, link, descriptors)),
             None => {
@@ -343,7 +344,7 @@ impl Daemon {
     /// Calls the router as `weft expose` would. Entering a namespace takes a right that the service does not have.
     fn attach_again(&mut self, attachment: &Attachment) {
         match attachment.again() {
-            Ok((request, descriptors)) => self.handle_call(Call {
+            Ok((request, descriptors)) => self.handle_call(IncomingCall {
                 request,
                 descriptors: Some(descriptors),
                 reply: oneshot::channel().0,
@@ -403,7 +404,7 @@ impl Daemon {
     }
 
     /// Handles a call and all others that wait, so that they share one write of the state.
-    fn handle_calls(&mut self, first: Call) {
+    fn handle_calls(&mut self, first: IncomingCall) {
         self.handle_call(first);
         for _ in 0..self.calls.len() {
             let Ok(call) = self.calls.try_recv() else { return };
@@ -411,7 +412,7 @@ impl Daemon {
         }
     }
 
-    fn handle_call(&mut self, call: Call) {
+    fn handle_call(&mut self, call: IncomingCall) {
         if self.leaving {
             let _ = call.reply.send(Err(ApiError::failed("the router is leaving the cluster")));
             return;

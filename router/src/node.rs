@@ -61,9 +61,9 @@ pub use wishes::{Outcome, Wish};
 use crate::dataplane::{Counters, Event};
 use crate::ipam::Allocator;
 use attachments::LinkKey;
-use calls::{Answer, Attempt, Calls};
+use calls::{Attempt, Calls, Success};
 use config::Settings;
-use containers::Wanted;
+use containers::{Attached, Wanted};
 use counters::Observed;
 use durability::Durability;
 use local::LocalHost;
@@ -194,33 +194,36 @@ impl Node {
         self.end_turn(now);
     }
 
-    /// Tries to carry out a call. It is answered when its [`Answer`] says so, or waits for another attempt.
+    /// Tries to carry out a call. It is answered when its [`Success`] says so, or waits for another attempt.
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Calls` looks at every other kind of request")]
     fn attempt(&mut self, call: Call, now: Instant) {
         let Self { peers, local, wishes, observed, durability, .. } = self;
         let result = match &call.request {
-            Request::Attach(asked) => self.attach(&call, Wanted::container(asked, &self.local.settings), now),
-            Request::CniAdd(add) => self.attach(&call, Wanted::pod(add, &self.local.settings), now),
+            Request::Attach(asked) => {
+                self.begin_attach(&call, Wanted::container(asked, &self.local.settings), now)
+            }
+            Request::CniAdd(add) => self.begin_attach(&call, Wanted::pod(add, &self.local.settings), now),
             _ => Calls { peers, local, wishes, observed, durability, call: &call, now }.carry_out(),
         };
         match result {
-            Ok(Answer::Now(response)) => self.outputs.push_back(Output::Reply(call.id, Ok(response))),
-            Ok(Answer::Saved(response)) => self.reply(call.id, Ok(response), now),
-            Ok(Answer::Applied(pending)) => self.wishes.answer_when_applied(call.id, pending),
-            Ok(Answer::PassedOn(output)) => self.outputs.push_back(output),
-            Ok(Answer::Stop) => self.outputs.extend([Output::Reply(call.id, Ok(done())), Output::Stop]),
-            Ok(Answer::Leave) => self.defer(Output::Leave(call.id), None, now),
+            Ok(Success::Now(response)) => self.outputs.push_back(Output::Reply(call.id, Ok(response))),
+            Ok(Success::Saved(response)) => self.reply(call.id, Ok(response), now),
+            Ok(Success::Applied(pending)) => self.wishes.answer_when_applied(call.id, pending),
+            Ok(Success::PassedOn(output)) => self.outputs.push_back(output),
+            Ok(Success::Stop) => self.outputs.extend([Output::Reply(call.id, Ok(done())), Output::Stop]),
+            Ok(Success::Leave) => self.defer(Output::Leave(call.id), None, now),
             Err(failure) => self.keep_or_refuse(call, failure, now),
         }
     }
 
-    /// Has the kernel task connect a container. The call is answered in [`Self::attached`].
-    fn attach(&mut self, call: &Call, wanted: Result<Wanted, ApiError>, now: Instant) -> Attempt {
-        let link = self.local.attach(call, wanted?, &mut self.peers, &mut self.outputs, now)?;
+    /// Has the kernel task connect a container. The container is a change of the state, so [`Self::end_turn`] starts a write at the same time.
+    /// The call is answered in [`Self::finish_attach`].
+    fn begin_attach(&mut self, call: &Call, wanted: Result<Wanted, ApiError>, now: Instant) -> Attempt {
+        let link = self.local.admit(call, wanted?, &mut self.peers, &mut self.outputs, now)?;
         // This wish has the lock and the policies of the container. The kernel task applies it before it connects the container.
         self.follow_changes(now);
         self.wish();
-        Ok(Answer::PassedOn(Output::Connect(call.id, Box::new(link))))
+        Ok(Success::PassedOn(Output::Connect(call.id, Box::new(link))))
     }
 
     /// Keeps a call that may succeed later, unless its time is up, and refuses any other.
@@ -261,7 +264,7 @@ impl Node {
     pub fn handle_kernel(&mut self, report: KernelReport, now: Instant) {
         match report {
             KernelReport::Applied(outcome) => self.handle_outcome(outcome, now),
-            KernelReport::Attached(call, result) => self.attached(call, result, now),
+            KernelReport::Attached(call, result) => self.finish_attach(call, result, now),
             KernelReport::Dropped(more) => self.local.refusals.count_dropped(more),
             KernelReport::Refused { time, connections } => self.local.note_refused(&time, connections),
             KernelReport::Learned { mac, there } => self.peers.network.learned(mac, there, now),
@@ -270,18 +273,19 @@ impl Node {
     }
 
     /// Answers a call for which the kernel task has made a link, or has failed to.
-    fn attached(&mut self, call: CallId, result: Result<(), String>, now: Instant) {
+    fn finish_attach(&mut self, call: CallId, result: Result<(), String>, now: Instant) {
         if result.is_err() {
             self.observed.kernel_failure("attach");
         }
-        match self.local.containers.attached(call, result, &mut self.peers.addresses, now) {
-            Ok((answer, Some(key))) => {
+        match self.local.containers.handle_attached(call, result, &mut self.peers.addresses, now) {
+            Ok(Attached::New(key, answer)) => {
                 // The answer waits for the write with the new container. That it is connected now may be written later, because a
                 // restart reads that from the kernel.
                 self.durability.note(now);
                 self.defer(Output::Reply(call, Ok(answer)), Some(key), now);
             }
-            answer => self.reply(call, answer.map(|(answer, _)| answer), now),
+            Ok(Attached::Again(answer)) => self.reply(call, Ok(answer), now),
+            Err(error) => self.reply(call, Err(error), now),
         }
     }
 
@@ -342,9 +346,9 @@ impl Node {
     /// Refuses the calls that needed a change of the state which could not be written.
     fn refuse_unsaved(&mut self, error: &str, now: Instant) {
         tracing::error!(%error, "the state cannot be written: new containers are refused");
-        for (call, attached) in self.durability.failed(now) {
+        for (call, new_container) in self.durability.failed(now) {
             let refusal = Err(ApiError::not_now(format!("the state cannot be written: {error}")));
-            if let Some(key) = attached {
+            if let Some(key) = new_container {
                 self.local.containers.detach(|one| one.key == key, &mut self.peers.addresses, now);
                 self.wishes.answer_when_applied(call, Pending::Answer(refusal));
             } else {
@@ -479,10 +483,10 @@ impl Node {
         self.outputs.extend(answers.into_iter().map(|(call, answer)| Output::Reply(call, answer)));
     }
 
-    /// Releases an output when all changes so far are on disk.
-    fn defer(&mut self, output: Output, attached: Option<LinkKey>, now: Instant) {
+    /// Releases an output when all changes so far are on disk. If they cannot be written, the new container is detached again.
+    fn defer(&mut self, output: Output, new_container: Option<LinkKey>, now: Instant) {
         self.follow_changes(now);
-        self.outputs.extend(self.durability.pass(output, attached));
+        self.outputs.extend(self.durability.pass(output, new_container));
     }
 
     /// Logs once that containers can be attached.

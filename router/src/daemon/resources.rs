@@ -18,7 +18,7 @@ use weft_gossip::io::Transport;
 use crate::config::{Config, Ipv6Addresses};
 use crate::io::attach::AttachSocket;
 use crate::io::bridge::BridgeClaim;
-use crate::io::call::{Api, Call};
+use crate::io::call::{Api, IncomingCall};
 use crate::io::http::MetricsServer;
 use crate::io::store::{self, Condition, StoreError};
 use crate::io::taken_ports::TakenPorts;
@@ -145,7 +145,7 @@ impl LocalServers {
     }
 
     /// Starts to answer. The calls arrive in the returned queue.
-    pub(super) fn serve(self) -> (JoinSet<()>, mpsc::Receiver<Call>) {
+    pub(super) fn serve(self) -> (JoinSet<()>, mpsc::Receiver<IncomingCall>) {
         let (calls_in, calls) = mpsc::channel(CALLS);
         let mut servers = JoinSet::new();
         servers.spawn(self.api.serve(calls_in.clone()));

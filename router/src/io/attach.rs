@@ -21,7 +21,7 @@ use tokio::{
 use weft_api::{Answer, ApiError, Descriptors, Request, Response, attach_socket, netns, receive};
 
 use super::{
-    call::{Call, ask},
+    call::{IncomingCall, ask},
     notes::Notes,
     socket::{SocketError, SocketFile, bind_private},
 };
@@ -55,7 +55,7 @@ impl AttachSocket {
 
     /// Serves until the queue's receiver is dropped, then finishes the answers in progress and removes the socket.
     /// The caller has to limit how long it waits for that.
-    pub async fn serve(mut self, calls: mpsc::Sender<Call>) {
+    pub async fn serve(mut self, calls: mpsc::Sender<IncomingCall>) {
         self.file.keep_directories();
         let mut notes = Notes::of(&self.api);
         notes.carry_out(&calls).await;
@@ -83,7 +83,7 @@ async fn pause_after(error: io::Error) {
 }
 
 /// Receives one packet and answers it. If the client goes away, the call is dropped.
-async fn serve_one(stream: UnixStream, calls: mpsc::Sender<Call>) {
+async fn serve_one(stream: UnixStream, calls: mpsc::Sender<IncomingCall>) {
     let first = tokio::select! {
         biased;
         () = calls.closed() => return,
@@ -94,7 +94,7 @@ async fn serve_one(stream: UnixStream, calls: mpsc::Sender<Call>) {
             biased;
             // The client has closed the connection, or has sent a second packet, which is not allowed.
             _ = packet(&stream) => return,
-            result = attach(&body, descriptors, &calls) => result,
+            result = pass_on(&body, descriptors, &calls) => result,
         },
         Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => Err(unreadable(&error)),
         Ok(Err(_)) | Err(_) => return,
@@ -116,7 +116,12 @@ async fn packet(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     stream.async_io(Interest::READABLE, || receive(stream.as_fd())).await
 }
 
-async fn attach(body: &[u8], fds: Vec<OwnedFd>, calls: &mpsc::Sender<Call>) -> Result<Response, ApiError> {
+/// Checks a packet, and has the control loop answer it.
+async fn pass_on(
+    body: &[u8],
+    fds: Vec<OwnedFd>,
+    calls: &mpsc::Sender<IncomingCall>,
+) -> Result<Response, ApiError> {
     ask(calls, decode(body)?, Some(checked(fds)?)).await
 }
 

@@ -51,13 +51,13 @@ impl Api {
 
     /// Serves until the queue's receiver is dropped, then finishes the answers in progress and removes the socket.
     /// The caller has to limit how long it waits for that.
-    pub async fn serve(mut self, calls: mpsc::Sender<Call>) {
+    pub async fn serve(mut self, calls: mpsc::Sender<IncomingCall>) {
         self.file.keep_directories();
         let end = calls.clone();
         let router = Router::new()
             .route(CALL_PATH, post(call).layer(DefaultBodyLimit::max(LARGEST_REQUEST)))
-            .route("/v1/status", get(|calls: Calls| document(calls, Request::Status)))
-            .route("/v1/report", get(|calls: Calls| document(calls, Request::Report)))
+            .route("/v1/status", get(|calls: CallQueue| document(calls, Request::Status)))
+            .route("/v1/report", get(|calls: CallQueue| document(calls, Request::Report)))
             .with_state(calls);
         let listener = Bounded::new(self.listener, API_CONNECTIONS, API_LIFETIME);
         // axum's serve never fails.
@@ -66,10 +66,10 @@ impl Api {
 }
 
 /// The queue to the control loop, as the handler of a path gets it.
-pub(super) type Calls = State<mpsc::Sender<Call>>;
+pub(super) type CallQueue = State<mpsc::Sender<IncomingCall>>;
 
 /// `POST /v1/call`.
-async fn call(State(calls): Calls, request: Result<Json<Request>, JsonRejection>) -> HttpResponse {
+async fn call(State(calls): CallQueue, request: Result<Json<Request>, JsonRejection>) -> HttpResponse {
     let result = match request {
         Ok(Json(Request::Attach(_) | Request::CniAdd(_))) => Err(ApiError::usage(
             "this request needs the descriptors of a namespace: send it to the attach socket",
@@ -82,7 +82,7 @@ async fn call(State(calls): Calls, request: Result<Json<Request>, JsonRejection>
 }
 
 /// `GET /v1/status` and `GET /v1/report`, for clients such as curl.
-async fn document(State(calls): Calls, request: Request) -> HttpResponse {
+async fn document(State(calls): CallQueue, request: Request) -> HttpResponse {
     match ask(&calls, request, None).await {
         Ok(Response::Status(status)) => Json(status).into_response(),
         Ok(Response::Report(report)) => Json(report).into_response(),
@@ -101,7 +101,7 @@ pub(super) fn http_status(error: &ApiError) -> StatusCode {
 
 /// A request that waits for its answer. If the caller has gone away, `reply` is closed.
 #[derive(Debug)]
-pub struct Call {
+pub struct IncomingCall {
     /// The request.
     pub request: Request,
     /// The descriptors of the namespace, for requests that need one.
@@ -114,7 +114,7 @@ pub struct Call {
 ///
 /// When the caller goes away, this future is dropped, which closes `reply`.
 pub(super) async fn ask(
-    calls: &mpsc::Sender<Call>,
+    calls: &mpsc::Sender<IncomingCall>,
     request: Request,
     descriptors: Option<Descriptors>,
 ) -> Result<Response, ApiError> {
@@ -122,7 +122,7 @@ pub(super) async fn ask(
     let ending = || ApiError::no_router("the router is stopping");
     let asked = async {
         let (reply, answer) = oneshot::channel();
-        calls.send(Call { request, descriptors, reply }).await.map_err(|_| ending())?;
+        calls.send(IncomingCall { request, descriptors, reply }).await.map_err(|_| ending())?;
         answer.await.map_err(|_| ending())?
     };
     let late = |_| ApiError::not_now(format!("the router did not answer within {} s", allowance.as_secs()));
@@ -146,7 +146,7 @@ struct Caller {
 
 impl Callers {
     /// Keeps the caller of a call. Returns the number of the call, and its request.
-    pub fn add(&mut self, call: Call, now: Instant) -> (CallId, Request) {
+    pub fn add(&mut self, call: IncomingCall, now: Instant) -> (CallId, Request) {
         let id = CallId(self.next);
         self.next += 1;
         let cni = cni_times::verb(&call.request).map(|verb| (verb, now));

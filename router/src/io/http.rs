@@ -1,6 +1,6 @@
 //! The HTTP server for `/metrics`, `/healthz` and `/readyz`, on a TCP address.
 //!
-//! Each request becomes a [`Call`] to the control loop. The number and the duration of connections are limited.
+//! Each request becomes a [`IncomingCall`] to the control loop. The number and the duration of connections are limited.
 
 pub(crate) mod devices;
 pub(crate) mod limit;
@@ -21,7 +21,7 @@ use tokio::{net::TcpListener, sync::mpsc};
 use weft_api::{ApiError, Metrics, Request, Response};
 use weft_fastpath::BridgeName;
 
-use super::call::{Call, Calls, ask, http_status};
+use super::call::{CallQueue, IncomingCall, ask, http_status};
 use limit::Bounded;
 
 /// The most connections to `/metrics`, `/healthz` and `/readyz` at once. Another one ends the oldest: a health check takes
@@ -60,12 +60,12 @@ impl MetricsServer {
     }
 
     /// Serves until the queue's receiver is dropped, then finishes the answers in progress.
-    pub async fn serve(self, calls: mpsc::Sender<Call>) {
+    pub async fn serve(self, calls: mpsc::Sender<IncomingCall>) {
         let end = calls.clone();
         let only_loopback = self.address().is_ok_and(|address| address.ip().is_loopback());
         let bridge = self.bridge;
         let mut router = Router::new()
-            .route("/metrics", get(move |calls: Calls| scrape(calls, bridge.clone())))
+            .route("/metrics", get(move |calls: CallQueue| scrape(calls, bridge.clone())))
             .route("/healthz", get(health))
             .route("/readyz", get(readiness))
             .with_state(calls);
@@ -89,7 +89,7 @@ async fn refuse_other_names(request: HttpRequest, next: Next) -> HttpResponse {
 }
 
 /// `GET /metrics`.
-async fn scrape(State(calls): Calls, bridge: BridgeName) -> HttpResponse {
+async fn scrape(State(calls): CallQueue, bridge: BridgeName) -> HttpResponse {
     match snapshot(&calls).await {
         Ok(snapshot) => match metrics::encode(snapshot, devices::counters(&bridge)) {
             Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
@@ -100,7 +100,7 @@ async fn scrape(State(calls): Calls, bridge: BridgeName) -> HttpResponse {
 }
 
 /// `GET /healthz` succeeds if the control loop answers.
-async fn health(State(calls): Calls) -> HttpResponse {
+async fn health(State(calls): CallQueue) -> HttpResponse {
     match snapshot(&calls).await {
         Ok(_) => (StatusCode::OK, "ok\n").into_response(),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
@@ -108,7 +108,7 @@ async fn health(State(calls): Calls) -> HttpResponse {
 }
 
 /// `GET /readyz` succeeds if the bridge is set up and addresses can be given out.
-async fn readiness(State(calls): Calls) -> HttpResponse {
+async fn readiness(State(calls): CallQueue) -> HttpResponse {
     match snapshot(&calls).await {
         Ok(snapshot) if snapshot.status.ready => (StatusCode::OK, "ready\n").into_response(),
         Ok(snapshot) => {
@@ -121,7 +121,7 @@ async fn readiness(State(calls): Calls) -> HttpResponse {
     }
 }
 
-async fn snapshot(calls: &mpsc::Sender<Call>) -> Result<Metrics, ApiError> {
+async fn snapshot(calls: &mpsc::Sender<IncomingCall>) -> Result<Metrics, ApiError> {
     let Response::Metrics(metrics) = ask(calls, Request::Metrics, None).await? else {
         return Err(ApiError::failed("the control loop sent the wrong kind of answer"));
     };

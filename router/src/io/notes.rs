@@ -19,7 +19,7 @@ use tokio::{
 };
 use weft_api::{CniNote, notes_directory};
 
-use super::call::{Call, ask};
+use super::call::{IncomingCall, ask};
 
 /// How often notes are looked for.
 const LOOK: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ impl Notes {
     }
 
     /// Carries out all notes and removes them. A note that fails now is tried again at the next call.
-    pub(super) async fn carry_out(&self, calls: &mpsc::Sender<Call>) {
+    pub(super) async fn carry_out(&self, calls: &mpsc::Sender<IncomingCall>) {
         let files = match self.list() {
             Ok(files) if files.is_empty() => return,
             Ok(files) => files,
@@ -76,7 +76,7 @@ impl Notes {
         }
     }
 
-    async fn carry_out_one(&self, file: &Path, calls: &mpsc::Sender<Call>) {
+    async fn carry_out_one(&self, file: &Path, calls: &mpsc::Sender<IncomingCall>) {
         let note = match read(file) {
             Ok(note) => note,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
@@ -166,7 +166,7 @@ mod tests {
         std::os::unix::fs::symlink("/etc/passwd", &link).unwrap();
         let begun = notes.directory.join(".17");
         fs::write(&begun, "{").unwrap();
-        let (calls, mut queue) = mpsc::channel::<Call>(4);
+        let (calls, mut queue) = mpsc::channel::<IncomingCall>(4);
         let router = tokio::spawn(async move {
             while let Some(call) = queue.recv().await {
                 let done = matches!(&call.request, Request::CniDel(name) if name.container == "a");
@@ -199,7 +199,7 @@ mod tests {
         };
         let ((dead, _), (alive, writing)) = (begin(".1"), begin(".2"));
         writing.lock().unwrap();
-        let (calls, _queue) = mpsc::channel::<Call>(4);
+        let (calls, _queue) = mpsc::channel::<IncomingCall>(4);
         notes.carry_out(&calls).await;
         assert!(!dead.exists() && alive.exists());
         drop(writing);
@@ -221,7 +221,7 @@ mod tests {
         let path = leave(&notes, &note("a"));
         let lock = File::open(&notes.directory).unwrap();
         lock.lock().unwrap();
-        let (calls, queue) = mpsc::channel::<Call>(4);
+        let (calls, queue) = mpsc::channel::<IncomingCall>(4);
         notes.carry_out(&calls).await;
         assert!(path.exists() && queue.is_empty());
     }

@@ -12,7 +12,7 @@ use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use weft_api::{AttachmentState, CniName, PodName};
 use weft_fastpath::nat::PublishedPort;
-use weft_fastpath::{MacAddr, PortId};
+use weft_fastpath::{ContainerPort, MacAddr, PortId};
 
 use super::config::Settings;
 use super::names::Names;
@@ -113,13 +113,23 @@ impl Attachment {
         }
     }
 
+    /// Returns what its port of the bridge must look like.
+    pub(super) fn bridge_port(&self, settings: &Settings) -> ContainerPort {
+        let pod = self.pod.as_ref();
+        ContainerPort {
+            mtu: pod.and_then(|pod| pod.mtu).unwrap_or(settings.kernel.mtu),
+            up: self.conflicts.is_empty(),
+            hairpin: pod.is_none_or(|pod| pod.hairpin),
+        }
+    }
+
     /// Whether it is locked to one IPv4 address and to the MAC address that follows from it.
     pub(super) fn has_plain_lock(&self) -> bool {
         self.locked && matches!(self.addresses[..], [only] if self.mac == MacAddr::from_ip(only.addr()))
     }
 
     /// Whether it was attached before this host had an address that could be its gateway.
-    pub(super) fn lacks_gateway(&self) -> bool {
+    pub(super) fn lacks_default_route(&self) -> bool {
         self.default_route && self.pod.is_none() && !self.has_gateway
     }
 

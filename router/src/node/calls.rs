@@ -1,7 +1,7 @@
 //! Carries out the calls of the local API, or refuses them with a clear message.
 //!
 //! [`Calls::carry_out`] has one line for each [`Request`], which says what it means; the functions follow in the same order. The two
-//! calls that attach a container are not here: the kernel task finishes them, so `Node::attach` begins them.
+//! calls that attach a container are not here: the kernel task finishes them, so `Node::begin_attach` begins them.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -30,8 +30,8 @@ use crate::config::Token;
 use crate::dataplane::Command;
 use crate::facts::{Egress, PolicySet, Published};
 
-/// When a call that has succeeded is answered.
-pub(super) enum Answer {
+/// A call has succeeded. The variant says when it is answered.
+pub(super) enum Success {
     /// At once, because it has changed nothing.
     Now(Response),
     /// When the state is on disk.
@@ -46,16 +46,16 @@ pub(super) enum Answer {
     Leave,
 }
 
-impl Answer {
+impl Success {
     fn applied(response: Response) -> Self {
         Self::Applied(Pending::Answer(Ok(response)))
     }
 }
 
 /// How an attempt to carry out a call has ended.
-pub(super) type Attempt = Result<Answer, Failure>;
+pub(super) type Attempt = Result<Success, Failure>;
 
-/// A call, and what it may read and change. It cannot answer by itself: it returns an [`Answer`], which says when the caller may hear of it.
+/// A call, and what it may read and change. It cannot answer by itself: it returns a [`Success`], which says when the caller may hear of it.
 pub(super) struct Calls<'a> {
     pub(super) peers: &'a mut Peers,
     pub(super) local: &'a mut LocalHost,
@@ -69,7 +69,7 @@ pub(super) struct Calls<'a> {
 impl Calls<'_> {
     /// Tries to carry out the call.
     pub(super) fn carry_out(mut self) -> Attempt {
-        use Answer::{Now, PassedOn, Saved};
+        use Success::{Now, PassedOn, Saved};
         match &self.call.request {
             Request::Status => Ok(Now(Response::Status(Box::new(self.overview().status())))),
             Request::Endpoints => Ok(Now(Response::Endpoints(self.overview().endpoints()))),
@@ -84,7 +84,9 @@ impl Calls<'_> {
             Request::PeerRemoveLost { names } => self.remove_lost_peers(names),
             Request::PeerKey { name } => Ok(Now(self.peers.key(name.as_deref())?)),
             Request::State { statement } => self.make_statement(statement),
-            Request::Attach(_) | Request::CniAdd(_) => refuse("only `Node::attach` can attach a container"),
+            Request::Attach(_) | Request::CniAdd(_) => {
+                refuse("only `Node::begin_attach` can attach a container")
+            }
             Request::Detach { id, netns, netns_inode } => self.detach(id.clone(), netns, *netns_inode),
             Request::SetNames { id, names } => self.set_names(id, names),
             Request::CniDel(name) => Ok(self.detach_pod(&name.clone().into())),
@@ -110,8 +112,10 @@ impl Calls<'_> {
             Request::PolicyDrops => Ok(Now(Response::Refused(self.local.refusals.all(&self.peers.network)))),
             Request::PolicyShow => Ok(self.show_policies()),
             Request::PolicyTest { from, to, port } => self.test_policies(from, to, port),
-            Request::Stop => Ok(Answer::Stop),
-            Request::Reset { force } => self.peers.leave(self.call, *force, self.now).map(|()| Answer::Leave),
+            Request::Stop => Ok(Success::Stop),
+            Request::Reset { force } => {
+                self.peers.leave(self.call, *force, self.now).map(|()| Success::Leave)
+            }
         }
     }
 
@@ -120,19 +124,19 @@ impl Calls<'_> {
     }
 
     /// Notes that the call has changed the state, and answers it when that is on disk.
-    fn save(&mut self, response: Response) -> Answer {
+    fn save(&mut self, response: Response) -> Success {
         self.durability.change();
-        Answer::Saved(response)
+        Success::Saved(response)
     }
 
     /// Requests the counters of the data half. The call is answered when they arrive.
-    fn request_counters(&mut self, document: Document) -> Answer {
+    fn request_counters(&mut self, document: Document) -> Success {
         self.observed.counting.push((self.call.id, document));
-        Answer::PassedOn(Output::Data(Command::Counters))
+        Success::PassedOn(Output::Data(Command::Counters))
     }
 
-    fn inspect(&self, inspection: Inspection) -> Answer {
-        Answer::PassedOn(Output::Inspect(self.call.id, inspection))
+    fn inspect(&self, inspection: Inspection) -> Success {
+        Success::PassedOn(Output::Inspect(self.call.id, inspection))
     }
 
     // The cluster.
@@ -148,7 +152,7 @@ impl Calls<'_> {
     }
 
     fn remove_lost_peers(&mut self, names: &[String]) -> Attempt {
-        self.peers.remove_if_lost(names, self.call.since == self.now, self.now).map(Answer::Saved)
+        self.peers.remove_if_lost(names, self.call.since == self.now, self.now).map(Success::Saved)
     }
 
     /// Checks a statement, and tells all routers of it.
@@ -169,7 +173,7 @@ impl Calls<'_> {
         }
         let answer = if let Some((name, set)) = statement.read::<PolicySet>() {
             let lines = self.local.policies.sets().check(&name, set.as_ref(), &self.local.everybody())?;
-            Answer::Applied(Pending::Policies(lines))
+            Success::Applied(Pending::Policies(lines))
         } else if let Some(((address, _), to)) = statement.read::<Published>() {
             self.check_floating(to.map(|to| (address.ip(), to.name)))?
         } else if let Some(((name, _), egress)) = statement.read::<Egress>() {
@@ -182,7 +186,7 @@ impl Calls<'_> {
             let text = "a newer statement says something else: sign this one again, on a machine whose clock is right";
             return refuse(text);
         }
-        if matches!(answer, Answer::Applied(Pending::Policies(_))) {
+        if matches!(answer, Success::Applied(Pending::Policies(_))) {
             self.local.policies.note_given();
         }
         Ok(answer)
@@ -190,7 +194,7 @@ impl Calls<'_> {
 
     /// Checks a new floating address for the containers with a name. Taking one back needs no check.
     fn check_floating(&mut self, new: Option<(IpAddr, String)>) -> Attempt {
-        let Some((address, name)) = new else { return Ok(Answer::applied(done())) };
+        let Some((address, name)) = new else { return Ok(Success::applied(done())) };
         if parse_full_name(&name).as_ref() != Some(&name) {
             return Err(ApiError::usage(format!("'{name:.80}' cannot be the name of a container")).into());
         }
@@ -202,7 +206,7 @@ impl Calls<'_> {
                 lines.push(format!("to name a container of a group or Compose project, write {full}"));
             }
         }
-        Ok(Answer::applied(Response::Done(lines)))
+        Ok(Success::applied(Response::Done(lines)))
     }
 
     // Containers and pods.
@@ -212,7 +216,7 @@ impl Calls<'_> {
         let id = id.or(inode.map(weft_api::attachment_id));
         let is_meant = |one: &Attachment| id.as_ref().map_or(one.netns == netns, |id| one.key.id == *id);
         if !self.local.containers.detach(is_meant, &mut self.peers.addresses, self.now).is_empty() {
-            return Ok(Answer::applied(done()));
+            return Ok(Success::applied(done()));
         }
         if let Some(other) = self.local.containers.iter().find(|one| one.netns == netns) {
             let id = &other.key.id;
@@ -220,21 +224,21 @@ impl Calls<'_> {
         }
         let name = id.as_deref().unwrap_or(netns);
         let text = format!("nothing is attached as {name}; `weft status attachments` lists what is");
-        Ok(Answer::Saved(Response::Done(vec![text])))
+        Ok(Success::Saved(Response::Done(vec![text])))
     }
 
     fn set_names(&mut self, id: &str, names: &[String]) -> Attempt {
         self.local.containers.set_names(id, &names::checked(names)?)?;
-        Ok(Answer::Saved(done()))
+        Ok(Success::Saved(done()))
     }
 
-    fn detach_pod(&mut self, key: &LinkKey) -> Answer {
+    fn detach_pod(&mut self, key: &LinkKey) -> Success {
         let gone = self.local.containers.detach(|one| one.key == *key, &mut self.peers.addresses, self.now);
-        if gone.is_empty() { Answer::Saved(done()) } else { Answer::applied(done()) }
+        if gone.is_empty() { Success::Saved(done()) } else { Success::applied(done()) }
     }
 
     /// Removes the pods and leases of a network that are not listed as valid.
-    fn collect_garbage(&mut self, network: &str, valid: &[CniName]) -> Answer {
+    fn collect_garbage(&mut self, network: &str, valid: &[CniName]) -> Success {
         let (containers, addresses, now) = (&mut self.local.containers, &mut self.peers.addresses, self.now);
         let leased: BTreeSet<String> = valid.iter().map(CniName::lease_id).collect();
         let used: BTreeSet<LinkKey> = valid.iter().cloned().map(LinkKey::from).collect();
@@ -243,15 +247,15 @@ impl Calls<'_> {
         };
         let is_unused = |id: &str, of: &str| of == network && !leased.contains(id);
         let pods = containers.detach(is_garbage, addresses, now);
-        let leases = containers.change_host(|host| host.end_leases(is_unused, addresses, now));
+        let leases = containers.edit_host(|host| host.end_leases(is_unused, addresses, now));
         let pods = pods.iter().map(|key| format!("removed {} of {}", key.ifname, key.id));
         let leases = leases.iter().map(|id| format!("released the addresses of {id}"));
-        Answer::Saved(Response::Done(pods.chain(leases).collect()))
+        Success::Saved(Response::Done(pods.chain(leases).collect()))
     }
 
     fn check_takes_pods(&self, with_addresses: bool) -> Attempt {
         self.overview().takes_pods(with_addresses).map_err(ApiError::not_now)?;
-        Ok(Answer::Now(done()))
+        Ok(Success::Now(done()))
     }
 
     // The host itself.
@@ -260,33 +264,33 @@ impl Calls<'_> {
     fn prepare_for_pods(&mut self) -> Attempt {
         // Alone, the host has no pods to reach, and would found a cluster that cannot be joined with others later.
         let is_alone = self.peers.network.reachable().next().is_none();
-        self.local.containers.change_host(|host| {
+        self.local.containers.edit_host(|host| {
             host.outward = true;
-            if is_alone && host.lacks_gateway(&self.local.settings) {
+            if is_alone && host.lacks_address_in_range(&self.local.settings) {
                 return Err(Failure::NotYet("the host has no address on the bridge yet".to_owned()));
             }
-            host.find_gateway(&mut self.peers.addresses, &self.local.settings, self.now)
+            host.get_address_in_range(&mut self.peers.addresses, &self.local.settings, self.now)
         })?;
-        Ok(Answer::Saved(done()))
+        Ok(Success::Saved(done()))
     }
 
     fn lease(&mut self, lease: &CniLease) -> Attempt {
         let (addresses, settings, now) = (&mut self.peers.addresses, &self.local.settings, self.now);
-        let given = self.local.containers.change_host(|host| host.lease(lease, addresses, settings, now))?;
-        Ok(Answer::Saved(settings.addresses_reply(&given)))
+        let given = self.local.containers.edit_host(|host| host.lease(lease, addresses, settings, now))?;
+        Ok(Success::Saved(settings.addresses_reply(&given)))
     }
 
-    fn end_lease(&mut self, name: &CniName) -> Answer {
+    fn end_lease(&mut self, name: &CniName) -> Success {
         let (containers, addresses) = (&mut self.local.containers, &mut self.peers.addresses);
-        containers.change_host(|host| host.end_leases(|id, _| id == name.lease_id(), addresses, self.now));
-        Answer::Saved(done())
+        containers.edit_host(|host| host.end_leases(|id, _| id == name.lease_id(), addresses, self.now));
+        Success::Saved(done())
     }
 
     fn expose(&mut self, cidr: Option<&str>) -> Attempt {
         let (addresses, settings) = (&mut self.peers.addresses, &self.local.settings);
         let wanted = cidr.map(|cidr| with_length_of(settings.range, cidr)).transpose()?;
-        self.local.containers.change_host(|host| host.expose(wanted, addresses, settings, self.now))?;
-        Ok(Answer::applied(settings.addresses_reply(&self.local.containers.host().exposed)))
+        self.local.containers.edit_host(|host| host.expose(wanted, addresses, settings, self.now))?;
+        Ok(Success::applied(settings.addresses_reply(&self.local.containers.host().exposed)))
     }
 
     fn hide(&mut self) -> Attempt {
@@ -295,21 +299,21 @@ impl Calls<'_> {
             let text = "this host needs its address for the addresses that `weft publish` and `weft egress` list: remove those first";
             return refuse(text);
         }
-        let is_gateway = containers.iter().any(|attachment| attachment.default_route);
-        let lines = containers.change_host(|host| host.hide(is_gateway, &mut self.peers.addresses, self.now));
-        Ok(Answer::applied(Response::Done(lines)))
+        let is_in_use = containers.iter().any(|attachment| attachment.default_route);
+        let lines = containers.edit_host(|host| host.hide(is_in_use, &mut self.peers.addresses, self.now));
+        Ok(Success::applied(Response::Done(lines)))
     }
 
     fn attach_card(&mut self, name: &str) -> Attempt {
         self.local.lan.check_card(name, self.now)?;
-        self.local.containers.change_host(|host| host.cards.insert(name.to_owned()));
-        Ok(Answer::applied(done()))
+        self.local.containers.edit_host(|host| host.cards.insert(name.to_owned()));
+        Ok(Success::applied(done()))
     }
 
-    fn detach_card(&mut self, name: &str) -> Answer {
-        let was_attached = self.local.containers.change_host(|host| host.cards.remove(name));
+    fn detach_card(&mut self, name: &str) -> Success {
+        let was_attached = self.local.containers.edit_host(|host| host.cards.remove(name));
         let remark = (!was_attached).then(|| format!("the card {name} is not attached"));
-        Answer::applied(Response::Done(remark.into_iter().collect()))
+        Success::applied(Response::Done(remark.into_iter().collect()))
     }
 
     // Addresses without a container.
@@ -331,7 +335,7 @@ impl Calls<'_> {
         }
         let address = optional(cidr)?.map(|net| net.addr());
         self.peers.addresses.allocator()?.release(id, address, self.now);
-        Ok(Answer::Saved(done()))
+        Ok(Success::Saved(done()))
     }
 
     /// Finds the addresses that this host holds for an id, including those of its attachments.
@@ -348,34 +352,34 @@ impl Calls<'_> {
 
     fn prime(&mut self) -> Attempt {
         self.peers.addresses.allocator()?.prime(self.now)?;
-        Ok(Answer::Saved(done()))
+        Ok(Success::Saved(done()))
     }
 
     /// Answers with these addresses when they are on disk.
-    fn addresses(&self, addresses: &[Ipv4Addr]) -> Answer {
-        Answer::Saved(self.local.settings.addresses_reply(&self.local.settings.with_length(addresses)))
+    fn addresses(&self, addresses: &[Ipv4Addr]) -> Success {
+        Success::Saved(self.local.settings.addresses_reply(&self.local.settings.with_length(addresses)))
     }
 
-    // What `weft-kube` tells, and questions about policies.
+    // The calls of `weft-kube`, and those that ask about policies.
 
     fn set_policies(&mut self, policies: &Policies, confirmed: &BTreeSet<String>) -> Attempt {
         if self.local.policies.set_cluster(policies, confirmed)? {
             self.durability.change();
         }
-        Ok(Answer::Applied(Pending::Policies(Vec::new())))
+        Ok(Success::Applied(Pending::Policies(Vec::new())))
     }
 
-    fn set_problems(&mut self, problems: &[DoctorLine]) -> Answer {
+    fn set_problems(&mut self, problems: &[DoctorLine]) -> Success {
         self.observed.told_problems = problems.to_vec();
-        Answer::Now(done())
+        Success::Now(done())
     }
 
-    fn set_services(&mut self, services: &[ServiceAddress]) -> Answer {
+    fn set_services(&mut self, services: &[ServiceAddress]) -> Success {
         let exits = self.local.lan.kubernetes().exits.clone();
         self.set_floating(FloatingAddresses { services: services.to_vec(), exits })
     }
 
-    fn set_pod_addresses(&mut self, told: &PodAddresses) -> Answer {
+    fn set_pod_addresses(&mut self, told: &PodAddresses) -> Success {
         self.local.reservations.set_pods(told, &mut self.peers.network.mesh, self.now);
         self.observed.told_mistakes.clone_from(&told.mistakes);
         let services = self.local.lan.kubernetes().services.clone();
@@ -383,21 +387,21 @@ impl Calls<'_> {
     }
 
     /// Takes the floating addresses that Kubernetes wants.
-    fn set_floating(&mut self, addresses: FloatingAddresses) -> Answer {
+    fn set_floating(&mut self, addresses: FloatingAddresses) -> Success {
         if *self.local.lan.kubernetes() != addresses {
             self.local.lan.set_wanted(addresses, &self.peers.network.mesh);
             self.durability.change();
         }
-        Answer::Saved(done())
+        Success::Saved(done())
     }
 
-    fn show_policies(&self) -> Answer {
-        Answer::Now(Response::Policies(self.local.policies.resolved().views(&self.local.everybody())))
+    fn show_policies(&self) -> Success {
+        Success::Now(Response::Policies(self.local.policies.resolved().views(&self.local.everybody())))
     }
 
     fn test_policies(&self, from: &str, to: &str, port: &str) -> Attempt {
         let judgement = self.local.policies.resolved().judge((from, to, port), &self.local.everybody())?;
-        Ok(Answer::Now(Response::Judgement(judgement)))
+        Ok(Success::Now(Response::Judgement(judgement)))
     }
 }
 

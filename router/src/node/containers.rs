@@ -20,8 +20,8 @@ use weft_api::{ApiError, Response};
 use weft_fastpath::lan::Lan;
 use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::{
-    ContainerLink, ContainerPort, Desired, HostRules, LocalPorts, Lock, MacAddr, Masquerade, OtherInterfaces,
-    PortId, Sleeve, StandingLink,
+    ContainerLink, Desired, HostRules, LocalPorts, Lock, MacAddr, Masquerade, OtherInterfaces, PortId,
+    Sleeve, StandingLink,
 };
 use weft_gossip::PeerName;
 
@@ -31,7 +31,7 @@ use super::config::Settings;
 use super::names::Names;
 use super::waiting::Failure;
 use super::{CallId, Output};
-pub use host::Host;
+pub use host::HostState;
 pub(super) use wanted::Wanted;
 
 /// The address of the name server, which every host has.
@@ -50,11 +50,19 @@ pub(super) struct Changes {
     pub(super) gone_links: Vec<PortId>,
 }
 
+/// The answer to a call whose container is connected now.
+pub(super) enum Attached {
+    /// It is new, so it must be detached again if the state cannot be written.
+    New(LinkKey, Response),
+    /// It was connected before this call, and stays so in any case.
+    Again(Response),
+}
+
 /// The containers of this host.
 pub(super) struct Containers {
     settings: Arc<Settings>,
     attachments: BTreeMap<LinkKey, Attachment>,
-    host: Host,
+    host: HostState,
     /// The calls for which the kernel task is making a link, and their answers.
     connecting: BTreeMap<CallId, (LinkKey, Response)>,
     /// Whether the state of an earlier run is known. If it is lost, a link that is down may belong to a container that still runs.
@@ -69,7 +77,7 @@ impl Containers {
     /// to another range.
     pub(super) fn new(
         settings: Arc<Settings>,
-        (attachments, mut host): (Vec<Attachment>, Host),
+        (attachments, mut host): (Vec<Attachment>, HostState),
         has_state: bool,
         addresses: &mut Addresses,
         now: Instant,
@@ -107,12 +115,12 @@ impl Containers {
         self.iter().filter(|attachment| attachment.conflicts.is_empty())
     }
 
-    pub(super) fn host(&self) -> &Host {
+    pub(super) fn host(&self) -> &HostState {
         &self.host
     }
 
-    /// Changes the addresses of the host itself.
-    pub(super) fn change_host<T>(&mut self, change: impl FnOnce(&mut Host) -> T) -> T {
+    /// Changes what the state says about the host itself, and notes whether that has made a difference.
+    pub(super) fn edit_host<T>(&mut self, change: impl FnOnce(&mut HostState) -> T) -> T {
         let before = self.host.clone();
         let result = change(&mut self.host);
         self.changes.any |= self.host != before;
@@ -133,7 +141,7 @@ impl Containers {
     }
 
     /// Gives a container its addresses, or leaves it those that it has. Returns the link that the kernel task has to make.
-    pub(super) fn attach(
+    pub(super) fn add(
         &mut self,
         call: CallId,
         mut wanted: Wanted,
@@ -141,25 +149,21 @@ impl Containers {
         now: Instant,
     ) -> Result<ContainerLink, Failure> {
         let (key, settings) = (wanted.attachment.key.clone(), Arc::clone(&self.settings));
-        let lacks_gateway = wanted.needs_gateway() && self.host.lacks_gateway(&settings);
-        let attachment = &mut wanted.attachment;
-        self.check_and_claim_ports(attachment)?;
-        if lacks_gateway {
-            self.change_host(|host| host.find_gateway(addresses, &settings, now))?;
+        if self.connecting.values().any(|(other, _)| *other == key) {
+            return Err(Failure::NotYet(format!("{} is being attached by another call", key.id)));
         }
-        if let Some(known) = self.attachments.get(&key) {
-            keep(known, attachment)?;
-        } else {
-            let id = key.allocation_id();
-            attachment.addresses =
-                assign(addresses, &id, &attachment.addresses, wanted.within, &settings, now)?;
-            attachment.mac = wanted.mac.unwrap_or_else(|| MacAddr::from_ip(attachment.addresses[0].addr()));
-            if attachment.names.is_empty() {
-                attachment.names = wanted.default_names.clone();
-            }
+        let needs_host_address = wanted.needs_host_address();
+        if let Some(pod) = &mut wanted.attachment.pod {
+            pod.ports = published::claim(&key, &pod.ports, self.iter())?;
         }
-        let on_link = attachment.addresses.first().and_then(|net| self.host.address_in(*net));
-        let link = wanted.link(on_link.or(self.host.gateway()), &settings);
+        if needs_host_address {
+            self.edit_host(|host| host.get_address_in_range(addresses, &settings, now))?;
+        }
+        match self.attachments.get(&key) {
+            Some(known) => wanted.complete_from(known)?,
+            None => wanted.complete_as_new(addresses, &settings, now)?,
+        }
+        let link = wanted.link(&self.host, &settings);
         let has_gateway = link.default_routes.iter().any(|(_, by)| by.is_some_and(|by| self.host.has(by)));
         self.connecting.insert(call, (key.clone(), wanted.answer(&link, &settings)));
         self.host.outward |= wanted.outward;
@@ -168,31 +172,20 @@ impl Containers {
         Ok(link)
     }
 
-    /// Checks that no other call is attaching this interface, and leaves it only the published ports that it can have.
-    fn check_and_claim_ports(&self, attachment: &mut Attachment) -> Result<(), Failure> {
-        if self.connecting.values().any(|(key, _)| *key == attachment.key) {
-            return Err(Failure::NotYet(format!("{} is being attached by another call", attachment.key.id)));
-        }
-        if let Some(pod) = &mut attachment.pod {
-            pod.ports = published::claim(&attachment.key, &pod.ports, self.iter())?;
-        }
-        Ok(())
-    }
-
-    /// The kernel task has connected a container, or has failed and undone its changes. Returns the answer to the call, and the
-    /// attachment if it is new.
-    pub(super) fn attached(
+    /// Handles that the kernel task has connected a container, or has failed and undone its changes.
+    pub(super) fn handle_attached(
         &mut self,
         call: CallId,
         result: Result<(), String>,
         addresses: &mut Addresses,
         now: Instant,
-    ) -> Result<(Response, Option<LinkKey>), ApiError> {
+    ) -> Result<Attached, ApiError> {
         let detached = || ApiError::not_now("the container was detached before it was completely attached");
         let (key, answer) = self.connecting.remove(&call).ok_or_else(detached)?;
         let attachment = self.attachments.get_mut(&key).ok_or_else(detached)?;
         if attachment.is_connected {
-            return result.map(|()| (answer, None)).map_err(ApiError::failed);
+            result.map_err(ApiError::failed)?;
+            return Ok(Attached::Again(answer));
         }
         if let Err(error) = result {
             self.forget(&key, addresses, now);
@@ -201,7 +194,7 @@ impl Containers {
         attachment.is_connected = true;
         let (netns, given) = (&attachment.netns, join(&attachment.addresses));
         tracing::info!(id = key.id, ifname = key.ifname, netns, addresses = given, "container attached");
-        Ok((answer, Some(key)))
+        Ok(Attached::New(key, answer))
     }
 
     /// Returns the desired bridge with its ports and addresses.
@@ -212,17 +205,8 @@ impl Containers {
             addresses: exposed.chain(kernel.dns.then_some(NAME_SERVER.into())).collect(),
             ranges: self.settings.with_ipv6(self.settings.range.as_slice()).into_iter().collect(),
             sleeve: kernel.sleeve.then_some(Sleeve { offloads: kernel.offloads }),
-            ports: self.iter().filter_map(|a| Some((a.key.port()?, self.port(a)))).collect(),
+            ports: self.iter().filter_map(|a| Some((a.key.port()?, a.bridge_port(&self.settings)))).collect(),
             ..Desired::new(kernel.bridge.clone(), self.settings.bridge_mac(), kernel.mtu)
-        }
-    }
-
-    fn port(&self, attachment: &Attachment) -> ContainerPort {
-        let pod = attachment.pod.as_ref();
-        ContainerPort {
-            mtu: pod.and_then(|pod| pod.mtu).unwrap_or(self.settings.kernel.mtu),
-            up: attachment.conflicts.is_empty(),
-            hairpin: pod.is_none_or(|pod| pod.hairpin),
         }
     }
 
@@ -459,31 +443,6 @@ fn assign(
         allocator.claim(id, &wanted.iter().map(Ipv4Net::addr).collect::<Vec<_>>(), now)?;
     }
     Ok(wanted.to_vec())
-}
-
-/// Gives a container that is attached again what it has already.
-fn keep(known: &Attachment, again: &mut Attachment) -> Result<(), ApiError> {
-    let id = &known.key.id;
-    if let Some(address) = known.conflicts.first() {
-        let text = format!(
-            "{address} of {id} is used by another peer's container now: detach {id} and attach it again"
-        );
-        return Err(ApiError::failed(text));
-    }
-    if !again.addresses.is_empty() && again.addresses != known.addresses {
-        return Err(ApiError::failed(format!(
-            "{id} is attached with {} already: detach it first",
-            join(&known.addresses)
-        )));
-    }
-    again.addresses.clone_from(&known.addresses);
-    (again.mac, again.is_connected) = (known.mac, known.is_connected);
-    if again.names.is_empty() {
-        again.names.clone_from(&known.names);
-    }
-    again.pod = again.pod.take().or_else(|| known.pod.clone());
-    again.locked |= again.pod.is_some();
-    Ok(())
 }
 
 fn join(addresses: &[Ipv4Net]) -> String {

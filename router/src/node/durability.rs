@@ -24,7 +24,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How long a noted change may stay unwritten. Several of them then share a write.
 const SOON: Duration = Duration::from_secs(1);
 
-/// An output that is held back, and the container that its call has attached.
+/// An output that is held back, and the new container that its call has attached, if any.
 type Deferred = (Output, Option<LinkKey>);
 
 /// Tracks what is on disk, and keeps the outputs that wait for it.
@@ -53,11 +53,11 @@ impl Durability {
     }
 
     /// Returns the output if everything is on disk. Otherwise it is kept until the write that it depends on.
-    pub(super) fn pass(&mut self, output: Output, attached: Option<LinkKey>) -> Option<Output> {
+    pub(super) fn pass(&mut self, output: Output, new_container: Option<LinkKey>) -> Option<Output> {
         match (self.dirty, self.writing) {
             (false, false) => return Some(output),
-            (true, true) => self.next.push((output, attached)),
-            (true, false) | (false, true) => self.waiting.push((output, attached)),
+            (true, true) => self.next.push((output, new_container)),
+            (true, false) | (false, true) => self.waiting.push((output, new_container)),
         }
         None
     }
@@ -97,17 +97,17 @@ impl Durability {
         released.into_iter().map(|(output, _)| output).collect()
     }
 
-    /// The write has failed: returns the calls whose replies waited, and the containers that these have attached. Other outputs
+    /// The write has failed: returns the calls whose replies waited, and the new containers that these have attached. Other outputs
     /// wait for the next attempt.
     pub(super) fn failed(&mut self, now: Instant) -> Vec<(CallId, Option<LinkKey>)> {
         (self.dirty, self.writing, self.retry_at) = (true, false, Some(now + RETRY));
         self.waiting.append(&mut self.next);
         let mut calls = Vec::new();
-        for (output, attached) in std::mem::take(&mut self.waiting) {
+        for (output, new_container) in std::mem::take(&mut self.waiting) {
             if let Output::Reply(call, _) = output {
-                calls.push((call, attached));
+                calls.push((call, new_container));
             } else {
-                self.waiting.push((output, attached));
+                self.waiting.push((output, new_container));
             }
         }
         calls

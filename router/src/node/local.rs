@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use weft_api::{ApiError, PodName};
+use weft_api::ApiError;
 use weft_fastpath::ContainerLink;
 use weft_gossip::PeerName;
 
@@ -66,8 +66,8 @@ impl LocalHost {
         }
     }
 
-    /// Gives a container its addresses, and returns the link that the kernel task has to make.
-    pub(super) fn attach(
+    /// Adds a container as soon as its policies are known, and returns the link that the kernel task has to make.
+    pub(super) fn admit(
         &mut self,
         call: &Call,
         wanted: Wanted,
@@ -80,17 +80,21 @@ impl LocalHost {
             self.become_gateway(&mut peers.addresses, outputs, now)?;
         }
         match self.pod_with_fixed_address(&wanted) {
-            Some(pod) => self.attach_at_fixed_address(call, &pod, wanted, peers, now),
-            None => self.containers.attach(call.id, wanted, &mut peers.addresses, now),
+            Some(pod) => self.add_at_fixed_address(call, &pod, wanted, peers, now),
+            None => self.containers.add(call.id, wanted, &mut peers.addresses, now),
         }
     }
 
-    /// Has a container wait for its policies. Its call has `waited` for this long.
+    /// Has a container wait for its policies, and refuses a pod whose call has `waited` too long for them.
     fn check_policies_known(&self, wanted: &Wanted, waited: Duration, net: &Network) -> Result<(), Failure> {
         if let Some(pod) = wanted.attachment.pod_name()
             && !self.policies.lets_start(pod, wanted.pod_uid.as_deref())
         {
-            return Err(unknown_policies(pod, waited));
+            let text = format!(
+                "the network policies of pod {pod} are not known yet; if this lasts, read the log of weft-kube on this node"
+            );
+            let may_wait = waited < POLICIES_TIMEOUT;
+            return Err(if may_wait { Failure::NotYet(text) } else { ApiError::not_now(text).into() });
         }
         // A pod gets its policies from `weft-kube`. Those of other containers come from the peers.
         if wanted.pod_uid.is_none() && net.may_miss_news() {
@@ -107,7 +111,7 @@ impl LocalHost {
     }
 
     /// Gives a pod the address that is reserved for it. If there is none, the one that it gets is reserved.
-    fn attach_at_fixed_address(
+    fn add_at_fixed_address(
         &mut self,
         call: &Call,
         pod: &str,
@@ -118,7 +122,7 @@ impl LocalHost {
         let id = wanted.attachment.key.allocation_id();
         let fixed = self.reservations.claim(pod, &id, &mut peers.addresses, now)?;
         wanted.attachment.addresses = self.settings.with_length(fixed.as_slice());
-        let link = self.containers.attach(call.id, wanted, &mut peers.addresses, now)?;
+        let link = self.containers.add(call.id, wanted, &mut peers.addresses, now)?;
         if let Some(IpNet::V4(net)) = link.addresses.first() {
             self.reservations.reserve(pod, net.addr(), &mut peers.network.mesh, now);
         }
@@ -135,8 +139,8 @@ impl LocalHost {
         if self.containers.host().is_gateway() {
             return Ok(());
         }
-        self.containers.change_host(|host| host.expose(None, addresses, &self.settings, now))?;
-        for attachment in self.containers.connected().filter(|attachment| attachment.lacks_gateway()) {
+        self.containers.edit_host(|host| host.expose(None, addresses, &self.settings, now))?;
+        for attachment in self.containers.connected().filter(|attachment| attachment.lacks_default_route()) {
             outputs.push_back(Output::AttachAgain(Box::new(attachment.shown(&self.settings))));
         }
         Ok(())
@@ -158,9 +162,10 @@ impl LocalHost {
         now: Instant,
     ) -> bool {
         let has_changed = self.lan.advance(&self.containers, &mut peers.network.mesh, outputs, now);
-        let lacks_gateway = !self.containers.host().is_gateway() && self.lan.needs_gateway(&self.containers);
+        let must_be_gateway =
+            !self.containers.host().is_gateway() && self.lan.needs_gateway(&self.containers);
         // If no address is at hand, the allocator gets some, and that is another turn.
-        lacks_gateway && self.become_gateway(&mut peers.addresses, outputs, now).is_ok() || has_changed
+        must_be_gateway && self.become_gateway(&mut peers.addresses, outputs, now).is_ok() || has_changed
     }
 
     /// Keeps the connections that policies have refused at this time, with the reason for each.
@@ -214,13 +219,4 @@ impl LocalHost {
     pub(super) fn everybody(&self) -> Everybody<'_> {
         Everybody::new(&self.containers, &self.names, &self.settings)
     }
-}
-
-/// Has a pod wait whose policies are not known, and refuses it if they do not come in time.
-fn unknown_policies(pod: &PodName, waited: Duration) -> Failure {
-    let text = format!(
-        "the network policies of pod {}/{} are not known yet; if this lasts, read the log of weft-kube on this node",
-        pod.namespace, pod.name
-    );
-    if waited < POLICIES_TIMEOUT { Failure::NotYet(text) } else { ApiError::not_now(text).into() }
 }

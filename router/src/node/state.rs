@@ -9,7 +9,7 @@ use weft_gossip::codec::{self, Blob, DecodeError};
 use weft_gossip::{Fact, Facts, Statement};
 
 use super::attachments::{Attachment, LinkKey};
-use super::containers::Host;
+use super::containers::HostState;
 use crate::ipam;
 
 /// The largest state that is accepted, in bytes of decoded size.
@@ -28,7 +28,7 @@ pub struct State {
     /// The journal of attachments.
     pub attachments: Vec<Attachment>,
     /// The addresses of the host itself.
-    pub host: Host,
+    pub host: HostState,
     /// What is stated about the whole cluster.
     pub statements: Vec<Statement>,
     /// The network policies of Kubernetes, as JSON.
@@ -72,7 +72,7 @@ saved! {
     0x100: Launch, ();
     0x101: ipam::Snapshot, ();
     0x102: Attachment, LinkKey;
-    0x103: Host, ();
+    0x103: HostState, ();
     0x104: SavedStatements, ();
     0x105: SavedPolicies, ();
     0x106: SavedFloating, ();

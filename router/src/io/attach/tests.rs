@@ -40,7 +40,7 @@ fn request(namespace: &Namespace) -> Request {
     })
 }
 
-fn server(dir: &Directory) -> (Client, mpsc::Receiver<Call>) {
+fn server(dir: &Directory) -> (Client, mpsc::Receiver<IncomingCall>) {
     let api = dir.path().join("weft.sock");
     let (sender, receiver) = mpsc::channel(4);
     tokio::spawn(AttachSocket::bind(&api).unwrap().serve(sender));

@@ -9,7 +9,7 @@ use super::*;
 use crate::io::testing::{Directory, get_over};
 
 /// An API server and the queue its calls come out of.
-fn api(dir: &Directory) -> (Client, mpsc::Receiver<Call>, tokio::task::JoinHandle<()>) {
+fn api(dir: &Directory) -> (Client, mpsc::Receiver<IncomingCall>, tokio::task::JoinHandle<()>) {
     let path = dir.path().join("weft.sock");
     let (sender, receiver) = mpsc::channel(4);
     let server = tokio::spawn(Api::bind(&path).unwrap().serve(sender));

@@ -51,7 +51,7 @@ fn snapshot_of(ready: bool) -> Metrics {
 async fn metrics_health_and_readiness_say_what_the_loop_says() {
     let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap(), BridgeName::default()).await.unwrap();
     let address = server.address().unwrap();
-    let (sender, mut calls) = mpsc::channel::<Call>(4);
+    let (sender, mut calls) = mpsc::channel::<IncomingCall>(4);
     let server = tokio::spawn(server.serve(sender));
     let answers = tokio::spawn(async move {
         for ready in [true, true, true, false] {
@@ -110,7 +110,7 @@ async fn an_address_in_use_is_named() {
 async fn a_health_check_is_answered_however_many_connections_somebody_holds() {
     let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap(), BridgeName::default()).await.unwrap();
     let address = server.address().unwrap();
-    let (sender, mut calls) = mpsc::channel::<Call>(200);
+    let (sender, mut calls) = mpsc::channel::<IncomingCall>(200);
     let _server = tokio::spawn(server.serve(sender));
     let mut held = Vec::new();
     for number in 0..100 {

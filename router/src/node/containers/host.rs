@@ -18,9 +18,9 @@ use crate::node::waiting::Failure;
 /// The id under which the host's own address is allocated. No container can have it, because their ids never begin with a slash.
 const EXPOSE_ID: &str = "/expose";
 
-/// The part of the state about them.
+/// The part of the state about the host itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Host {
+pub struct HostState {
     /// The addresses of the host itself on the bridge, with their prefix lengths.
     pub exposed: Vec<Ipv4Net>,
     /// Whether containers get a way to the outside, because a pod, `weft cni install` or `weft expose` has asked for it.
@@ -33,7 +33,7 @@ pub struct Host {
     boot: Option<String>,
 }
 
-impl Host {
+impl HostState {
     /// Returns the host's address on the bridge, which is the gateway of containers.
     pub(in crate::node) fn gateway(&self) -> Option<Ipv4Addr> {
         self.exposed.first().map(Ipv4Net::addr)
@@ -54,7 +54,7 @@ impl Host {
     }
 
     /// Whether the host has no address in the range, so that a new container would have no gateway.
-    pub(in crate::node) fn lacks_gateway(&self, settings: &Settings) -> bool {
+    pub(in crate::node) fn lacks_address_in_range(&self, settings: &Settings) -> bool {
         settings.range.is_some_and(|range| self.address_in(range).is_none())
     }
 
@@ -62,14 +62,14 @@ impl Host {
         id == EXPOSE_ID && !self.exposed.is_empty()
     }
 
-    /// Gives the host an address on the bridge, unless it has one or no addresses are given out.
-    pub(in crate::node) fn find_gateway(
+    /// Gives the host an address of the range, unless it has one or there is no range. [`Self::expose`] is content with one of an earlier range.
+    pub(in crate::node) fn get_address_in_range(
         &mut self,
         addresses: &mut Addresses,
         settings: &Settings,
         now: Instant,
     ) -> Result<(), Failure> {
-        if self.lacks_gateway(settings) {
+        if self.lacks_address_in_range(settings) {
             self.exposed.extend(assign(addresses, EXPOSE_ID, &[], None, settings, now)?);
         }
         Ok(())
@@ -90,20 +90,20 @@ impl Host {
         Ok(())
     }
 
-    /// Removes the host's addresses from the bridge, and returns what people should know. They stay reserved while one `is_gateway`
-    /// of a container: whoever got it next would receive all that this container sends to the outside.
+    /// Removes the host's addresses from the bridge, and returns what people should know. They stay reserved while one `is_in_use`
+    /// as the gateway of a container: whoever got it next would receive all that this container sends to the outside.
     pub(in crate::node) fn hide(
         &mut self,
-        is_gateway: bool,
+        is_in_use: bool,
         addresses: &mut Addresses,
         now: Instant,
     ) -> Vec<String> {
         let gateway = self.gateway();
         (self.exposed, self.outward) = (Vec::new(), false);
-        if !is_gateway {
+        if !is_in_use {
             addresses.release(EXPOSE_ID, None, now);
         }
-        let Some(gateway) = gateway.filter(|_| is_gateway) else { return Vec::new() };
+        let Some(gateway) = gateway.filter(|_| is_in_use) else { return Vec::new() };
         vec![
             format!("{gateway} stays reserved, because containers here use it as their gateway"),
             "they reach the outside again after `weft expose`".to_owned(),

@@ -1,17 +1,20 @@
 //! What a call wants for a container: its checked arguments, the link that follows from them, and the answer.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Instant;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use weft_api::{ApiError, Attach, CniAdd, CniAttached, CniRoute, PodName, Response};
 use weft_fastpath::{ContainerLink, ContainerRoute, MacAddr};
 
-use super::{NAME_SERVER, published};
+use super::{HostState, NAME_SERVER, assign, join, published};
 use crate::config::Ipv6Addresses;
+use crate::node::addresses::Addresses;
 use crate::node::arguments::{gateway, optional, route, unicast_mac, with_length_of};
 use crate::node::attachments::{Attachment, LinkKey, Pod};
 use crate::node::config::Settings;
 use crate::node::names::{self, Names};
+use crate::node::waiting::Failure;
 
 /// The smallest MTU of a link, in bytes: the minimum of IPv4 (RFC 791).
 const SMALLEST_MTU: u32 = 576;
@@ -29,10 +32,10 @@ pub(in crate::node) struct Wanted {
     /// See [`CniAdd::pod_uid`].
     pub(in crate::node) pod_uid: Option<String>,
     /// Its names if it is new and was given none.
-    pub(super) default_names: Names,
+    default_names: Names,
     /// The subnet that its address is allocated from.
-    pub(super) within: Option<Ipv4Net>,
-    pub(super) mac: Option<MacAddr>,
+    within: Option<Ipv4Net>,
+    mac: Option<MacAddr>,
     /// Whether the containers of this host need a way to the outside.
     pub(super) outward: bool,
     /// Whether a CNI runtime asks.
@@ -92,19 +95,65 @@ impl Wanted {
     }
 
     /// Whether the host needs an address on the bridge: for published ports, or for a route without a gateway.
-    pub(super) fn needs_gateway(&self) -> bool {
+    pub(super) fn needs_host_address(&self) -> bool {
         !self.attachment.ports().is_empty()
             || self.gateway.is_none() && self.routes.iter().any(|(_, by)| by.is_none())
     }
 
-    /// Returns the link that the kernel task has to make, once the attachment has its addresses. `host` is the host's address on the bridge.
-    pub(super) fn link(&self, host: Option<Ipv4Addr>, settings: &Settings) -> ContainerLink {
+    /// Gives a new container its addresses, its MAC address and its names.
+    pub(super) fn complete_as_new(
+        &mut self,
+        addresses: &mut Addresses,
+        settings: &Settings,
+        now: Instant,
+    ) -> Result<(), Failure> {
+        let new = &mut self.attachment;
+        new.addresses =
+            assign(addresses, &new.key.allocation_id(), &new.addresses, self.within, settings, now)?;
+        new.mac = self.mac.unwrap_or_else(|| MacAddr::from_ip(new.addresses[0].addr()));
+        if new.names.is_empty() {
+            new.names.clone_from(&self.default_names);
+        }
+        Ok(())
+    }
+
+    /// Gives a container that is attached again what it has already.
+    pub(super) fn complete_from(&mut self, known: &Attachment) -> Result<(), ApiError> {
+        let again = &mut self.attachment;
+        let id = &known.key.id;
+        if let Some(address) = known.conflicts.first() {
+            let text = format!(
+                "{address} of {id} is used by another peer's container now: detach {id} and attach it again"
+            );
+            return Err(ApiError::failed(text));
+        }
+        if !again.addresses.is_empty() && again.addresses != known.addresses {
+            return Err(ApiError::failed(format!(
+                "{id} is attached with {} already: detach it first",
+                join(&known.addresses)
+            )));
+        }
+        again.addresses.clone_from(&known.addresses);
+        (again.mac, again.is_connected) = (known.mac, known.is_connected);
+        if again.names.is_empty() {
+            again.names.clone_from(&known.names);
+        }
+        again.pod = again.pod.take().or_else(|| known.pod.clone());
+        again.locked |= again.pod.is_some();
+        Ok(())
+    }
+
+    /// Returns the link that the kernel task has to make, once the attachment has its addresses.
+    pub(super) fn link(&self, host: &HostState, settings: &Settings) -> ContainerLink {
         let attachment = &self.attachment;
+        let port = attachment.bridge_port(settings);
+        let host_address =
+            attachment.addresses.first().and_then(|net| host.address_in(*net)).or(host.gateway());
         let (mut default_routes, mut routes) = (Vec::new(), Vec::new());
         if self.is_cni {
             // The runtime is told every route, and a pod reaches the name server by its gateway.
             let is_on_link = |by: &Ipv4Addr| attachment.addresses.iter().any(|net| net.contains(by));
-            let usual = self.gateway.or(host).filter(is_on_link);
+            let usual = self.gateway.or(host_address).filter(is_on_link);
             for &(net, by) in &self.routes {
                 match net.prefix_len() {
                     0 => default_routes = default_routes_by(by.or(usual), settings),
@@ -112,8 +161,8 @@ impl Wanted {
                 }
             }
         } else {
-            if attachment.default_route && host.is_some() {
-                default_routes = default_routes_by(host, settings);
+            if attachment.default_route && host_address.is_some() {
+                default_routes = default_routes_by(host_address, settings);
             }
             routes.extend(settings.kernel.dns.then_some((NAME_SERVER.into(), None)));
         }
@@ -122,10 +171,10 @@ impl Wanted {
             ifname: attachment.key.ifname.clone(),
             mac: attachment.mac,
             addresses: settings.with_ipv6(&attachment.addresses),
-            mtu: attachment.pod.as_ref().and_then(|pod| pod.mtu).unwrap_or(settings.kernel.mtu),
+            mtu: port.mtu,
             default_routes,
             routes,
-            hairpin: attachment.pod.as_ref().is_none_or(|pod| pod.hairpin),
+            hairpin: port.hairpin,
             plain_lock: attachment.has_plain_lock(),
         }
     }

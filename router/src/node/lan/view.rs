@@ -138,7 +138,7 @@ impl LanAccess {
             ));
         }
         for (address, users) in self.wanted.exit_users(around.containers) {
-            for user in users.into_iter().filter(|user| user.lacks_gateway() && user.is_connected) {
+            for user in users.into_iter().filter(|user| user.lacks_default_route() && user.is_connected) {
                 let text =
                     format!("{} has no default route, so it cannot appear outside as {address}", user.netns);
                 lines.push(DoctorLine::error("lan", text, "run `weft expose` on this host"));

@@ -105,7 +105,7 @@ async fn the_picture_has_the_status_and_the_containers_of_every_host() {
             endpoint("0a:58:0a:20:00:04", &["10.32.0.4"], &[]),
         ];
         for _ in 0..2 {
-            let call: crate::io::call::Call = calls.recv().await.unwrap();
+            let call: crate::io::call::IncomingCall = calls.recv().await.unwrap();
             let answer = if call.request == Request::Endpoints {
                 Response::Endpoints(endpoints.clone())
             } else {
