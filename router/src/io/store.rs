@@ -156,8 +156,8 @@ impl Store {
 
     /// Returns the records of the other peers; empty if they cannot be read.
     pub fn directory(&self) -> Vec<u8> {
-        let file = read(&self.path(Part::Directory, "")).ok().flatten();
-        file.and_then(|file| unseal(&file).map(<[u8]>::to_vec).ok()).unwrap_or_default()
+        let Ok(Some(Ok(records))) = read_sealed(&self.path(Part::Directory, "")) else { return Vec::new() };
+        records
     }
 
     /// Reads the identity key, if there is one.
@@ -168,13 +168,8 @@ impl Store {
     pub fn identity(&self) -> Result<Option<[u8; 32]>, StoreError> {
         let path = self.dir.join(IDENTITY);
         let broken = |flaw| StoreError::Identity { path: path.clone(), flaw };
-        match read(&path)? {
-            None => Ok(None),
-            Some(file) => {
-                let key = unseal(&file).map_err(broken)?;
-                key.try_into().map(Some).map_err(|_| broken(Flaw::Length))
-            }
-        }
+        let Some(key) = read_sealed(&path)? else { return Ok(None) };
+        key.map_err(broken)?.try_into().map(Some).map_err(|_| broken(Flaw::Length))
     }
 
     /// Writes the identity key, mode 0600.
@@ -230,7 +225,7 @@ impl Store {
     /// replace the good `state.previous` with it.
     fn load(&self) -> Result<Loaded, StoreError> {
         let [current, previous] = [CURRENT, PREVIOUS].map(|name| self.dir.join(name));
-        let why = match read(&current)?.map(|file| unseal(&file).map(<[u8]>::to_vec)) {
+        let damage = match read_sealed(&current)? {
             Some(Ok(bytes)) => return Ok(Loaded { bytes: Some(bytes), note: None }),
             Some(Err(flaw)) => {
                 let aside = self.dir.join(DAMAGED);
@@ -239,23 +234,18 @@ impl Store {
             }
             None => None,
         };
-        Ok(match (read(&previous)?.map(|file| unseal(&file).map(<[u8]>::to_vec)), why) {
-            (Some(Ok(bytes)), why) => {
-                let why = why.unwrap_or_else(|| format!("{} was missing", current.display()));
-                Loaded { bytes: Some(bytes), note: Some(format!("{why}; using the previous state")) }
+        let (bytes, consequence) = match read_sealed(&previous)? {
+            Some(Ok(bytes)) => (Some(bytes), "using the previous state".to_owned()),
+            Some(Err(flaw)) => {
+                (None, format!("{} is damaged too ({flaw}); starting without state", previous.display()))
             }
-            (Some(Err(flaw)), why) => {
-                let why = why.unwrap_or_else(|| format!("{} was missing", current.display()));
-                let note =
-                    format!("{why}; {} is damaged too ({flaw}); starting without state", previous.display());
-                Loaded { bytes: None, note: Some(note) }
+            None if damage.is_some() => {
+                (None, "there is no previous state; starting without state".to_owned())
             }
-            (None, Some(why)) => Loaded {
-                bytes: None,
-                note: Some(format!("{why}; there is no previous state; starting without state")),
-            },
-            (None, None) => Loaded { bytes: None, note: None },
-        })
+            None => return Ok(Loaded { bytes: None, note: None }),
+        };
+        let why = damage.unwrap_or_else(|| format!("{} was missing", current.display()));
+        Ok(Loaded { bytes, note: Some(format!("{why}; {consequence}")) })
     }
 }
 
@@ -376,8 +366,8 @@ pub fn inspect(dir: &Path) -> Result<Condition, StoreError> {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(system("open", &lock)(error)),
     }
-    Ok(match read(&dir.join(CURRENT))?.map(|file| unseal(&file).map(drop)) {
-        Some(Ok(())) => Condition::Sound,
+    Ok(match read_sealed(&dir.join(CURRENT))? {
+        Some(Ok(_)) => Condition::Sound,
         Some(Err(flaw)) => Condition::Damaged(format!("the latest state is damaged: {flaw}")),
         None if read(&dir.join(PREVIOUS))?.is_some() => {
             Condition::Damaged("the latest state is missing, but the previous one is there".to_owned())
@@ -466,6 +456,11 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(system("read", path)(error)),
     }
+}
+
+/// Reads a file and checks its header. Returns the bytes behind that, or the flaw; `None` if the file does not exist.
+fn read_sealed(path: &Path) -> Result<Option<Result<Vec<u8>, Flaw>>, StoreError> {
+    Ok(read(path)?.map(|file| unseal(&file).map(<[u8]>::to_vec)))
 }
 
 /// Writes a private file, and waits until it is on the disk if `sync` is set.
