@@ -19,7 +19,7 @@ use crate::{call::Verb, error::Error, system::System};
 pub(crate) const ADDRESS_TIMEOUT_MS: u64 = 5_000;
 
 /// Runs a verb of the plugin that allocates addresses instead of the router, if there is one.
-fn pass_on(system: &mut impl System, delegate: Option<&str>, verb: Verb) -> Result<(), Error> {
+fn run_delegate(system: &mut impl System, delegate: Option<&str>, verb: Verb) -> Result<(), Error> {
     if let Some(plugin) = delegate {
         system.delegate(plugin, verb)?;
     }

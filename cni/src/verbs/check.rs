@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weft_api::{Request, Response};
 
-use super::{pass_on, unexpected_response};
+use super::{run_delegate, unexpected_response};
 use crate::{
     call::{CniCall, NetConf, Verb},
     error::Error,
@@ -33,7 +33,7 @@ pub(crate) fn check(call: &CniCall, conf: &NetConf, system: &mut impl System) ->
         Error::configuration(format!("prevResult has no interface {ifname} in {}", call.netns))
     })?;
     compare(ifname, &inside, &previous, place, &held)?;
-    pass_on(system, conf.delegate(), Verb::Check)
+    run_delegate(system, conf.delegate(), Verb::Check)
 }
 
 /// Compares the interface in the pod with the result of ADD and with the addresses that the router knows.

@@ -4,7 +4,7 @@
 
 use weft_api::{CniNote, ErrorCode};
 
-use super::pass_on;
+use super::run_delegate;
 use crate::{
     call::{CniCall, NetConf, Verb},
     error::Error,
@@ -15,7 +15,7 @@ use crate::{
 pub(crate) fn del(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     remove(system, &CniNote::Del(call.name.clone()))?;
     // Only now, because the addresses were in use until the interface was removed.
-    pass_on(system, conf.delegate(), Verb::Del)
+    run_delegate(system, conf.delegate(), Verb::Del)
 }
 
 /// Sends a deletion to the router, or stores it if the router does not answer.

@@ -2,7 +2,7 @@
 
 use weft_api::Request;
 
-use super::pass_on;
+use super::run_delegate;
 use crate::{
     call::{NetConf, Verb},
     error::Error,
@@ -11,7 +11,7 @@ use crate::{
 
 pub(crate) fn gc(conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     collect(conf, system)?;
-    pass_on(system, conf.delegate(), Verb::Gc)
+    run_delegate(system, conf.delegate(), Verb::Gc)
 }
 
 /// Asks the router to remove what it has of this network.

@@ -2,7 +2,7 @@
 
 use weft_api::{ErrorCode, Request};
 
-use super::pass_on;
+use super::run_delegate;
 use crate::{call::Verb, error::Error, system::System};
 
 /// Asks the router, and the plugin that allocates addresses instead of it, if there is one.
@@ -17,5 +17,5 @@ pub(crate) fn status(system: &mut impl System, delegate: Option<&str>) -> Result
             Err(error) => return Err(Error::unavailable(error.message)),
         }
     }
-    pass_on(system, delegate, Verb::Status)
+    run_delegate(system, delegate, Verb::Status)
 }

@@ -84,9 +84,7 @@ impl Calls<'_> {
             Request::PeerRemoveLost { names } => self.remove_lost_peers(names),
             Request::PeerKey { name } => Ok(Now(self.peers.key(name.as_deref())?)),
             Request::State { statement } => self.make_statement(statement),
-            Request::Attach(_) | Request::CniAdd(_) => {
-                refuse("only `Node::begin_attach` can attach a container")
-            }
+            Request::Attach(_) | Request::CniAdd(_) => refuse("only `Node` can attach a container"),
             Request::Detach { id, netns, netns_inode } => self.detach(id.clone(), netns, *netns_inode),
             Request::SetNames { id, names } => self.set_names(id, names),
             Request::CniDel(name) => Ok(self.detach_pod(&name.clone().into())),

@@ -159,9 +159,15 @@ impl Containers {
         if needs_host_address {
             self.edit_host(|host| host.get_address_in_range(addresses, &settings, now))?;
         }
-        match self.attachments.get(&key) {
-            Some(known) => wanted.complete_from(known)?,
-            None => wanted.complete_as_new(addresses, &settings, now)?,
+        if let Some(known) = self.attachments.get(&key) {
+            wanted.complete_from(known)?;
+        } else {
+            let (new, id) = (&mut wanted.attachment, key.allocation_id());
+            new.addresses = assign(addresses, &id, &new.addresses, wanted.within, &settings, now)?;
+            new.mac = wanted.mac.unwrap_or_else(|| MacAddr::from_ip(new.addresses[0].addr()));
+            if new.names.is_empty() {
+                new.names = wanted.default_names.clone();
+            }
         }
         let link = wanted.link(&self.host, &settings);
         let has_gateway = link.default_routes.iter().any(|(_, by)| by.is_some_and(|by| self.host.has(by)));

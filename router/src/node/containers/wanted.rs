@@ -1,20 +1,17 @@
 //! What a call wants for a container: its checked arguments, the link that follows from them, and the answer.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::Instant;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use weft_api::{ApiError, Attach, CniAdd, CniAttached, CniRoute, PodName, Response};
 use weft_fastpath::{ContainerLink, ContainerRoute, MacAddr};
 
-use super::{HostState, NAME_SERVER, assign, join, published};
+use super::{HostState, NAME_SERVER, join, published};
 use crate::config::Ipv6Addresses;
-use crate::node::addresses::Addresses;
 use crate::node::arguments::{gateway, optional, route, unicast_mac, with_length_of};
 use crate::node::attachments::{Attachment, LinkKey, Pod};
 use crate::node::config::Settings;
 use crate::node::names::{self, Names};
-use crate::node::waiting::Failure;
 
 /// The smallest MTU of a link, in bytes: the minimum of IPv4 (RFC 791).
 const SMALLEST_MTU: u32 = 576;
@@ -32,10 +29,10 @@ pub(in crate::node) struct Wanted {
     /// See [`CniAdd::pod_uid`].
     pub(in crate::node) pod_uid: Option<String>,
     /// Its names if it is new and was given none.
-    default_names: Names,
+    pub(super) default_names: Names,
     /// The subnet that its address is allocated from.
-    within: Option<Ipv4Net>,
-    mac: Option<MacAddr>,
+    pub(super) within: Option<Ipv4Net>,
+    pub(super) mac: Option<MacAddr>,
     /// Whether the containers of this host need a way to the outside.
     pub(super) outward: bool,
     /// Whether a CNI runtime asks.
@@ -98,23 +95,6 @@ impl Wanted {
     pub(super) fn needs_host_address(&self) -> bool {
         !self.attachment.ports().is_empty()
             || self.gateway.is_none() && self.routes.iter().any(|(_, by)| by.is_none())
-    }
-
-    /// Gives a new container its addresses, its MAC address and its names.
-    pub(super) fn complete_as_new(
-        &mut self,
-        addresses: &mut Addresses,
-        settings: &Settings,
-        now: Instant,
-    ) -> Result<(), Failure> {
-        let new = &mut self.attachment;
-        new.addresses =
-            assign(addresses, &new.key.allocation_id(), &new.addresses, self.within, settings, now)?;
-        new.mac = self.mac.unwrap_or_else(|| MacAddr::from_ip(new.addresses[0].addr()));
-        if new.names.is_empty() {
-            new.names.clone_from(&self.default_names);
-        }
-        Ok(())
     }
 
     /// Gives a container that is attached again what it has already.
