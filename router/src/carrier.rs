@@ -61,8 +61,8 @@ pub enum Output {
         mac: MacAddr,
         /// How large it has to be.
         size: Size,
-        /// Which way it has to take.
-        way: ProbeCarrier,
+        /// By which carrier it has to travel.
+        carrier: ProbeCarrier,
     },
     /// Tell the data half.
     Data(Command),
@@ -180,7 +180,7 @@ impl Carriers {
             let mac = MacAddr::vxlan_of(name.as_u64());
             for probe in peer.probe.iter_mut().chain(&mut peer.direct_probe) {
                 let due = probe.handle_timeout(interval, now);
-                self.outputs.extend(due.map(|size| Output::Probe { mac, size, way: probe.way }));
+                self.outputs.extend(due.map(|size| Output::Probe { mac, size, carrier: probe.carrier }));
             }
             if peer.paths.as_mut().is_some_and(|paths| paths.handle_timeout(now)) {
                 self.outputs.push_back(Output::FindRelays { peer: name });

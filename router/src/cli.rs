@@ -47,7 +47,7 @@ use crate::exit_code::ExitCode;
 use args::{Args, OutputFormat};
 use error::CliError;
 use output::Output;
-use settings::Settings;
+use settings::SettingsFile;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
@@ -117,7 +117,10 @@ fn command() -> Command {
 }
 
 /// Parses the arguments.
-fn parse(arguments: impl IntoIterator<Item = OsString>, settings: &Settings) -> Result<Args, clap::Error> {
+fn parse(
+    arguments: impl IntoIterator<Item = OsString>,
+    settings: &SettingsFile,
+) -> Result<Args, clap::Error> {
     let is_empty = |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
     let unset = |arg: Arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg };
     let mut command = settings.apply(command());
@@ -143,9 +146,9 @@ fn named_command(arguments: &[OsString]) -> Command {
 /// Parses the arguments and runs the command.
 fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Result<ExitCode, CliError> {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
-    let mut parsed = parse(arguments.iter().cloned(), &Settings::default());
+    let mut parsed = parse(arguments.iter().cloned(), &SettingsFile::default());
     if let Ok(args) = &parsed {
-        let settings = Settings::read(args.config.as_deref())?;
+        let settings = SettingsFile::read(args.config.as_deref())?;
         parsed = parse(arguments.iter().cloned(), &settings);
     }
     let args = match parsed {
@@ -205,9 +208,9 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
             let response = context.call(&Request::Plan)?;
             context.show(response)
         }
-        args::Command::Doctor { plan: false, outside, places } => doctor::run(&mut context, &places, outside),
+        args::Command::Doctor { plan: false, outside, router } => doctor::run(&mut context, &router, outside),
         args::Command::ConnectivityTest(test) => connectivity::run(&mut context, test),
-        args::Command::Reset { force, places } => reset::run(&mut context, force, &places),
+        args::Command::Reset { force, router } => reset::run(&mut context, force, &router),
         args::Command::Secret(args::SecretCommand::Generate) => secret::generate(&mut context),
         args::Command::Operator(command) => secret::operator(&mut context, &command),
         args::Command::Completions { shell } => {

@@ -36,7 +36,7 @@ use crate::io::capture::CaptureKind;
 use crate::io::dataplane::{DataplaneConfig, DataplaneHandle};
 use crate::io::dns::NameServer;
 use crate::io::firewall_watch::FirewallWatch;
-use crate::io::host::{self, Places};
+use crate::io::host::{self, Listening};
 use crate::io::kernel::{self, Answer, Job};
 use crate::io::store::{self, Loaded, Store, Writer};
 use crate::io::taken_ports::TakenPorts;
@@ -158,7 +158,7 @@ impl Daemon {
         };
         let Parts { node, desired, prober, data, events } = parts;
         let HostResources { claim, fastpath, transport, servers, taken, mtu, .. } = resources;
-        let places = Places {
+        let listening = Listening {
             listen: config.listen,
             ports: config.ports,
             sleeve: config.sleeve,
@@ -170,7 +170,7 @@ impl Daemon {
         let firewalls = FirewallWatch::spawn(&config, &desired).context("cannot watch other firewalls")?;
         firewalld::keep_trusted(config.bridge.to_string()).context("cannot follow firewalld")?;
         let (jobs, answers) =
-            kernel::spawn(fastpath, desired, places, firewalls).context("cannot start the kernel task")?;
+            kernel::spawn(fastpath, desired, listening, firewalls).context("cannot start the kernel task")?;
         let mut directory_timer = interval_at((clock::now() + DIRECTORY_INTERVAL).into(), DIRECTORY_INTERVAL);
         directory_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (servers, calls) = servers.serve();
@@ -291,8 +291,8 @@ impl Daemon {
                 Output::Connect(call, link) => self.send_with_descriptors(call, link),
                 Output::Inspect(call, inspection) => self.inspect(call, inspection),
                 Output::Reply(call, result) => self.answer(call, result),
-                Output::Probe { mac, size: Size::Full, way } => self.prober.send(mac, self.mtu, way),
-                Output::Probe { mac, size: Size::Small, way } => self.prober.send(mac, 0, way),
+                Output::Probe { mac, size: Size::Full, carrier } => self.prober.send(mac, self.mtu, carrier),
+                Output::Probe { mac, size: Size::Small, carrier } => self.prober.send(mac, 0, carrier),
                 Output::Stop => self.must_stop = true,
                 Output::Leave(call) => self.begin_leaving(call),
             }

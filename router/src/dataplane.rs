@@ -42,7 +42,7 @@ use crate::sleeve::{
     paths::MeasuredPaths,
     piece::{MAX_FRAME, VnetHeader},
     relay::RelayHeader,
-    route::{Addresses, Route, udp_overhead},
+    route::{PeerAddresses, Route, udp_overhead},
 };
 use busiest::Busiest;
 use limit::CopyLimit;
@@ -96,7 +96,7 @@ pub struct Dataplane {
     opener: Arc<Opener>,
     first_check: FirstCheck,
     /// Where datagrams go.
-    addresses: Addresses,
+    addresses: PeerAddresses,
     alarms: Alarms<PeerName>,
     /// Copies of flooded frames for other sites.
     copies: CopyLimit,
@@ -115,7 +115,7 @@ impl Dataplane {
             sessions: BTreeMap::new(),
             opener: Arc::new(Opener::new(setup.me)),
             first_check: FirstCheck::new(&setup.noise_key),
-            addresses: Addresses::new(setup.me),
+            addresses: PeerAddresses::new(setup.me),
             alarms: Alarms::default(),
             copies: CopyLimit::new(now),
             flooding: Busiest::new(now),
@@ -329,7 +329,7 @@ impl Dataplane {
     }
 
     /// Changes the paths to a peer. The session begins now if there is none.
-    fn change_paths(&mut self, peer: PeerName, change: impl FnOnce(&mut MeasuredPaths, &Addresses)) {
+    fn change_paths(&mut self, peer: PeerName, change: impl FnOnce(&mut MeasuredPaths, &PeerAddresses)) {
         let begin = || Session::new(peer, &self.config, self.turn.now);
         change(&mut self.sessions.entry(peer).or_insert_with(begin).paths, &self.addresses);
         self.turn.note_change(peer);

@@ -40,4 +40,4 @@ mod tests;
 pub use allocator::Allocator;
 pub use contract::{AllocatorConfig, InitMode, IpamError, IpamState, IpamStatus, Snapshot};
 pub use members::Member;
-pub use published::Published;
+pub use published::AllocatorFacts;

@@ -64,7 +64,7 @@ use attachments::LinkKey;
 use calls::{Attempt, Calls, Success};
 use config::Settings;
 use containers::{Attached, Wanted};
-use counters::Observed;
+use counters::Observations;
 use durability::Durability;
 use local::LocalHost;
 use network::ClusterChanges;
@@ -82,7 +82,7 @@ pub struct Node {
     /// The calls that cannot be carried out yet, oldest first, and when each is tried again at the latest.
     waiting: Vec<(Call, Instant)>,
     durability: Durability,
-    observed: Observed,
+    observed: Observations,
     outputs: VecDeque<Output>,
 }
 
@@ -91,7 +91,7 @@ impl Node {
     #[must_use]
     pub fn new(config: NodeConfig, mut state: State, now: Instant) -> Self {
         let settings = Arc::new(Settings::new(&config));
-        let observed = Observed::new(state.launch.incarnation, config.left_out.clone());
+        let observed = Observations::new(state.launch.incarnation, config.left_out.clone());
         let (leaves_out_policies, seed) = (config.leaves_out_policies, config.seed);
         let mut peers = Peers::new(Arc::clone(&settings), config, &mut state, now);
         let local = LocalHost::new(settings, state, leaves_out_policies, seed, &mut peers, now);

@@ -116,9 +116,9 @@ impl Prober {
 
     /// Sends a probe to the VXLAN device with this address ([`MacAddr::vxlan_of`] the peer), without waiting. `size` is that of the
     /// packet in bytes, without the Ethernet header. A probe that cannot be sent counts as lost on the path.
-    pub fn send(&mut self, to: MacAddr, size: u16, way: ProbeCarrier) {
+    pub fn send(&mut self, to: MacAddr, size: u16, carrier: ProbeCarrier) {
         let frame = match self.range {
-            Some(range) if way == ProbeCarrier::Direct => self.direct_probe(to, size, range),
+            Some(range) if carrier == ProbeCarrier::Direct => self.direct_probe(to, size, range),
             Some(_) | None => request(self.own, to, size),
         };
         let Some(socket) = &self.socket else { return };

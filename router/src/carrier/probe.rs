@@ -70,8 +70,8 @@ pub(super) fn interval(peers: usize) -> Duration {
 /// The probes of one peer.
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
-    /// Which way they take.
-    pub(super) way: ProbeCarrier,
+    /// By which carrier they travel.
+    pub(super) carrier: ProbeCarrier,
     state: State,
     /// The size of the probe that was sent last.
     size: Size,
@@ -90,9 +90,9 @@ pub(super) struct Probe {
 
 impl Probe {
     /// Begins to probe at once.
-    pub(super) fn new(way: ProbeCarrier, now: Instant) -> Self {
+    pub(super) fn new(carrier: ProbeCarrier, now: Instant) -> Self {
         Self {
-            way,
+            carrier,
             state: State::Untried,
             size: Size::Full,
             lost_at: None,

@@ -83,10 +83,10 @@ impl Scene {
     fn drain(&mut self) {
         while let Some(output) = self.carriers.poll_output() {
             match output {
-                Output::Probe { mac, way: ProbeCarrier::Vxlan, .. } if self.vxlan => {
+                Output::Probe { mac, carrier: ProbeCarrier::Vxlan, .. } if self.vxlan => {
                     self.carriers.handle_probe(ProbeEvent::Answer(mac), self.now);
                 }
-                Output::Probe { mac, way: ProbeCarrier::Direct, .. } if self.direct => {
+                Output::Probe { mac, carrier: ProbeCarrier::Direct, .. } if self.direct => {
                     self.carriers.handle_probe(ProbeEvent::Returned(mac), self.now);
                 }
                 Output::Data(Command::Measure { paths, .. }) => self.measured = paths,

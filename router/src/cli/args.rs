@@ -11,7 +11,7 @@ use weft_gossip::Target;
 use super::value::{AddressArgument, ContainerName, Id, Outside, Subnet, Timeout};
 use crate::config::{InterfaceName, Nickname};
 pub(super) use cluster::{Egress, PolicyCommand, Publish, Signing};
-pub(super) use launch::{Launch, Places};
+pub(super) use launch::{Launch, RouterFlags};
 
 /// Connects the containers of many hosts into one network, without a central store.
 #[derive(Debug, Parser)]
@@ -83,7 +83,7 @@ pub(super) enum Command {
         #[arg(long, value_name = "ADDRESS")]
         outside: Option<std::net::Ipv4Addr>,
         #[command(flatten)]
-        places: Places,
+        router: RouterFlags,
     },
     /// Tell whether a peer or a container answers, and how fast
     Ping {
@@ -144,7 +144,7 @@ pub(super) enum Command {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        places: Places,
+        router: RouterFlags,
     },
     /// Generate a cluster secret
     #[command(subcommand)]

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     exit_code::ExitCode,
-    io::resolver::{self, Resolver},
+    io::resolver::{self, ResolvConf},
 };
 
 pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<ExitCode, CliError> {
@@ -32,7 +32,7 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
         timeout_ms: arguments.wait.timeout.as_millis(),
         names: arguments.names.into_iter().map(in_group).collect(),
     });
-    let resolver = Resolver::of(namespace.path());
+    let resolver = ResolvConf::of(namespace.path());
     let descriptors = namespace.into_descriptors()?;
     let response = context.client.call_with(&request, &descriptors).map_err(|error| typed.explain(error))?;
     if let Some(resolver) = resolver
@@ -118,7 +118,7 @@ pub(super) fn detach(context: &mut Context<'_>, arguments: Detach) -> Result<Exi
     }
     let netns = path.display().to_string();
     let is_attached = |status: &Status| status.attachments.iter().any(|one| one.netns == netns);
-    if let Some(resolver) = Resolver::of(&path).filter(Resolver::exists)
+    if let Some(resolver) = ResolvConf::of(&path).filter(ResolvConf::exists)
         && !status(context).is_some_and(|status| is_attached(&status))
     {
         resolver.remove();

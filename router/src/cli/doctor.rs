@@ -9,7 +9,7 @@ use weft_api::{ApiError, DoctorLine, ErrorCode, Request, Response, Severity};
 
 use super::{
     Context,
-    args::Places,
+    args::RouterFlags,
     error::CliError,
     launch::{NEEDS_ROOT, may_change_the_network},
     table::Table,
@@ -22,7 +22,7 @@ use crate::{
 
 pub(super) fn run(
     context: &mut Context<'_>,
-    places: &Places,
+    router: &RouterFlags,
     outside: Option<Ipv4Addr>,
 ) -> Result<ExitCode, CliError> {
     let lines = match context.client.call(&Request::Status) {
@@ -35,7 +35,7 @@ pub(super) fn run(
             [lines, tried].concat()
         }
         Ok(_) => return Err(CliError::Unexpected),
-        Err(error) if error.code == ErrorCode::NoRouter => without_router(&error, &context.socket, places)?,
+        Err(error) if error.code == ErrorCode::NoRouter => without_router(&error, &context.socket, router)?,
         Err(error) => return Err(error.into()),
     };
     if context.json {
@@ -66,8 +66,12 @@ fn text(lines: &[DoctorLine]) -> String {
 }
 
 /// The checks that need no router.
-fn without_router(error: &ApiError, socket: &Path, places: &Places) -> Result<Vec<DoctorLine>, CliError> {
-    let ports = Ports::new(places.port, places.vxlan_port)?;
+fn without_router(
+    error: &ApiError,
+    socket: &Path,
+    router: &RouterFlags,
+) -> Result<Vec<DoctorLine>, CliError> {
+    let ports = Ports::new(router.port, router.vxlan_port)?;
     let mut lines = vec![
         DoctorLine::error(
             "router",
@@ -76,10 +80,10 @@ fn without_router(error: &ApiError, socket: &Path, places: &Places) -> Result<Ve
         ),
         socket_file(socket),
         permission(),
-        state(&places.state_dir),
+        state(&router.state_dir),
     ];
     lines.extend(
-        host::Places { listen: None, ports, sleeve: true, fastpath: false, taken: Default::default() }
+        host::Listening { listen: None, ports, sleeve: true, fastpath: false, taken: Default::default() }
             .free_lines(),
     );
     lines.push(host::clock_line());

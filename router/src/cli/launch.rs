@@ -56,7 +56,7 @@ pub(super) fn may_change_the_network() -> bool {
 
 /// Builds the configuration; `secret` is the value of `WEFT_SECRET`.
 fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Config, Targets), CliError> {
-    let places = launch.places;
+    let router = launch.router;
     let filter = log::filter(&launch.log)?;
     let mut peers = launch.peers;
     let mut seen = std::collections::BTreeSet::new();
@@ -64,7 +64,7 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
     let config = Config {
         nickname: launch.nickname.map_or_else(host_name, Ok)?,
         listen: launch.listen.filter(|address| !address.is_unspecified()),
-        ports: Ports::new(places.port, places.vxlan_port)?,
+        ports: Ports::new(router.port, router.vxlan_port)?,
         vni: launch.vni,
         secret: match (launch.secret_file, secret) {
             (Some(path), _) => Some(read_secret(&path)?),
@@ -91,8 +91,8 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         await_policies: launch.await_policies,
         site: launch.site,
         gateway: launch.gateway,
-        bridge: places.bridge,
-        state_dir: places.state_dir,
+        bridge: router.bridge,
+        state_dir: router.state_dir,
         socket,
         metrics: launch.metrics.0,
         log: launch.log,

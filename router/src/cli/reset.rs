@@ -10,13 +10,17 @@ use std::{
 use anyhow::Context as _;
 use weft_api::{ApiError, Attachment, ErrorCode, Request, Response};
 
-use super::{Context, args::Places, error::CliError, table::printable};
+use super::{Context, args::RouterFlags, error::CliError, table::printable};
 use crate::{daemon, exit_code::ExitCode, io::resolver};
 
 /// How long the router may take to end after it has left the cluster.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn run(context: &mut Context<'_>, force: bool, places: &Places) -> Result<ExitCode, CliError> {
+pub(super) fn run(
+    context: &mut Context<'_>,
+    force: bool,
+    router: &RouterFlags,
+) -> Result<ExitCode, CliError> {
     if !force && io::stdin().is_terminal() && !confirm(context)? {
         context.output.text("nothing was changed\n")?;
         return Ok(ExitCode::Failed);
@@ -31,7 +35,7 @@ pub(super) fn run(context: &mut Context<'_>, force: bool, places: &Places) -> Re
             context.show(response)
         }
         Err(error) if error.code == ErrorCode::NoRouter && force => {
-            let lines = daemon::offline_reset(&places.state_dir, &places.bridge)?;
+            let lines = daemon::offline_reset(&router.state_dir, &router.bridge)?;
             resolver::remove_all();
             context.show(Response::Done(lines))
         }

@@ -19,9 +19,9 @@ const SIMILAR: f64 = 0.7;
 
 /// The values in a settings file, by the argument that they belong to.
 #[derive(Debug, Default)]
-pub(super) struct Settings(BTreeMap<String, Vec<String>>);
+pub(super) struct SettingsFile(BTreeMap<String, Vec<String>>);
 
-impl Settings {
+impl SettingsFile {
     /// Reads a settings file, or the default one if that exists.
     pub(super) fn read(given: Option<&Path>) -> Result<Self, CliError> {
         let path = given.unwrap_or(Path::new(DEFAULT_PATH));
@@ -128,7 +128,7 @@ mod tests {
 
     /// The settings of `weft launch` with this file and these arguments.
     fn launch(file: &str, arguments: &str) -> args::Launch {
-        let settings = Settings::parse(file).unwrap();
+        let settings = SettingsFile::parse(file).unwrap();
         let arguments =
             ["weft", "launch"].into_iter().chain(arguments.split_whitespace()).map(OsString::from);
         let command = parse(arguments, &settings).unwrap().command;
@@ -169,7 +169,7 @@ mod tests {
         "#;
         let found = launch(file, "");
         assert_eq!(found.nickname.unwrap().as_str(), "web1");
-        assert_eq!((found.places.port, found.places.vxlan_port), (7000, Some(4789)));
+        assert_eq!((found.router.port, found.router.vxlan_port), (7000, Some(4789)));
         assert_eq!((found.trusted_subnets.len(), found.peers.len()), (2, 2));
         assert_eq!(found.direct.map(|interface| interface.to_string()).as_deref(), Some("eth0"));
         assert!(found.no_fastpath && found.no_sleeve && found.no_discovery && found.resume && found.gateway);
@@ -183,18 +183,18 @@ mod tests {
     fn a_flag_wins_over_the_file() {
         let file = "port = 7000\npeers = [\"host2\", \"host3\"]\nmtu = 1400";
         let found = launch(file, "--port 8000 host4");
-        assert_eq!((found.places.port, found.mtu.unwrap().get()), (8000, 1400));
+        assert_eq!((found.router.port, found.mtu.unwrap().get()), (8000, 1400));
         assert_eq!(found.peers.iter().map(ToString::to_string).collect::<Vec<_>>(), ["host4:6783"]);
     }
 
     #[test]
     fn other_commands_find_the_router_by_the_file() {
         let settings =
-            Settings::parse("socket = \"/x.sock\"\nstate-dir = \"/s\"\npeers = [\"host2\"]").unwrap();
+            SettingsFile::parse("socket = \"/x.sock\"\nstate-dir = \"/s\"\npeers = [\"host2\"]").unwrap();
         let parsed = |line: &str| parse(line.split(' ').map(OsString::from), &settings);
         assert_eq!(parsed("weft status").unwrap().socket, Path::new("/x.sock"));
-        let args::Command::Reset { places, .. } = parsed("weft reset").unwrap().command else { panic!() };
-        assert_eq!(places.state_dir, Path::new("/s"));
+        let args::Command::Reset { router, .. } = parsed("weft reset").unwrap().command else { panic!() };
+        assert_eq!(router.state_dir, Path::new("/s"));
         assert!(parsed("weft forget").is_err(), "the peers in the file are not those of this command");
     }
 
@@ -215,7 +215,7 @@ mod tests {
             ("mtu = 1400\nmtu = 1500", 2, "duplicate key"),
             ("mtu: 1400", 1, ""),
         ] {
-            let (at, error) = Settings::parse(file).unwrap_err();
+            let (at, error) = SettingsFile::parse(file).unwrap_err();
             assert!(
                 at == line && error.contains(said) && !error.contains('\n'),
                 "{file:?}, line {at}: {error}"

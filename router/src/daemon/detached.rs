@@ -5,7 +5,7 @@ use std::path::Path;
 
 use weft_api::Attachment;
 
-use crate::io::resolver::Resolver;
+use crate::io::resolver::ResolvConf;
 
 /// How many attachments are remembered. `weft events` asks four times a second.
 const REMEMBERED: usize = 128;
@@ -18,7 +18,7 @@ impl Detached {
     /// Remembers an attachment. With the last one of a namespace goes its resolver file, which a new namespace of that
     /// name would inherit. A router that may not write to `/etc` leaves the file to `weft detach`.
     pub(super) fn add(&mut self, attachment: Attachment, was_last: bool) {
-        if was_last && let Some(resolver) = Resolver::of(Path::new(&attachment.netns)) {
+        if was_last && let Some(resolver) = ResolvConf::of(Path::new(&attachment.netns)) {
             resolver.remove();
         }
         let number = self.0.back().map_or(1, |(last, _)| last + 1);

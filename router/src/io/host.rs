@@ -19,7 +19,7 @@ const DISCARD: u16 = 9;
 
 /// The address and the ports that a router listens on.
 #[derive(Clone, Copy, Debug)]
-pub struct Places {
+pub struct Listening {
     /// The address; `None` for all addresses.
     pub listen: Option<IpAddr>,
     /// The ports.
@@ -32,7 +32,7 @@ pub struct Places {
     pub taken: TakenPorts,
 }
 
-impl Places {
+impl Listening {
     /// Checks the ports when no router is running: all should be free.
     #[must_use]
     pub fn free_lines(&self) -> Vec<DoctorLine> {
@@ -186,14 +186,15 @@ mod tests {
         let port = socket.local_addr().unwrap().port();
         let ports = Ports { mesh: port, vxlan: port };
         let listen = Some(Ipv4Addr::LOCALHOST.into());
-        let places = Places { listen, ports, sleeve: true, fastpath: true, taken: TakenPorts::default() };
-        let taken = places.udp(port);
+        let listening =
+            Listening { listen, ports, sleeve: true, fastpath: true, taken: TakenPorts::default() };
+        let taken = listening.udp(port);
         assert_eq!(held("UDP", port, taken).message, format!("UDP {port} is used by this router"));
-        let line = free("UDP", port, places.udp(port));
+        let line = free("UDP", port, listening.udp(port));
         assert!(line.ok && line.severity == Severity::Warning, "{line:?}");
         assert!(!held("UDP", port, Ok(())).ok);
         assert_eq!(free("UDP", port, Ok(())).severity, Severity::Info);
-        assert_eq!((places.held_lines().len(), places.free_lines().len()), (2, 3));
+        assert_eq!((listening.held_lines().len(), listening.free_lines().len()), (2, 3));
     }
 
     #[test]

@@ -29,7 +29,7 @@ use weft_fastpath::{
 };
 
 use super::firewall_watch::{Finding, FirewallWatch};
-use super::host::Places;
+use super::host::Listening;
 use crate::node::{CallId, Changed, DesiredKernel, Inspection, KernelReport, Outcome, Wish};
 use drops::Drops;
 use watch::{Wakeup, Watch};
@@ -77,20 +77,20 @@ pub enum Answer {
 pub fn spawn(
     fastpath: Fastpath,
     desired: DesiredKernel,
-    places: Places,
+    listening: Listening,
     firewalls: FirewallWatch,
 ) -> std::io::Result<(mpsc::UnboundedSender<Job>, mpsc::Receiver<Answer>)> {
     let (jobs, inbox) = mpsc::unbounded_channel();
     let (outbox, answers) = mpsc::channel(ANSWERS);
     let mut outcome = Outcome::default();
-    outcome.problems.set(Part::Sockets, places.taken.problems());
+    outcome.problems.set(Part::Sockets, listening.taken.problems());
     let task = Task {
         drops: Drops::new(&fastpath.firewall),
         fastpath,
         desired,
         changed: Changed::everything(),
         outcome,
-        places,
+        listening,
         watch: Watch::new(firewalls),
         inherited_until: Instant::now() + INHERITED_TIMEOUT,
         outbox,
@@ -115,7 +115,7 @@ struct Task {
     changed: Changed,
     /// What was reported last.
     outcome: Outcome,
-    places: Places,
+    listening: Listening,
     watch: Watch,
     drops: Drops,
     /// Until when the entries of unknown peers stay that an earlier run has left.
@@ -195,7 +195,7 @@ impl Task {
         if let Inspection::Doctor(lines) = &mut inspection {
             self.look_again(lines).await;
         }
-        let result = inspect::answer(&self.fastpath, &self.desired, self.places, inspection, peers).await;
+        let result = inspect::answer(&self.fastpath, &self.desired, self.listening, inspection, peers).await;
         self.send(Answer::Inspected(call, result)).await;
     }
 

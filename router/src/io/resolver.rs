@@ -20,7 +20,7 @@ const SETTINGS: &str = "/etc/netns";
 const FILE: &str = "resolv.conf";
 
 /// The file of one namespace.
-pub(crate) struct Resolver(PathBuf);
+pub(crate) struct ResolvConf(PathBuf);
 
 /// What the file says before its [`Origin`]. One with any other text belongs to somebody else and is never touched.
 fn text() -> String {
@@ -55,7 +55,7 @@ impl Origin {
     }
 }
 
-impl Resolver {
+impl ResolvConf {
     /// Returns the file of a namespace, which need not exist; `None` if `ip netns` does not know the namespace.
     pub(crate) fn of(netns: &Path) -> Option<Self> {
         let name = netns.file_name().filter(|_| netns.parent() == Some(Path::new(NAMESPACES)))?;
@@ -101,7 +101,7 @@ impl Resolver {
 /// Removes the files of all namespaces, also of those that were deleted without a `weft detach`.
 pub(crate) fn remove_all() {
     for entry in fs::read_dir(SETTINGS).into_iter().flatten().flatten() {
-        Resolver(entry.path().join(FILE)).remove();
+        ResolvConf(entry.path().join(FILE)).remove();
     }
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn remove_orphans() {
 
 fn remove_orphans_in(settings: &Path, namespaces: &Path, here: &Origin) {
     for entry in fs::read_dir(settings).into_iter().flatten().flatten() {
-        let resolver = Resolver(entry.path().join(FILE));
+        let resolver = ResolvConf(entry.path().join(FILE));
         if matches!(namespaces.join(entry.file_name()).try_exists(), Ok(false))
             && resolver.origin().is_some_and(|made| made.boot != here.boot || made.device == here.device)
         {
@@ -149,7 +149,7 @@ mod tests {
     fn only_our_own_text_is_removed() {
         let directory = crate::io::testing::Directory::new();
         fs::write(directory.path().join("other"), "").unwrap();
-        let resolver = Resolver(directory.path().join("c1").join(FILE));
+        let resolver = ResolvConf(directory.path().join("c1").join(FILE));
         resolver.write().unwrap();
         assert!(
             fs::read_to_string(&resolver.0)
@@ -168,9 +168,9 @@ mod tests {
     #[test]
     fn only_a_namespace_with_a_name_has_a_file() {
         assert_eq!(
-            Resolver::of(Path::new("/run/netns/c1")).unwrap().0,
+            ResolvConf::of(Path::new("/run/netns/c1")).unwrap().0,
             Path::new("/etc/netns/c1/resolv.conf")
         );
-        assert!(Resolver::of(Path::new("/proc/7/ns/net")).is_none());
+        assert!(ResolvConf::of(Path::new("/proc/7/ns/net")).is_none());
     }
 }

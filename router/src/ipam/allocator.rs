@@ -22,7 +22,7 @@ use super::{
     members::{Member, Members},
     ownership::Ownership,
     pool::Pool,
-    published::{Goal, Published, Standing},
+    published::{AllocatorFacts, Goal, Standing},
     queries::{Answers, NEED_LIFETIME, Progress, Queries},
     ring::Segment,
     sharing::Sharing,
@@ -141,7 +141,7 @@ impl Allocator {
     }
 
     /// The facts for the other routers. They may be published when a snapshot of this moment is on disk.
-    pub fn published(&self) -> Published {
+    pub fn published(&self) -> AllocatorFacts {
         let is_observer = self.config.init == InitMode::Observer;
         let standing = Standing {
             range: self.config.range,
@@ -152,7 +152,7 @@ impl Allocator {
             awaited: self.election.awaited.clone(),
         };
         let segments = self.ownership.as_ref().map(Ownership::published).unwrap_or_default();
-        Published {
+        AllocatorFacts {
             standing,
             segments,
             queries: self.queries.published(),

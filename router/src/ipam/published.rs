@@ -63,7 +63,7 @@ pub struct Refusal;
 
 /// All facts of one allocator.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Published {
+pub struct AllocatorFacts {
     /// Where it stands.
     pub standing: Standing,
     /// What it says about the owners of addresses, in order.
@@ -74,7 +74,7 @@ pub struct Published {
     pub refusals: BTreeSet<QueryId>,
 }
 
-impl Published {
+impl AllocatorFacts {
     /// Reads the facts of a router; `None` if it has no allocator. Segments that cannot be right are left out.
     pub fn read(facts: &Facts) -> Option<Self> {
         let standing: Standing = facts.get(&())?;

@@ -10,7 +10,7 @@ use weft_gossip::{Cluster, Mesh, PeerName};
 use super::network::Network;
 use super::waiting::Failure;
 use crate::facts::RemoveAfter;
-use crate::ipam::{Allocator, IpamError, Member, Published};
+use crate::ipam::{Allocator, AllocatorFacts, IpamError, Member};
 
 /// The allocator is told about changes in the mesh after this time for each peer. When a thousand peers start
 /// together, it would otherwise look at all of them a thousand times.
@@ -40,11 +40,11 @@ pub(super) struct Addresses {
     update_at: Option<Instant>,
     caught_up: bool,
     take_over_at: Option<Instant>,
-    published: Published,
+    published: AllocatorFacts,
     /// Whether the allocator may have other facts than those.
     has_news: bool,
     /// Its facts at the beginning of the write in progress.
-    being_saved: Option<Published>,
+    being_saved: Option<AllocatorFacts>,
 }
 
 impl Addresses {
@@ -56,7 +56,7 @@ impl Addresses {
             update_at: None,
             caught_up: false,
             take_over_at: None,
-            published: Published::default(),
+            published: AllocatorFacts::default(),
             has_news: true,
             being_saved: None,
         };
@@ -175,7 +175,7 @@ impl Addresses {
         }
     }
 
-    fn publish(&mut self, facts: Published, mesh: &mut Mesh, now: Instant) {
+    fn publish(&mut self, facts: AllocatorFacts, mesh: &mut Mesh, now: Instant) {
         if !facts.is_like(&self.published) {
             self.published = facts.clone();
             facts.write(mesh, now);
@@ -196,6 +196,6 @@ fn member(mesh: &Mesh, peer: PeerName, now: Instant) -> Option<Member> {
         nickname: record.nickname.clone(),
         reachable_since: mesh.reaches(peer).then_some(now),
         is_removable: record.facts.get::<RemoveAfter>(&()).is_some(),
-        said: Published::read(&record.facts)?,
+        said: AllocatorFacts::read(&record.facts)?,
     })
 }

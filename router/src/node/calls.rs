@@ -17,7 +17,7 @@ use weft_policy::Policies;
 
 use super::arguments::{assignable, optional, with_length_of};
 use super::attachments::{Attachment, LinkKey};
-use super::counters::{Document, Observed};
+use super::counters::{Document, Observations};
 use super::durability::Durability;
 use super::local::LocalHost;
 use super::output::done;
@@ -60,7 +60,7 @@ pub(super) struct Calls<'a> {
     pub(super) peers: &'a mut Peers,
     pub(super) local: &'a mut LocalHost,
     pub(super) wishes: &'a Wishes,
-    pub(super) observed: &'a mut Observed,
+    pub(super) observed: &'a mut Observations,
     pub(super) durability: &'a mut Durability,
     pub(super) call: &'a Call,
     pub(super) now: Instant,

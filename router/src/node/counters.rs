@@ -14,7 +14,7 @@ use crate::dataplane;
 
 /// What the control half notes only for people. The fields that are serialised are counters.
 #[derive(Debug, Default, serde::Serialize)]
-pub(super) struct Observed {
+pub(super) struct Observations {
     /// Sleeve handshakes that were refused.
     pub(super) handshakes_refused: u64,
     /// Changes of the kernel that failed, by what was to be changed.
@@ -54,7 +54,7 @@ pub(super) enum Document {
     Metrics,
 }
 
-impl Observed {
+impl Observations {
     pub(super) fn new(incarnation: u64, left_out: Vec<PathBuf>) -> Self {
         // A counter that is there from the start shows its first failure as a change.
         let changes = ["attach", "bridge", "detach", "direct", "fastpath", "firewall", "policies"];
@@ -85,11 +85,16 @@ pub(super) fn sleeve(data: &dataplane::Counters) -> Vec<Counter> {
             .into(),
         value,
     };
-    let frames = both.map(|(way, (frames, _))| {
-        counter(way, "carrier_frames", "Frames exchanged with other hosts, by carrier and direction", frames)
+    let frames = both.map(|(direction, (frames, _))| {
+        counter(
+            direction,
+            "carrier_frames",
+            "Frames exchanged with other hosts, by carrier and direction",
+            frames,
+        )
     });
-    let bytes = both.map(|(way, (_, bytes))| {
-        counter(way, "carrier_bytes", "Bytes of these frames, with their Ethernet headers", bytes)
+    let bytes = both.map(|(direction, (_, bytes))| {
+        counter(direction, "carrier_bytes", "Bytes of these frames, with their Ethernet headers", bytes)
     });
     frames.into_iter().chain(bytes).collect()
 }

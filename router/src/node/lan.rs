@@ -1,7 +1,7 @@
 //! Containers and the LAN of their hosts: published addresses, addresses towards the outside, and attached cards.
 //!
 //! ```text
-//!  statements, Kubernetes ──► Wanted ──► a Watch for each address in a LAN of this host ◄──► frames in that LAN
+//!  statements, Kubernetes ──► WantedAddresses ──► a Watch for each address in a LAN of this host ◄──► frames in that LAN
 //!                                           ▲ │
 //!                  facts of the others ─────┘ ├──► our facts
 //!                                             └──► `desired.rs` ──► kernel task
@@ -32,8 +32,8 @@ use super::containers::Containers;
 use crate::facts::{ExitUsers, Inquiry};
 use crate::floating::{Action, Candidate, Company, Stance, Watch};
 pub(super) use desired::{Around, Plan};
-use said::Everybody;
-use wanted::Wanted;
+use said::Routers;
+use wanted::WantedAddresses;
 
 /// How often a holder looks for rivals.
 const CLAIM_INTERVAL: Duration = Duration::from_millis(800);
@@ -54,10 +54,10 @@ struct Place {
 /// What this host has to do with its LANs.
 pub(super) struct LanAccess {
     settings: Arc<Settings>,
-    wanted: Wanted,
+    wanted: WantedAddresses,
     /// The addresses that calls of this host ask about, and until when. `None` asks only for the cards.
     questions: BTreeMap<Option<IpAddr>, Instant>,
-    said: Everybody,
+    said: Routers,
     /// `None` while the kernel task does not read them.
     cards: Option<Cards>,
     /// Why the rules for floating addresses are not in the kernel.
@@ -76,9 +76,9 @@ impl LanAccess {
         let mut access = Self {
             attached: cards::Attached::new(settings.kernel.bridge.to_string()),
             settings,
-            wanted: Wanted::new(mesh.statements(), kubernetes),
+            wanted: WantedAddresses::new(mesh.statements(), kubernetes),
             questions: BTreeMap::new(),
-            said: Everybody::default(),
+            said: Routers::default(),
             cards: None,
             failure: None,
             watches: BTreeMap::new(),
@@ -98,7 +98,7 @@ impl LanAccess {
 
     /// Reads the statements again, and takes what Kubernetes asks for.
     pub(super) fn set_wanted(&mut self, kubernetes: FloatingAddresses, mesh: &Mesh) {
-        self.wanted = Wanted::new(mesh.statements(), kubernetes);
+        self.wanted = WantedAddresses::new(mesh.statements(), kubernetes);
         self.is_changed = true;
     }
 

@@ -33,7 +33,7 @@ pub(super) struct LocalHost {
     /// The addresses that pods keep.
     pub(super) reservations: Reservations,
     /// The names of all containers, for the name server.
-    pub(super) names: names::Directory,
+    pub(super) names: names::NameIndex,
     /// Which connections network policies allow.
     pub(super) policies: PolicyKeeper,
     /// Which connections they have refused.
@@ -61,7 +61,7 @@ impl LocalHost {
             lan: LanAccess::new(shared(), state.floating, mesh),
             reservations: Reservations::new(settings.range, mesh, addresses, now),
             containers: Containers::new(shared(), (state.attachments, state.host), has_state, addresses, now),
-            names: names::Directory::new(shared()),
+            names: names::NameIndex::new(shared()),
             settings,
         }
     }

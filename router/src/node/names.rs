@@ -37,7 +37,7 @@ const NAMED_NAMESPACES: &str = "/run/netns";
 
 /// What is known about names, and what the name server knows of it.
 #[derive(Debug)]
-pub(super) struct Directory {
+pub(super) struct NameIndex {
     settings: Arc<Settings>,
     known: BTreeMap<PeerName, Vec<Listed>>,
     /// The policies that the name server was given with its clients. Empty if the clients have changed since.
@@ -115,7 +115,7 @@ pub(super) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
     }
 }
 
-impl Directory {
+impl NameIndex {
     pub(super) fn new(settings: Arc<Settings>) -> Self {
         Self { settings, known: BTreeMap::new(), told_policies: Weak::new() }
     }

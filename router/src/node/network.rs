@@ -210,7 +210,9 @@ impl Network {
 
     fn follow_carriers(&mut self, output: carrier::Output, outputs: &mut VecDeque<Output>, now: Instant) {
         match output {
-            carrier::Output::Probe { mac, size, way } => outputs.push_back(Output::Probe { mac, size, way }),
+            carrier::Output::Probe { mac, size, carrier } => {
+                outputs.push_back(Output::Probe { mac, size, carrier })
+            }
             carrier::Output::Data(command) => outputs.push_back(Output::Data(command)),
             carrier::Output::SleeveEnded { peer } => {
                 self.handshakes.forget(peer);

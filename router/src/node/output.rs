@@ -45,7 +45,7 @@ pub enum Output {
         /// The size of the probe.
         size: Size,
         /// Whether it travels by VXLAN.
-        way: ProbeCarrier,
+        carrier: ProbeCarrier,
     },
     /// Listen in the LAN for these and no others, and report to [`super::Node::handle_signs`].
     Listen(BTreeSet<Listener>),

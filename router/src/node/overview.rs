@@ -13,7 +13,7 @@ use weft_fastpath::Part;
 use weft_gossip::{PeerName, Psk};
 
 use super::config::Settings;
-use super::counters::{Document, Observed};
+use super::counters::{Document, Observations};
 use super::durability::Durability;
 use super::local::LocalHost;
 use super::network::{Network, joining, status};
@@ -40,7 +40,7 @@ pub(super) struct Overview<'a> {
     pub(super) allocator: Option<&'a Allocator>,
     pub(super) local: &'a LocalHost,
     pub(super) wishes: &'a Wishes,
-    pub(super) observed: &'a Observed,
+    pub(super) observed: &'a Observations,
     /// Whether the last write of the state has failed.
     pub(super) cannot_save: bool,
     pub(super) now: Instant,
@@ -51,7 +51,7 @@ impl<'a> Overview<'a> {
         peers: &'a Peers,
         local: &'a LocalHost,
         wishes: &'a Wishes,
-        observed: &'a Observed,
+        observed: &'a Observations,
         durability: &Durability,
         now: Instant,
     ) -> Self {

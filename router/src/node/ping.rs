@@ -40,7 +40,8 @@ impl Pings {
         now: Instant,
     ) -> Result<Output, ApiError> {
         let choice = network.carriers.peer(peer).map(|peer| peer.choice().clone());
-        let probe = |way| Output::Probe { mac: MacAddr::vxlan_of(peer.as_u64()), size: Size::Full, way };
+        let probe =
+            |carrier| Output::Probe { mac: MacAddr::vxlan_of(peer.as_u64()), size: Size::Full, carrier };
         let question = match choice.as_ref().and_then(|choice| choice.carrier.as_ref()) {
             Some(Carrier::Direct) => probe(ProbeCarrier::Direct),
             Some(Carrier::Fastpath) => probe(ProbeCarrier::Vxlan),

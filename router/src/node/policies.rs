@@ -30,7 +30,7 @@ use weft_policy::{Policies, fit_into_kernel};
 use super::attachments::Attachment;
 use super::config::Settings;
 use super::containers::Containers;
-use super::names::{Directory, Listed};
+use super::names::{Listed, NameIndex};
 use super::state::SavedPolicies;
 use kubernetes::Kubernetes;
 pub(super) use passages::{Passage, Passages};
@@ -77,7 +77,7 @@ pub(super) struct Everybody<'a> {
 }
 
 impl<'a> Everybody<'a> {
-    pub(super) fn new(containers: &Containers, names: &'a Directory, settings: &Settings) -> Self {
+    pub(super) fn new(containers: &Containers, names: &'a NameIndex, settings: &Settings) -> Self {
         let local = |attachment: &Attachment| Local {
             id: attachment.key.id.clone(),
             names: attachment.names.iter().cloned().collect(),

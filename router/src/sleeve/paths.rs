@@ -12,7 +12,7 @@ use super::{
     packet::Batch,
     path::Path,
     piece::{Control, Heartbeat, MtuProbe, VNET_HEADER},
-    route::{Addresses, Route, udp_overhead},
+    route::{PeerAddresses, Route, udp_overhead},
 };
 use crate::dataplane::Event;
 use measured::Stage;
@@ -120,7 +120,7 @@ impl MeasuredPaths {
     }
 
     /// Measures exactly these paths and the one in use.
-    pub fn measure(&mut self, paths: Vec<Path>, other_site: bool, addresses: &Addresses, now: Instant) {
+    pub fn measure(&mut self, paths: Vec<Path>, other_site: bool, addresses: &PeerAddresses, now: Instant) {
         self.other_site = other_site;
         self.wanted = paths;
         self.arrange(self.used(), addresses, now);
@@ -131,7 +131,7 @@ impl MeasuredPaths {
 
     /// Frames take this path from now on. It may have shrunk while it carried nothing large, so they go in small datagrams
     /// until larger ones are known to pass, which takes a round trip.
-    pub fn use_path(&mut self, path: Option<Path>, addresses: &Addresses, now: Instant) {
+    pub fn use_path(&mut self, path: Option<Path>, addresses: &PeerAddresses, now: Instant) {
         let changed = self.used() != path;
         self.arrange(path, addresses, now);
         if let Some(used) = self.in_use().filter(|used| changed && used.mtu.is_settled()) {
@@ -140,7 +140,7 @@ impl MeasuredPaths {
     }
 
     /// Keeps exactly the wanted paths and the one that frames are to take.
-    fn arrange(&mut self, used: Option<Path>, addresses: &Addresses, now: Instant) {
+    fn arrange(&mut self, used: Option<Path>, addresses: &PeerAddresses, now: Instant) {
         self.all.retain(|known| self.wanted.contains(&known.path) || used == Some(known.path));
         for path in self.wanted.iter().copied().chain(used) {
             if !self.all.iter().any(|known| known.path == path) {
@@ -153,7 +153,7 @@ impl MeasuredPaths {
     }
 
     /// Some peer has another address. Returns whether it is the first hop of a path.
-    pub fn readdress(&mut self, addresses: &Addresses, now: Instant) -> bool {
+    pub fn readdress(&mut self, addresses: &PeerAddresses, now: Instant) -> bool {
         let mut changed = false;
         for known in &mut self.all {
             let route = addresses.route(known.path, self.peer);

@@ -29,7 +29,7 @@ pub enum Source {
 
 /// The addresses of all peers, and the name of this one.
 #[derive(Debug)]
-pub struct Addresses {
+pub struct PeerAddresses {
     me: PeerName,
     /// What the control half named last.
     configured: BTreeMap<PeerName, SocketAddr>,
@@ -59,7 +59,7 @@ impl Route {
     }
 }
 
-impl Addresses {
+impl PeerAddresses {
     /// No addresses yet.
     pub fn new(me: PeerName) -> Self {
         Self { me, configured: BTreeMap::new(), current: BTreeMap::new(), sources: BTreeMap::new() }
@@ -137,8 +137,8 @@ mod tests {
     fn a_peer_is_followed_until_the_control_half_names_another_address() {
         let [me, peer] = [1, 2].map(PeerName::from_u64);
         let [one, two, three] = [1, 2, 3].map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
-        let mut addresses = Addresses::new(me);
-        let to = |addresses: &Addresses| addresses.route(Path::STRAIGHT, peer).map(|route| route.to);
+        let mut addresses = PeerAddresses::new(me);
+        let to = |addresses: &PeerAddresses| addresses.route(Path::STRAIGHT, peer).map(|route| route.to);
         assert!(addresses.configure(peer, Some(one)));
         addresses.follow(peer, two);
         assert!(!addresses.configure(peer, Some(one)) && addresses.is_at(peer, two));

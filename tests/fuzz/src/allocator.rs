@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use weft_gossip::{Facts, PeerName, codec};
 use weft_router::ipam::published::{Query, QueryId, Standing};
 use weft_router::ipam::ring::Segment;
-use weft_router::ipam::{Allocator, AllocatorConfig, InitMode, Member, Published};
+use weft_router::ipam::{Allocator, AllocatorConfig, AllocatorFacts, InitMode, Member};
 
 use super::decoders::parts;
 
@@ -17,17 +17,17 @@ const STEPS: usize = 100;
 /// All facts of an allocator in one value.
 type Said = (Standing, Vec<Segment>, BTreeMap<u64, Query>, BTreeSet<QueryId>);
 
-fn encode(said: Published) -> Vec<u8> {
+fn encode(said: AllocatorFacts) -> Vec<u8> {
     codec::encode::<Said>(&(said.standing, said.segments, said.queries, said.refusals))
 }
 
 /// Reads what a peer says, with the checks that a router makes.
-pub(super) fn decode(bytes: &[u8]) -> Option<Published> {
+pub(super) fn decode(bytes: &[u8]) -> Option<AllocatorFacts> {
     let (standing, segments, queries, refusals) = codec::decode::<Said, { 64 << 10 }>(bytes).ok()?;
     let mut facts = Facts::default();
     facts.set(&(), Some(&standing));
     facts.set_all((0..).zip(segments));
-    Some(Published { queries, refusals, ..Published::read(&facts)? })
+    Some(AllocatorFacts { queries, refusals, ..AllocatorFacts::read(&facts)? })
 }
 
 fn name(peer: u8) -> PeerName {
@@ -45,7 +45,7 @@ struct Half {
     allocator: Allocator,
     now: Instant,
     /// What the others have said last.
-    heard: BTreeMap<u8, Published>,
+    heard: BTreeMap<u8, AllocatorFacts>,
     /// One bit for each peer that is reachable.
     reachable: u8,
 }

@@ -242,7 +242,7 @@ impl Host {
             Output::Persist => self.write(),
             Output::Wish(wish) => self.order(Job::Wish(wish)),
             Output::Connect(call, link) => self.order(Job::Connect(call, link)),
-            Output::Probe { mac, size, way: _ } => {
+            Output::Probe { mac, size, carrier: _ } => {
                 let nobody = (self.kernel.device, Ipv4Addr::UNSPECIFIED);
                 let mut probe = Arp::request(nobody, PROBE_ADDRESS).frame(mac);
                 if size == Size::Full {

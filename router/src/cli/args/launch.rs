@@ -13,7 +13,7 @@ use crate::config::{
 
 /// Settings of the router that `doctor` and `reset` need when it does not answer.
 #[derive(Debug, Group)]
-pub(in crate::cli) struct Places {
+pub(in crate::cli) struct RouterFlags {
     /// Directory of the router's state
     #[arg(long, value_name = "DIR", env = "WEFT_STATE_DIR", default_value = "/var/lib/weft")]
     pub state_dir: PathBuf,
@@ -38,7 +38,7 @@ pub(in crate::cli) struct Launch {
     #[arg(long, value_name = "ADDR", env = "WEFT_LISTEN")]
     pub listen: Option<IpAddr>,
     #[command(flatten)]
-    pub places: Places,
+    pub router: RouterFlags,
     /// File with the cluster secret; peers may also use those on further lines. Or set WEFT_SECRET to the secret
     #[arg(long, value_name = "PATH", env = "WEFT_SECRET_FILE")]
     pub secret_file: Option<PathBuf>,

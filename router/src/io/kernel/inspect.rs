@@ -5,20 +5,20 @@ use std::net::IpAddr;
 use weft_api::{ApiError, DoctorLine, Response};
 use weft_fastpath::{Error, Fastpath, Support};
 
-use crate::io::host::{self, Places};
+use crate::io::host::{self, Listening};
 use crate::node::{DesiredKernel, Inspection};
 
 /// Completes the answer to a call. The MTU is measured towards `peers`.
 pub(super) async fn answer(
     fastpath: &Fastpath,
     desired: &DesiredKernel,
-    places: Places,
+    listening: Listening,
     inspection: Inspection,
     peers: &[IpAddr],
 ) -> Result<Response, ApiError> {
     match inspection {
         Inspection::Doctor(mut lines) => {
-            lines.extend(host_lines(fastpath, desired, places, peers).await);
+            lines.extend(host_lines(fastpath, desired, listening, peers).await);
             Ok(Response::Doctor(lines))
         }
         Inspection::Plan => plan(fastpath, desired)
@@ -27,7 +27,7 @@ pub(super) async fn answer(
             .map_err(|error| ApiError::failed(error.to_string())),
         Inspection::Report(mut report) => {
             report.plan = plan(fastpath, desired).await.unwrap_or_else(|error| vec![error.to_string()]);
-            report.doctor.extend(host_lines(fastpath, desired, places, peers).await);
+            report.doctor.extend(host_lines(fastpath, desired, listening, peers).await);
             Ok(Response::Report(report))
         }
     }
@@ -50,7 +50,7 @@ async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String
 async fn host_lines(
     fastpath: &Fastpath,
     desired: &DesiredKernel,
-    places: Places,
+    listening: Listening,
     peers: &[IpAddr],
 ) -> Vec<DoctorLine> {
     let mut lines = match fastpath.inspector().support(Some(&desired.links(true))).await {
@@ -61,7 +61,7 @@ async fn host_lines(
             "the router needs CAP_NET_ADMIN and CAP_NET_RAW",
         )],
     };
-    lines.extend(places.held_lines());
+    lines.extend(listening.held_lines());
     // An error of netlink was reported above.
     if let Ok(most) = fastpath.inspector().container_mtu(peers).await {
         lines.push(host::mtu_line(desired.local.links.mtu, most));

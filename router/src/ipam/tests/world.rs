@@ -16,8 +16,8 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use weft_gossip::PeerName;
 
 use crate::ipam::{
-    Allocator, AllocatorConfig, InitMode, IpamError, IpamState, Member, Published, Snapshot, address::Span,
-    ring::Ring,
+    Allocator, AllocatorConfig, AllocatorFacts, InitMode, IpamError, IpamState, Member, Snapshot,
+    address::Span, ring::Ring,
 };
 
 pub(super) fn name(number: usize) -> PeerName {
@@ -43,7 +43,7 @@ pub(super) enum Reply {
 #[derive(Clone)]
 struct Entry {
     stamp: (u64, u64),
-    facts: Option<Published>,
+    facts: Option<AllocatorFacts>,
 }
 
 type Directory = BTreeMap<usize, Entry>;
@@ -245,7 +245,7 @@ impl World {
     }
 
     /// Has a host publish these facts from now on.
-    pub(super) fn lie(&mut self, at: usize, facts: Published) {
+    pub(super) fn lie(&mut self, at: usize, facts: AllocatorFacts) {
         self.hosts[at].lies = true;
         self.publish(at, facts);
     }
@@ -368,7 +368,7 @@ impl World {
         }
     }
 
-    fn publish(&mut self, at: usize, facts: Published) {
+    fn publish(&mut self, at: usize, facts: AllocatorFacts) {
         let own = self.hosts[at].directory.get_mut(&at).unwrap();
         if own.facts.as_ref().is_none_or(|before| !facts.is_like(before)) {
             *own = Entry { stamp: (own.stamp.0, own.stamp.1 + 1), facts: Some(facts) };

@@ -12,7 +12,7 @@ use super::LanAccess;
 use crate::facts::Published;
 use crate::node::attachments::Attachment;
 use crate::node::containers::Containers;
-use crate::node::names::Directory;
+use crate::node::names::NameIndex;
 use crate::node::network::Network;
 use crate::node::policies::{Passage, Passages};
 
@@ -20,7 +20,7 @@ use crate::node::policies::{Passage, Passages};
 pub(in crate::node) struct Around<'a> {
     pub(in crate::node) network: &'a Network,
     pub(in crate::node) containers: &'a Containers,
-    pub(in crate::node) names: &'a Directory,
+    pub(in crate::node) names: &'a NameIndex,
     pub(in crate::node) others: &'a OtherInterfaces,
 }
 

@@ -27,9 +27,9 @@ struct Said {
 
 /// The routers that say anything, this one included.
 #[derive(Debug, Default)]
-pub(super) struct Everybody(BTreeMap<PeerName, Said>);
+pub(super) struct Routers(BTreeMap<PeerName, Said>);
 
-impl Everybody {
+impl Routers {
     /// Reads the facts of a router. Returns whether they are others than before.
     pub(super) fn read(&mut self, peer: PeerName, mesh: &Mesh) -> bool {
         let (own, is_ours) = (mesh.own_record(), peer == mesh.name());

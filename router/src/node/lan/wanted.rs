@@ -13,7 +13,7 @@ use crate::node::containers::Containers;
 
 /// What statements and Kubernetes ask for.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct WantedAddresses {
     pub(super) entrances: BTreeMap<(SocketAddr, Protocol), Published>,
     /// The names of containers, each with an address as which they appear outside.
     pub(super) exits: BTreeSet<(String, IpAddr)>,
@@ -22,7 +22,7 @@ pub(super) struct Wanted {
     addresses: BTreeSet<IpAddr>,
 }
 
-impl Wanted {
+impl WantedAddresses {
     pub(super) fn new(statements: &Statements, kubernetes: FloatingAddresses) -> Self {
         let exits = statements.all().map(|((name, _), Egress(address))| (name, address)).collect();
         let mut wanted =
