@@ -141,3 +141,30 @@ fn rules_are_not_copied_for_each_container_with_other_policies() {
     let rules = table.chains.values().flat_map(|chain| &chain.rules);
     assert_eq!(rules.filter(|rule| rule.comment == "all").count(), 4 * 200, "once for each family and way");
 }
+
+#[test]
+fn a_container_of_another_host_is_judged_although_those_here_with_its_policies_share_a_chain() {
+    let rules: Vec<Value> = (1..=20).map(|port| json!({"ports": [{"port": port}]})).collect();
+    let policies =
+        objects(3, &[("all", json!({"ingress": rules})), ("own", isolate("even", "none"))]).resolve();
+    let member = |at: u8| Member {
+        addresses: [[10, 0, 0, at].into()].into(),
+        other_ports: Vec::new(),
+        endpoints: Some(vec![u32::from(at) - 1]),
+    };
+    let here = [1, 2].map(|at| (format!("wv{at}"), member(at))).into();
+    let isolation = Isolation::new(&BridgeName::default(), &policies, &here, &[member(3)], &Marks::new(1));
+    let table = isolation.packets_to_write().unwrap();
+    let chain_of = |at: u8| {
+        let name = table.sets["ingress-4-to"].elements.iter().find_map(|element| {
+            let Element::Chain(address, name) = element else { return None };
+            (*address == IpAddr::from([10, 0, 0, at])).then_some(name)
+        });
+        &table.chains[name.unwrap()]
+    };
+    assert_eq!(chain_of(1), chain_of(2));
+    // A shared chain drops only what goes to the containers for which it was made.
+    let last = chain_of(3).rules.last().unwrap();
+    assert_eq!(last.comment, "isolated by all");
+    assert!(!last.expressions.iter().any(|one| matches!(one, Expression::In(_))), "{last:?}");
+}
