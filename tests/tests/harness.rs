@@ -331,11 +331,12 @@ fn only_a_time_over_its_limit_is_measured_again_and_only_once() {
         let result = scenario(|_| fails(count.replace(count.get() + 1)));
         (count.get(), result.is_ok())
     };
-    let slow_at_first = |attempt| {
-        ensure_in_time!(attempt > 0, "slow on purpose");
+    fn slow_if(is_slow: bool) -> Result<()> {
+        ensure_in_time!(!is_slow, "slow on purpose");
         Ok(())
-    };
-    assert_eq!(attempts(slow_at_first), (2, true));
-    assert_eq!(attempts(|_| Err(deadline::TooSlow("slow on purpose".to_owned()).into())), (2, false));
-    assert_eq!(attempts(|_| Err(anyhow::anyhow!("wrong on purpose"))), (1, false));
+    }
+    assert_eq!(attempts(|attempt| slow_if(attempt == 0)), (2, true));
+    assert_eq!(attempts(|_| slow_if(true)), (2, false));
+    assert_eq!(attempts(|_| slow_if(true).and(Err(anyhow::anyhow!("wrong on purpose")))), (1, false));
+    assert!(slow_if(true).is_err(), "outside of a scenario, nobody would measure again");
 }

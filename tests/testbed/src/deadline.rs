@@ -3,7 +3,6 @@
 //! The only place of the harness that reads the clock or sleeps, because the real kernel gives no event for "another
 //! process has now done what I hope for".
 
-use std::fmt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
@@ -68,24 +67,4 @@ pub fn throughout(what: &str, duration: Duration, mut holds: impl FnMut() -> Res
         pause(POLL);
     }
     Ok(())
-}
-
-/// The error for something that has happened, but later than its limit allows. A scenario that ends with it is played once more.
-#[derive(Debug)]
-pub struct TooSlow(pub String);
-
-impl fmt::Display for TooSlow {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for TooSlow {}
-
-/// As `anyhow::ensure!`, for a condition that compares a measured time with its limit and says nothing else. The error is [`TooSlow`].
-#[macro_export]
-macro_rules! ensure_in_time {
-    ($condition:expr, $($message:tt)+) => {
-        ::anyhow::ensure!($condition, $crate::deadline::TooSlow(format!($($message)+)))
-    };
 }

@@ -1,22 +1,51 @@
 //! The frame around every test: a clean stage before, the logs when it fails, nothing left after.
 //!
-//! A time that is measured beside nine other tests can be wrong without any fault of the router. So a scenario that fails with
-//! [`TooSlow`] is played once more, alone and with the same limits. No other failure gets a second attempt.
+//! A time that is measured beside nine other tests can be wrong without any fault of the router. So a scenario in which nothing
+//! has failed but an [`ensure_in_time!`](crate::ensure_in_time) is played once more, alone and with the same limits.
 
+use std::cell::RefCell;
 use std::io::Write as _;
 use std::panic::resume_unwind;
 use std::sync::{Once, PoisonError, RwLock};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::deadline::TooSlow;
 use crate::fabric::{self, Fabric};
 use crate::netns;
 
 /// Held for reading by tests that share the machine, for writing by those that measure time.
 static MACHINE: RwLock<()> = RwLock::new(());
 static SWEPT: Once = Once::new();
+
+thread_local! {
+    /// What has taken too long in the scenario that this thread plays; `None` if it plays none.
+    static TOO_SLOW: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
+}
+
+/// As `anyhow::ensure!`, for a condition that compares a measured time with its limit and says nothing else. If it does not hold, the
+/// scenario still goes on to its end, so that all other checks are made.
+#[macro_export]
+macro_rules! ensure_in_time {
+    ($condition:expr, $($message:tt)+) => {
+        let is_in_time: bool = $condition;
+        if !is_in_time {
+            $crate::scenario::note_too_slow(format!($($message)+))?;
+        }
+    };
+}
+
+/// Notes that something has taken too long, for [`ensure_in_time!`](crate::ensure_in_time).
+///
+/// # Errors
+/// When this thread plays no scenario, so that nobody would read the note.
+pub fn note_too_slow(what: String) -> Result<()> {
+    TOO_SLOW.with_borrow_mut(|notes| {
+        let Some(notes) = notes else { bail!(what) };
+        notes.push(what);
+        Ok(())
+    })
+}
 
 /// Plays `body` on a fresh underlay; other scenarios may run beside it.
 ///
@@ -92,29 +121,31 @@ fn stand_on_clean_ground() -> Result<()> {
     Ok(())
 }
 
-/// Plays `body` again if its first `result` is that something took too long.
-fn repeat_if_too_slow(result: Result<()>, body: impl FnMut(&Fabric) -> Result<()>) -> Result<()> {
-    match result {
-        Err(error) if error.is::<TooSlow>() => {
-            // Unlike `eprintln!`, this is shown for a test that passes, too.
-            let test = std::thread::current();
-            writeln!(
-                std::io::stderr(),
-                "\n{} is measured again, alone: {error:#}",
-                test.name().unwrap_or("a test")
-            )?;
-            play_alone(body)
-        }
-        result => result,
+/// Plays `body` again if something has taken too long in its `first` play, and nothing else was wrong.
+fn repeat_if_too_slow(first: Result<Vec<String>>, body: impl FnMut(&Fabric) -> Result<()>) -> Result<()> {
+    let too_slow = first?.join("; ");
+    if too_slow.is_empty() {
+        return Ok(());
     }
+    // Unlike `eprintln!`, this is shown for a test that passes, too.
+    let test = std::thread::current();
+    writeln!(
+        std::io::stderr(),
+        "\n{} is measured again, alone: {too_slow}",
+        test.name().unwrap_or("a test")
+    )?;
+    let too_slow = play_alone(body)?.join("; ");
+    ensure!(too_slow.is_empty(), "too slow for the second time: {too_slow}");
+    Ok(())
 }
 
-fn play_alone(body: impl FnMut(&Fabric) -> Result<()>) -> Result<()> {
+fn play_alone(body: impl FnMut(&Fabric) -> Result<()>) -> Result<Vec<String>> {
     let _alone = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
     play(body)
 }
 
-fn play(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
+/// Plays `body` once, and returns what has taken too long in it.
+fn play(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<Vec<String>> {
     ensure!(
         nix::unistd::geteuid().is_root(),
         "real namespaces need root, or `unshare -Urnm`: use `make test`"
@@ -122,11 +153,13 @@ fn play(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
     SWEPT.call_once(netns::sweep);
     let fabric = Fabric::new()?;
     let printed = PrintLogs { fabric: &fabric };
+    TOO_SLOW.set(Some(Vec::new()));
     let result = body(&fabric);
-    if result.is_err() {
+    let too_slow = TOO_SLOW.take().unwrap_or_default();
+    if result.is_err() || !too_slow.is_empty() {
         printed.print();
     }
-    result
+    result.map(|()| too_slow)
 }
 
 /// Prints the logs of a scenario that ends by a failed assertion.

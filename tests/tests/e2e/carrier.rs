@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::host::{CARRIER_LIMIT, attach_each, connection, mesh, settle, wait_all_on};
 use weft_tests::kernel::drop_arriving;
 use weft_tests::traffic::{Echo, Torrent, pattern, ping, tcp_round_trip, udp_round_trip, wait_reaches};
-use weft_tests::{Container, Fabric, Host, Netns, deadline, ensure_in_time, scenario};
+use weft_tests::{Container, Fabric, Host, Netns, deadline, scenario};
 
 const SECRET: &str = "a secret of some length";
 const UNDERLAY: &str = "10.99.0.0/24";
@@ -104,10 +104,7 @@ pub(super) fn gigabytes_by_fastpath(fabric: &Fabric) -> Result<()> {
     // A single frame in a hundred that came to a router would cost more.
     let allowed = Duration::from_millis(100);
     for (idle, busy) in idle.iter().zip(&busy) {
-        ensure_in_time!(
-            *busy <= idle.mul_f64(rounds) + allowed,
-            "{idle:?} idle, {busy:?} with {bytes} bytes"
-        );
+        ensure!(*busy <= idle.mul_f64(rounds) + allowed, "{idle:?} idle, {busy:?} with {bytes} bytes");
     }
     Ok(())
 }

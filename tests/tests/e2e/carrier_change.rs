@@ -93,6 +93,7 @@ impl Traffic {
             println!("{what}: away {away}; back {back}");
             ensure!(trail.sent() > 300, "{what}: hardly any traffic: {trail}");
             ensure!(away.doubled() == 0, "{what}, when the fault came: {away}");
+            ensure!(away.arrives_at_the_end(), "it never arrived again: {away}");
             ensure_in_time!(away.longest_gap() < takeover, "{what}, when the fault came: {away}");
             ensure!(back.lost() == 0 && back.doubled() == 0, "{what}, when the fault had gone: {back}");
         }

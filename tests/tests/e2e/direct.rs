@@ -94,6 +94,7 @@ fn what_the_network_drops_is_carried_by_vxlan_within_a_second_and_nothing_is_los
             let away = trail.between(blocked, unblocked);
             let back = trail.between(unblocked, deadline::now());
             ensure!(away.doubled() == 0, "{what}, when it was blocked: {away}");
+            ensure!(away.arrives_at_the_end(), "it never arrived again: {away}");
             ensure_in_time!(away.longest_gap() < SECOND, "{what}, when it was blocked: {away}");
             ensure!(
                 back.sent() > 100 && back.lost() == 0 && back.doubled() == 0,

@@ -151,6 +151,7 @@ fn a_container_that_leaves_the_host_of_a_dead_router_is_reached_at_its_new_place
             let trail = pulse.finish()?.between(moved, deadline::now());
             let lost = trail.last_loss().unwrap_or_default();
             ensure!(trail.sent() > 100, "from {host}, lost for {lost:.1?} after the move: {trail}");
+            ensure!(trail.arrives_at_the_end(), "it never arrived again: {trail}");
             ensure_in_time!(lost < MOVED, "from {host}, lost for {lost:.1?} after the move: {trail}");
         }
 

@@ -52,7 +52,9 @@ fn a_cluster_gets_a_secret_and_later_another_while_its_containers_talk() -> Resu
             roll_out(&mut hosts, secret)?;
             wait_carrier(&hosts, "sleeve")?;
             deadline::pause(SECOND);
-            let silence = flow.finish()?.longest_silence();
+            let report = flow.finish()?;
+            let silence = report.longest_silence();
+            ensure!(report.arrives_at_the_end(), "it was never answered again");
             ensure_in_time!(silence < 2 * SECOND, "silent for {silence:?} while {secret:?} came");
         }
 

@@ -148,6 +148,7 @@ pub(crate) fn killed_gateway(fabric: &Fabric) -> Result<()> {
     hosts[gateway.with_context(|| format!("no gateway in {used:?}"))?].kill()?;
     deadline::pause(5 * SECOND);
     let (report, carried) = (flow.finish()?, stream.finish()?);
+    ensure!(report.arrives_at_the_end(), "it was never answered again");
     ensure_in_time!(report.longest_silence() < 2 * SECOND, "silent for {:?}", report.longest_silence());
     ensure!(carried.bytes > 0, "the stream broke");
     ensure!(way(&hosts[2], &hosts[5])?.first() != used.first(), "still through {used:?}");

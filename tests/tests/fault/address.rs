@@ -68,6 +68,7 @@ impl Traffic {
         for trail in [&outward, &inward] {
             ensure!(trail.sent() > 50, "hardly any traffic: {trail}");
             let lost = trail.last_loss().unwrap_or_default();
+            ensure!(trail.arrives_at_the_end(), "it never arrived again: {trail}");
             ensure_in_time!(lost < FLOWS, "still lost after {lost:.1?}: {trail}");
         }
         ensure!(others.lost() == 0 && others.doubled() == 0, "between the others: {others}");

@@ -71,6 +71,7 @@ fn e1_a_router_that_stands_still_costs_the_others_nothing_and_no_address_is_give
         );
         ensure!(others.lost() == 0 && others.doubled() == 0, "between the others: {others}");
         // The kernel goes on forwarding for a router that stands still; `e2e/router_away` counts what that loses.
+        ensure!(frozen.arrives_at_the_end(), "it never arrived again: {frozen}");
         ensure_in_time!(
             frozen.longest_gap() < Duration::from_secs(1),
             "by fastpath to its container: {frozen}"

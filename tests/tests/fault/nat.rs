@@ -79,6 +79,7 @@ fn followed(fabric: &Fabric, what: &str, udp: u8, rest: u8) -> Result<()> {
     for trail in [&outward, &inward] {
         ensure!(trail.sent() > 100, "hardly any traffic: {trail}");
         ensure!(trail.doubled() == 0, "not followed: {trail}");
+        ensure!(trail.arrives_at_the_end(), "it never arrived again: {trail}");
         ensure_in_time!(trail.longest_gap() < FOLLOWED, "not followed: {trail}");
     }
     // The mesh is whole, too.

@@ -122,6 +122,7 @@ fn weathered(what: &str, stage: &Stage, amount: Amount, frame: impl FnMut(u64) -
     let standstill = took / 2;
     for trail in [&near, &far] {
         ensure!(trail.doubled() == 0, "others: {trail}");
+        ensure!(trail.arrives_at_the_end(), "it never arrived again: {trail}");
         ensure_in_time!(trail.longest_gap() < standstill, "others: {trail}");
     }
     ensure!(grown < GROWTH, "{grown} bytes more");

@@ -107,6 +107,15 @@ impl FlowReport {
         fresh.filter_map(|(number, _)| self.answered.get(number)).min().copied()
     }
 
+    /// Whether any of the last tenth of the questions was answered. If none was, an outage was not too long, but did not end.
+    pub fn arrives_at_the_end(&self) -> bool {
+        self.asked
+            .keys()
+            .rev()
+            .take(self.asked.len().div_ceil(10))
+            .any(|number| self.answered.contains_key(number))
+    }
+
     /// The longest time between two answers, the start and the end of the flow counting as answers.
     pub fn longest_silence(&self) -> Duration {
         let mut moments: Vec<Instant> = self.answered.values().copied().collect();
