@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::Range;
 
 use rayon::prelude::*;
 use weft_fastpath::{BridgeName, Isolation, Marks, Member};
@@ -32,14 +33,25 @@ fn hosts(objects: &Objects, version: u64) -> [Option<Table>; 2] {
     let policies = objects.resolve();
     assert!(policies.is_sound() && policies.problems.is_empty(), "{:?}", policies.problems);
     [0..5, 5..9].map(|here| {
-        let member = |at: u32| {
-            let addresses = objects.pods[at as usize].addresses.clone();
-            (format!("wv{at}"), Member { addresses, other_ports: Vec::new(), endpoints: Some(vec![at]) })
-        };
-        let members: BTreeMap<_, _> = here.map(member).collect();
-        Isolation::new(&BridgeName::default(), &policies, &members, &[], &Marks::new(version))
+        Isolation::new(&BridgeName::default(), &policies, &members(objects, here), &[], &Marks::new(version))
             .packets_to_write()
     })
+}
+
+/// The table of the first host if it leads the clients of published addresses to the pods of the other.
+fn entrance(objects: &Objects) -> Option<Table> {
+    let (here, backends) = (members(objects, 0..5), Vec::from_iter(members(objects, 5..9).into_values()));
+    Isolation::new(&BridgeName::default(), &objects.resolve(), &here, &backends, &Marks::new(1))
+        .packets_to_write()
+}
+
+/// The pods at these positions, by their host ends.
+fn members(objects: &Objects, positions: Range<u32>) -> BTreeMap<String, Member> {
+    let member = |at: u32| {
+        let addresses = objects.pods[at as usize].addresses.clone();
+        (format!("wv{at}"), Member { addresses, other_ports: Vec::new(), endpoints: Some(vec![at]) })
+    };
+    positions.map(member).collect()
 }
 
 /// The first packet of a connection.
@@ -95,7 +107,8 @@ fn check(seed: u64, ipv4: bool) {
     }
     let objects = Objects { policies: situation.policies.clone(), ..cluster(&addresses) };
     let (policies, hosts) = (objects.resolve(), hosts(&objects, seed));
-    for client in &objects.pods {
+    let entrance = entrance(&objects);
+    for (position, client) in objects.pods.iter().enumerate() {
         for server in &objects.pods {
             for port in PORTS {
                 let expected = allowed(&objects, &situation.policies, client, server, port);
@@ -107,6 +120,14 @@ fn check(seed: u64, ipv4: bool) {
                 };
                 assert_eq!(judged.is_ok(), expected, "{judged:?}: {}", what());
                 assert_eq!(both_ways(&hosts, first(from, to, port)), [expected; 2], "the kernel: {}", what());
+                if position < 5 {
+                    assert_eq!(
+                        lets(&entrance, &mut first(from, to, port)),
+                        expected,
+                        "one host alone: {}",
+                        what()
+                    );
+                }
             }
         }
     }
