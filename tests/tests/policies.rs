@@ -212,3 +212,30 @@ fn a_connection_whose_beginning_was_not_seen_goes_on_only_if_it_is_surely_allowe
         }
     }
 }
+
+#[test]
+fn link_local_addresses_are_no_way_round_a_rule_that_denies() {
+    let link_local = |at: u16| IpAddr::from([0xfe80, 0, 0, 0, 0, 0, 0, at]);
+    for (tier, direction, other_end) in
+        [("Admin", "ingress", "from"), ("Admin", "egress", "to"), ("Baseline", "ingress", "from")]
+    {
+        for (ipv4, action) in [(true, "Deny"), (false, "Deny"), (true, "Accept")] {
+            let all = serde_json::json!({"namespaces": {}});
+            let spec = serde_json::json!({"tier": tier, "priority": 1, "subject": all, direction: [{"action": action, other_end: [all]}]});
+            let policy = Object {
+                kind: Kind::ClusterNetworkPolicy,
+                namespace: String::new(),
+                name: "all".to_owned(),
+                spec,
+            };
+            let objects = Objects { policies: vec![policy], ..cluster(&addresses(ipv4)) };
+            let mut here = members(&objects, 0..2);
+            for (at, member) in (1..).zip(here.values_mut()) {
+                member.addresses.insert(link_local(at));
+            }
+            let host = Isolation::new(&BridgeName::default(), &objects.resolve(), &here, &[], &Marks::new(1));
+            let passes = lets(&host.packets_to_write(), &mut first(link_local(1), link_local(2), PORTS[0]));
+            assert_eq!(passes, action == "Accept", "{tier} {direction} {action}");
+        }
+    }
+}

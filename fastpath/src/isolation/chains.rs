@@ -106,6 +106,7 @@ impl<'a> Chains<'a> {
         let chain = self.add(direction.as_str(), |this, kind| {
             let pass = next.as_ref().map_or(Expression::Return, |next| goto(&kind.name(next)));
             let mut rules = vec![itself(kind.ip)];
+            rules.extend(this.refuse_link_local(selection, direction, kind));
             for policy in this.each(selection) {
                 rules.extend(this.rules(policy, direction, kind, &pass));
             }
@@ -140,6 +141,24 @@ impl<'a> Chains<'a> {
             }
         }
         rules
+    }
+
+    /// The rules that keep containers from getting round a rule that denies or passes. Each has a link-local address, but no group
+    /// has these, so such a rule would not fit.
+    fn refuse_link_local(
+        &mut self,
+        selection: &[usize],
+        direction: Direction,
+        kind: PacketKind,
+    ) -> Vec<Rule> {
+        let restricts = |policy: &&Policy| {
+            policy.rules(direction).unwrap_or_default().iter().any(|one| one.action != Action::Accept)
+        };
+        let Some(policy) = self.each(selection).find(restricts) else { return Vec::new() };
+        let verdict = refuse(&format!("denied by {}", policy.name), kind);
+        let with_verdict =
+            |conditions| rule(&verdict.comment, [conditions, verdict.expressions.clone()].concat());
+        self.conditions.link_local(kind).into_iter().map(with_verdict).collect()
     }
 
     /// The rule that drops what none of these policies has accepted.

@@ -13,13 +13,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
+use ipnet::Ipv6Net;
 use weft_nftables::words::{IpVersion, is_protocol};
 use weft_nftables::{Element, Expression, Set};
 use weft_policy::{Block, Direction, Peers, Policies, PortSet, Rule, ranges};
 
 use super::{End, PacketKind};
+
+/// `fe80::/10` (RFC 4291).
+const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10);
 
 /// Conditions that must all hold for a packet.
 type Conditions = Vec<Expression>;
@@ -47,6 +51,13 @@ impl<'a> Encoder<'a> {
             None => vec![Conditions::new()],
         };
         peers.iter().flat_map(|peer| ports.iter().map(move |port| [&peer[..], port].concat())).collect()
+    }
+
+    /// Returns alternatives, of which one holds if an end of the connection has a link-local address of IPv6.
+    pub(super) fn link_local(&mut self, kind: PacketKind) -> Vec<Conditions> {
+        let block = Block { net: LINK_LOCAL.into(), except: Vec::new() };
+        let Some(set) = self.blocks(&[block].into(), kind.ip) else { return Vec::new() };
+        End::ALL.map(|end| vec![kind.address(end), Expression::In(set.clone())]).into()
     }
 
     /// The conditions for each set of these peers, who are at this end of the connection. `None` stands for anybody.
