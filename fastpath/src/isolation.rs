@@ -16,6 +16,7 @@
 //! }
 //! chain output {
 //!   type filter hook output priority 0; policy accept;
+//!   ip daddr @backends-4 ct state new,established ct direction original jump ends-to   behind a published address, on other hosts
 //!   fib saddr type local accept
 //!   ct state new,established ct direction original jump ends-to                       IPVS passes it on
 //! }
@@ -250,7 +251,8 @@ fn packets_table(bridge: &BridgeName, isolated: &[Isolated<'_>], mut table: Tabl
     }
     icmp::add_to(&mut table);
     doubt::add_to(&mut table, isolated);
-    table.chains.insert("output".to_owned(), Hook::Output.filter(PRIORITY, passed_on()));
+    let output = [to_backends(isolated, &mut table), passed_on()].concat();
+    table.chains.insert("output".to_owned(), Hook::Output.filter(PRIORITY, output));
     table
 }
 
@@ -300,17 +302,36 @@ fn itself(isolated: &[Isolated<'_>], ip: IpVersion) -> Set {
     Set::new(ip.pair(), addresses.filter_map(pair).collect())
 }
 
-/// The rules of the chain `output`. Answers need none, because IPVS lets them pass the chain `forward`.
+/// The rules that judge what programs of this host send to the backends on other hosts. Those hosts let in all that comes from this one.
+fn to_backends(isolated: &[Isolated<'_>], table: &mut Table) -> Vec<Rule> {
+    let backends = isolated.iter().filter(|one| one.port.is_none()).flat_map(|one| &one.member.addresses);
+    let mut rules = Vec::new();
+    for ip in IpVersion::ALL {
+        if backends.clone().any(|address| IpVersion::of(*address) == ip) {
+            let set = conditions::add_addresses(&mut table.sets, "backends", ip, backends.clone());
+            let is_backend = vec![ip.destination(), Expression::In(set)];
+            rules.push(ip.restrict(rule("to a backend", [is_backend, judge_client()].concat())));
+        }
+    }
+    rules
+}
+
+/// The other rules of the chain `output`. Answers need none, because IPVS lets them pass the chain `forward`.
 fn passed_on() -> Vec<Rule> {
+    vec![
+        rule("from this host", vec![Expression::SourceKind, Expression::this_host(), Expression::Accept]),
+        rule("passed on by IPVS", judge_client()),
+    ]
+}
+
+/// Has a packet judged if it comes from the client of its connection.
+fn judge_client() -> Vec<Expression> {
     let to_server = vec![
         Expression::Tracked(Tracked::Direction),
         Expression::Is(vec![0]),
         Expression::Jump(End::Client.chain()),
     ];
-    vec![
-        rule("from this host", vec![Expression::SourceKind, Expression::this_host(), Expression::Accept]),
-        rule("passed on by IPVS", [is_state(state::NEW | state::ESTABLISHED), to_server].concat()),
-    ]
+    [is_state(state::NEW | state::ESTABLISHED), to_server].concat()
 }
 
 /// Holds when both interfaces, by which a packet comes and goes, meet a condition.

@@ -10,6 +10,7 @@ use weft_gossip::PeerName;
 
 use super::LanAccess;
 use crate::facts::Published;
+use crate::floating::Candidate;
 use crate::node::attachments::Attachment;
 use crate::node::containers::Containers;
 use crate::node::names::NameIndex;
@@ -207,10 +208,10 @@ impl LanAccess {
         for ((published, protocol), to) in &self.wanted.entrances {
             let here: Vec<&Attachment> =
                 around.containers.connected().filter(|one| one.names.contains(&to.name)).collect();
-            let others = self
-                .said
-                .candidates(published.ip())
-                .filter(|(peer, _)| !here.is_empty() && *peer != self.settings.me);
+            // A host that cannot hold the address, or has it as its own, leads no clients. So it does not judge what it sends here.
+            let leads_clients = |host: &Candidate| host.is_able() && host.heard() != Some(host.mac);
+            let leading = self.said.candidates(published.ip()).filter(|(_, host)| leads_clients(host));
+            let others = leading.filter(|(peer, _)| !here.is_empty() && *peer != self.settings.me);
             let hosts: BTreeSet<IpAddr> =
                 others.filter_map(|(peer, _)| around.bridge_address(peer, published.ip())).collect();
             if !hosts.is_empty() {

@@ -275,3 +275,21 @@ fn policies_judge_the_real_client_also_for_a_container_on_another_host() -> Resu
         .map(drop)
     })
 }
+
+#[test]
+fn a_published_port_does_not_open_an_isolated_container_to_the_programs_of_other_hosts() -> Result<()> {
+    scenario(|fabric| {
+        let (site, holder) = published(fabric, 2, None)?;
+        let (other, web) = (&site.hosts[1 - holder], (site.container(holder).address(), 8443));
+        wait_greeting(other.netns(), web, |_| true)?;
+        apply(fabric, &site.hosts[0], &crate::policy_file::WEB.replace("port: 80", "port: 8443"))?;
+        let is_refused = || Ok(visit(other.netns(), web)?.is_err());
+        deadline::until_true("a host that could hold the address is refused", SOON, is_refused)?;
+        wait_greeting(site.hosts[holder].netns(), web, |_| true)?;
+
+        // Without a link to the LAN, the other host judges nobody any more.
+        fabric.set_port(other, 1, "down")?;
+        deadline::pause(2 * SECOND);
+        deadline::until_true("a host that cannot hold the address is refused", SOON, is_refused).map(drop)
+    })
+}
