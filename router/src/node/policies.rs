@@ -255,7 +255,7 @@ impl PolicyKeeper {
 
     /// Returns what the kernel must enforce. While names are missing, the rules of the last run are better than new ones.
     pub(super) fn isolation(&self) -> Arc<Isolation> {
-        let keeps_rules = self.lacks_names && !self.isolation.is_empty();
+        let keeps_rules = self.lacks_names && (!self.isolation.is_empty() || self.passages.is_published);
         if keeps_rules { Arc::new(Isolation::as_found()) } else { self.isolation.clone() }
     }
 

@@ -204,7 +204,11 @@ impl LanAccess {
     /// Returns the containers that this host leads clients to, and the hosts that lead clients here.
     fn passages(&self, lan: &Lan, around: &Around<'_>) -> Passages {
         let backends = lan.entrances.values().flatten().map(|backend| backend.address.ip());
-        let mut passages = Passages { backends: backends.collect(), trusted: Vec::new() };
+        let mut passages = Passages {
+            is_published: !self.wanted.entrances.is_empty(),
+            backends: backends.collect(),
+            trusted: Vec::new(),
+        };
         for ((published, protocol), to) in &self.wanted.entrances {
             let here: Vec<&Attachment> =
                 around.containers.connected().filter(|one| one.names.contains(&to.name)).collect();
@@ -215,7 +219,11 @@ impl LanAccess {
             let hosts: BTreeSet<IpAddr> =
                 others.filter_map(|(peer, _)| around.bridge_address(peer, published.ip())).collect();
             if !hosts.is_empty() {
-                let containers = addresses_of(published.ip(), &here, around.containers);
+                // The other hosts lead clients only to the first address of a container, and judge only what goes there.
+                let first = |one: &&Attachment| {
+                    of_version(published.ip(), around.containers.all_addresses(one)).next()
+                };
+                let containers = here.iter().filter_map(first).collect();
                 passages.trusted.push(Passage {
                     hosts,
                     containers,

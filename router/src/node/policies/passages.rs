@@ -11,6 +11,8 @@ use weft_policy::{Action, Block, Direction, Group, Peers, Policies, Policy, Port
 /// How the clients of published addresses pass this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::node) struct Passages {
+    /// Whether any port is published. That is known before the containers behind it are.
+    pub(in crate::node) is_published: bool,
     /// The containers that this host leads clients to.
     pub(in crate::node) backends: BTreeSet<IpAddr>,
     /// The ways by which other hosts lead clients here.
