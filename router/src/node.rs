@@ -238,6 +238,10 @@ impl Node {
 
     /// Tells a caller why its call has failed, and whether it should try again.
     fn refuse(&mut self, call: &Call, failure: Failure, now: Instant) {
+        if let (Request::Reset { .. }, Some(allocator)) = (&call.request, &mut self.peers.addresses.allocator)
+        {
+            allocator.stay(now);
+        }
         let is_for_pod = matches!(call.request, Request::CniAdd(_) | Request::CniLease(_));
         let error = match failure {
             Failure::Refused(error) => self.local.containers.with_namespaces(error),

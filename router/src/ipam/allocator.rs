@@ -64,8 +64,9 @@ pub struct Allocator {
     holdback: Holdback,
     /// Whether the range was another one in the last run, and the new one has not been divided yet.
     range_changed: bool,
-    /// What this router has handed over in order to leave; `None` while it stays.
-    handed_over: Option<Vec<Segment>>,
+    /// Whether this router tries to leave, and what it has handed over in all attempts to do so.
+    is_leaving: bool,
+    handed_over: Vec<Segment>,
     next_look: Instant,
     /// When `advance` has something to do.
     due: Instant,
@@ -88,7 +89,8 @@ impl Allocator {
             sharing: Sharing::new(me, config.range.into()),
             holdback: Holdback::new(config.remove_after),
             range_changed: false,
-            handed_over: None,
+            is_leaving: false,
+            handed_over: Vec::new(),
             next_look: now,
             due: now,
             changes: Changes::default(),
@@ -290,7 +292,7 @@ impl Allocator {
     /// # Errors
     /// Why none can be given out now.
     pub fn prime(&mut self, now: Instant) -> Result<(), IpamError> {
-        if self.handed_over.is_some() {
+        if self.is_leaving {
             return Err(IpamError::Refused("this peer has left the cluster".to_owned()));
         }
         if self.ownership.is_none() {
@@ -375,18 +377,25 @@ impl Allocator {
                 let text = format!("a reachable peer to take over the addresses ({})", self.names(&others));
                 return Err(IpamError::Waiting(text));
             };
-            self.handed_over.get_or_insert_default().extend(ownership.grant(Span::ALL, self.me, successor));
-            self.pool = Pool::new(self.config.range.into());
+            self.handed_over.extend(ownership.grant(Span::ALL, self.me, successor));
+            self.pool.refresh(&[], now);
             (self.changes.must_save, self.due) = (true, now);
         }
-        let handed_over = self.handed_over.get_or_insert_default();
-        match handed_over.iter().find(|segment| !ownership.is_confirmed(segment, &self.members)).copied() {
+        self.is_leaving = true;
+        match self.handed_over.iter().find(|segment| !ownership.is_confirmed(segment, &self.members)).copied()
+        {
             Some(segment) => Err(IpamError::Waiting(format!(
                 "{} to confirm the addresses",
                 self.names(&[segment.holding.owner])
             ))),
             None => Ok(()),
         }
+    }
+
+    /// Gives up leaving. The containers go on, so their addresses are claimed from the router that has got them.
+    pub fn stay(&mut self, now: Instant) {
+        self.is_leaving = false;
+        self.due = now;
     }
 
     /// When [`Self::advance`] has to be called.
@@ -423,7 +432,7 @@ impl Allocator {
 
     /// Joins the cluster of a reachable member if ours has to give way, or takes part in dividing the range.
     fn find_cluster(&mut self, now: Instant) {
-        if self.handed_over.is_some() {
+        if self.is_leaving {
             return;
         }
         let theirs = self.members.reachable().filter_map(|(_, member)| member.said.standing.cluster);
@@ -473,7 +482,7 @@ impl Allocator {
             ownership.cluster = in_use;
             self.election.awaited.clear();
         }
-        if let Some(seed) = self.election.own_seed().filter(|_| self.handed_over.is_none()) {
+        if let Some(seed) = self.election.own_seed().filter(|_| !self.is_leaving) {
             ownership.grant(Span::ALL, placeholder(seed), self.me);
         }
     }
@@ -498,7 +507,7 @@ impl Allocator {
 
     /// Claims the addresses that are in use here from their owners, and gives up those that an owner needs itself.
     fn settle_disputes(&mut self, now: Instant) {
-        let Some(ownership) = &self.ownership else { return };
+        let Some(ownership) = self.ownership.as_ref().filter(|_| !self.is_leaving) else { return };
         for number in self.pool.disputed() {
             let progress = self.queries.ask(
                 self.me,

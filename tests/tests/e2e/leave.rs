@@ -116,3 +116,22 @@ fn after_a_reset_nobody_goes_on_dialling_the_peer_that_left() -> Result<()> {
         hosts[2].wait_reaches(&["host1", "host2"], Duration::from_secs(10)).map(drop)
     })
 }
+
+#[test]
+fn a_host_whose_reset_fails_keeps_the_addresses_of_its_containers() -> Result<()> {
+    scenario(|fabric| {
+        let (mut hosts, c1, _) = pair(fabric)?;
+        // It still counts as reachable, so it is given all addresses. But it does not confirm them.
+        hosts[1].freeze()?;
+        let reset = hosts[0].weft(&["reset"])?;
+        ensure!(reset.code == 4 && reset.stderr.contains("confirm"), "{reset:?}");
+        hosts[1].thaw()?;
+        hosts[0].wait_status("it owns an address again", Duration::from_secs(20), |status| {
+            status["ipam"]["owned"] != 0
+        })?;
+        let claim = hosts[1].weft(&["ipam", "claim", "--id", "thief", &format!("{}/12", c1.address())])?;
+        ensure!(claim.code == 1 && claim.stderr.contains("in use"), "{claim:?}");
+        hosts[0].allocated("one-more")?;
+        hosts[0].expect(&["reset"]).map(drop)
+    })
+}

@@ -525,6 +525,11 @@ fn attempt(allocator: &mut Allocator, command: &Command, now: Instant) -> Result
             allocator.claim(id, &[*address], now).map(|()| Reply::Address(*address))
         }
         Command::Prime => allocator.prime(now).map(|()| Reply::Done),
-        Command::Leave => allocator.leave(now).map(|()| Reply::Done),
+        Command::Leave => {
+            allocator.leave(now)?;
+            // The router now disconnects its containers.
+            allocator.snapshot().leases.iter().for_each(|(_, id)| allocator.release(id, None, now));
+            Ok(Reply::Done)
+        }
     }
 }
