@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_api::{ApiError, Response};
+use weft_api::{ApiError, DoctorLine, Response};
 use weft_fastpath::lan::Lan;
 use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::{
@@ -65,6 +65,9 @@ pub(super) struct Containers {
     host: HostState,
     /// The calls for which the kernel task is making a link, and their answers.
     connecting: BTreeMap<CallId, (LinkKey, Response)>,
+    /// The addresses that are another peer's now, although the host itself or a lease has them, and their ids. No port of ours can be
+    /// taken down for these.
+    duplicates: BTreeMap<Ipv4Addr, String>,
     /// Whether the state of an earlier run is known. If it is lost, a link that is down may belong to a container that still runs.
     has_state: bool,
     /// Whether the links that existed at the start have been compared with the attachments.
@@ -83,6 +86,7 @@ impl Containers {
         now: Instant,
     ) -> Self {
         host.end_leases_of_last_boot(settings.kernel.host_boot.as_ref(), addresses, now);
+        host.adopt(addresses, now);
         for attachment in attachments.iter().filter(|attachment| attachment.conflicts.is_empty()) {
             let id = attachment.key.allocation_id();
             attachment.addresses.iter().for_each(|net| addresses.adopt(&id, net.addr(), now));
@@ -95,6 +99,7 @@ impl Containers {
                 .collect(),
             host,
             connecting: BTreeMap::new(),
+            duplicates: BTreeMap::new(),
             has_state,
             has_seen_links: false,
             changes: Changes { any: true, ..Changes::default() },
@@ -351,6 +356,11 @@ impl Containers {
     /// Takes the ports of containers down whose addresses another peer owns. Each conflict has an id, the address and its owner.
     pub(super) fn cut_off(&mut self, conflicts: Vec<(String, Ipv4Addr, PeerName)>) {
         for (id, address, owner) in conflicts {
+            if self.host.still_has(&id, address) {
+                tracing::error!(id, %address, %owner, "another peer uses this address too; see `weft doctor`");
+                self.duplicates.insert(address, id);
+                continue;
+            }
             tracing::warn!(id, %address, %owner, "another peer owns this container's address: port taken down");
             let uses =
                 |attachment: &&mut Attachment| attachment.addresses.iter().any(|net| net.addr() == address);
@@ -359,6 +369,26 @@ impl Containers {
                 self.changes.any = true;
             }
         }
+    }
+
+    /// Returns a line of `weft doctor` for each address that is in use both here and on another host.
+    pub(super) fn duplicate_lines(&self) -> impl Iterator<Item = DoctorLine> {
+        let lasting = self.duplicates.iter().filter(|(address, id)| self.host.still_has(id, **address));
+        lasting.map(|(address, id)| {
+            let (user, advice) = if self.host.has((*address).into()) {
+                (
+                    "this host",
+                    "run `weft hide` and `weft expose`, and then start the containers of this host anew",
+                )
+            } else {
+                (id.as_str(), "start that container anew")
+            };
+            DoctorLine::error(
+                "addresses",
+                format!("{user} uses {address}, which belongs to another peer now"),
+                advice,
+            )
+        })
     }
 
     /// Names the user of an address by its namespace, by which people know a container.

@@ -92,3 +92,27 @@ fn a_removed_peer_that_returns_claims_again_what_is_free_and_reports_what_is_not
         Ok(())
     })
 }
+
+#[test]
+fn a_removed_peer_that_returns_reports_that_its_own_address_was_given_away() -> Result<()> {
+    scenario(|fabric| {
+        let flags = ["--range", RANGE, "--init", "seed=host1"];
+        let mut hosts = fabric.hosts(2)?;
+        host::mesh(&mut hosts, &flags)?;
+        hosts[0].expect(&["expose", "10.32.0.7/24"])?;
+        hosts[1].wait_status("host1's space is known", Duration::from_secs(5), |status| {
+            status["ipam"]["owners"].as_array().is_some_and(|owners| !owners.is_empty())
+        })?;
+        hosts[0].kill()?;
+        hosts[1].wait_reaches(&[], Duration::from_secs(5))?;
+        hosts[1].expect(&["peer", "remove", "host1"])?;
+        hosts[1].expect(&["ipam", "claim", "--id", "usurper", "10.32.0.7/24"])?;
+
+        hosts[0].launch(&flags)?;
+        let is_reported = || Ok(hosts[0].weft(&["doctor"])?.stdout.contains("this host uses 10.32.0.7"));
+        deadline::until_true("doctor names the address", Duration::from_secs(20), is_reported)?;
+        hosts[0].expect(&["hide"])?;
+        ensure!(!hosts[0].expect(&["expose"])?.contains("10.32.0.7/") && !is_reported()?);
+        Ok(())
+    })
+}

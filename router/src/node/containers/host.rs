@@ -62,6 +62,16 @@ impl HostState {
         id == EXPOSE_ID && !self.exposed.is_empty()
     }
 
+    /// Whether the host itself or a lease still has an address that the allocator had given to this id.
+    pub(super) fn still_has(&self, id: &str, address: Ipv4Addr) -> bool {
+        self.has(address.into()) || self.leases.contains_key(id)
+    }
+
+    /// Tells the allocator of the addresses that the host has had since the last run.
+    pub(super) fn adopt(&self, addresses: &mut Addresses, now: Instant) {
+        self.exposed.iter().for_each(|net| addresses.adopt(EXPOSE_ID, net.addr(), now));
+    }
+
     /// Gives the host an address of the range, unless it has one or there is no range. [`Self::expose`] is content with one of an earlier range.
     pub(in crate::node) fn get_address_in_range(
         &mut self,

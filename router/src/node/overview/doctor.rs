@@ -21,6 +21,7 @@ impl Overview<'_> {
             let text = format!("{} uses an address that belongs to another peer now", a.key.id);
             DoctorLine::error("attachment", text, "detach it and attach it again to get another address")
         }));
+        lines.extend(self.local.containers.duplicate_lines());
         lines.extend(self.faults().into_iter().map(|fault| {
             DoctorLine::warning(
                 "addresses",
