@@ -371,6 +371,11 @@ impl Allocator {
         let others: Vec<_> =
             self.members.iter().map(|(name, _)| name).filter(|name| !split.contains(name)).collect();
         let Some(ownership) = self.ownership.as_mut().filter(|_| !others.is_empty()) else { return Ok(()) };
+        // Nobody will confirm what has gone on to another owner since, perhaps because the successor was removed.
+        let is_current = |given: &Segment| {
+            ownership.ring().segments_in(given.span).iter().any(|now| now.holding == given.holding)
+        };
+        self.handed_over.retain(is_current);
         if owners.contains_key(&self.me) {
             let candidates = self.members.reachable_in(ownership.cluster).map(|(name, _)| name);
             let Some(successor) = candidates.max_by_key(|name| owners.get(name)) else {

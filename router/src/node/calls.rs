@@ -293,7 +293,7 @@ impl Calls<'_> {
 
     fn hide(&mut self) -> Attempt {
         let containers = &mut self.local.containers;
-        if self.local.lan.needs_gateway(containers) {
+        if self.local.lan.needs_gateway(containers) && !containers.host_has_duplicate() {
             let text = "this host needs its address for the addresses that `weft publish` and `weft egress` list: remove those first";
             return refuse(text);
         }

@@ -129,6 +129,7 @@ impl Containers {
         let before = self.host.clone();
         let result = change(&mut self.host);
         self.changes.any |= self.host != before;
+        self.duplicates.retain(|address, id| self.host.still_has(id, *address));
         result
     }
 
@@ -371,10 +372,14 @@ impl Containers {
         }
     }
 
+    /// Whether another peer uses an address that the host itself has on the bridge.
+    pub(super) fn host_has_duplicate(&self) -> bool {
+        self.duplicates.keys().any(|address| self.host.has((*address).into()))
+    }
+
     /// Returns a line of `weft doctor` for each address that is in use both here and on another host.
     pub(super) fn duplicate_lines(&self) -> impl Iterator<Item = DoctorLine> {
-        let lasting = self.duplicates.iter().filter(|(address, id)| self.host.still_has(id, **address));
-        lasting.map(|(address, id)| {
+        self.duplicates.iter().map(|(address, id)| {
             let (user, advice) = if self.host.has((*address).into()) {
                 (
                     "this host",

@@ -248,9 +248,8 @@ impl PolicyKeeper {
 
     /// Notes that the router has heard what has happened while it was away.
     pub(super) fn caught_up(&mut self) {
-        if std::mem::take(&mut self.lacks_names) {
-            self.containers_changed();
-        }
+        let lacked_names = std::mem::take(&mut self.lacks_names);
+        self.changed |= lacked_names && !self.left_out;
     }
 
     /// Returns what the kernel must enforce. While names are missing, the rules of the last run are better than new ones.

@@ -109,6 +109,7 @@ fn a_removed_peer_that_returns_reports_that_its_own_address_was_given_away() -> 
         hosts[1].expect(&["ipam", "claim", "--id", "usurper", "10.32.0.7/24"])?;
 
         hosts[0].launch(&flags)?;
+        hosts[0].wait_ready()?;
         let is_reported = || Ok(hosts[0].weft(&["doctor"])?.stdout.contains("this host uses 10.32.0.7"));
         deadline::until_true("doctor names the address", Duration::from_secs(20), is_reported)?;
         hosts[0].expect(&["hide"])?;

@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_fastpath::Member;
-use weft_policy::{Action, Block, Direction, Group, Peers, Policies, Policy, Ports, Protocol, Rule, Tier};
+use weft_policy::{
+    Action, Block, Direction, Endpoint, Group, Peers, Policies, Policy, Ports, Protocol, Rule, Tier,
+};
 
 /// How the clients of published addresses pass this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,12 +54,20 @@ impl Passages {
             let protocol = Protocol::ALL.into_iter().find(|known| known.number() == passage.protocol);
             let Some(protocol) = protocol.filter(|_| !members.is_empty()) else { continue };
             let blocks = passage.hosts.iter().map(|host| Block { net: (*host).into(), except: Vec::new() });
+            let (all, name) = (opened.to_mut(), format!("published port {number}"));
+            // A container may have more addresses. The port is opened only at those that the other hosts judge.
+            let addresses = Group {
+                name: format!("addresses of {name}"),
+                members: [u32::try_from(all.endpoints.len()).unwrap_or(u32::MAX)].into(),
+            };
+            all.endpoints.push(Endpoint { name: name.clone(), addresses: passage.containers.clone() });
+            let at = Some(all.groups.len());
+            all.groups.push(addresses);
             let rule = Rule {
                 action: Action::Accept,
                 peers: Some(Peers { groups: BTreeSet::new(), blocks: blocks.collect() }),
-                ports: Some(vec![Ports { protocol, first: passage.port, last: passage.port, at: None }]),
+                ports: Some(vec![Ports { protocol, first: passage.port, last: passage.port, at }]),
             };
-            let (all, name) = (opened.to_mut(), format!("published port {number}"));
             let policy = Policy {
                 name: name.clone(),
                 tier: Tier::Admin,

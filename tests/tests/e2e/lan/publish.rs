@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::{Fabric, deadline, ensure_in_time, scenario};
 
-use super::visits::{Greeting, Visitor, ask, visit, wait_greeting};
+use super::visits::{Greeter, Greeting, Visitor, ask, visit, wait_greeting};
 use super::{FLOATING, FLOATING6, SECOND, SOON, Site, WITH_IPV6};
 use crate::policy_file::apply;
 
@@ -286,6 +286,16 @@ fn a_published_port_does_not_open_an_isolated_container_to_the_programs_of_other
         let is_refused = || Ok(visit(other.netns(), web)?.is_err());
         deadline::until_true("a host that could hold the address is refused", SOON, is_refused)?;
         wait_greeting(site.hosts[holder].netns(), web, |_| true)?;
+
+        let (mut two, flags) = (
+            fabric.container("two")?,
+            ["--name", "web", "--address", "10.32.9.1/12", "--address", "10.32.9.2/12"],
+        );
+        let _greeter = Greeter::start(two.netns(), "two")?;
+        site.hosts[holder].attach_with(&mut two, &flags)?;
+        let second: SocketAddr = "10.32.9.2:8443".parse()?;
+        wait_greeting(site.hosts[holder].netns(), second, |_| true)?;
+        ensure!(visit(other.netns(), second)?.is_err(), "the second address of a container is open");
 
         // Without a link to the LAN, the other host judges nobody any more.
         fabric.set_port(other, 1, "down")?;
