@@ -302,7 +302,8 @@ fn itself(isolated: &[Isolated<'_>], ip: IpVersion) -> Set {
     Set::new(ip.pair(), addresses.filter_map(pair).collect())
 }
 
-/// The rules that judge what programs of this host send to the backends on other hosts. Those hosts let in all that comes from this one.
+/// The rules that judge what programs of this host send to the backends on other hosts. At a published port, those hosts
+/// let in everything that comes from this one.
 fn to_backends(isolated: &[Isolated<'_>], table: &mut Table) -> Vec<Rule> {
     let backends = isolated.iter().filter(|one| one.port.is_none()).flat_map(|one| &one.member.addresses);
     let mut rules = Vec::new();
@@ -397,17 +398,17 @@ impl End {
         if direction == Direction::Ingress { Self::Client } else { Self::Server }
     }
 
-    /// The word in the names of chains for the packets that this end sends: `to` the server, or `back` to the client.
+    /// Returns the part of a chain's name that says who sends: `to` for packets of the client, and `back` for those of the server.
     fn word(self) -> &'static str {
         if self == Self::Client { "to" } else { "back" }
     }
 
-    /// The name of the chain that judges both ends of a connection, for the packets that this end sends.
+    /// Returns the name of the chain for the packets that this end sends. It asks the policies of both ends.
     fn chain(self) -> String {
         format!("ends-{}", self.word())
     }
 
-    /// Takes the port of this end from a packet.
+    /// Takes the port of this end from a packet that `sender` has sent.
     fn port(self, sender: Self) -> Expression {
         take(Header::Transport, if self == sender { 0 } else { 2 }, 2)
     }

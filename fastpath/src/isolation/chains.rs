@@ -143,8 +143,8 @@ impl<'a> Chains<'a> {
         rules
     }
 
-    /// The rules that keep containers from getting round a rule that denies or passes. Each has a link-local address, but no group
-    /// has these, so such a rule would not fit.
+    /// Returns rules that refuse link-local addresses, if any of these policies denies or passes. Every container has such an
+    /// address, but no group lists it, so a container could use it to get round these policies.
     fn refuse_link_local(
         &mut self,
         selection: &[usize],

@@ -12,7 +12,7 @@ use crate::world::{Namespace, fastpath};
 pub(crate) struct FilterState {
     /// The table; None: there is none.
     pub(crate) table: Option<Table>,
-    /// What it has dropped since it was last written as a whole.
+    /// What the filter has dropped. The counters begin at zero whenever the table is replaced.
     pub(crate) dropped: Dropped,
 }
 

@@ -458,7 +458,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
     }
 }
 
-/// Reads a file and checks its header. Returns the bytes behind that, or the flaw; `None` if the file does not exist.
+/// Reads a file and checks its header. Returns the content after the header, or how the file is damaged; `None` if the file does not exist.
 fn read_sealed(path: &Path) -> Result<Option<Result<Vec<u8>, Flaw>>, StoreError> {
     Ok(read(path)?.map(|file| unseal(&file).map(<[u8]>::to_vec)))
 }

@@ -64,8 +64,9 @@ pub struct Allocator {
     holdback: Holdback,
     /// Whether the range was another one in the last run, and the new one has not been divided yet.
     range_changed: bool,
-    /// Whether this router tries to leave, and what it has handed over in all attempts to do so.
+    /// Whether this router is trying to leave the cluster.
     is_leaving: bool,
+    /// The addresses that it has handed over in order to leave, also in attempts that failed.
     handed_over: Vec<Segment>,
     next_look: Instant,
     /// When `advance` has something to do.
@@ -371,7 +372,7 @@ impl Allocator {
         let others: Vec<_> =
             self.members.iter().map(|(name, _)| name).filter(|name| !split.contains(name)).collect();
         let Some(ownership) = self.ownership.as_mut().filter(|_| !others.is_empty()) else { return Ok(()) };
-        // Nobody will confirm what has gone on to another owner since, perhaps because the successor was removed.
+        // Addresses that have another owner by now need no confirmation. Their successor may have been removed meanwhile.
         let is_current = |given: &Segment| {
             ownership.ring().segments_in(given.span).iter().any(|now| now.holding == given.holding)
         };

@@ -71,17 +71,17 @@ pub struct Changed {
     pub gone: BTreeSet<PortId>,
     /// Container links that must be taken down.
     pub down: BTreeSet<PortId>,
-    /// Our nftables tables.
+    /// Whether our nftables tables may differ.
     pub tables: bool,
-    /// The rules of other programs.
+    /// Whether the firewall rules of other programs may have changed.
     pub other_firewalls: bool,
-    /// Any interface, address or forwarding entry.
+    /// Whether all interfaces, addresses and forwarding entries must be compared with the kernel.
     pub links: bool,
-    /// Floating addresses, the routes to their holders, and attached cards.
+    /// Whether floating addresses, the routes to their holders or attached cards may differ.
     pub lan: bool,
-    /// The routes that affect containers.
+    /// Whether routes that affect containers may have changed.
     pub routes: bool,
-    /// Settings, and the room in the kernel's tables.
+    /// Whether the kernel's settings, or the room in its tables, may have changed.
     pub settings: bool,
     /// The forwarding entries of single peers: as they were, and as they must be.
     pub peers: ChangedRemotes,

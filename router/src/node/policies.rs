@@ -6,7 +6,7 @@
 //!  attachments, names ──► Everybody ──────────┘          └──► Resolved ──► `weft policy show`, the name server, Refusals
 //! ```
 //!
-//! Whatever changes on the left only notes that it has. [`PolicyKeeper::update`] runs before the next wish.
+//! A change on the left only sets a flag. [`PolicyKeeper::update`] then does the work once, before the kernel task is told.
 
 mod kubernetes;
 mod others;

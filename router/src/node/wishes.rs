@@ -1,9 +1,9 @@
 //! What the control half wishes of the kernel, and how much of it has come true.
 //!
 //! ```text
-//!  containers, policies, peers ──► Wishes ──► Wish 7 ──► kernel task (`desired.rs`, `io/kernel.rs`)
+//!  containers, policies, peers ──► Wishes ──► a Wish ──► kernel task (`desired.rs`, `io/kernel.rs`)
 //!                                    ▲                      │
-//!                                    └────────────────── Outcome: 7 is applied, with these problems
+//!                                    └────────────────── Outcome: this wish is applied, with these problems
 //! ```
 //!
 //! Wishes are numbered. A call that must not be answered before the kernel has changed remembers the number of its wish.

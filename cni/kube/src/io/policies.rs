@@ -108,7 +108,7 @@ impl Teller {
         Self { router, complaint: Complaint::default(), told: None, next: now + REPEAT, rested: now }
     }
 
-    /// Has the router told within this time, or as soon as the rest is over.
+    /// Plans to tell the router within this time, but not before the pause after the last call has ended.
     fn tell_within(&mut self, time: Duration) {
         self.next = self.next.min(self.rested.max(Instant::now() + time));
     }

@@ -1,7 +1,7 @@
 //! One thread with its share of the traffic. It sleeps until its capture or one of its sockets has something, and reads that once.
 //!
 //! Then it takes its turn with the data half ([`Driver::take_turn`]), and afterwards does what the data half wants done. The data half
-//! and all else that the threads have in common is in [`Shared`].
+//! and everything else that the threads share are in [`Shared`].
 
 use super::{coordinator::Notice, now};
 use crate::{

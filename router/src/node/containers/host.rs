@@ -67,12 +67,13 @@ impl HostState {
         self.has(address.into()) || self.leases.contains_key(id)
     }
 
-    /// Tells the allocator of the addresses that the host has had since the last run.
+    /// Tells the allocator that the addresses which the host has kept from the last run are in use.
     pub(super) fn adopt(&self, addresses: &mut Addresses, now: Instant) {
         self.exposed.iter().for_each(|net| addresses.adopt(EXPOSE_ID, net.addr(), now));
     }
 
-    /// Gives the host an address of the range, unless it has one or there is no range. [`Self::expose`] is content with one of an earlier range.
+    /// Gives the host an address of the range, unless it has one or there is no range. Here, unlike in [`Self::expose`], an
+    /// address of an earlier range is not enough.
     pub(in crate::node) fn get_address_in_range(
         &mut self,
         addresses: &mut Addresses,

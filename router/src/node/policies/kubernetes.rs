@@ -13,7 +13,7 @@ use weft_policy::{Policies, Policy};
 
 use super::Local;
 
-/// The last word of `weft-kube`.
+/// What `weft-kube` has sent in its latest call.
 #[derive(Debug, Default)]
 pub(super) struct Kubernetes {
     /// `None` if there is no Kubernetes.

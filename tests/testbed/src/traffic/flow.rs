@@ -107,7 +107,7 @@ impl FlowReport {
         fresh.filter_map(|(number, _)| self.answered.get(number)).min().copied()
     }
 
-    /// Whether any of the last tenth of the questions was answered. If none was, an outage was not too long, but did not end.
+    /// Whether any of the last tenth of the questions was answered. If none was, the outage has never ended.
     pub fn arrives_at_the_end(&self) -> bool {
         self.asked
             .keys()

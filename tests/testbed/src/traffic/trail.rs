@@ -62,7 +62,7 @@ impl Trail {
         moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }
 
-    /// Whether any of the last tenth of the packets has arrived. If none has, an outage was not too long, but did not end.
+    /// Whether any of the last tenth of the packets has arrived. If none has, the outage has never ended.
     pub fn arrives_at_the_end(&self) -> bool {
         self.sent.keys().rev().take(self.sent().div_ceil(10)).any(|number| self.arrived.contains_key(number))
     }
