@@ -37,6 +37,7 @@
 //! | `error`, `problem` | errors, and the problems that `weft status` reports with a remedy |
 //! | `checksum`, `uplink`, `names` | the IP checksum, uplink ports, and names |
 //! | `io/` | netlink sockets, routes, `/proc/sys` and ioctls, for all features |
+//! | `drops/` | the counters of dropped packets, by reason and by container |
 //! | `vxlan/` | the settings of the VXLAN devices, their source filter, and path probes |
 //! | `link/` | the bridge, its ports and its FDB: desired state, actual state, plan, and attaching containers |
 //! | `native/` | native routing between the hosts of one subnet |
@@ -50,6 +51,7 @@
 //! The crate `weft-nftables` reads and writes the nftables tables.
 
 mod checksum;
+pub mod drops;
 pub mod error;
 pub mod firewall;
 mod host;
@@ -69,9 +71,7 @@ pub use error::Error;
 pub use firewall::conntrack_limits::ConntrackLimits;
 pub use firewall::diagnosis::NeededTraffic;
 pub use firewall::host_rules::{HostRules, LocalPorts, Masquerade, SpoofCheck};
-pub use firewall::io::{
-    ConntrackCleaner, DropCounts, Firewall, ForwardChains, ForwardReport, OtherFirewalls,
-};
+pub use firewall::io::{ConntrackCleaner, Firewall, ForwardChains, ForwardReport, OtherFirewalls};
 pub use firewall::tables::{OwnTable, Stage, permits_table, tables};
 pub use host::Needs;
 pub use host::io::{Inspector, Prerequisites};

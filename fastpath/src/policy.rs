@@ -38,7 +38,7 @@
 //!   ip daddr vmap @egress-4-back
 //!   ip saddr vmap @ingress-4-back
 //! }
-//! chain deny-4-to {                                   every rule that denies a connection continues here
+//! chain deny-ingress-4-to {                           every rule that denies a connection continues here
 //!   …                                                 records the connection (see `denied`)
 //!   drop
 //! }
@@ -67,6 +67,7 @@ use weft_nftables::{
 };
 use weft_policy::{Direction, Policies};
 
+use crate::drops::with_counters;
 use crate::names::BridgeName;
 pub use frames::LINK_LOCAL_MULTICAST;
 pub use marks::Marks;
@@ -294,10 +295,8 @@ fn packets_table(
     for kind in PacketKind::ALL {
         for direction in Direction::ALL {
             table.sets.insert(kind.name(direction.as_str()), map(isolated, direction, kind));
+            denied::add_to(&mut table, direction, kind);
         }
-        let mut rules = denied::note(&mut table, kind);
-        rules.push(rule("denied", vec![Expression::Drop]));
-        add_chain(&mut table, &kind.name("deny"), rules);
     }
     for ip in IpVersion::ALL {
         table.sets.insert(ip.name("itself"), itself(isolated, ip));
@@ -307,7 +306,7 @@ fn packets_table(
     midstream::add_to(&mut table);
     let output = [to_backends(isolated, &mut table), ipvs_rules()].concat();
     table.chains.insert("output".to_owned(), Hook::Output.filter(PRIORITY, output));
-    table
+    with_counters(table)
 }
 
 /// Returns the rules of the chain `evaluate`, which dispatch on the kind of packet.

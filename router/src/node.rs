@@ -45,6 +45,7 @@ use crate::peers::{Peers, PeersConfig};
 use crate::reconcile::{DesiredHost, Inspection, KernelReport, KernelStatus, Pending, UpdateTracker};
 use crate::status::Overview;
 use crate::status::counters::{Document, Observations};
+use crate::status::drops::subjects;
 use crate::store::{Durability, State};
 use calls::{Attempt, Calls, Success};
 pub use config::NodeConfig;
@@ -256,7 +257,14 @@ impl Node {
         match report {
             KernelReport::Applied(status) => self.handle_kernel_status(status, now),
             KernelReport::Attached(call, result) => self.finish_attach(call, result, now),
-            KernelReport::Dropped(more) => self.local.denials.count_dropped(more),
+            KernelReport::Dropped(more) => {
+                let LocalHost { containers, policies, settings, .. } = &self.local;
+                self.observed.drops.add(
+                    more,
+                    &subjects(containers, policies.other_interfaces(), settings),
+                    now,
+                );
+            }
             KernelReport::Denied { time, connections } => self.local.record_denials(&time, connections),
             KernelReport::Learned { mac, present } => self.peers.network.learned(mac, present, now),
         }
@@ -442,6 +450,7 @@ impl Node {
         let ipam = self.peers.addresses.allocator.as_mut().map(Allocator::take_changes).unwrap_or_default();
         containers.update_leases(ipam.must_save, &mut self.peers, now);
         let changes = containers.take_changes();
+        changes.ended.iter().for_each(|ended| self.observed.drops.forget(&ended.key));
         changes.gone_links.into_iter().for_each(|port| self.updates.remove_link(port));
         if changes.any {
             self.updates.change_host();

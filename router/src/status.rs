@@ -2,6 +2,7 @@
 
 pub(crate) mod counters;
 mod doctor;
+pub(crate) mod drops;
 pub mod io;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ use crate::policy::{Denials, PolicyEngine};
 use crate::reconcile::UpdateTracker;
 use crate::vip::VipController;
 use counters::Observations;
+use drops::ByContainer;
 
 /// Explains why routers without a secret can join, for use in warnings.
 pub(crate) fn without_secret(psk: &Psk) -> &'static str {
@@ -73,7 +75,8 @@ impl Overview<'_> {
             ipam: self.ipam_status(),
             attachments: self.attachment_list(),
             exposed: self.exposed(),
-            drops: self.drops(),
+            drops: drops::totals(self.observed),
+            container_drops: self.container_drops().list(),
             warnings: self.warnings(),
             bridge: self.settings.kernel.bridge.to_string(),
             dns: self.answers_names().then(|| weft_api::DNS_ADDRESS.to_string()),
@@ -145,12 +148,8 @@ impl Overview<'_> {
         self.settings.kernel.dns && !matches!(self.observed.name_server, Some(Err(_)))
     }
 
-    /// Returns the drop counts by reason, from the data plane and from the kernel's rules.
-    fn drops(&self) -> BTreeMap<String, u64> {
-        let counted = serde_json::to_value(&self.observed.data.drops).and_then(serde_json::from_value);
-        let mut drops: BTreeMap<String, u64> = counted.unwrap_or_default();
-        drops.extend(self.denials.dropped().iter().map(|(reason, count)| (reason.clone(), *count)));
-        drops
+    fn container_drops(&self) -> ByContainer {
+        ByContainer::new(self.observed, self.containers, self.settings)
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -292,6 +291,7 @@ impl Overview<'_> {
     fn counter_list(&self) -> Vec<Counter> {
         let mut list = counters::all(self.network.mesh.counters(), self.observed);
         list.extend(self.denials.counters());
+        list.extend(self.container_drops().counters());
         list.extend(counters::duplicates(self.containers.duplicates()));
         list.sort_by(|a, b| a.name.cmp(&b.name));
         list

@@ -11,7 +11,7 @@ const LAYERS: [(&str, &str); 2] = [
     ("router/src", "io kind config api reconcile peers containers policy vip status store node daemon"),
     (
         "fastpath/src",
-        "MacAddr error problem checksum uplink names io vxlan link native nat vip policy firewall host kernel",
+        "MacAddr error problem checksum uplink names io drops vxlan link native nat vip policy firewall host kernel",
     ),
 ];
 

@@ -131,6 +131,11 @@ pub fn drop(why: &str, conditions: Vec<Expression>) -> Rule {
     rule(why, [conditions, vec![Expression::Counter, Expression::Drop]].concat())
 }
 
+/// Returns a rule that drops packets without counting them. It is for surplus packets that no receiver misses.
+pub fn suppress(why: &str, conditions: Vec<Expression>) -> Rule {
+    rule(why, [conditions, vec![Expression::Drop]].concat())
+}
+
 /// Returns a `goto` verdict, which continues in `chain` without returning to the current chain.
 pub fn goto(chain: &str) -> Expression {
     Expression::Goto(chain.to_owned())

@@ -83,7 +83,7 @@ impl ForeignChain {
             request.text(NFTA_RULE_CHAIN, self.chain);
         };
         socket.dump(NFT_MSG_GETRULE, request, |found| {
-            let Some((name, rule, _)) = decode::rule(found, table) else { return };
+            let Some((name, rule)) = decode::rule(found, table) else { return };
             chain
                 .rules
                 .extend(decode::handle(found).filter(|_| name == self.chain).map(|handle| (handle, rule)));

@@ -16,7 +16,7 @@ use crate::decode;
 use crate::encode::{self, Batch};
 use crate::error::Error;
 use crate::io::socket::{Rejection, Socket};
-use crate::table::{Count, Element, Expression, Key, Rule, Table, TableId, TableState};
+use crate::table::{Count, Element, Key, Table, TableId, TableState};
 use crate::uapi::{
     NFT_MSG_GETCHAIN, NFT_MSG_GETGEN, NFT_MSG_GETRULE, NFT_MSG_GETSET, NFT_MSG_GETSETELEM, NFT_MSG_GETTABLE,
     NFTA_RULE_TABLE, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_TABLE, NFTA_TABLE_NAME,
@@ -252,8 +252,13 @@ impl Connection {
     /// # Errors
     /// The kernel rejects the request.
     pub fn counts(&self) -> Result<BTreeMap<(String, String), Count>, Error> {
-        let counts = self.read_rules(|_, _| {});
+        let counts = self.dump_rules(|_| {});
         counts.map_err(|error| Error::new(&self.table_id, "", "read", &error))
+    }
+
+    /// Whether the table was absent when it was last read or written.
+    pub fn is_absent(&self) -> bool {
+        self.seen.as_ref().is_some_and(|(_, state)| state.table.is_none())
     }
 
     /// Reads the elements of a dynamic set. A missing set counts as empty.
@@ -261,41 +266,48 @@ impl Connection {
     /// # Errors
     /// The kernel rejects the request.
     pub fn elements(&self, set: &str, key: Key) -> Result<BTreeSet<Element>, Error> {
-        match self.read_elements(set, key, 0) {
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(BTreeSet::new()),
-            found => found.map_err(|error| Error::new(&self.table_id, set, "read", &error)),
+        let mut elements = BTreeSet::new();
+        self.dump_optional_set(set, |message| elements.extend(decode::elements(message, key, 0)))?;
+        Ok(elements)
+    }
+
+    /// Reads the counters that rules keep in the elements of a dynamic set. A missing set counts as empty.
+    ///
+    /// # Errors
+    /// The kernel rejects the request.
+    pub fn element_counts(&self, set: &str, key: Key) -> Result<BTreeMap<Element, Count>, Error> {
+        let mut counts = BTreeMap::new();
+        self.dump_optional_set(set, |message| counts.extend(decode::counted_elements(message, key)))?;
+        Ok(counts)
+    }
+
+    fn dump_optional_set(&self, set: &str, each: impl FnMut(&[u8])) -> Result<(), Error> {
+        match self.dump_set(set, each) {
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
+            result => result.map_err(|error| Error::new(&self.table_id, set, "read", &error)),
         }
     }
 
-    fn read_elements(&self, set: &str, key: Key, flags: u32) -> io::Result<BTreeSet<Element>> {
+    fn dump_set(&self, set: &str, each: impl FnMut(&[u8])) -> io::Result<()> {
         let socket = self.socket.as_ref().map_err(io::Error::from)?;
         let request = |request: &mut Attributes<'_>| {
             request.text(NFTA_SET_ELEM_LIST_TABLE, &self.table_id.name);
             request.text(NFTA_SET_ELEM_LIST_SET, set);
         };
-        let mut elements = BTreeSet::new();
-        socket.dump(NFT_MSG_GETSETELEM, request, |message| {
-            elements.extend(decode::elements(message, key, flags))
-        })?;
-        Ok(elements)
+        socket.dump(NFT_MSG_GETSETELEM, request, each)
     }
 
-    /// Calls `each` with every rule and the name of its chain, and returns the rule counters.
-    fn read_rules(
-        &self,
-        mut each: impl FnMut(String, Rule),
-    ) -> io::Result<BTreeMap<(String, String), Count>> {
+    /// Calls `each` with the message of every rule, and returns the rule counters.
+    fn dump_rules(&self, mut each: impl FnMut(&[u8])) -> io::Result<BTreeMap<(String, String), Count>> {
         let socket = self.socket.as_ref().map_err(io::Error::from)?;
-        let name = self.table_id.name.as_str();
         let mut counts = BTreeMap::new();
-        let request = |request: &mut Attributes<'_>| request.text(NFTA_RULE_TABLE, name);
-        socket.dump(NFT_MSG_GETRULE, request, |found| {
-            let Some((chain, rule, count)) = decode::rule(found, name) else { return };
-            if rule.expressions.contains(&Expression::Counter) {
-                let sum: &mut Count = counts.entry((chain.clone(), rule.comment.clone())).or_default();
+        let request = |request: &mut Attributes<'_>| request.text(NFTA_RULE_TABLE, &self.table_id.name);
+        socket.dump(NFT_MSG_GETRULE, request, |message| {
+            if let Some((rule, count)) = decode::rule_counter(message) {
+                let sum: &mut Count = counts.entry(rule).or_default();
                 *sum = sum.plus(count);
             }
-            each(chain, rule);
+            each(message);
         })?;
         Ok(counts)
     }
@@ -311,8 +323,11 @@ impl Connection {
         let mut table = Table { flags, ..Table::default() };
         // The kernel lists the chains of all tables in a family.
         socket.dump(NFT_MSG_GETCHAIN, |_| {}, |found| table.chains.extend(decode::chain(found, name)))?;
-        let counts =
-            self.read_rules(|chain, rule| table.chains.entry(chain).or_default().rules.push(rule))?;
+        let counts = self.dump_rules(|message| {
+            if let Some((chain, rule)) = decode::rule(message, name) {
+                table.chains.entry(chain).or_default().rules.push(rule);
+            }
+        })?;
         socket.dump(
             NFT_MSG_GETSET,
             |request| request.text(NFTA_SET_TABLE, name),
@@ -320,7 +335,9 @@ impl Connection {
         )?;
         // Skip dynamic sets, whose elements the kernel manages.
         for (set, found) in table.sets.iter_mut().filter(|(_, found)| !found.is_dynamic()) {
-            found.elements = self.read_elements(set, found.key, found.flags)?;
+            self.dump_set(set, |message| {
+                found.elements.extend(decode::elements(message, found.key, found.flags))
+            })?;
         }
         Ok(TableState { table: Some(table), counts })
     }

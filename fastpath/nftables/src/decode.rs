@@ -39,16 +39,21 @@ pub(crate) fn chain(message: &[u8], table: &str) -> Option<(String, Chain)> {
     Some((text(message, NFTA_CHAIN_NAME)?, Chain { base, rules: Vec::new() }))
 }
 
-/// Decodes a rule into its chain's name, the rule and its counters. `None` if it belongs to another table.
-pub(crate) fn rule(message: &[u8], table: &str) -> Option<(String, Rule, Count)> {
+/// Decodes a rule into its chain's name and the rule. `None` if it belongs to another table.
+pub(crate) fn rule(message: &[u8], table: &str) -> Option<(String, Rule)> {
     of(message, NFTA_RULE_TABLE, table)?;
     let list = attribute(message, NFTA_RULE_EXPRESSIONS).unwrap_or_default();
     let parts = || attributes(list).filter(|(kind, _)| *kind == NFTA_LIST_ELEM).map(|(_, part)| part);
     let expressions = parts().filter(|part| iptables_comment(part).is_none()).map(expression).collect();
     let comment = comment(message).or_else(|| parts().find_map(iptables_comment)).unwrap_or_default();
     let rule = Rule { expressions, comment };
-    let count = parts().filter_map(count).fold(Count::default(), Count::plus);
-    Some((text(message, NFTA_RULE_CHAIN)?, rule, count))
+    Some((text(message, NFTA_RULE_CHAIN)?, rule))
+}
+
+/// Decodes only the chain, the comment and the counter of a rule. `None` if it has no counter.
+pub(crate) fn rule_counter(message: &[u8]) -> Option<((String, String), Count)> {
+    let count = attributes(attribute(message, NFTA_RULE_EXPRESSIONS)?).find_map(|(_, part)| count(part))?;
+    Some(((text(message, NFTA_RULE_CHAIN)?, comment(message).unwrap_or_default()), count))
 }
 
 /// Decodes the kernel-assigned handle of a rule.
@@ -62,8 +67,9 @@ pub(crate) fn set(message: &[u8], table: &str) -> Option<(String, Set)> {
     let found = (number(message, NFTA_SET_KEY_TYPE), number(message, NFTA_SET_KEY_LEN));
     let pairs = [Key::Ipv4Pair, Key::Ipv6Pair, Key::InterfaceMac, Key::InterfaceIpv4, Key::InterfaceIpv6];
     let single = [Key::Ipv4, Key::Ipv6, Key::Interface, Key::Port, Key::Protocol, Key::Mark, Key::Mac];
-    let known = single.into_iter().chain(pairs).chain([Key::Ipv4Mac, Key::InterfaceMacIpv4]);
-    let known = known.chain(IpVersion::ALL.map(Key::Connection));
+    let known =
+        single.into_iter().chain(pairs).chain([Key::Ipv4Mac, Key::InterfaceMacIpv4, Key::InterfaceMark]);
+    let known = known.chain(IpVersion::ALL.map(Key::Connection)).chain(IpVersion::ALL.map(Key::AddressMark));
     let is = |candidate: &Key| {
         key(*candidate).is_some_and(|(kind, length, _)| found == (Some(kind), Some(length)))
     };
@@ -91,6 +97,15 @@ pub(crate) fn elements(message: &[u8], key: Key, flags: u32) -> impl Iterator<It
             NFT_SET_MAP => chain_of(found, bytes).unwrap_or_else(|| Element::Other(bytes.to_vec())),
             _ => bound(found, bytes).unwrap_or_else(|| Element::Other(bytes.to_vec())),
         })
+    })
+}
+
+/// Decodes the elements that have a counter, in one message of a set dump.
+pub(crate) fn counted_elements(message: &[u8], key: Key) -> impl Iterator<Item = (Element, Count)> {
+    let list = attribute(message, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
+    attributes(list).filter_map(move |(_, found)| {
+        let bytes = attribute(attribute(found, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
+        Some((element(bytes, key), count(attribute(found, NFTA_SET_ELEM_EXPR)?)?))
     })
 }
 
@@ -130,7 +145,7 @@ fn expression(part: &[u8]) -> Expression {
     let name = text(part, NFTA_EXPR_NAME).unwrap_or_default();
     let data = attribute(part, NFTA_EXPR_DATA).unwrap_or_default();
     let known = match name.as_str() {
-        "meta" => meta(data).or_else(|| set_mark(data)),
+        "meta" => meta(data).or_else(|| set_mark(data)).or_else(|| concat_mark(data)),
         "numgen" => round_robin(data),
         "payload" => payload(data).or_else(|| write(data)),
         "fwd" => (number(data, NFTA_FWD_SREG_DEV) == Some(NFT_REG_1) && attributes(data).count() == 1)
@@ -171,6 +186,11 @@ fn meta(data: &[u8]) -> Option<Expression> {
 fn set_mark(data: &[u8]) -> Option<Expression> {
     let found = (number(data, NFTA_META_SREG)?, number(data, NFTA_META_KEY)?);
     (found == (NFT_REG_1, NFT_META_MARK)).then_some(Expression::SetMark)
+}
+
+fn concat_mark(data: &[u8]) -> Option<Expression> {
+    let found = (number(data, NFTA_META_DREG)?, number(data, NFTA_META_KEY)?);
+    (4..64).step_by(4).find(|at| found == (register(*at), NFT_META_MARK)).map(Expression::ConcatMark)
 }
 
 fn round_robin(data: &[u8]) -> Option<Expression> {
@@ -296,7 +316,7 @@ fn lookup(data: &[u8]) -> Option<Expression> {
     }
 }
 
-/// Decodes a `dynset` expression, which may have a rate limit or a connection limit.
+/// Decodes a `dynset` expression, which may have a counter, a rate limit or a connection limit.
 fn dynamic(data: &[u8]) -> Option<Expression> {
     let set = text(data, NFTA_DYNSET_SET_NAME)?;
     let operation = number(data, NFTA_DYNSET_OP)?;
@@ -308,6 +328,9 @@ fn dynamic(data: &[u8]) -> Option<Expression> {
         (NFT_DYNSET_OP_UPDATE, None) if plain => Some(Expression::UpdateSet(set)),
         (NFT_DYNSET_OP_ADD, Some(inner)) if plain => {
             Some(Expression::OverConnections(set, connections(inner)?))
+        }
+        (NFT_DYNSET_OP_UPDATE, Some(inner)) if plain && count(inner).is_some() => {
+            Some(Expression::CountIn(set))
         }
         (NFT_DYNSET_OP_UPDATE, Some(inner)) if plain => Some(Expression::OverRate(set, above(inner)?)),
         _ => None,
@@ -346,7 +369,7 @@ fn verdict(data: &[u8]) -> Option<Expression> {
 }
 
 fn count(part: &[u8]) -> Option<Count> {
-    (text(part, NFTA_EXPR_NAME)? == "counter").then_some(())?;
+    (attribute(part, NFTA_EXPR_NAME)? == b"counter\0").then_some(())?;
     let data = attribute(part, NFTA_EXPR_DATA)?;
     Some(Count { packets: long(data, NFTA_COUNTER_PACKETS)?, bytes: long(data, NFTA_COUNTER_BYTES)? })
 }

@@ -306,6 +306,10 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
         Expression::ConcatPayload { at, header, offset, length } => {
             named(into, "payload", &|data| payload(data, register(*at), *header, *offset, *length));
         }
+        Expression::ConcatMark(at) => named(into, "meta", &|data| {
+            data.number(NFTA_META_KEY, NFT_META_MARK);
+            data.number(NFTA_META_DREG, register(*at));
+        }),
         Expression::RoundRobin(count) => named(into, "numgen", &|data| {
             data.number(NFTA_NG_DREG, NFT_REG_1);
             data.number(NFTA_NG_MODULUS, *count);
@@ -384,6 +388,10 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
         Expression::UpdateSet(set) => {
             named(into, "dynset", &|data| dynset(data, set, NFT_DYNSET_OP_UPDATE));
         }
+        Expression::CountIn(set) => named(into, "dynset", &|data| {
+            dynset(data, set, NFT_DYNSET_OP_UPDATE);
+            data.nest(NFTA_DYNSET_EXPR, |inside| inside.text(NFTA_EXPR_NAME, "counter"));
+        }),
         Expression::Counter => named(into, "counter", &|_| {}),
         Expression::Drop => named(into, "immediate", &|data| verdict(data, NF_DROP, None)),
         Expression::Accept => named(into, "immediate", &|data| verdict(data, NF_ACCEPT, None)),

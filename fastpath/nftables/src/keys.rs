@@ -28,6 +28,9 @@ pub(crate) fn key(key: Key) -> Option<(u32, u32, u32)> {
             (pair(pair(TYPE_INTERFACE, TYPE_ETHER), TYPE_IPV4), 16 + 8 + 4, BYTEORDER_INVALID)
         }
         Key::InterfaceIpv6 => (pair(TYPE_INTERFACE, TYPE_IPV6), 16 + 16, BYTEORDER_INVALID),
+        Key::InterfaceMark => (pair(TYPE_INTERFACE, TYPE_MARK), 16 + 4, BYTEORDER_INVALID),
+        Key::AddressMark(IpVersion::V4) => (pair(TYPE_IPV4, TYPE_MARK), 4 + 4, BYTEORDER_INVALID),
+        Key::AddressMark(IpVersion::V6) => (pair(TYPE_IPV6, TYPE_MARK), 16 + 4, BYTEORDER_INVALID),
         Key::Connection(version) => {
             let address = if version == IpVersion::V4 { TYPE_IPV4 } else { TYPE_IPV6 };
             let kind = [TYPE_PORT, TYPE_PORT, address, address].into_iter().fold(TYPE_PROTOCOL, pair);
@@ -69,6 +72,8 @@ pub(crate) fn bytes(element: &Element) -> Vec<u8> {
             [&interface(name)[..], &mac[..], &[0; 2], &address.octets()].concat()
         }
         Element::InterfaceAddress(name, address) => [interface(name), octets(*address)].concat(),
+        Element::InterfaceMark(name, mark) => [interface(name), mark.to_ne_bytes().into()].concat(),
+        Element::AddressMark(address, mark) => [octets(*address), mark.to_ne_bytes().into()].concat(),
         Element::Connection(protocol, client, server) => {
             let ([a, b], [c, d]) = (client.port().to_be_bytes(), server.port().to_be_bytes());
             [vec![*protocol, 0, 0, 0, a, b, 0, 0, c, d, 0, 0], octets(client.ip()), octets(server.ip())]
@@ -82,6 +87,7 @@ pub(crate) fn bytes(element: &Element) -> Vec<u8> {
 /// Reads an element of a plain set.
 pub(crate) fn element(bytes: &[u8], key: Key) -> Element {
     let pair = || bytes.split_at_checked(INTERFACE).map(|(name, rest)| (until_zero(name), rest));
+    let marked = || bytes.split_last_chunk().map(|(first, mark)| (first, u32::from_ne_bytes(*mark)));
     let known = match key {
         Key::Ipv4 | Key::Ipv6 => address(bytes).map(Element::Address),
         Key::Mark => bytes.try_into().ok().map(|number| Element::Mark(u32::from_ne_bytes(number))),
@@ -106,6 +112,10 @@ pub(crate) fn element(bytes: &[u8], key: Key) -> Element {
             let (mac, address) = (*rest.first_chunk()?, *rest.last_chunk::<4>()?);
             Some(Element::InterfaceMacIpv4(name, mac, address.into()))
         }),
+        Key::InterfaceMark => marked().map(|(name, mark)| Element::InterfaceMark(until_zero(name), mark)),
+        Key::AddressMark(_) => {
+            marked().and_then(|(first, mark)| Some(Element::AddressMark(address(first)?, mark)))
+        }
         Key::Connection(_) => {
             bytes.split_first_chunk().and_then(|(&[protocol, _, _, _, a, b, _, _, c, d, _, _], both)| {
                 let (client, server) = both.split_at(both.len() / 2);

@@ -167,6 +167,8 @@ pub enum Expression {
         /// The length in bytes.
         length: u32,
     },
+    /// Appends the packet mark to the values already loaded, at this offset within the key, in bytes.
+    ConcatMark(u32),
     /// Loads the next value of a counter that cycles from 0 to N - 1 (`numgen inc mod N`).
     RoundRobin(u32),
     /// Loads the destination's address type (`fib daddr type`), for matches such as [`Expression::this_host`].
@@ -223,6 +225,8 @@ pub enum Expression {
     OverConnections(String, u32),
     /// Adds the key in the register to a dynamic set, or refreshes its timeout (`update @set`).
     UpdateSet(String),
+    /// Counts the packet in the element of a dynamic set that has the key in the register. A full set ends the rule.
+    CountIn(String),
     /// Counts the packet.
     Counter,
     /// Drops the packet. This verdict is final.
@@ -452,6 +456,10 @@ pub enum Key {
     InterfaceMacIpv4,
     /// (Interface name, IPv6 address) pairs.
     InterfaceIpv6,
+    /// (Interface name, packet mark) pairs.
+    InterfaceMark,
+    /// (Address, packet mark) pairs.
+    AddressMark(IpVersion),
     /// 5-tuples: protocol, client port, server port, client address and server address.
     Connection(IpVersion),
     /// The original destinations in a DNAT map.
@@ -493,6 +501,10 @@ pub enum Element {
     InterfaceAddress(String, IpAddr),
     /// An interface name, a MAC address and an IPv4 address.
     InterfaceMacIpv4(String, [u8; 6], Ipv4Addr),
+    /// An interface name and a packet mark.
+    InterfaceMark(String, u32),
+    /// An address and a packet mark.
+    AddressMark(IpAddr, u32),
     /// The protocol, the client and the server of a connection.
     Connection(u8, SocketAddr, SocketAddr),
     /// An entry of a DNAT map.
@@ -534,6 +546,8 @@ impl fmt::Display for Element {
             Self::InterfaceMac(name, mac) => write!(f, "{name} with {}", colons(mac)),
             Self::InterfaceAddress(name, address) => write!(f, "{name} with {address}"),
             Self::InterfaceMacIpv4(name, _, address) => write!(f, "{name} with {address}"),
+            Self::InterfaceMark(name, mark) => write!(f, "{name} with {mark:#x}"),
+            Self::AddressMark(address, mark) => write!(f, "{address} with {mark:#x}"),
             Self::Connection(protocol, client, server) => {
                 write!(f, "{client} to {server} by protocol {protocol}")
             }

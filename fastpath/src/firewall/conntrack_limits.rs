@@ -26,11 +26,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{Hook, IpVersion, drop, goto, is, rule, within};
+use weft_nftables::builder::{Hook, IpVersion, goto, is, rule, within};
 use weft_nftables::{
     Chain, CtKey, Element, Expression, Family, Key, Limit, Meta, Set, Table, TableChange, TableId,
 };
 
+use crate::drops::{Blame, reason, with_counters};
 use crate::names::BridgeName;
 use crate::problem::Problem;
 
@@ -105,9 +106,12 @@ impl ConntrackLimits {
         for (version, key, digit) in [(IpVersion::V4, Key::Ipv4, 4), (IpVersion::V6, Key::Ipv6, 6)] {
             let (rate, open) = (format!("rate{digit}"), format!("open{digit}"));
             let sender = |condition| [version.only(), vec![version.source(), condition]].concat();
-            rules.push(drop("too many new connections", sender(Expression::OverRate(rate.clone(), limit))));
-            rules.push(drop(
-                "too many open connections",
+            rules.push(
+                Blame::Source
+                    .drop(reason::NEW_CONNECTIONS, sender(Expression::OverRate(rate.clone(), limit))),
+            );
+            rules.push(Blame::Source.drop(
+                reason::OPEN_CONNECTIONS,
                 sender(Expression::OverConnections(open.clone(), self.open())),
             ));
             sets.insert(rate, Set::dynamic(key, TIME_WAIT.into(), ADDRESSES));
@@ -121,7 +125,7 @@ impl ConntrackLimits {
         let prerouting = Hook::Prerouting.filter(PRIORITY, dispatches);
         let chains =
             [("prerouting".to_owned(), prerouting), ("per_source".to_owned(), Chain { base: None, rules })];
-        Table { flags: 0, chains: chains.into(), sets }
+        with_counters(Table { flags: 0, chains: chains.into(), sets })
     }
 }
 

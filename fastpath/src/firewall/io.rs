@@ -13,6 +13,7 @@ use weft_nftables::{Connection, Element, Key, OwnTransactions, Table, TableChang
 use super::conntrack_limits::ConntrackLimits;
 use super::host_rules::HostRules;
 use super::tables::{OwnTable, Stage, tables};
+use crate::drops::{Dropped, io::Reading};
 use crate::error::Error;
 use crate::io::{Teardown, settings};
 use crate::names::BridgeName;
@@ -20,19 +21,17 @@ use crate::nat::Protocol;
 use crate::policy::{Enforcement, denied, permits};
 use crate::problem::Component;
 use crate::vip::ingress::IngressTable;
-use crate::vxlan::filter::inbound;
 
 pub use conntrack::ConntrackCleaner;
 pub use diagnosis::OtherFirewalls;
 pub use forward::{ForwardChains, ForwardReport};
 
-/// How many packets were dropped, by chain and reason.
-pub type DropCounts = BTreeMap<(String, String), u64>;
-
 /// Reads and writes the firewall state of one bridge.
 pub struct Firewall {
     bridge: BridgeName,
     connections: Vec<(Component, Connection)>,
+    /// The last drop counters of each table, by its position in `connections`.
+    readings: BTreeMap<usize, Reading>,
     conntrack_limits: Option<ConntrackLimits>,
     /// Our rules in the host's FORWARD chains.
     pub forward: ForwardChains,
@@ -50,6 +49,7 @@ impl Firewall {
         Self {
             bridge: bridge.clone(),
             connections,
+            readings: BTreeMap::new(),
             conntrack_limits: None,
             conntrack: ConntrackCleaner::open(),
             forward: ForwardChains::open(bridge),
@@ -179,26 +179,16 @@ impl Firewall {
         }
     }
 
-    /// Returns the drop counters of the tables of one component. Rewriting a chain resets its counters.
-    ///
-    /// # Errors
-    /// Fails if the tables cannot be read.
-    pub fn dropped(&self, by: Component) -> Result<DropCounts, Error> {
-        let mut dropped = DropCounts::new();
-        for (_, connection) in self.connections.iter().filter(|(component, _)| *component == by) {
-            dropped.extend(connection.counts()?.into_iter().map(|(rule, count)| (rule, count.packets)));
+    /// Returns what the rules of all tables have dropped since the last call. The drops of a table that cannot be read
+    /// are left for the next call.
+    pub fn newly_dropped(&mut self) -> Dropped {
+        let mut dropped = Dropped::default();
+        for (position, (_, connection)) in self.connections.iter().enumerate() {
+            if let Err(error) = self.readings.entry(position).or_default().advance(connection, &mut dropped) {
+                tracing::debug!(%error, "failed to read drop counters");
+            }
         }
-        Ok(dropped)
-    }
-
-    /// Returns the counters of the packets that this host has refused to forward into the bridge.
-    ///
-    /// # Errors
-    /// Fails if the source filter cannot be read.
-    pub fn dropped_inbound(&self) -> Result<DropCounts, Error> {
-        let mut dropped = self.dropped(Component::SourceFilter)?;
-        dropped.retain(|(chain, _), _| chain == inbound::CHAIN);
-        Ok(dropped)
+        dropped
     }
 
     /// Returns the connections that network policies have recently denied. Each is a tuple of IP protocol number,

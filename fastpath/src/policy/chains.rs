@@ -8,7 +8,7 @@
 //!   ip saddr . ip daddr @itself-4 return                      a container always reaches itself
 //!   ip saddr @group-<hash>-4 tcp dport 80 return              a rule that accepts
 //!   ip saddr @blocks-<hash>-4 return                          the same for address blocks
-//!   counter goto deny-4-to                                    isolated by …
+//!   counter goto deny-ingress-4-to                            isolated by …
 //! }
 //! ```
 //!
@@ -27,7 +27,8 @@ use weft_nftables::{Expression, Rule, Table};
 use weft_policy::{Action, Direction, Policies, Policy, Tier};
 
 use super::conditions::{Encoder, add_addresses, hash};
-use super::{End, Isolated, Member, PacketKind, add_chain};
+use super::{End, Isolated, Member, PacketKind, add_chain, denied};
+use crate::drops;
 
 /// The maximum number of nftables rules that are copied into a container's own chain. Containers that need more rules
 /// share one chain per namespace.
@@ -106,7 +107,7 @@ impl<'a> Chains<'a> {
                 rules.extend(this.rules(policy, direction, kind, &pass));
             }
             if first.tier == Tier::Network {
-                rules.push(this.isolated_by(selection, kind));
+                rules.push(this.isolated_by(selection, direction, kind));
             } else if next.is_some() {
                 rules.push(rule("next tier", vec![pass]));
             }
@@ -128,7 +129,7 @@ impl<'a> Chains<'a> {
         for one in policy.rules(direction).unwrap_or_default() {
             let verdict = match one.action {
                 Action::Accept => rule(&shortened(&policy.name), vec![Expression::Return]),
-                Action::Deny => deny(&format!("denied by {}", policy.name), kind),
+                Action::Deny => deny(&format!("denied by {}", policy.name), direction, kind),
                 Action::Pass => rule(&shortened(&policy.name), vec![pass.clone()]),
             };
             for conditions in self.conditions.encode(one, direction, kind) {
@@ -146,17 +147,17 @@ impl<'a> Chains<'a> {
             policy.rules(direction).unwrap_or_default().iter().any(|one| one.action != Action::Accept)
         };
         let Some(policy) = self.each(selection).find(restricts) else { return Vec::new() };
-        let verdict = deny(&format!("denied by {}", policy.name), kind);
+        let verdict = deny(&format!("denied by {}", policy.name), direction, kind);
         let with_verdict =
             |conditions| rule(&verdict.comment, [conditions, verdict.expressions.clone()].concat());
         self.conditions.link_local(kind).into_iter().map(with_verdict).collect()
     }
 
     /// Returns the final rule of a chain, which drops the packets that no policy in `selection` has accepted.
-    fn isolated_by(&self, selection: &[usize], kind: PacketKind) -> Rule {
+    fn isolated_by(&self, selection: &[usize], direction: Direction, kind: PacketKind) -> Rule {
         let names: Vec<&str> =
             self.each(selection).take(COMMENT_LIMIT).map(|policy| policy.name.as_str()).collect();
-        deny(&format!("isolated by {}", names.join(", ")), kind)
+        deny(&format!("isolated by {}", names.join(", ")), direction, kind)
     }
 
     /// Adds a chain for each kind of packet, and returns their common base name.
@@ -242,7 +243,7 @@ impl<'a> Chains<'a> {
             }
         }
         for (selection, addresses) in sharing {
-            let dropped = vec![self.isolated_by(selection, kind)];
+            let dropped = vec![self.isolated_by(selection, direction, kind)];
             rules.extend(only_for(&mut self.conditions, addresses.iter().collect(), dropped));
         }
         rules
@@ -250,8 +251,9 @@ impl<'a> Chains<'a> {
 }
 
 /// Returns a rule that counts packets and jumps to the chain that drops them.
-fn deny(why: &str, kind: PacketKind) -> Rule {
-    rule(&shortened(why), vec![Expression::Counter, goto(&kind.name("deny"))])
+fn deny(why: &str, direction: Direction, kind: PacketKind) -> Rule {
+    let why = shortened(why);
+    rule(&why, [drops::count_and_mark(&why), vec![goto(&denied::chain(direction, kind))]].concat())
 }
 
 /// Returns the rule that always allows a container to connect to its own address.

@@ -4,7 +4,8 @@
 //! set denied-4    { type inet_proto . inet_service . inet_service . ipv4_addr . ipv4_addr; flags dynamic,timeout }
 //! set deny-rate-4 { type ipv4_addr; flags dynamic,timeout }
 //!
-//! chain deny-4-to {                                every rule that denies a connection continues here
+//! chain deny-ingress-4-to {                        every rule that denies a connection continues here
+//!   update @dropped-4 { ip daddr . meta mark counter }                   see `drops`
 //!   update @deny-rate-4 { ip saddr limit rate over 10/second burst 20 packets } drop
 //!   update @denied-4 { meta l4proto . th sport . th dport . ip saddr . ip daddr }
 //!   drop
@@ -15,9 +16,11 @@
 //! packets does not wake the router: each costs one lookup, and the per-client rate limit keeps the set from filling.
 
 use weft_nftables::builder::{IpVersion, rule};
-use weft_nftables::{Expression, Key, Limit, Meta, Rule, Set, Table};
+use weft_nftables::{Expression, Key, Limit, Meta, Set, Table};
+use weft_policy::Direction;
 
-use super::{End, PacketKind};
+use super::{End, PacketKind, add_chain};
+use crate::drops;
 
 /// How long a connection stays in the set, in seconds. It exceeds the longest interval between two TCP SYN retries.
 const TIMEOUT: u64 = 70;
@@ -36,18 +39,26 @@ pub(crate) fn sets() -> [(&'static str, Key); 2] {
     IpVersion::ALL.map(set)
 }
 
-/// Returns the rules that record a denied packet, and adds their sets to the table.
-pub(super) fn note(table: &mut Table, kind: PacketKind) -> Vec<Rule> {
+/// Returns the name of the chain that records and drops denied packets.
+pub(super) fn chain(direction: Direction, kind: PacketKind) -> String {
+    kind.name(&format!("deny-{}", direction.as_str()))
+}
+
+/// Adds that chain and its sets to the table.
+pub(super) fn add_to(table: &mut Table, direction: Direction, kind: PacketKind) {
     let (denied, key) = set(kind.ip);
     let rate_set = kind.ip.name("deny-rate");
     table.sets.insert(denied.to_owned(), Set::dynamic(key, TIMEOUT, SIZE));
     table.sets.insert(rate_set.clone(), Set::dynamic(kind.ip.key(), TIMEOUT, SIZE));
     let too_many = vec![kind.address(End::Client), Expression::OverRate(rate_set, LIMIT), Expression::Drop];
     let remember = [connection(kind), vec![Expression::UpdateSet(denied.to_owned())]].concat();
-    vec![
+    let rules = vec![
+        drops::count_by_address(kind.ip, kind.address(End::own(direction))),
         kind.ip.restrict(rule("rate limit for recording", too_many)),
         kind.ip.restrict(rule("record the denied connection", remember)),
-    ]
+        rule("denied", vec![Expression::Drop]),
+    ];
+    add_chain(table, &chain(direction, kind), rules);
 }
 
 /// Loads the 5-tuple of a packet as one concatenated key.

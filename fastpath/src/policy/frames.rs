@@ -38,11 +38,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_nftables::builder::{Hook, IpVersion, accept, drop, is, link, network, within};
+use weft_nftables::builder::{Hook, IpVersion, accept, is, link, network, within};
 use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set, Table};
 use weft_policy::Direction;
 
 use super::{Isolated, icmp};
+use crate::drops::{Blame, reason, with_counters};
 use crate::names::BridgeName;
 
 /// The length of an ARP packet that is padded to the minimum size of an Ethernet frame, in bytes.
@@ -59,7 +60,6 @@ const PORTS: &str = "ports";
 const SENDERS: &str = "senders";
 const OTHERS: &str = "others";
 const NOT_PLAIN: &str = "not untagged IP or ARP, on an isolated container";
-const NOT_FOR_IT: &str = "a broadcast to an isolated container";
 /// The drop reason for ICMPv6 to a link-local group. Every interface sends a few such packets when it comes up.
 pub const LINK_LOCAL_MULTICAST: &str = "link-local ICMPv6 multicast, on an isolated container";
 const LONG_ARP: &str = "ARP with trailing data, on an isolated container";
@@ -87,7 +87,7 @@ pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
     if others().next().is_some() {
         table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(EARLY, prerouting()));
     }
-    table
+    with_counters(table)
 }
 
 fn interfaces(names: impl Iterator<Item = String>) -> Set {
@@ -112,19 +112,23 @@ fn forward(bridge: &BridgeName) -> Vec<Rule> {
     // Loading a byte beyond the end of the packet ends the rule, so any comparison tests the length.
     let long_arp = || [of_type(ARP), vec![network(PADDED_ARP, 1), Expression::AtLeast(vec![0])]].concat();
     vec![
-        drop(NOT_PLAIN, [not_plain(), from_sender()].concat()),
+        Blame::InputPort.drop(NOT_PLAIN, [not_plain(), from_sender()].concat()),
         accept("uplink", [vec![port(), is(&bridge.uplinks())], of_type(IPV4)].concat()),
         accept("to its address", [of_type(IPV4), vec![port(), beside(16, 4), within("own-4")]].concat()),
         accept("to its address", [of_type(IPV6), vec![port(), beside(24, 16), within("own-6")]].concat()),
         neighbour_discovery(),
-        drop(LINK_LOCAL_MULTICAST, [of_type(IPV6), icmp::is_to_link_local_group(), from_sender()].concat()),
-        drop(LONG_ARP, [long_arp(), from_sender()].concat()),
+        Blame::InputPort.drop(
+            LINK_LOCAL_MULTICAST,
+            [of_type(IPV6), icmp::is_to_link_local_group(), from_sender()].concat(),
+        ),
+        Blame::InputPort.drop(LONG_ARP, [long_arp(), from_sender()].concat()),
         accept("not isolated", vec![port(), Expression::NotIn(PORTS.to_owned())]),
-        drop(LONG_ARP, long_arp()),
-        drop(LINK_LOCAL_MULTICAST, [of_type(IPV6), icmp::is_to_link_local_group()].concat()),
-        drop(NOT_FOR_IT, of_type(IPV4)),
-        drop(NOT_FOR_IT, of_type(IPV6)),
-        drop(NOT_PLAIN, not_plain()),
+        Blame::OutputPort.drop(LONG_ARP, long_arp()),
+        Blame::OutputPort
+            .drop(LINK_LOCAL_MULTICAST, [of_type(IPV6), icmp::is_to_link_local_group()].concat()),
+        Blame::OutputPort.drop(reason::FLOOD_TO_ISOLATED, of_type(IPV4)),
+        Blame::OutputPort.drop(reason::FLOOD_TO_ISOLATED, of_type(IPV6)),
+        Blame::OutputPort.drop(NOT_PLAIN, not_plain()),
     ]
 }
 
@@ -142,7 +146,7 @@ fn prerouting() -> Vec<Rule> {
         ),
         accept("neighbour discovery", of_type(ARP)),
         neighbour_discovery(),
-        drop("unknown source address of an isolated container", Vec::new()),
+        Blame::InputPort.drop("unknown source address of an isolated container", Vec::new()),
     ]
 }
 

@@ -13,10 +13,11 @@
 //! and crosses the bridge only if the host has translated a service's address. Any other one is crafted, and the bridge
 //! would deliver it to whichever MAC address its sender has chosen.
 
-use weft_nftables::builder::{IpVersion, drop, is, is_dnat, rule, within};
+use weft_nftables::builder::{IpVersion, is, is_dnat, rule, within};
 use weft_nftables::{CtKey, Expression, Rule, Table};
 
 use super::add_chain;
+use crate::drops::Blame;
 
 const HAIRPIN: &str = "hairpin";
 
@@ -37,7 +38,7 @@ pub(super) fn add_to(table: &mut Table) {
     let rules = vec![
         rule("through a service", [is_dnat(), vec![Expression::Return]].concat()),
         rule("reply", vec![Expression::Ct(CtKey::Direction), is(&[1]), Expression::Return]),
-        drop("from an isolated container to its own address", Vec::new()),
+        Blame::Source.drop("from an isolated container to its own address", Vec::new()),
     ];
     add_chain(table, HAIRPIN, rules);
 }

@@ -35,10 +35,11 @@
 
 use std::collections::BTreeSet;
 
-use weft_nftables::builder::{Hook, drop, goto, is, link, rule, within};
+use weft_nftables::builder::{Hook, goto, is, link, rule, within};
 use weft_nftables::{Element, Expression, Family, Header, Key, Meta, Set, Table, TableChange, TableId};
 
 use super::add_chain;
+use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, GROUP};
 
 const WHAT: &str = "permits of containers";
@@ -105,7 +106,8 @@ impl Permits {
             Table { sets: sets.map(|(name, set)| (name.to_owned(), set)).into(), ..Table::default() };
         let from = is_closed(bridge, Meta::InterfaceIn, Meta::GroupIn)
             .map(|closed| rule("closed port", [closed, vec![goto(FROM_CLOSED)]].concat()));
-        let to = is_closed(bridge, Meta::InterfaceOut, Meta::GroupOut).map(|closed| drop(NO_PERMIT, closed));
+        let to = is_closed(bridge, Meta::InterfaceOut, Meta::GroupOut)
+            .map(|closed| Blame::OutputPort.drop(NO_PERMIT, closed));
         table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, from.into()));
         table.chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, to.into()));
         let remember = vec![
@@ -115,9 +117,10 @@ impl Permits {
             Expression::ConcatPayload { at: 16, header: Header::Network, offset: ARP_TARGET, length: 4 },
             Expression::UpdateSet(ASKED.0.to_owned()),
         ];
-        let rules = vec![rule("record the ARP request", remember), drop(NO_PERMIT, Vec::new())];
+        let rules =
+            vec![rule("record the ARP request", remember), Blame::InputPort.drop(NO_PERMIT, Vec::new())];
         add_chain(&mut table, FROM_CLOSED, rules);
-        table
+        with_counters(table)
     }
 
     /// Returns these permits without those that the kernel lacks and that `may_add` rejects.

@@ -15,12 +15,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{
-    Hook, IpVersion, destination_port, drop, inside, is, is_protocol, network, within,
-};
+use weft_nftables::builder::{Hook, IpVersion, destination_port, inside, is, is_protocol, network, within};
 use weft_nftables::{Element, Expression, Family, Key, Meta, Set, Table, TableChange, TableId};
 use weft_policy::Protocol;
 
+use crate::drops::{Blame, reason, with_counters};
 use crate::names::BridgeName;
 use crate::vxlan::filter::{Filter, LOOPBACK};
 
@@ -95,8 +94,10 @@ fn table(filter: &Filter, ingress: &BTreeSet<String>) -> Table {
     let is_ipv4 = vec![network(0, 1), Expression::Masked(vec![0xf0]), is(&[0x40])];
     let from_container = vec![Expression::Meta(Meta::InterfaceIn), within(INTERFACES)];
     let to_loopback = inside(IpVersion::V4.destination(), LOOPBACK);
-    let mut rules =
-        vec![drop("loopback address from a container", [to_loopback, is_ipv4, from_container].concat())];
+    let mut rules = vec![
+        Blame::InputPort
+            .drop("loopback address from a container", [to_loopback, is_ipv4, from_container].concat()),
+    ];
     for (protocol, ports) in [(Protocol::Tcp, &filter.mesh_tcp), (Protocol::Udp, &filter.mesh_udp)] {
         for port in ports {
             let fits = vec![
@@ -105,13 +106,15 @@ fn table(filter: &Filter, ingress: &BTreeSet<String>) -> Table {
                 Expression::Meta(Meta::InterfaceIn),
                 within(INTERFACES),
             ];
-            rules.push(drop("container to a mesh port", [is_protocol(protocol.number()), fits].concat()));
+            rules.push(
+                Blame::InputPort.drop(reason::MESH_PORT, [is_protocol(protocol.number()), fits].concat()),
+            );
         }
     }
     let interfaces = Set::new(Key::Interface, ingress.iter().cloned().map(Element::Interface).collect());
-    Table {
+    with_counters(Table {
         flags: 0,
         chains: [("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, rules))].into(),
         sets: [(INTERFACES.to_owned(), interfaces)].into(),
-    }
+    })
 }

@@ -31,8 +31,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, drop, inside, is, is_dnat, is_protocol, link, octets, outside, rule, take,
-    within,
+    Hook, IpVersion, accept, drop, inside, is, is_dnat, is_protocol, link, octets, outside, rule, suppress,
+    take, within,
 };
 use weft_nftables::{
     CtKey, Element, Expression, Family, Header, Key, Meta, Rule, Set, Table, TableChange, TableId,
@@ -106,7 +106,7 @@ fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     forward.dedup();
     let unmark = rule("clear the mark after routing", [marks(), vec![is(&ours)], set_mark(0)].concat());
     let redirects = REDIRECTS.map(|(protocol, kind)| {
-        drop(
+        suppress(
             "ICMP redirect",
             [
                 is_protocol(protocol),

@@ -23,7 +23,7 @@ use weft_nftables::{Family, Table, TableChange, TableId};
 
 use crate::names::{BridgeName, table_name};
 
-pub(crate) mod inbound;
+mod inbound;
 mod rules;
 
 pub use inbound::Inbound;

@@ -197,7 +197,7 @@ fn legitimate_frames_pass_and_each_attack_is_dropped_and_counted() {
     for (reason, frame) in attacks() {
         let before = world.dropped();
         assert!(!world.passes(&frame, NEVER), "{reason}: {frame:02x?}");
-        let (before, after) = (before[reason], world.dropped()[reason]);
+        let (before, after) = (before.get(reason).copied().unwrap_or_default(), world.dropped()[reason]);
         assert!(after > before, "not counted as {reason}: {frame:02x?}");
     }
 }

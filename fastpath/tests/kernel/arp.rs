@@ -57,7 +57,7 @@ fn a_request_for_a_container_of_this_host_stays_and_all_others_travel() {
     assert_eq!(converge(host, &policy), Vec::<String>::new(), "what is read back is what was written");
     assert_eq!(arrives(container, &request(HERE, NEIGHBOUR)), stays);
     assert_eq!(arrives((host, "weft"), &request(UNKNOWN, NEIGHBOUR)), stays, "the host itself asks");
-    assert_eq!(dropped_at_ports(host)["ARP request for a local container"], 4, "two frames, two uplinks");
+    assert_eq!(dropped_at_ports(host), [].into(), "a suppressed copy is no loss");
 
     let mut reply = request(HERE, NEIGHBOUR);
     reply[21] = 2;

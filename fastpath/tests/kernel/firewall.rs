@@ -29,7 +29,7 @@ pub(crate) struct Dropped {
 impl From<TableState> for FilterState {
     fn from(state: TableState) -> Self {
         let mut dropped = Dropped::default();
-        for ((_, why), count) in &state.counts {
+        for ((_, why), count) in state.counts.iter().filter(|((_, why), _)| why != "total") {
             let sum = if why == "not from a peer" { &mut dropped.vxlan } else { &mut dropped.mesh };
             *sum = sum.plus(*count);
         }
@@ -77,15 +77,9 @@ pub(crate) fn plan_removal(fastpath: &Fastpath) -> Vec<String> {
         .collect()
 }
 
-/// Returns how many frames the rules for local ports have dropped, by reason.
+/// Returns how many frames our rules have dropped, by reason.
 pub(crate) fn dropped_at_ports(host: &Namespace) -> BTreeMap<String, u64> {
-    let mut dropped = BTreeMap::new();
-    for ((_, reason), count) in
-        host.block_on(|| async { fastpath().firewall.dropped(Component::PortRules).unwrap() })
-    {
-        *dropped.entry(reason).or_default() += count;
-    }
-    dropped
+    host.block_on(|| async { fastpath().firewall.newly_dropped().totals })
 }
 
 /// Makes the namespace of the calling thread forward IPv4.

@@ -61,6 +61,20 @@ pub struct Status {
     /// The ID of the cluster, as 32 hex digits; `None` until this router has founded or joined one.
     #[serde(default)]
     pub cluster_id: Option<String>,
+    /// The part of `drops` that concerns the containers now attached to this host.
+    #[serde(default)]
+    pub container_drops: Vec<ContainerDrops>,
+}
+
+/// The frames from or to one container that were dropped for one reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerDrops {
+    /// The container's [name](Attachment::display_name), or the MAC address of a machine behind a container.
+    pub container: String,
+    /// The reason, which is also a key of [`Status::drops`].
+    pub reason: String,
+    /// The number of frames.
+    pub frames: u64,
 }
 
 /// An inter-site link that loses packets, or is much slower than another link between the same two sites.

@@ -47,6 +47,7 @@ pub(super) fn run(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
         peers: Vec::new(),
         attachments: Vec::new(),
         drops: BTreeMap::new(),
+        container_drops: Vec::new(),
         published: Vec::new(),
         egress: Vec::new(),
         ..first.clone()
@@ -151,18 +152,33 @@ fn changes(before: &Status, now: &Status) -> Vec<Event> {
             host.map_or_else(|| "has no owner".to_owned(), |host| format!("is owned by {host}")),
         ));
     }
+    events.extend(drops(before, now));
+    events
+}
+
+/// Returns an event for each drop counter that has grown, with the containers that it concerns.
+fn drops(before: &Status, now: &Status) -> Vec<Event> {
+    let mut containers: BTreeMap<&String, Vec<&str>> = BTreeMap::new();
+    for (before, now) in
+        pairs(&before.container_drops, &now.container_drops, |one| (&one.container, &one.reason))
+    {
+        if let Some(grown) = now.filter(|_| before != now) {
+            containers.entry(&grown.reason).or_default().push(&grown.container);
+        }
+    }
     // Skip the policy drop counters, because each denied connection is reported as its own event. Also skip
     // the multicast that every starting container sends.
-    let frames = now
+    let counters = now
         .drops
         .iter()
         .filter(|(reason, _)| !reason.starts_with("denied by") && !reason.starts_with("isolated by"))
         .filter(|(reason, _)| *reason != weft_fastpath::LINK_LOCAL_MULTICAST);
-    events.extend(frames.filter_map(|(reason, count)| {
+    let events = counters.filter_map(|(reason, count)| {
         let more = count.saturating_sub(before.drops.get(reason).copied().unwrap_or_default());
-        (more > 0).then(|| Event::new("drop", reason, format!("{more} frames")))
-    }));
-    events
+        let whose = containers.get(reason).map(|names| format!(" of {}", printable(&names.join(", "))));
+        (more > 0).then(|| Event::new("drop", reason, format!("{more} frames{}", whose.unwrap_or_default())))
+    });
+    events.collect()
 }
 
 /// Returns the owner of each VIP.

@@ -25,15 +25,13 @@ const GOSSIP_INTERVAL: Duration = Duration::from_millis(100);
 /// `IPPROTO_ICMP` and `IPPROTO_ICMPV6`.
 const ICMP: [u8; 2] = [1, 58];
 
-/// The connections that this host has recently denied, and its drop counters.
+/// The connections that this host has recently denied.
 #[derive(Debug, Default)]
 pub(crate) struct Denials {
     /// The recently denied connections, oldest first, each with its sequence number.
     kept: VecDeque<(u64, DeniedConnection)>,
     /// Denied connections by policy and direction.
     counts: BTreeMap<(String, String), u64>,
-    /// Dropped packets by reason.
-    dropped: BTreeMap<String, u64>,
     has_unpublished: bool,
     /// The earliest time of the next gossip update.
     next_publish: Option<Instant>,
@@ -56,18 +54,6 @@ impl Denials {
             self.kept.pop_front();
         }
         self.has_unpublished = true;
-    }
-
-    /// Adds to the counters of dropped packets.
-    pub(crate) fn count_dropped(&mut self, more: BTreeMap<String, u64>) {
-        for (reason, count) in more {
-            *self.dropped.entry(reason).or_default() += count;
-        }
-    }
-
-    /// Returns the number of packets that network policies have dropped, by reason.
-    pub(crate) fn dropped(&self) -> &BTreeMap<String, u64> {
-        &self.dropped
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {

@@ -1,10 +1,10 @@
 //! Messages between the control plane and the reconciler, apart from the desired state itself.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use weft_api::{DoctorLine, Report};
 use weft_fastpath::MacAddr;
+use weft_fastpath::drops::Dropped;
 
 use super::KernelStatus;
 use crate::api::CallId;
@@ -28,8 +28,8 @@ pub enum KernelReport {
     Applied(KernelStatus),
     /// The result of connecting a container. On error, the partially created link has been removed.
     Attached(CallId, Result<(), String>),
-    /// How many packets network policies have dropped since the last report, by reason.
-    Dropped(BTreeMap<String, u64>),
+    /// How many packets our rules have dropped since the last report.
+    Dropped(Dropped),
     /// Network policies have denied new connections.
     Denied {
         /// When the reconciler noticed the denials, as an RFC 3339 timestamp.

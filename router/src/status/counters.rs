@@ -10,6 +10,7 @@ use std::time::Instant;
 use weft_api::{Counter, DoctorLine, Settlement};
 use weft_sleeve::dataplane;
 
+use super::drops::KernelDrops;
 use crate::api::CallId;
 use crate::containers::duplicates::Duplicates;
 
@@ -20,6 +21,8 @@ pub(crate) struct Observations {
     pub(crate) handshakes_rejected: u64,
     /// Failed kernel changes, by the kind of change.
     pub(crate) kernel_failures: BTreeMap<&'static str, u64>,
+    /// What the kernel's rules have dropped.
+    pub(crate) drops: KernelDrops,
     /// When any peer was last heard from.
     pub(crate) last_contact: Option<Instant>,
     /// The latest counters of the data plane. `counting` holds the API calls that are waiting for fresh counters.
@@ -93,9 +96,16 @@ fn rejected(reason: &str, count: u64) -> Counter {
     counter("sleeve_rejected_datagrams", help, &[("reason", reason)], count)
 }
 
+pub(super) fn container_drops(container: &str, reason: &str, count: u64) -> Counter {
+    let help = "Dropped frames from or to a container of this host, by container and reason";
+    // The encoder does not escape label values, and the name may be a path.
+    let container = container.replace(['"', '\\', '\n'], "_");
+    counter("container_dropped_frames", help, &[("container", &container), ("reason", reason)], count)
+}
+
 /// Returns an example of each counter that is exported only after its first event, for the reference.
-pub(crate) fn on_demand() -> [Counter; 2] {
-    [rejected("", 0), crate::policy::Denials::counter("", "", 0)]
+pub(crate) fn on_demand() -> [Counter; 3] {
+    [rejected("", 0), container_drops("", "", 0), crate::policy::Denials::counter("", "", 0)]
 }
 
 /// Returns the number of duplicate addresses, by settlement.

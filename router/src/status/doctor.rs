@@ -23,7 +23,8 @@ impl Overview<'_> {
     /// Returns the health checks, and the warnings that `weft status` omits because their cause may be intended.
     pub(crate) fn doctor(&self) -> Vec<DoctorLine> {
         let without_dns = self.docker.dns_line(self.containers).filter(|_| self.answers_names());
-        self.health().into_iter().chain(without_dns).collect()
+        let forbidden = self.container_drops().rule_lines(self.now);
+        self.health().into_iter().chain(without_dns).chain(forbidden).collect()
     }
 
     /// Checks the bridge, the addresses, the encryption, the attachments and the path to every peer.
@@ -76,6 +77,7 @@ impl Overview<'_> {
         }));
         lines.extend(self.name_server_line());
         lines.extend(self.entry_lines());
+        lines.extend(self.container_drops().limit_lines(self.now));
         lines.extend(self.updates.status().into_iter().flat_map(KernelStatus::lines));
         lines.extend(self.policies.doctor(
             self.updates.check(Component::Policies),

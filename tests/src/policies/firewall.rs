@@ -81,6 +81,8 @@ fn chain(table: &Table, name: &str, packet: &mut Packet, depth: usize) -> Verdic
                     true
                 }
                 Expression::Counter | Expression::UpdateSet(_) => true,
+                // These only count a packet that is about to be dropped.
+                Expression::SetMark | Expression::ConcatMark(_) | Expression::CountIn(_) => true,
                 Expression::OverRate(..) => false,
                 Expression::Value(value) => take(&mut taken, 0, value),
                 Expression::Meta(field) => take(&mut taken, 0, &meta(*field, packet)),

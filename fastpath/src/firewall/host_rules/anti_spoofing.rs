@@ -76,10 +76,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{accept, drop, goto, is, is_protocol, link, network, rule, take, within};
+use weft_nftables::builder::{accept, goto, is, is_protocol, link, network, rule, take, within};
 use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set};
 
 use crate::MacAddr;
+use crate::drops::{Blame, reason};
 
 /// EtherTypes.
 const IPV4: u16 = 0x0800;
@@ -99,9 +100,6 @@ const REPORT_V1: u8 = 131;
 const REPORT_V2: u8 = 143;
 /// The start of an ARP header for Ethernet and IPv4: hardware and protocol types and lengths (RFC 826).
 pub(super) const ARP_FORM: [u8; 6] = [0, 1, 8, 0, 6, 4];
-
-/// The drop reason for spoofed neighbour discovery.
-const FORGED_NEIGHBOUR: &str = "spoofed neighbour discovery";
 
 pub(super) const PORTS: &str = "ports";
 pub(super) const MACS: &str = "macs";
@@ -202,18 +200,19 @@ fn port() -> Vec<Rule> {
     let carries =
         |ethertype, chain| rule("dispatch by EtherType", [of_type(ethertype), vec![goto(chain)]].concat());
     vec![
-        drop("spoofed MAC address", own(Header::Link, 6, 6, Expression::NotIn(MACS.to_owned()))),
+        Blame::InputPort
+            .drop(reason::SPOOFED_MAC, own(Header::Link, 6, 6, Expression::NotIn(MACS.to_owned()))),
         carries(ARP, "verify_arp"),
         carries(IPV6, "verify_ip6"),
-        drop("spoofed IPv4 address", of_type(IPV4)),
-        drop("neither IP nor ARP", Vec::new()),
+        Blame::InputPort.drop(reason::SPOOFED_IPV4, of_type(IPV4)),
+        Blame::InputPort.drop(reason::NOT_IP, Vec::new()),
     ]
 }
 
 fn ipv4() -> Vec<Rule> {
     vec![
-        drop("rogue DHCP server", transport(UDP, 0, &67_u16.to_be_bytes())),
-        drop("rogue DHCP server", transport(UDP, 2, &68_u16.to_be_bytes())),
+        Blame::InputPort.drop(reason::ROGUE_DHCP, transport(UDP, 0, &67_u16.to_be_bytes())),
+        Blame::InputPort.drop(reason::ROGUE_DHCP, transport(UDP, 2, &68_u16.to_be_bytes())),
         accept("own address", Vec::new()),
     ]
 }
@@ -224,7 +223,7 @@ fn arp() -> Vec<Rule> {
     vec![
         accept("own address", [form(), own_ipv4((Header::Network, 8), 14)].concat()),
         accept("address probe", [form(), own(Header::Network, 8, 6, within(MACS)), unspecified].concat()),
-        drop("spoofed ARP", Vec::new()),
+        Blame::InputPort.drop(reason::SPOOFED_ARP, Vec::new()),
     ]
 }
 
@@ -237,17 +236,20 @@ fn ipv6() -> Vec<Rule> {
         accept("address probe", [transport(ICMPV6, 0, &[kind]), addresses].concat())
     };
     vec![
-        drop("rogue router advertisement", transport(ICMPV6, 0, &[134])),
-        drop("ICMP redirect", transport(ICMPV6, 0, &[137])),
-        drop("rogue DHCPv6 server", transport(UDP, 0, &547_u16.to_be_bytes())),
-        drop("rogue DHCPv6 server", transport(UDP, 2, &546_u16.to_be_bytes())),
+        Blame::InputPort.drop(reason::ROGUE_ROUTER, transport(ICMPV6, 0, &[134])),
+        Blame::InputPort.drop(reason::REDIRECT, transport(ICMPV6, 0, &[137])),
+        Blame::InputPort.drop(reason::ROGUE_DHCPV6, transport(UDP, 0, &547_u16.to_be_bytes())),
+        Blame::InputPort.drop(reason::ROGUE_DHCPV6, transport(UDP, 2, &546_u16.to_be_bytes())),
         probe(SOLICITATION),
         probe(REPORT_V1),
         probe(REPORT_V2),
-        drop("spoofed IPv6 address", own(Header::Network, 8, 16, Expression::NotIn(ADDRESSES6.to_owned()))),
+        Blame::InputPort.drop(
+            reason::SPOOFED_IPV6,
+            own(Header::Network, 8, 16, Expression::NotIn(ADDRESSES6.to_owned())),
+        ),
         rule("neighbour solicitation", [transport(ICMPV6, 0, &[SOLICITATION]), verify()].concat()),
         rule("neighbour advertisement", [advertisement(), its_own, verify()].concat()),
-        drop(FORGED_NEIGHBOUR, advertisement()),
+        Blame::InputPort.drop(reason::SPOOFED_NDP, advertisement()),
         accept("own address", Vec::new()),
     ]
 }
@@ -258,7 +260,7 @@ fn neighbour() -> Vec<Rule> {
     vec![
         accept("no link-layer address option", long(WITHOUT_OPTION)),
         accept("own MAC address", [long(WITH_MAC), own(Header::Transport, 26, 6, within(MACS))].concat()),
-        drop(FORGED_NEIGHBOUR, Vec::new()),
+        Blame::InputPort.drop(reason::SPOOFED_NDP, Vec::new()),
     ]
 }
 

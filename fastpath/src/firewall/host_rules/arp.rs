@@ -15,7 +15,7 @@
 //!     arp saddr ip 0.0.0.0 accept                            ARP probe (RFC 5227)
 //!     arp saddr ip . arp daddr ip @local accept              gratuitous ARP
 //!     arp daddr ip . arp daddr ip != @local accept           the target is not on this host
-//!     oifname "weft-vx" counter drop                         (and the same for the other uplinks)
+//!     oifname "weft-vx" drop                                 (and the same for the other uplinks)
 //!   }
 //! ```
 //!
@@ -34,7 +34,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use weft_nftables::builder::{accept, drop, link, network};
+use weft_nftables::builder::{accept, link, network, suppress};
 use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set};
 
 use super::anti_spoofing::{ARP, ARP_FORM};
@@ -84,7 +84,7 @@ pub(super) fn rules(bridge: &BridgeName) -> Vec<Rule> {
         let mut name = bridge.uplink(uplink).into_bytes();
         name.resize(INTERFACE, 0);
         let leaves = vec![Expression::Meta(Meta::InterfaceOut), Expression::Is(name)];
-        rules.push(drop("ARP request for a local container", leaves));
+        rules.push(suppress("ARP request for a local container", leaves));
     }
     rules
 }

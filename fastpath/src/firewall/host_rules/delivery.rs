@@ -14,10 +14,10 @@
 //!   chain deliver {
 //!     oifname . ether daddr @macs accept                                       (`macs`, `ports`: see `anti_spoofing`)
 //!     ether daddr & 01:00:00:00:00:00 != 0 accept
-//!     oifname @ports counter drop
+//!     oifname @ports drop
 //!     oifname . ether daddr @unchecked_macs accept
 //!     oifname . ether daddr @taken_over accept
-//!     ether daddr 0a:58:* oifname @unchecked counter drop
+//!     ether daddr 0a:58:* oifname @unchecked drop
 //!   }
 //! ```
 //!
@@ -29,7 +29,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_nftables::builder::{accept, drop, link, rule};
+use weft_nftables::builder::{accept, link, rule, suppress};
 use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set};
 
 use super::anti_spoofing;
@@ -49,7 +49,7 @@ const TAKEN_OVER_TIMEOUT: u64 = 900;
 const DESTINATION: u32 = 0;
 const SOURCE: u32 = 6;
 
-/// The drop reason for flooded unicast frames that are addressed to a different container.
+/// The comment of the rules for flooded unicast frames that are addressed to a different container.
 const FOR_ANOTHER: &str = "unicast for another container";
 
 /// Returns the nftables sets for containers without a spoof check. `unchecked` maps each host veth to its container's
@@ -88,10 +88,10 @@ pub(super) fn chain() -> (String, Chain) {
     let rules = vec![
         accept("own address", receiver_in(anti_spoofing::MACS)),
         accept("multicast", vec![link(DESTINATION, 1), Expression::Masked(vec![1]), Expression::Is(vec![1])]),
-        drop(FOR_ANOTHER, port_in(anti_spoofing::PORTS)),
+        suppress(FOR_ANOTHER, port_in(anti_spoofing::PORTS)),
         accept("own address", receiver_in(UNCHECKED_MACS)),
         accept("taken-over MAC address", receiver_in(TAKEN_OVER)),
-        drop(FOR_ANOTHER, [given_by_weft(DESTINATION), port_in(UNCHECKED)].concat()),
+        suppress(FOR_ANOTHER, [given_by_weft(DESTINATION), port_in(UNCHECKED)].concat()),
     ];
     (CHAIN.to_owned(), Chain { base: None, rules })
 }

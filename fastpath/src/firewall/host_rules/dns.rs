@@ -15,9 +15,10 @@
 
 use std::net::Ipv4Addr;
 
-use weft_nftables::builder::{drop, network};
+use weft_nftables::builder::network;
 use weft_nftables::{Expression, Limit, Meta, Rule};
 
+use crate::drops::{Blame, reason};
 use crate::names::BridgeName;
 
 /// The name of the nftables set that holds the DNS rate limiter of each port.
@@ -35,7 +36,8 @@ pub(super) fn rules(bridge: &BridgeName, name_server: Ipv4Addr) -> [Rule; 2] {
         vec![network(DESTINATION, 4), to_server, Expression::Meta(Meta::InterfaceIn), condition]
     };
     [
-        drop("DNS query from another host", from_port(Expression::Is(bridge.uplinks()))),
-        drop("too many DNS queries", from_port(Expression::OverRate(CLIENTS.to_owned(), LIMIT))),
+        Blame::InputPort.drop("DNS query from another host", from_port(Expression::Is(bridge.uplinks()))),
+        Blame::InputPort
+            .drop(reason::DNS_QUERIES, from_port(Expression::OverRate(CLIENTS.to_owned(), LIMIT))),
     ]
 }

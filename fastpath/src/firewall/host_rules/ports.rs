@@ -39,11 +39,12 @@
 //! minutes, which is also the FDB ageing time. A port therefore never has more than twice the configured number of
 //! addresses.
 
-use weft_nftables::builder::{Hook, accept, drop, link, rule};
+use weft_nftables::builder::{Hook, accept, link, rule};
 use weft_nftables::{Expression, Header, Key, Limit, Meta, Rule, Set, Table};
 
 use super::{HostRules, LocalPorts, anti_spoofing, arp, delivery, dns};
 use crate::MacAddr;
+use crate::drops::{Blame, reason, with_counters};
 use crate::names::{BridgeName, GROUP, HOST_VETH_PREFIX};
 
 /// The hook priority of the chains: `NF_BR_PRI_NAT_DST_BRIDGED`, the earliest standard priority of the bridge family.
@@ -89,7 +90,7 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, rules));
     chains.insert("input".to_owned(), Hook::Input.filter(PRIORITY, input));
     chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, leaving));
-    Table { flags: 0, chains, sets }
+    with_counters(Table { flags: 0, chains, sets })
 }
 
 /// Returns the rules for every local port, with or without a spoof check.
@@ -107,9 +108,9 @@ fn every_port(bridge: &BridgeName, limits: &LocalPorts) -> Vec<Rule> {
         anti_spoofing::shortcut(),
         accept("uplink", uplink),
         accept("not a Weft interface", group),
-        drop("from the MAC address of a VXLAN device", device(6)),
-        drop("to the MAC address of a VXLAN device", device(0)),
-        drop("too many broadcasts", [multicast, above].concat()),
+        Blame::InputPort.drop(reason::FROM_VXLAN_MAC, device(6)),
+        Blame::InputPort.drop("to the MAC address of a VXLAN device", device(0)),
+        Blame::InputPort.drop(reason::BROADCASTS, [multicast, above].concat()),
     ]
 }
 
@@ -125,7 +126,7 @@ fn senders(limits: &LocalPorts) -> [Rule; 3] {
     let above = vec![Expression::Meta(Meta::InterfaceIn), Expression::OverRate(NEWCOMERS.to_owned(), limit)];
     [
         accept("known MAC address", [sender(), vec![Expression::In(SENDERS.to_owned())]].concat()),
-        drop("too many MAC addresses", above),
+        Blame::InputPort.drop(reason::MACS, above),
         rule("new MAC address", [sender(), vec![Expression::UpdateSet(SENDERS.to_owned())]].concat()),
     ]
 }

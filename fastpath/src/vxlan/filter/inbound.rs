@@ -28,17 +28,17 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{IpVersion, accept, drop, inside, is, is_dnat};
+use weft_nftables::builder::{IpVersion, accept, inside, is, is_dnat};
 use weft_nftables::{Chain, CtKey, Expression, Meta, Rule, state};
 
+use crate::drops::{Blame, reason};
 use crate::names::{BRIDGE_BITS, BridgeName, marks_of};
 
 /// The name of the chain.
-pub(crate) const CHAIN: &str = "inbound";
+pub(super) const CHAIN: &str = "inbound";
 
-/// The drop reasons, which `weft status` shows.
+/// The drop reason for packets that pretend to come from the overlay.
 const SPOOFED: &str = "inbound with a container's address";
-const NOT_ROUTED: &str = "inbound from outside --routed-subnets";
 
 /// What may enter the bridge from the host's other interfaces. The default admits nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -79,13 +79,18 @@ impl Inbound {
 
     /// Builds the chain for packets that are forwarded to the bridge from another interface.
     pub(super) fn chain(&self) -> Chain {
-        let mut rules: Vec<Rule> = self.ranges.iter().map(|range| drop(SPOOFED, from(*range))).collect();
+        let mut rules: Vec<Rule> =
+            self.ranges.iter().map(|range| Blame::Destination.drop(SPOOFED, from(*range))).collect();
         if self.is_gateway {
-            rules.extend(self.ranges.iter().map(|range| drop(SPOOFED, is_connection_within(*range))));
+            rules.extend(
+                self.ranges
+                    .iter()
+                    .map(|range| Blame::Destination.drop(SPOOFED, is_connection_within(*range))),
+            );
             rules.extend(self.requested());
         }
         rules.extend(self.routed.iter().map(|subnet| accept("from a routed subnet", from(*subnet))));
-        rules.push(drop(NOT_ROUTED, Vec::new()));
+        rules.push(Blame::Destination.drop(reason::NOT_ROUTED, Vec::new()));
         Chain { base: None, rules }
     }
 

@@ -71,6 +71,7 @@ use weft_nftables::builder::{
 use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table};
 
 use super::{Filter, inbound};
+use crate::drops::{Blame, reason, with_counters};
 use crate::names::GROUP;
 use crate::vxlan::SOURCE_PORTS;
 
@@ -89,9 +90,8 @@ const SOURCES: [(IpVersion, &str); 2] = [(IpVersion::V4, SOURCES4), (IpVersion::
 /// The chain for packets from containers to this host.
 const CONTAINER: &str = "container";
 
-/// The drop reasons for VXLAN from unknown sources, and for container traffic to mesh ports.
+/// The drop reason for VXLAN from unknown sources.
 const STRANGER: &str = "not from a peer";
-const NO_CONTAINER: &str = "container to a mesh port";
 
 /// The mask and value that match the ports in [`SOURCE_PORTS`].
 const SOURCE_MASK: u16 = 0xfe00;
@@ -109,7 +109,7 @@ pub(super) fn table(filter: &Filter) -> Table {
         (inbound::CHAIN, filter.inbound.chain()),
     ];
     let chains = chains.map(|(name, chain)| (name.to_owned(), chain));
-    Table { flags: 0, chains: BTreeMap::from(chains), sets: sets(filter) }
+    with_counters(Table { flags: 0, chains: BTreeMap::from(chains), sets: sets(filter) })
 }
 
 fn sets(filter: &Filter) -> BTreeMap<String, Set> {
@@ -137,7 +137,7 @@ fn prerouting() -> Chain {
     // The offsets of the destination and source addresses in the IPv4 header.
     let rules = [16, 12].map(|offset| {
         let conditions = [vec![network(offset, 1), is(&[127])], IpVersion::V4.only(), from_ours()];
-        drop("loopback address from a container", conditions.concat())
+        Blame::Source.drop("loopback address from a container", conditions.concat())
     });
     Hook::Prerouting.filter(PRIORITY, rules.into())
 }
@@ -177,8 +177,8 @@ fn from_peers(filter: &Filter) -> Vec<Rule> {
 
 fn container() -> Chain {
     let rules = vec![
-        drop(NO_CONTAINER, port(TCP, within(MESH_TCP))),
-        drop(NO_CONTAINER, port(UDP, within(MESH_UDP))),
+        Blame::Source.drop(reason::MESH_PORT, port(TCP, within(MESH_TCP))),
+        Blame::Source.drop(reason::MESH_PORT, port(UDP, within(MESH_UDP))),
     ];
     Chain { base: None, rules }
 }
@@ -201,9 +201,9 @@ fn forward(filter: &Filter) -> Chain {
             ));
         }
     }
-    let why = "container to a mesh port of another host";
-    rules.push(drop(why, [from_ours(), port(TCP, within(MESH_TCP))].concat()));
-    rules.push(drop(why, [from_ours(), port(UDP, within(MESH_UDP))].concat()));
+    let why = reason::REMOTE_MESH_PORT;
+    rules.push(Blame::Source.drop(why, [from_ours(), port(TCP, within(MESH_TCP))].concat()));
+    rules.push(Blame::Source.drop(why, [from_ours(), port(UDP, within(MESH_UDP))].concat()));
     Hook::Forward.filter(PRIORITY, rules)
 }
 

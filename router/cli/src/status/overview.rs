@@ -16,6 +16,8 @@ const NOW_MS: u64 = 20_000;
 /// Maximum number of lines in each of the overview's VIP lists (published services and egress IPs). `weft publish` and
 /// `weft egress` print the full lists.
 const VIP_LINES: usize = 8;
+/// Maximum number of lines for the drops of single containers.
+const DROP_LINES: usize = 8;
 
 /// Formats the overview.
 pub(super) fn overview(status: &Status) -> String {
@@ -150,9 +152,20 @@ fn host(status: &Status) -> String {
         let drops: Vec<String> =
             status.drops.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
         row("Dropped", format!("{} frames: {}", status.drops.values().sum::<u64>(), drops.join(", ")));
+        container_drops(status).for_each(|line| row("", line));
     }
     row("More", "weft status peers|connections|ipam|attachments, weft doctor".to_owned());
     table.render(&[])
+}
+
+/// Formats the largest drop counters of containers.
+fn container_drops(status: &Status) -> impl Iterator<Item = String> {
+    let mut all: Vec<_> = status.container_drops.iter().collect();
+    all.sort_by_key(|drops| std::cmp::Reverse(drops.frames));
+    let rest = (all.len() > DROP_LINES)
+        .then(|| format!("and {} more in `weft status -o json`", all.len() - DROP_LINES));
+    let lines = all.into_iter().map(|one| format!("{}: {} {}", one.container, one.reason, one.frames));
+    lines.take(DROP_LINES).chain(rest)
 }
 
 /// Formats the published services and egress IPs, each with the owner of its VIP.

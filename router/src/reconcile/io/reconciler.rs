@@ -264,7 +264,7 @@ impl Reconciler {
         self.changed.settings = true;
         self.changed.vips =
             self.fastpath.vips.renew(&host.rules.vips, |held| held.needs_router).await.is_err();
-        for report in self.drops.read(&self.fastpath.firewall, host.enforcement.has_tables()) {
+        for report in self.drops.read(&mut self.fastpath.firewall, host.enforcement.has_tables()) {
             self.report(report).await;
         }
     }

@@ -125,6 +125,7 @@ pub(crate) fn status() -> Status {
             labels: weft_api::ContainerLabels::new(),
         }],
         exposed: vec![],
+        container_drops: Vec::new(),
         drops: BTreeMap::from([("hop_limit".to_owned(), 2), ("no_route".to_owned(), 10)]),
         warnings: vec![],
         bridge: "weft".to_owned(),

@@ -13,7 +13,7 @@ use crate::reconcile::io::firewall_watch::{FirewallReport, FirewallWatch};
 
 /// The interval of the full resync, which catches changes that send no notification.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
-/// The poll interval for state without notifications: sysctls, table occupancy and policy drops.
+/// The poll interval for state without notifications: sysctls, table occupancy and drop counters.
 const POLL_INTERVAL: Duration = Duration::from_millis(800);
 
 /// The event that woke the reconciler.

@@ -15,7 +15,7 @@ use crate::status::counters::counter;
 /// The `Content-Type` of the `/metrics` response.
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-const DROPS_HELP: &str = "Frames dropped by sleeve or by network policies, by reason";
+const DROPS_HELP: &str = "Frames dropped by sleeve or by Weft's nftables rules, by reason";
 const FAILURES_HELP: &str =
     "CNI calls that returned an error, by verb; a failed add keeps a pod from starting";
 

@@ -1,0 +1,70 @@
+//! Reads the drop counters of one table.
+
+use std::collections::BTreeMap;
+
+use weft_nftables::{Connection, Count, Element, Error};
+
+use super::{CHAINS, Dropped, SETS, Subject, mark_of};
+
+/// The counters of one table at one time.
+#[derive(Debug, Default)]
+pub(crate) struct Reading {
+    /// The rules that have dropped a packet, by chain and reason.
+    rules: BTreeMap<(String, String), Count>,
+    elements: BTreeMap<Element, Count>,
+}
+
+impl Reading {
+    /// Reads the counters again, and adds their growth to `dropped`. After an error, both are unchanged.
+    pub(crate) fn advance(&mut self, table: &Connection, dropped: &mut Dropped) -> Result<(), Error> {
+        let next = Self::read(table)?;
+        for ((_, reason), more) in growth(&self.rules, &next.rules) {
+            *dropped.totals.entry(reason.clone()).or_default() += more;
+        }
+        let reasons: BTreeMap<u32, &String> = next.rules.keys().map(|(_, why)| (mark_of(why), why)).collect();
+        for (element, more) in growth(&self.elements, &next.elements) {
+            if let Some((subject, mark)) = subject_and_mark(element)
+                && let Some(&reason) = reasons.get(&mark)
+            {
+                *dropped.by_subject.entry((subject, reason.clone())).or_default() += more;
+            }
+        }
+        *self = next;
+        Ok(())
+    }
+
+    fn read(table: &Connection) -> Result<Self, Error> {
+        let mut next = Self::default();
+        if table.is_absent() {
+            return Ok(next);
+        }
+        // The sets come first, so that the rule of each element has counted its packet too.
+        for (set, key) in SETS {
+            next.elements.extend(table.element_counts(set, key)?);
+        }
+        next.rules = table.counts()?;
+        next.rules.retain(|(chain, _), count| count.packets > 0 && !chain.starts_with(CHAINS));
+        Ok(next)
+    }
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "the sets hold no other elements")]
+fn subject_and_mark(element: &Element) -> Option<(Subject, u32)> {
+    match element {
+        Element::InterfaceMark(port, mark) => Some((Subject::Port(port.clone()), *mark)),
+        Element::AddressMark(address, mark) => Some((Subject::Address(*address), *mark)),
+        _ => None,
+    }
+}
+
+/// Returns by how many packets each counter has grown. One that has shrunk was recreated, and began again at zero.
+fn growth<'a, K: Ord>(
+    before: &'a BTreeMap<K, Count>,
+    now: &'a BTreeMap<K, Count>,
+) -> impl Iterator<Item = (&'a K, u64)> {
+    now.iter().filter_map(|(key, now)| {
+        let more =
+            before.get(key).and_then(|then| now.packets.checked_sub(then.packets)).unwrap_or(now.packets);
+        (more > 0).then_some((key, more))
+    })
+}

@@ -1,0 +1,153 @@
+//! Dropped frames by reason and by container, and the advice of `weft doctor` about them.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use weft_api::{ContainerDrops, Counter, DoctorLine};
+use weft_fastpath::drops::reason::{Remedy, remedy};
+use weft_fastpath::drops::{Dropped, Subject};
+use weft_fastpath::{SecondaryInterface, SecondaryInterfaces};
+use weft_sleeve::drop_reason::DropReason;
+
+use super::counters::{self, Observations};
+use crate::config::Settings;
+use crate::containers::Containers;
+use crate::containers::attachments::LinkKey;
+
+/// How long a warning outlasts the last drop.
+const RECENT: Duration = Duration::from_secs(300);
+/// The maximum number of containers that one warning names.
+const NAMED: usize = 3;
+
+/// Numbers of dropped frames, each with the time of the last drop.
+type Tallies<K> = BTreeMap<K, (u64, Instant)>;
+
+fn tally<K: Ord>(tallies: &mut Tallies<K>, key: K, (more, at): (u64, Instant)) {
+    let (frames, last) = tallies.entry(key).or_insert((0, at));
+    (*frames, *last) = (frames.saturating_add(more), at.max(*last));
+}
+
+/// What the kernel's rules have dropped, by reason.
+#[derive(Debug, Default)]
+pub(crate) struct KernelDrops {
+    totals: BTreeMap<String, u64>,
+    by_link: BTreeMap<LinkKey, Tallies<String>>,
+}
+
+impl KernelDrops {
+    /// Adds a report of the reconciler. Drops that concern none of the [`subjects`] count only in the totals.
+    pub(crate) fn add(&mut self, more: Dropped, subjects: &BTreeMap<Subject, &LinkKey>, now: Instant) {
+        for (reason, frames) in more.totals {
+            *self.totals.entry(reason).or_default() += frames;
+        }
+        for ((subject, reason), frames) in more.by_subject {
+            if let Some(&link) = subjects.get(&subject) {
+                tally(self.by_link.entry(link.clone()).or_default(), reason, (frames, now));
+            }
+        }
+    }
+
+    /// Forgets a container that was detached. Its drops stay in the totals.
+    pub(crate) fn forget(&mut self, link: &LinkKey) {
+        self.by_link.remove(link);
+    }
+}
+
+/// Maps the ports and addresses of the local containers, also those on other bridges, to their links.
+pub(crate) fn subjects<'a>(
+    containers: &'a Containers,
+    others: &SecondaryInterfaces,
+    settings: &Settings,
+) -> BTreeMap<Subject, &'a LinkKey> {
+    let mut subjects = BTreeMap::new();
+    for attachment in containers.iter() {
+        let Some(host_veth) = attachment.key.host_veth(settings) else { continue };
+        let mut addresses = containers.all_addresses(attachment);
+        for interface in others.containers.get(&host_veth).into_iter().flatten() {
+            if let SecondaryInterface::Bridged(port) = interface {
+                subjects.insert(Subject::Port(port.host_veth.clone()), &attachment.key);
+                addresses.extend(&port.addresses);
+            }
+        }
+        subjects.insert(Subject::Port(host_veth), &attachment.key);
+        subjects.extend(addresses.into_iter().map(|address| (Subject::Address(address), &attachment.key)));
+    }
+    subjects
+}
+
+/// Returns the drops of the data plane and of the kernel's rules, by reason.
+pub(super) fn totals(observed: &Observations) -> BTreeMap<String, u64> {
+    let sleeve = observed.data.drops.iter().map(|(reason, frames)| (name_of(*reason), *frames));
+    sleeve.chain(observed.drops.totals.clone()).collect()
+}
+
+fn name_of(reason: DropReason) -> String {
+    serde_json::json!(reason).as_str().unwrap_or_default().to_owned()
+}
+
+/// The drops of the local containers, by container name and reason.
+pub(super) struct ByContainer(Tallies<(String, String)>);
+
+impl ByContainer {
+    pub(super) fn new(observed: &Observations, containers: &Containers, settings: &Settings) -> Self {
+        let mut all = Tallies::new();
+        for attachment in containers.iter() {
+            for (reason, count) in observed.drops.by_link.get(&attachment.key).into_iter().flatten() {
+                tally(&mut all, (attachment.shown(settings).display_name(), reason.clone()), *count);
+            }
+        }
+        Self(all)
+    }
+
+    pub(super) fn list(self) -> Vec<ContainerDrops> {
+        let entry = |((container, reason), (frames, _))| ContainerDrops { container, reason, frames };
+        self.0.into_iter().map(entry).collect()
+    }
+
+    pub(super) fn counters(&self) -> impl Iterator<Item = Counter> {
+        self.0.iter().map(|((name, reason), (frames, _))| counters::container_drops(name, reason, *frames))
+    }
+
+    /// Returns a warning for each limit that a container has recently exceeded.
+    pub(super) fn limit_lines(&self, now: Instant) -> Vec<DoctorLine> {
+        self.lines(now, |remedy| if let Remedy::Limit(advice) = remedy { Some(advice) } else { None })
+    }
+
+    /// Returns a warning for each rule that has recently dropped a container's frames, if it can be lifted.
+    pub(super) fn rule_lines(&self, now: Instant) -> Vec<DoctorLine> {
+        self.lines(now, |remedy| if let Remedy::Rule(advice) = remedy { Some(advice) } else { None })
+    }
+
+    fn lines(&self, now: Instant, advice: fn(Remedy) -> Option<&'static str>) -> Vec<DoctorLine> {
+        let mut recent: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for ((name, reason), _) in self.0.iter().filter(|(_, (_, last))| now < *last + RECENT) {
+            recent.entry(reason).or_default().push(name);
+        }
+        let line = |(reason, names): (&str, Vec<&str>)| {
+            let names = match names.split_at_checked(NAMED) {
+                Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+                _ => names.join(", "),
+            };
+            let text = format!("frames of {names} were dropped: {reason}");
+            Some(DoctorLine::warning("drops", text, advice(remedy(reason)?)?))
+        };
+        recent.into_iter().filter_map(line).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_warning_covers_all_containers_and_ends_after_the_drops() {
+        #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
+        let start = Instant::now();
+        let spoofed = |name: char| ((name.to_string(), "spoofed ARP".to_owned()), (1, start));
+        let drops = ByContainer(('a'..='e').map(spoofed).collect());
+        let messages: Vec<_> = drops.rule_lines(start).into_iter().map(|line| line.message).collect();
+        assert_eq!(messages, ["frames of a, b, c and 2 more were dropped: spoofed ARP"]);
+        assert_eq!(drops.limit_lines(start), []);
+        assert_eq!(drops.rule_lines(start + RECENT), []);
+    }
+}
