@@ -11,6 +11,8 @@ pub enum Component {
     Bridge,
     /// The deletion of container links that are no longer desired.
     Removal,
+    /// The FDB and neighbour entries for remote endpoints.
+    Fdb,
     /// The VXLAN device.
     Fastpath,
     /// Native routing.
@@ -50,7 +52,7 @@ impl Component {
     /// Returns the component's name, as shown by `weft doctor` and in metrics.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Bridge | Self::OtherAddresses => "bridge",
+            Self::Bridge | Self::Fdb | Self::OtherAddresses => "bridge",
             Self::Removal => "detach",
             Self::Fastpath => "fastpath",
             Self::HostPorts => "ports",

@@ -61,8 +61,10 @@ pub struct Fastpath {
 pub struct Converged {
     /// The changes that were made. Empty if the kernel was already in the desired state.
     pub changes: Plan,
-    /// Non-fatal failures.
+    /// The failures of optional interface changes.
     pub unmet: Vec<Error>,
+    /// Why FDB or neighbour entries could not be written. The interfaces have converged nevertheless.
+    pub entries_error: Option<Error>,
     /// The error for each VXLAN device that could not be set up, by underlay. All other state has converged, and the
     /// next call retries the device.
     pub no_vxlan: BTreeMap<Underlay, Error>,
@@ -223,7 +225,7 @@ impl Fastpath {
             // A failure can be ignored here, because writing the port's FDB entries reports it again.
             let _ = attach::wait_until_forwarding(&self.kernel, &self.bridge.uplink(port)).await;
         }
-        report.unmet.extend(self.entries.write(&entries).await.err());
+        report.entries_error = self.entries.write(&entries).await.err();
         tracing::debug!(entries = count, "changed FDB entries");
         report.changes.entries = entries;
     }

@@ -397,6 +397,7 @@ async fn write_links(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &
             tracing::warn!(%error, "VXLAN is unavailable for IPv6 peers");
         }
     }
+    status.problems.set(Component::Fdb, result.as_ref().ok().and_then(|report| report.entries_error.clone()));
     status.problems.set(Component::Bridge, result.err());
     status.links = fastpath.attached_links().await.ok().map(Vec::from_iter);
 }
