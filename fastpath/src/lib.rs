@@ -70,7 +70,7 @@ pub mod vxlan;
 pub use error::Error;
 pub use firewall::conntrack_limits::ConntrackLimits;
 pub use firewall::diagnosis::NeededTraffic;
-pub use firewall::host_rules::{HostRules, LocalPorts, Masquerade, SpoofCheck};
+pub use firewall::host_rules::{HostRules, LocalPorts, Masquerade, PortLimits, SpoofCheck};
 pub use firewall::io::{ConntrackCleaner, Firewall, ForwardChains, ForwardReport, OtherFirewalls};
 pub use firewall::tables::{OwnTable, Stage, permits_table, tables};
 pub use host::Needs;

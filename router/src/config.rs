@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::TokenError;
+use weft_fastpath::PortLimits;
 use weft_gossip::{ClusterId, Target};
 
 pub use ca::{CaPublicKey, CaSetting};
@@ -90,6 +91,10 @@ pub struct Config {
     pub threads: Option<NonZero<u8>>,
     /// The container MTU; `None` derives it from the underlay.
     pub mtu: Option<Mtu>,
+    /// How much each container may send.
+    pub limits: PortLimits,
+    /// How many copies of flooded frames this host sends to other sites per second.
+    pub site_flood_limit: u32,
     /// Whether the DNS server for container names is enabled.
     pub dns: bool,
     /// Whether to dial peers learned through gossip.
@@ -159,6 +164,8 @@ impl Config {
             ("cipher", self.cipher.to_string()),
             ("threads", self.threads.map_or_else(|| "auto".to_owned(), |threads| threads.to_string())),
             ("mtu", self.mtu.map_or_else(|| "measured".to_owned(), |mtu| mtu.get().to_string())),
+            ("limits", format!("{:?}", self.limits)),
+            ("site_flood_limit", self.site_flood_limit.to_string()),
             ("dns", self.dns.to_string()),
             ("discovery", self.discovery.to_string()),
             ("resume", self.resume.to_string()),

@@ -273,7 +273,8 @@ impl Containers {
         let addresses = self.connected().flat_map(|attachment| &attachment.addresses);
         let exposed = &self.host.exposed;
         let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
-        let local_ports = LocalPorts { name_server: name_server.map(Ipv4Net::addr), ..LocalPorts::default() };
+        let local_ports =
+            LocalPorts { name_server: name_server.map(Ipv4Net::addr), limits: settings.kernel.limits };
         let (masquerade, masquerade6) = self.masquerades();
         HostRules {
             other_ingress: others.ingress.clone(),

@@ -481,6 +481,7 @@ impl Parts {
             sleeve: config.sleeve,
             dns: config.dns,
             reserved: settings::reserved_ports(config),
+            limits: config.limits,
             host_boot: host::boot_id(),
         };
         let (mut node, identity, policies) = saved::restore(config, kernel, resources, store, loaded).await?;

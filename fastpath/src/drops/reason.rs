@@ -13,6 +13,8 @@ pub(crate) const REDIRECT: &str = "ICMP redirect";
 
 pub(crate) const FROM_VXLAN_MAC: &str = "from the MAC address of a VXLAN device";
 pub(crate) const BROADCASTS: &str = "too many broadcasts";
+pub(crate) const MULTICAST: &str = "too much multicast";
+pub(crate) const ARP_REQUESTS: &str = "too many ARP or NDP requests";
 pub(crate) const MACS: &str = "too many MAC addresses";
 pub(crate) const DNS_QUERIES: &str = "too many DNS queries";
 pub(crate) const NEW_CONNECTIONS: &str = "too many new connections";
@@ -35,6 +37,11 @@ pub enum Remedy {
 pub fn remedy(reason: &str) -> Option<Remedy> {
     use Remedy::{Limit, Rule};
     Some(match reason {
+        BROADCASTS => Limit("look for a loop, or raise --broadcast-limit; a storm pauses multicast too"),
+        MULTICAST => Limit("raise --multicast-limit"),
+        ARP_REQUESTS => Limit("look for a loop or a scan, or raise --arp-limit"),
+        MACS => Limit("raise --mac-limit"),
+        DNS_QUERIES => Limit("raise --dns-limit"),
         NEW_CONNECTIONS | OPEN_CONNECTIONS => Limit("raise the sysctl net.netfilter.nf_conntrack_max"),
         SPOOFED_MAC | SPOOFED_IPV4 | SPOOFED_IPV6 | SPOOFED_ARP | SPOOFED_NDP | NOT_IP | ROGUE_DHCP
         | ROGUE_DHCPV6 | ROGUE_ROUTER | REDIRECT => Rule(

@@ -25,6 +25,7 @@ mod anti_spoofing;
 mod arp;
 mod delivery;
 mod dns;
+mod flood;
 mod forward;
 mod masquerade;
 mod ports;
@@ -71,21 +72,33 @@ pub struct HostRules {
     pub forward6: bool,
 }
 
-/// Limits that hold for each local port of the bridge.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The rules that hold for each local port of the bridge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LocalPorts {
-    /// The maximum number of broadcast and multicast frames per second. The burst size is ten times this rate. Flooded
-    /// frames are expensive, because each is copied to every peer.
-    pub broadcasts: u32,
-    /// The maximum number of distinct source MAC addresses per port.
-    pub addresses: u32,
+    /// How much a port may send.
+    pub limits: PortLimits,
     /// The address of the DNS server, if there is one. Queries to it are rate-limited per port.
     pub name_server: Option<Ipv4Addr>,
 }
 
-impl Default for LocalPorts {
+/// How much one container may send. The kernel rejects a limit of zero.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortLimits {
+    /// Multicast frames per second.
+    pub multicast: u32,
+    /// Broadcast frames per second, apart from ARP.
+    pub broadcast: u32,
+    /// ARP broadcasts and neighbour solicitations per second.
+    pub arp: u32,
+    /// Packets to the DNS server per second.
+    pub dns: u32,
+    /// Source MAC addresses, for a port without a spoof check.
+    pub macs: u32,
+}
+
+impl Default for PortLimits {
     fn default() -> Self {
-        Self { broadcasts: 100, addresses: 128, name_server: None }
+        Self { multicast: 25_000, broadcast: 1_000, arp: 500, dns: 5_000, macs: 128 }
     }
 }
 

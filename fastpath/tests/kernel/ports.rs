@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weft_fastpath::{HostRules, LocalPorts, MacAddr, ProbeDatapath, ProbeEvent, Underlay};
+use weft_fastpath::{HostRules, LocalPorts, MacAddr, PortLimits, ProbeDatapath, ProbeEvent, Underlay};
 
 use crate::firewall::dropped_at_ports;
 use crate::masquerade::converge;
@@ -20,11 +20,14 @@ use crate::world::{Namespace, fastpath};
 const SOON: Duration = Duration::from_secs(20);
 const SHORT: Duration = Duration::from_millis(300);
 
-fn limited(broadcasts: u32, addresses: u32) -> (Mesh, Vec<Namespace>) {
+fn limited(arp: u32, macs: u32) -> (Mesh, Vec<Namespace>) {
     let mesh = mesh(2, Underlay::V4);
     let containers = containers(&mesh);
     let policy = HostRules {
-        local_ports: Some(LocalPorts { broadcasts, addresses, name_server: None }),
+        local_ports: Some(LocalPorts {
+            limits: PortLimits { arp, macs, ..PortLimits::default() },
+            name_server: None,
+        }),
         ..HostRules::default()
     };
     assert_eq!(converge(&mesh.hosts[0], &policy), ["create the port rules: 0 ports with a spoof check"]);
@@ -50,13 +53,13 @@ fn arrive(containers: &[Namespace], frames: impl Iterator<Item = Vec<u8>>) -> us
 }
 
 #[test]
-fn a_broadcast_storm_is_rate_limited_and_unicast_is_not() {
+fn an_arp_storm_is_rate_limited_and_unicast_is_not() {
     let (mesh, containers) = limited(10, 128);
     let own = MacAddr::from_ip([10, 32, 0, 1].into()).octets();
     let broadcast = arp_request(own, [10, 32, 0, 1], [10, 32, 0, 200]);
     let arrived = arrive(&containers, std::iter::repeat_n(broadcast.clone(), 1000));
     assert!((90..=150).contains(&arrived), "{arrived} of 1,000 broadcasts");
-    assert!(dropped(&mesh, "too many broadcasts") >= 850);
+    assert!(dropped(&mesh, "too many ARP or NDP requests") >= 850);
     let mut unicast = broadcast;
     unicast[..6].copy_from_slice(&MacAddr::from_ip([10, 32, 0, 2].into()).octets());
     assert_eq!(arrive(&containers, std::iter::repeat_n(unicast, 200)), 200);

@@ -33,6 +33,7 @@ mod tests;
 pub use command::Command;
 pub use counters::{Counters, FrameCount, IoCounters};
 pub use event::Event;
+pub use flood_limit::SITE_FLOOD_LIMIT;
 
 use crate::{
     RejectReason,
@@ -121,7 +122,7 @@ impl Dataplane {
             mac1_check: Mac1Check::new(&setup.noise_key, &setup.psk),
             addresses: PeerAddresses::new(setup.me),
             timers: Timers::default(),
-            flood_limit: FloodLimit::new(now),
+            flood_limit: FloodLimit::new(SITE_FLOOD_LIMIT, now),
             flooding: HeavyHitters::new(now),
             batch: Batch::new(now),
             counters: Counters::default(),
@@ -320,6 +321,7 @@ impl Dataplane {
             Command::Source { peer, source } => self.addresses.set_source(peer, source),
             Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
             Command::Secrets { noise_key, psk } => self.mac1_check = Mac1Check::new(&noise_key, &psk),
+            Command::SiteFloodLimit { per_second } => self.flood_limit = FloodLimit::new(per_second, now),
             Command::Counters => self.batch.events.push_back(Event::Counters(Box::new(self.counters()))),
         }
     }

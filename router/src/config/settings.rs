@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::Response;
 use weft_fastpath::nat::Reserved;
-use weft_fastpath::{BridgeName, MacAddr};
+use weft_fastpath::{BridgeName, MacAddr, PortLimits};
 use weft_gossip::PeerName;
 
 use super::Ipv6Addresses;
@@ -26,6 +26,8 @@ pub struct KernelConfig {
     pub dns: bool,
     /// The ports that the router itself listens on. Containers cannot publish them.
     pub reserved: Reserved,
+    /// How much each container may send.
+    pub limits: PortLimits,
     /// The host's boot ID; `None` if it cannot be read.
     pub host_boot: Option<String>,
 }

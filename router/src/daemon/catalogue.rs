@@ -22,6 +22,7 @@ pub fn idle_metrics(config: &Config) -> anyhow::Result<String> {
         sleeve: config.sleeve,
         dns: config.dns,
         reserved: reserved_ports(config),
+        limits: weft_fastpath::PortLimits::default(),
         host_boot: None,
     };
     let (state, now) = (State::default(), clock::now());

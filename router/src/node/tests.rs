@@ -113,6 +113,7 @@ impl Bench {
                 sleeve: true,
                 dns: true,
                 reserved: weft_fastpath::nat::Reserved::default(),
+                limits: weft_fastpath::PortLimits::default(),
                 host_boot: None,
             },
             version: "test".into(),

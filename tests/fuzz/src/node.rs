@@ -84,6 +84,7 @@ fn config() -> NodeConfig {
             sleeve: true,
             dns: true,
             reserved: weft_fastpath::nat::Reserved::default(),
+            limits: weft_fastpath::PortLimits::default(),
             host_boot: None,
         },
         version: "fuzzed".into(),

@@ -212,6 +212,7 @@ fn node_config(
             sleeve: launch.sleeve,
             dns: true,
             reserved: weft_fastpath::nat::Reserved::default(),
+            limits: weft_fastpath::PortLimits::default(),
             host_boot: None,
         },
         version: "simulated".to_owned(),

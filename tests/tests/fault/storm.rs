@@ -28,7 +28,7 @@ const GROWTH: u64 = 8 << 20;
 const BROADCASTS: Amount = Amount { frames: 100_000, per_second: 50_000 };
 /// More addresses than a bridge can learn.
 const INVENTED: Amount = Amount { frames: 80_000, per_second: 40_000 };
-/// The per-port rate limits: broadcasts per second, their burst, and frames with new source addresses.
+/// The most that may pass of a storm: flooded frames per second and at once, and frames with new source addresses.
 const BROADCASTS_PASSED: f64 = 100.0;
 const BROADCASTS_AT_ONCE: f64 = 1_000.0;
 const ADDRESSES_PASSED: usize = 128;

@@ -38,7 +38,7 @@ use crate::names::HOST_VETH_PREFIX;
 
 const CHAIN: &str = "deliver";
 const UNCHECKED: &str = "unchecked";
-const UNCHECKED_MACS: &str = "unchecked_macs";
+pub(super) const UNCHECKED_MACS: &str = "unchecked_macs";
 const TAKEN_OVER: &str = "taken_over";
 
 /// The timeout of the `taken_over` set, in seconds. After a port sends from another container's MAC address, it

@@ -24,13 +24,14 @@ use crate::names::BridgeName;
 /// The name of the nftables set that holds the DNS rate limiter of each port.
 pub(super) const CLIENTS: &str = "dns_clients";
 
-/// The per-port rate limit for packets to the DNS server.
-const LIMIT: Limit = Limit { packets: 5_000, seconds: 1, burst: 2_000 };
+/// How many packets a port may send at once. They must fit into the server's socket buffer.
+const BURST: u32 = 2_000;
 /// The offset of the destination address in the IPv4 header.
 const DESTINATION: u32 = 16;
 
 /// Returns the rules for the `input` chain.
-pub(super) fn rules(bridge: &BridgeName, name_server: Ipv4Addr) -> [Rule; 2] {
+pub(super) fn rules(bridge: &BridgeName, name_server: Ipv4Addr, per_second: u32) -> [Rule; 2] {
+    let limit = Limit { packets: per_second.into(), seconds: 1, burst: BURST };
     let from_port = |condition| {
         let to_server = Expression::Is(name_server.octets().to_vec());
         vec![network(DESTINATION, 4), to_server, Expression::Meta(Meta::InterfaceIn), condition]
@@ -38,6 +39,6 @@ pub(super) fn rules(bridge: &BridgeName, name_server: Ipv4Addr) -> [Rule; 2] {
     [
         Blame::InputPort.drop("DNS query from another host", from_port(Expression::Is(bridge.uplinks()))),
         Blame::InputPort
-            .drop(reason::DNS_QUERIES, from_port(Expression::OverRate(CLIENTS.to_owned(), LIMIT))),
+            .drop(reason::DNS_QUERIES, from_port(Expression::OverRate(CLIENTS.to_owned(), limit))),
     ]
 }

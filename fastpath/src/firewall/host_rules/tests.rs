@@ -165,7 +165,10 @@ fn limits_for_all_ports_need_no_spoof_check() {
     run(&mut actual, &changes);
     assert_eq!(lines(&limits, &actual), Vec::<String>::new());
     let fewer = HostRules {
-        local_ports: Some(LocalPorts { broadcasts: 5, addresses: 1, name_server: None }),
+        local_ports: Some(LocalPorts {
+            limits: PortLimits { macs: 1, ..PortLimits::default() },
+            name_server: None,
+        }),
         ..HostRules::default()
     };
     assert_eq!(lines(&fewer, &actual), ["replace the port rules: chain prerouting differs"]);

@@ -4,7 +4,9 @@ use std::{net::IpAddr, num::NonZero, path::PathBuf};
 
 use clap::Args as Group;
 use ipnet::IpNet;
+use weft_fastpath::PortLimits;
 use weft_gossip::{ClusterId, Target};
+use weft_sleeve::dataplane::SITE_FLOOD_LIMIT;
 
 use crate::value::{RemoveAfter, switch};
 use weft_router::config::{
@@ -104,6 +106,24 @@ pub(crate) struct Launch {
     /// Container MTU [default: derived from the underlay]
     #[arg(long, value_name = "N", env = "WEFT_MTU")]
     pub mtu: Option<Mtu>,
+    /// Multicast frames per second that a container may send
+    #[arg(long, value_name = "N", env = "WEFT_MULTICAST_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().multicast)]
+    pub multicast_limit: u32,
+    /// Broadcasts per second above which a container counts as a storm
+    #[arg(long, value_name = "N", env = "WEFT_BROADCAST_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().broadcast)]
+    pub broadcast_limit: u32,
+    /// ARP and NDP requests per second that a container may send
+    #[arg(long, value_name = "N", env = "WEFT_ARP_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().arp)]
+    pub arp_limit: u32,
+    /// Packets per second that a container may send to the DNS server
+    #[arg(long, value_name = "N", env = "WEFT_DNS_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().dns)]
+    pub dns_limit: u32,
+    /// MAC addresses behind a container without a spoof check
+    #[arg(long, value_name = "N", env = "WEFT_MAC_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().macs)]
+    pub mac_limit: u32,
+    /// Broadcast and multicast copies per second to hosts in other sites
+    #[arg(long, value_name = "N", env = "WEFT_SITE_FLOOD_LIMIT", value_parser = limit(), default_value_t = SITE_FLOOD_LIMIT)]
+    pub site_flood_limit: u32,
     /// Disable the DNS server for container names
     #[arg(long, env = "WEFT_NO_DNS", value_parser = switch)]
     pub no_dns: bool,
@@ -141,4 +161,9 @@ pub(crate) struct Launch {
     /// HOST, HOST:PORT, [IPV6]:PORT or quic://HOST[:PORT]
     #[arg(value_name = "PEER", env = "WEFT_PEERS", value_delimiter = ',')]
     pub peers: Vec<Target>,
+}
+
+/// Parses a limit. No container reaches the maximum, which therefore lifts the limit.
+fn limit() -> clap::builder::RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(1..=10_000_000)
 }

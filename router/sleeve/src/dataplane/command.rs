@@ -82,6 +82,11 @@ pub enum Command {
         /// The pre-shared keys.
         psk: Psk,
     },
+    /// Replaces the rate limit for flooding to other sites.
+    SiteFloodLimit {
+        /// The number of copies per second.
+        per_second: u32,
+    },
     /// Requests [`super::Event::Counters`].
     Counters,
 }

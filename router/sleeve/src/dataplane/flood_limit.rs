@@ -1,12 +1,9 @@
 //! Rate limits flooding between sites, where each flooded frame costs one copy per remote peer.
-//!
-//! 4,000 copies per second suffice for container multicast: a 4 Mbit/s video stream (380 frames/s) to ten remote hosts,
-//! or a 40 Mbit/s stream to one. Whatever the containers send, flooding uses at most 48 Mbit/s of the shared link.
 
 use std::time::{Duration, Instant};
 
-/// The sustained rate limit, expressed as the interval between two flooded copies.
-const PER_COPY: Duration = Duration::from_micros(250);
+/// The default limit, in copies per second: a 100 Mbit/s video stream (9,500 frames/s) to four remote hosts.
+pub const SITE_FLOOD_LIMIT: u32 = 40_000;
 /// The burst allowance of a heavy hitter, as time at the sustained rate. Other senders may burst twice as long.
 const BURST: Duration = Duration::from_secs(1);
 
@@ -15,12 +12,14 @@ const BURST: Duration = Duration::from_secs(1);
 pub(super) struct FloodLimit {
     /// The theoretical arrival time: when the copies counted so far would all have been sent at the sustained rate.
     used_until: Instant,
+    /// The interval between two copies at the sustained rate.
+    per_copy: Duration,
 }
 
 impl FloodLimit {
     /// Creates a limiter with its full burst allowance.
-    pub(super) fn new(now: Instant) -> Self {
-        Self { used_until: now }
+    pub(super) fn new(per_second: u32, now: Instant) -> Self {
+        Self { used_until: now, per_copy: Duration::from_secs(1) / per_second.max(1) }
     }
 
     /// Whether the next flooded frame exceeds the rate limit. The check is made once per frame, not per copy, so all
@@ -31,7 +30,7 @@ impl FloodLimit {
 
     /// Charges one copy of a flooded frame against the rate limit.
     pub(super) fn count(&mut self, now: Instant) {
-        self.used_until = self.used_until.max(now) + PER_COPY;
+        self.used_until = self.used_until.max(now) + self.per_copy;
     }
 }
 
@@ -43,7 +42,7 @@ mod tests {
     fn copied(frames: u32, peers: u32) -> u32 {
         #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
         let start = Instant::now();
-        let mut limit = FloodLimit::new(start);
+        let mut limit = FloodLimit::new(4000, start);
         let sent = |frame: &u32| {
             let now = start + Duration::from_millis(1) * *frame;
             let passes = !limit.is_reached(true, now);
@@ -54,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_is_4000_copies_per_second_plus_a_burst() {
+    fn copies_pass_at_the_given_rate_plus_a_burst() {
         assert_eq!(copied(60_000, 4), 60_000);
         let passed = copied(60_000, 8);
         assert!((30_000..31_000).contains(&passed), "{passed}");

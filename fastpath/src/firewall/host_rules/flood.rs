@@ -1,0 +1,133 @@
+//! Storm control: per-port rate limits for broadcast and multicast frames, which are copied to every peer.
+//!
+//! ```text
+//!   chain flood {
+//!     ether daddr @control goto flood_control
+//!     ether type arp goto flood_arp
+//!     ether daddr 33:33:ff:* goto flood_arp                    neighbour solicitations
+//!     goto flood_data
+//!   }
+//!   chain flood_control { update @control_rates { iifname . ether daddr limit rate over … } goto flood_data }
+//!   chain flood_arp     { update @arp_rates { iifname limit rate over … } counter drop }
+//!   chain flood_data {
+//!     ether daddr ff:ff:ff:ff:ff:ff update @broadcast_rates { iifname limit rate over … } update @storms { iifname }
+//!     iifname @storms counter drop
+//!     ether daddr != ff:ff:ff:ff:ff:ff update @multicast_rates { iifname limit rate over … } counter drop
+//!   }
+//! ```
+//!
+//! Its rate does not tell a video stream from a storm, so the multicast limit is high, and only the excess is dropped.
+//! Few applications broadcast quickly, but every loop does. A port that exceeds its broadcast limit therefore floods no
+//! data at all, until it has stayed below that limit for a second.
+//!
+//! Address resolution and the control protocols have budgets of their own. So a port that is over a limit keeps its
+//! unicast traffic and its VRRP addresses, and STP can still break the loop.
+
+use weft_nftables::builder::{goto, is, link, rule, within};
+use weft_nftables::{Chain, Element, Expression, Header, Key, Limit, Meta, Rule, Set};
+
+use super::PortLimits;
+use super::anti_spoofing::ARP;
+use crate::drops::{Blame, reason};
+
+const CHAIN: &str = "flood";
+const CONTROL_CHAIN: &str = "flood_control";
+const ARP_CHAIN: &str = "flood_arp";
+const DATA_CHAIN: &str = "flood_data";
+
+const CONTROL: &str = "control";
+const CONTROL_RATES: &str = "control_rates";
+const ARP_RATES: &str = "arp_rates";
+const BROADCAST_RATES: &str = "broadcast_rates";
+const MULTICAST_RATES: &str = "multicast_rates";
+const STORMS: &str = "storms";
+
+/// The idle timeout of a port's rate limiter, in seconds.
+pub(super) const RATE_TIMEOUT: u64 = 60;
+/// How long a storm outlasts its last excess broadcast, in seconds.
+const STORM_TIMEOUT: u64 = 1;
+/// The budget of each control group. Further frames count as data.
+const CONTROL_LIMIT: Limit = Limit { packets: 100, seconds: 1, burst: 100 };
+/// The last octets of the control groups in 224.0.0.0/24 and ff02::/120, which IANA assigns alike: all nodes, all
+/// routers, OSPF (two), VRRP, IGMP or MLD reports, and mDNS.
+const CONTROL_GROUPS: [u8; 7] = [1, 2, 5, 6, 18, 22, 251];
+/// The destination of STP's BPDUs (IEEE 802.1D).
+const BRIDGE_GROUP: [u8; 6] = [0x01, 0x80, 0xc2, 0, 0, 0];
+/// The MAC prefix of solicited-node groups (RFC 4291, RFC 2464).
+const SOLICITED_NODES: [u8; 3] = [0x33, 0x33, 0xff];
+
+/// Returns the rule that applies the limits to broadcast and multicast frames.
+pub(super) fn dispatch() -> Rule {
+    let jump = Expression::Jump(CHAIN.to_owned());
+    rule("broadcast or multicast", vec![link(0, 1), Expression::Masked(vec![1]), is(&[1]), jump])
+}
+
+pub(super) fn sets() -> [(String, Set); 6] {
+    let groups =
+        CONTROL_GROUPS.into_iter().flat_map(|last| [[1, 0, 0x5e, 0, 0, last], [0x33, 0x33, 0, 0, 0, last]]);
+    let rates = |key| Set::dynamic(key, RATE_TIMEOUT, Set::GROWING);
+    let sets = [
+        (CONTROL, Set::new(Key::Mac, groups.chain([BRIDGE_GROUP]).map(Element::Mac).collect())),
+        (CONTROL_RATES, rates(Key::InterfaceMac)),
+        (ARP_RATES, rates(Key::Interface)),
+        (BROADCAST_RATES, rates(Key::Interface)),
+        (MULTICAST_RATES, rates(Key::Interface)),
+        (STORMS, Set::dynamic(Key::Interface, STORM_TIMEOUT, Set::GROWING)),
+    ];
+    sets.map(|(name, set)| (name.to_owned(), set))
+}
+
+pub(super) fn chains(limits: PortLimits) -> [(String, Chain); 4] {
+    let classify = vec![
+        rule("control protocol", vec![link(0, 6), within(CONTROL), goto(CONTROL_CHAIN)]),
+        rule("ARP", vec![link(12, 2), is(&ARP.to_be_bytes()), goto(ARP_CHAIN)]),
+        rule("neighbour solicitation", vec![link(0, 3), is(&SOLICITED_NODES), goto(ARP_CHAIN)]),
+        rule("data", vec![goto(DATA_CHAIN)]),
+    ];
+    let control = vec![
+        port(),
+        Expression::ConcatPayload { at: 16, header: Header::Link, offset: 0, length: 6 },
+        Expression::OverRate(CONTROL_RATES.to_owned(), CONTROL_LIMIT),
+        goto(DATA_CHAIN),
+    ];
+    // A container that connects to thousands of others starts with as many requests. The bridge answers most of them by
+    // proxy ARP, but this hook cannot know which.
+    let arp = exceeds(ARP_RATES, limits.arp, limits.arp.saturating_mul(10));
+    let chains = [
+        (CHAIN, classify),
+        (CONTROL_CHAIN, vec![rule("beyond the budget of its group", control)]),
+        (ARP_CHAIN, vec![Blame::InputPort.drop(reason::ARP_REQUESTS, arp)]),
+        (DATA_CHAIN, data(limits)),
+    ];
+    chains.map(|(name, rules)| (name.to_owned(), Chain { base: None, rules }))
+}
+
+fn data(limits: PortLimits) -> Vec<Rule> {
+    let storm = [
+        vec![link(0, 6), is(&[0xff; 6])],
+        // The burst is small, because a storm passes unchecked until it is used up.
+        exceeds(BROADCAST_RATES, limits.broadcast, limits.broadcast.div_ceil(3)),
+        vec![port(), Expression::UpdateSet(STORMS.to_owned())],
+    ];
+    let multicast = [
+        vec![link(0, 6), Expression::IsNot(vec![0xff; 6])],
+        exceeds(MULTICAST_RATES, limits.multicast, limits.multicast),
+    ];
+    vec![
+        rule("detect a storm", storm.concat()),
+        Blame::InputPort.drop(reason::BROADCASTS, vec![port(), within(STORMS)]),
+        Blame::InputPort.drop(reason::MULTICAST, multicast.concat()),
+    ]
+}
+
+/// Matches if the input port exceeds a rate. The named set holds a token bucket for each port.
+fn exceeds(set: &str, per_second: u32, burst: u32) -> Vec<Expression> {
+    vec![
+        port(),
+        Expression::OverRate(set.to_owned(), Limit { packets: per_second.into(), seconds: 1, burst }),
+    ]
+}
+
+fn port() -> Expression {
+    Expression::Meta(Meta::InterfaceIn)
+}
