@@ -152,7 +152,7 @@ impl Dataplane {
         self.counters.captured.add(frame.len());
         let frame = Frame { bytes: frame, vnet: vnet.filter(|vnet| !vnet.is_plain()) };
         if let Err(reason) = self.forward(frame) {
-            self.counters.drop(reason);
+            self.counters.drop_captured(frame.bytes, reason, now);
         }
     }
 
@@ -248,7 +248,7 @@ impl Dataplane {
             match sent {
                 Ok(true) => self.flood_limit.count(self.batch.now),
                 Ok(false) => {}
-                Err(reason) => self.counters.drop(reason),
+                Err(reason) => self.counters.drop_captured(frame.bytes, reason, self.batch.now),
             }
         }
     }

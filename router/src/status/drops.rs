@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_api::{ContainerDrops, Counter, DoctorLine};
-use weft_fastpath::drops::reason::{Remedy, remedy};
+use weft_fastpath::drops::reason::{self, Remedy};
 use weft_fastpath::drops::{Dropped, Subject};
-use weft_fastpath::{SecondaryInterface, SecondaryInterfaces};
+use weft_fastpath::{MacAddr, SecondaryInterface, SecondaryInterfaces};
 use weft_sleeve::drop_reason::DropReason;
 
 use super::counters::{self, Observations};
@@ -85,6 +85,11 @@ fn name_of(reason: DropReason) -> String {
     serde_json::json!(reason).as_str().unwrap_or_default().to_owned()
 }
 
+fn remedy(reason: &str) -> Option<Remedy> {
+    let is_site_limit = reason == name_of(DropReason::SiteLimit);
+    if is_site_limit { Some(Remedy::Limit("raise --site-flood-limit")) } else { reason::remedy(reason) }
+}
+
 /// The drops of the local containers, by container name and reason.
 pub(super) struct ByContainer(Tallies<(String, String)>);
 
@@ -95,6 +100,15 @@ impl ByContainer {
             for (reason, count) in observed.drops.by_link.get(&attachment.key).into_iter().flatten() {
                 tally(&mut all, (attachment.shown(settings).display_name(), reason.clone()), *count);
             }
+        }
+        for ((mac, reason), count) in &observed.data.sender_drops {
+            let name = match containers.iter().find(|attachment| attachment.mac == *mac) {
+                Some(attachment) => attachment.shown(settings).display_name(),
+                None if mac.octets().starts_with(&MacAddr::CONTAINER_PREFIX) => continue, // It was detached.
+                None if *mac == settings.bridge_mac() => settings.nickname.clone(),
+                None => mac.to_string(),
+            };
+            tally(&mut all, (name, name_of(*reason)), *count);
         }
         Self(all)
     }

@@ -1,8 +1,12 @@
 //! The counters of the data plane.
 
 use crate::{RejectReason, SessionCounters, drop_reason::DropReason};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Instant};
 use weft_gossip::PeerName;
+use weft_mac::MacAddr;
+
+/// The maximum size of [`Counters::sender_drops`]. A full table starts again, so past senders cannot keep new ones out.
+const SENDER_LIMIT: usize = 1024;
 
 /// A count of frames or datagrams, and their total size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
@@ -38,6 +42,9 @@ pub struct Counters {
     pub datagrams: u64,
     /// Dropped frames, by reason.
     pub drops: BTreeMap<DropReason, u64>,
+    /// The dropped frames of local senders, by source MAC address and reason, with the time of the last drop.
+    #[serde(skip)]
+    pub sender_drops: BTreeMap<(MacAddr, DropReason), (u64, Instant)>,
     /// Rejected datagrams, by reason.
     pub rejects: BTreeMap<RejectReason, u64>,
     /// The number of remote MAC addresses in the forwarding table.
@@ -52,6 +59,17 @@ impl Counters {
     /// Counts a dropped frame.
     pub fn drop(&mut self, reason: DropReason) {
         *self.drops.entry(reason).or_default() += 1;
+    }
+
+    /// Counts a dropped frame from this host's bridge, also for its sender.
+    pub fn drop_captured(&mut self, frame: &[u8], reason: DropReason, now: Instant) {
+        self.drop(reason);
+        let Some(sender) = frame.get(6..12).and_then(MacAddr::from_slice) else { return };
+        if self.sender_drops.len() >= SENDER_LIMIT {
+            self.sender_drops.clear();
+        }
+        let (frames, last) = self.sender_drops.entry((sender, reason)).or_insert((0, now));
+        (*frames, *last) = (*frames + 1, now);
     }
 
     /// Counts a rejected datagram.
