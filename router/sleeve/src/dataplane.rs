@@ -517,7 +517,8 @@ impl Switch {
     }
 }
 
-/// Whether the address is in the range that bridges never forward (IEEE 802.1Q: STP, pause frames, LLDP).
+/// Whether the address is in the range that bridges never forward (IEEE 802.1Q: pause frames, LACP, LLDP). As on a
+/// Linux bridge without STP, BPDUs pass, so that the bridges around the overlay can detect a loop through it.
 fn is_link_local(mac: MacAddr) -> bool {
-    matches!(mac.octets(), [0x01, 0x80, 0xc2, 0, 0, 0..0x10])
+    matches!(mac.octets(), [0x01, 0x80, 0xc2, 0, 0, 1..0x10])
 }

@@ -10,7 +10,7 @@ pub enum DropReason {
     Oversized,
     /// The source MAC address is multicast or zero.
     BadSource,
-    /// The destination MAC address is link-local (STP, pause frames, LLDP), and bridges do not forward such frames.
+    /// The destination MAC address is link-local (pause frames, LACP, LLDP), and bridges do not forward such frames.
     LinkLocal,
     /// No path to the destination peer is in use.
     NoPath,

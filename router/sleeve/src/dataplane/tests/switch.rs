@@ -48,7 +48,8 @@ fn the_mac_addresses_are_parsed_from_the_ethernet_header() {
 fn multicast_sources_and_link_local_destinations_are_dropped() {
     let check = |to: [u8; 6], from: [u8; 6]| admit(&[&to[..], &from, &[8, 0]].concat()).err();
     let container = [2, 0, 0, 0, 0, 1];
-    assert_eq!(check([0x01, 0x80, 0xc2, 0, 0, 0], container), Some(DropReason::LinkLocal));
+    assert_eq!(check([0x01, 0x80, 0xc2, 0, 0, 1], container), Some(DropReason::LinkLocal));
+    assert_eq!(check([0x01, 0x80, 0xc2, 0, 0, 0], container), None, "STP passes");
     for source in [[255; 6], [1, 0, 0x5e, 0, 0, 1], [0; 6]] {
         assert_eq!(check(container, source), Some(DropReason::BadSource));
     }
