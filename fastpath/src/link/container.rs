@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! container's namespace                      host's namespace
-//! [lo up]  eth0  0a:58:...  addresses        wvBBBXXXXXXXXXX  no address, hairpin port of the bridge
+//! [lo up]  eth0  0a:58:...  addresses        wvBBBXXXXXXXXXX  no address, port of the bridge
 //!            routes: the range, 224.0.0.0/4, optionally default
 //! ```
 

@@ -139,7 +139,8 @@ impl Attachment {
         ContainerPort {
             mtu: pod.and_then(|pod| pod.mtu).unwrap_or(settings.kernel.mtu),
             up: self.conflicts.is_empty(),
-            hairpin: pod.is_none_or(|pod| pod.hairpin),
+            // A bridge in the container would learn its own machines from the reflected frames, on the wrong port.
+            hairpin: self.spoof_check && pod.is_none_or(|pod| pod.hairpin),
         }
     }
 
