@@ -11,7 +11,8 @@
 //!
 //! Neither host's IP stack sees the packet. Network policies, anti-spoofing, source addresses and the TTL behave as on
 //! the other datapaths, and `rp_filter`, the FORWARD chain and NAT do not apply. All other traffic uses VXLAN:
-//! broadcasts, ARP, IPv6, and containers whose MAC address is not derived from their IPv4 address.
+//! broadcasts, ARP, IPv6, and containers without a spoof check or whose MAC address is not derived from their IPv4
+//! address.
 //!
 //! ```text
 //! table netdev weft-<bridge> {

@@ -38,6 +38,7 @@ use weft_ipam::arbiter::Lease;
 use crate::api::{CallId, Failure};
 use crate::config::Settings;
 use crate::peers::addresses::Addresses;
+use crate::peers::entries::Endpoint;
 use attachments::{Attachment, LinkKey};
 use duplicates::Duplicates;
 pub use host::HostState;
@@ -171,10 +172,14 @@ impl Containers {
     }
 
     /// Returns the local MAC addresses to announce to peers, each with its IP addresses.
-    pub(crate) fn announced(&self) -> BTreeMap<MacAddr, BTreeSet<IpAddr>> {
-        let bare = |nets: &[Ipv4Net]| self.settings.with_ipv6(nets).iter().map(IpNet::addr).collect();
-        let containers = self.connected().map(|attachment| (attachment.mac, bare(&attachment.addresses)));
-        let host = self.host.gateway().map(|_| (self.settings.bridge_mac(), bare(&self.host.exposed)));
+    pub(crate) fn announced(&self) -> BTreeMap<MacAddr, Endpoint> {
+        let endpoint = |nets: &[Ipv4Net], is_pinned| {
+            let addresses = self.settings.with_ipv6(nets).iter().map(IpNet::addr).collect();
+            Endpoint { addresses, moves: 0, attached: true, is_pinned }
+        };
+        let containers = self.connected().map(|one| (one.mac, endpoint(&one.addresses, one.spoof_check)));
+        let host =
+            self.host.gateway().map(|_| (self.settings.bridge_mac(), endpoint(&self.host.exposed, true)));
         containers.chain(host).collect()
     }
 
@@ -270,7 +275,7 @@ impl Containers {
             Some((attachment.key.host_veth(settings)?, spoof_check))
         });
         let unchecked = self.iter().filter(|attachment| !attachment.spoof_check);
-        let addresses = self.connected().flat_map(|attachment| &attachment.addresses);
+        let addresses = self.connected().filter(|one| one.spoof_check).flat_map(|one| &one.addresses);
         let exposed = &self.host.exposed;
         let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
         let local_ports =

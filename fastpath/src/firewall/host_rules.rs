@@ -64,7 +64,8 @@ pub struct HostRules {
     pub other_ingress: BTreeSet<String>,
     /// The addresses that our containers have on other programs' bridges. The conntrack limits cover these addresses.
     pub other_addresses: BTreeSet<IpAddr>,
-    /// The local IPv4 addresses behind this bridge. ARP requests for these addresses are not flooded to other hosts.
+    /// The IPv4 addresses of the host and of its containers with a spoof check. ARP requests for them are not
+    /// flooded to other hosts.
     pub local_addresses: BTreeSet<Ipv4Addr>,
     /// Whether the host's IPv4 FORWARD chain must accept the traffic of our bridge.
     pub forward: bool,

@@ -66,7 +66,7 @@ pub struct Remote {
     /// use.
     pub native: Option<Hop>,
     /// The peer's endpoints, as a map from MAC address to IP addresses. The caller must not list the same address under
-    /// two peers.
+    /// two peers. An endpoint that may change its addresses has none here, and answers ARP requests itself.
     pub endpoints: BTreeMap<MacAddr, BTreeSet<IpAddr>>,
 }
 

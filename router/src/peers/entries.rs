@@ -25,6 +25,8 @@ pub struct Endpoint {
     pub moves: u32,
     /// True if the MAC address belongs to an attached container, false if the bridge learned it on a local port.
     pub attached: bool,
+    /// Whether the IP addresses cannot move to another MAC address. Only then may peers answer ARP requests for them.
+    pub is_pinned: bool,
 }
 
 impl RecordEntry for Endpoint {

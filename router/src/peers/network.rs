@@ -378,7 +378,8 @@ impl Network {
     /// Returns the desired kernel state for a peer; `None` if the peer is gone or belongs to another cluster.
     fn remote(&self, peer: PeerName) -> Option<Remote> {
         let entries = &self.mesh.record(peer)?.entries;
-        let addresses = |mac| (mac, entries.get::<Endpoint>(&mac).unwrap_or_default().addresses);
+        let pinned = |mac| entries.get::<Endpoint>(&mac).filter(|endpoint| endpoint.is_pinned);
+        let addresses = |mac| (mac, pinned(mac).unwrap_or_default().addresses);
         self.datapaths.peer(peer)?.remote(self.locations.behind(peer).map(addresses).collect())
     }
 
@@ -447,7 +448,7 @@ impl Network {
     }
 
     /// Announces the addresses of our containers and of the host itself, if they have changed.
-    pub(crate) fn announce(&mut self, attached: BTreeMap<MacAddr, BTreeSet<IpAddr>>, now: Instant) {
+    pub(crate) fn announce(&mut self, attached: BTreeMap<MacAddr, Endpoint>, now: Instant) {
         self.endpoints.attached = attached;
         self.changed.insert(self.settings.me);
         self.update_endpoints(now);

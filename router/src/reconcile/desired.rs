@@ -201,6 +201,16 @@ impl DesiredKernel {
             .any(|addresses| addresses.contains(&address))
     }
 
+    /// Returns the remote MAC addresses whose IP addresses may have moved without notice: those of the peers that have
+    /// changed, or all in a link sync.
+    #[must_use]
+    pub fn unpinned_macs(&self, changed: &Changed) -> BTreeSet<MacAddr> {
+        let all = self.remotes.values().take_while(|_| changed.links);
+        let remotes = all.chain(changed.peers.values().filter_map(|(_, after)| after.as_ref()));
+        let endpoints = remotes.flat_map(|remote| &remote.endpoints);
+        endpoints.filter(|(_, addresses)| addresses.is_empty()).map(|(mac, _)| *mac).collect()
+    }
+
     /// Returns the MAC address of the container that has an IP address, on any host.
     #[must_use]
     pub fn mac_of(&self, address: IpAddr) -> Option<MacAddr> {

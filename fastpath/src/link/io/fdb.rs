@@ -1,7 +1,7 @@
 //! Reads, writes and refreshes FDB and neighbour entries over netlink. `link::fdb` decides which entries are needed,
 //! and in which order they change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -89,6 +89,23 @@ impl KernelEntries {
     pub async fn learned(&self) -> Result<BTreeMap<MacAddr, String>, Error> {
         let observed = observe::links(&self.kernel, &self.bridge).await?;
         learned(&self.kernel, &self.bridge, &observed).await
+    }
+
+    /// Removes the ARP entries that the host itself has resolved to one of `macs` on the bridge. Proxy ARP uses them
+    /// like ours, however stale they are, and the kernel verifies an entry only when the host sends to it.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out.
+    pub async fn forget_resolved(&self, macs: &BTreeSet<MacAddr>) -> Result<(), Error> {
+        let indices = self.indices()?;
+        let Some(bridge) = indices.bridge else { return Ok(()) };
+        let is_dynamic = |entry: &NeighbourMessage| {
+            !matches!(entry.header.state, NeighbourState::Permanent | NeighbourState::Noarp)
+        };
+        let mut resolved = neighbours(&self.kernel, &self.bridge, bridge, is_dynamic).await?;
+        resolved.retain(|_, mac| macs.contains(mac));
+        let entries = resolved.into_iter().map(|(address, mac)| Entry::Neighbour { address, mac });
+        self.send(entries.filter_map(|entry| remove_request(&entry, &indices)).collect()).await
     }
 
     async fn send(&self, requests: Vec<(Entry, Request)>) -> Result<(), Error> {
@@ -195,7 +212,9 @@ pub(super) async fn read(kernel: &Kernel, bridge: &BridgeName, observed: &Observ
             rows.iter().filter(|row| !is_learned(row)).for_each(|row| fdb.insert(row.entry(port)));
         }
     }
-    fdb.neighbours = neighbours(kernel, bridge, ours.index).await?;
+    let is_marked =
+        |entry: &NeighbourMessage| entry.attributes.contains(&NeighbourAttribute::Protocol(NEIGHBOUR_MARK));
+    fdb.neighbours = neighbours(kernel, bridge, ours.index, is_marked).await?;
     Ok(fdb)
 }
 
@@ -292,11 +311,12 @@ fn ip(address: &NeighbourAddress) -> Option<IpAddr> {
     }
 }
 
-/// The neighbour entries of the bridge that carry our mark.
+/// The neighbour entries of the bridge that `chosen` selects.
 async fn neighbours(
     kernel: &Kernel,
     bridge: &BridgeName,
     index: u32,
+    chosen: fn(&NeighbourMessage) -> bool,
 ) -> Result<BTreeMap<Ipv4Addr, MacAddr>, Error> {
     let mut filter = NeighbourMessage::default();
     filter.header.family = AddressFamily::Inet;
@@ -305,7 +325,6 @@ async fn neighbours(
     let replies = retry_while_busy(&format!("neighbours of {bridge}"), "list", request).await?;
     let entry = |reply| {
         let RouteNetlinkMessage::NewNeighbour(message) = reply else { return None };
-        let ours = message.attributes.contains(&NeighbourAttribute::Protocol(NEIGHBOUR_MARK));
         let (mut address, mut mac) = (None, None);
         for attribute in &message.attributes {
             match attribute {
@@ -314,7 +333,7 @@ async fn neighbours(
                 _ => {}
             }
         }
-        (ours && message.header.ifindex == index).then_some((address?, mac?))
+        (chosen(&message) && message.header.ifindex == index).then_some((address?, mac?))
     };
     Ok(replies.into_iter().filter_map(entry).collect())
 }

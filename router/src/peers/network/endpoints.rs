@@ -5,7 +5,6 @@
 //! (RFC 7432, section 15). The counter never decides who has an IP address: that is for the arbiter.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use weft_fastpath::MacAddr;
 use weft_gossip::{PeerName, RecordEntries};
@@ -17,7 +16,7 @@ use crate::peers::entries::Endpoint;
 #[derive(Debug, Default)]
 pub(super) struct Endpoints {
     /// The addresses of our containers and of the host itself.
-    pub(super) attached: BTreeMap<MacAddr, BTreeSet<IpAddr>>,
+    pub(super) attached: BTreeMap<MacAddr, Endpoint>,
     /// Addresses that the bridge has learned on local ports.
     pub(super) learned: BTreeSet<MacAddr>,
 }
@@ -34,11 +33,10 @@ impl Endpoints {
         for mac in
             self.attached.keys().chain(self.learned.iter().filter(|mac| !self.attached.contains_key(mac)))
         {
-            let attached = self.attached.contains_key(mac);
-            let known = before.get::<Endpoint>(mac).filter(|known| known.attached == attached);
+            let endpoint = self.attached.get(mac).cloned().unwrap_or_default();
+            let known = before.get::<Endpoint>(mac).filter(|known| known.attached == endpoint.attached);
             let moves = known.map_or_else(|| locations.next_move(*mac, me), |known| known.moves);
-            let addresses = self.attached.get(mac).cloned().unwrap_or_default();
-            all.insert(*mac, Endpoint { addresses, moves, attached });
+            all.insert(*mac, Endpoint { moves, ..endpoint });
         }
         all
     }
@@ -61,7 +59,10 @@ mod tests {
 
     /// A host with one container.
     fn here() -> Endpoints {
-        Endpoints { attached: [(MAC, BTreeSet::new())].into(), ..Endpoints::default() }
+        Endpoints {
+            attached: [(MAC, Endpoint { attached: true, ..Endpoint::default() })].into(),
+            ..Endpoints::default()
+        }
     }
 
     /// Updates this host's record, and returns what it announces for the address.

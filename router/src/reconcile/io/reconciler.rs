@@ -348,9 +348,7 @@ pub async fn apply(
     if writes_tables {
         tables::grant_permits(fastpath, desired, status);
     }
-    for (address, mac) in &changed.neighbours {
-        fastpath.announce_neighbour(&desired.local.links, *address, *mac);
-    }
+    correct_arp_caches(fastpath, desired, changed).await;
     discover_interfaces(fastpath, desired, changed, status).await;
     write_native(fastpath, desired, changed, status).await;
     maintain_prerequisites(fastpath, desired, changed, &mut status.problems).await;
@@ -363,6 +361,19 @@ async fn disconnect_ports(fastpath: &mut Fastpath, changed: &Changed, problems: 
         if let Err(error) = fastpath.set_port_up(&port.id, &port.ifname, false).await {
             tracing::warn!(%port, %error, "failed to take down a container's bridge port");
         }
+    }
+}
+
+/// Corrects the ARP caches of the containers and of the host, where addresses may have moved.
+async fn correct_arp_caches(fastpath: &mut Fastpath, desired: &DesiredKernel, changed: &Changed) {
+    for (address, mac) in &changed.neighbours {
+        fastpath.announce_neighbour(&desired.local.links, *address, *mac);
+    }
+    let unpinned = desired.unpinned_macs(changed);
+    if !unpinned.is_empty()
+        && let Err(error) = fastpath.entries.forget_resolved(&unpinned).await
+    {
+        tracing::warn!(%error, "failed to remove old ARP entries; the next resync tries again");
     }
 }
 
