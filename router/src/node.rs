@@ -266,7 +266,9 @@ impl Node {
                 );
             }
             KernelReport::Denied { time, connections } => self.local.record_denials(&time, connections),
-            KernelReport::Learned { mac, present } => self.peers.network.learned(mac, present, now),
+            KernelReport::Learned { macs, is_complete } => {
+                self.peers.network.learned(&macs, is_complete, now)
+            }
         }
         self.reconcile(now);
     }

@@ -476,11 +476,9 @@ impl Network {
         self.arbiter.take_changed()
     }
 
-    /// Handles a MAC address that the bridge has learned on a local port (`there` is true) or has aged out.
-    pub(crate) fn learned(&mut self, mac: MacAddr, there: bool, now: Instant) {
-        let learned = &mut self.endpoints.learned;
-        let is_change = if there { learned.insert(mac) } else { learned.remove(&mac) };
-        if is_change {
+    /// Handles the MAC addresses that the bridge has learned on local ports (true) or has forgotten.
+    pub(crate) fn learned(&mut self, macs: &BTreeMap<MacAddr, bool>, is_complete: bool, now: Instant) {
+        if self.endpoints.learn(macs, is_complete) {
             self.update_endpoints(now);
         }
     }

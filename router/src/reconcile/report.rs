@@ -1,5 +1,6 @@
 //! Messages between the control plane and the reconciler, apart from the desired state itself.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use weft_api::{DoctorLine, Report};
@@ -37,11 +38,11 @@ pub enum KernelReport {
         /// The IP protocol number, client address and server address of each denied connection.
         connections: Vec<(u8, SocketAddr, SocketAddr)>,
     },
-    /// The bridge has learned a MAC address on a local port, or has forgotten it.
+    /// The bridge has learned or forgotten MAC addresses on local ports.
     Learned {
-        /// The MAC address.
-        mac: MacAddr,
-        /// True if it was learned, false if it was forgotten.
-        present: bool,
+        /// Whether each address is now on a local port.
+        macs: BTreeMap<MacAddr, bool>,
+        /// Whether all other addresses are gone.
+        is_complete: bool,
     },
 }

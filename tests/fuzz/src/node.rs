@@ -337,7 +337,8 @@ impl World {
             0 => applied(0, Some(Component::Bridge)),
             1 => applied(number, None),
             2 | 3 => {
-                KernelReport::Learned { mac: MacAddr::new([2, 0, 0, 0, 0, first]), present: first & 1 == 0 }
+                let macs = [(MacAddr::new([2, 0, 0, 0, 0, first]), first & 1 == 0)].into();
+                KernelReport::Learned { macs, is_complete: first & 2 == 0 }
             }
             4 => applied(0, Some(Component::Fastpath)),
             5 => KernelReport::Attached(CallId(number), Ok(())),

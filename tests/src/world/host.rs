@@ -354,7 +354,10 @@ impl Host {
     /// Reports newly learned and expired MAC addresses to the router.
     fn report_learned(&mut self) {
         for (mac, there) in std::mem::take(&mut self.kernel.learned) {
-            self.tell(weft_router::reconcile::KernelReport::Learned { mac, present: there });
+            self.tell(weft_router::reconcile::KernelReport::Learned {
+                macs: [(mac, there)].into(),
+                is_complete: false,
+            });
         }
     }
 

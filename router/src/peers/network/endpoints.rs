@@ -12,16 +12,31 @@ use weft_gossip::{PeerName, RecordEntries};
 use super::locations::Locations;
 use crate::peers::entries::Endpoint;
 
+/// The most learned addresses that a router announces, which bounds its record and the work of its peers. Frames for
+/// further addresses are flooded.
+const LEARNED_LIMIT: usize = 4096;
+
 /// The local MAC addresses.
 #[derive(Debug, Default)]
 pub(super) struct Endpoints {
     /// The addresses of our containers and of the host itself.
     pub(super) attached: BTreeMap<MacAddr, Endpoint>,
     /// Addresses that the bridge has learned on local ports.
-    pub(super) learned: BTreeSet<MacAddr>,
+    learned: BTreeSet<MacAddr>,
 }
 
 impl Endpoints {
+    /// Adds (true) and removes learned addresses; a complete list also removes all others. Returns whether any changed.
+    pub(super) fn learn(&mut self, macs: &BTreeMap<MacAddr, bool>, is_complete: bool) -> bool {
+        let before = self.learned.len();
+        self.learned.retain(|mac| macs.get(mac).copied().unwrap_or(!is_complete));
+        let mut has_changed = self.learned.len() < before;
+        for (mac, _) in macs.iter().filter(|(_, is_present)| **is_present) {
+            has_changed |= self.learned.len() < LEARNED_LIMIT && self.learned.insert(*mac);
+        }
+        has_changed
+    }
+
     /// Returns the endpoints to announce now. `before` holds the entries of this router's current record.
     pub(super) fn announce(
         &self,
@@ -90,6 +105,17 @@ mod tests {
         }
         endpoints.attached.clear();
         assert_eq!(announce(&endpoints, &mut record, &elsewhere(3)), None);
+    }
+
+    #[test]
+    fn a_flood_displaces_no_address_and_a_complete_list_removes_the_missing_ones() {
+        let (mut endpoints, one) = (Endpoints::default(), BTreeMap::from([(MAC, true)]));
+        let flood =
+            (1..10_000_u16).map(u16::to_be_bytes).map(|[a, b]| (MacAddr::new([0, 0, 0, 0, a, b]), true));
+        assert!(endpoints.learn(&one, false) && endpoints.learn(&flood.collect(), false));
+        assert!(endpoints.learned.len() == LEARNED_LIMIT && endpoints.learned.contains(&MAC));
+        assert!(!endpoints.learn(&one, false) && endpoints.learn(&one, true));
+        assert_eq!(endpoints.learned, [MAC].into());
     }
 
     #[test]

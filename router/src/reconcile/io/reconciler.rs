@@ -24,8 +24,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weft_api::{ApiError, Descriptors, DoctorLine, Response};
 use weft_fastpath::{
-    AddressChange, Component, ConntrackLimits, ContainerLink, Error, Fastpath, Fdb, PortId, Problem,
-    Problems, Underlay, attach,
+    Component, ConntrackLimits, ContainerLink, Error, Fastpath, Fdb, PortId, Problem, Problems, Underlay,
+    attach,
 };
 
 use super::firewall_watch::{FirewallReport, FirewallWatch};
@@ -224,7 +224,8 @@ impl Reconciler {
             Wakeup::Notifications(all) => all
                 .into_iter()
                 .for_each(|notification| self.desired.handle_notification(notification, &mut self.changed)),
-            Wakeup::Address(change) => self.report_address(change).await,
+            Wakeup::Learned(macs) => self.report(KernelReport::Learned { macs, is_complete: false }).await,
+            Wakeup::LearnedUnknown => self.report_all_learned().await,
             Wakeup::Firewalls(FirewallReport::Suspected) => self.changed.other_firewalls = true,
             Wakeup::Firewalls(FirewallReport::Confirmed(problems)) => {
                 self.status.problems.set(Component::OtherChains, problems);
@@ -251,7 +252,7 @@ impl Reconciler {
     /// Opens any closed monitors, and drops the inherited FDB entries once they have expired.
     async fn prepare_resync(&mut self) {
         if self.monitors.open(&self.fastpath) {
-            self.report_address(AddressChange::Lost).await;
+            self.report_all_learned().await;
         }
         if self.inherited_until <= Instant::now() {
             self.desired.forget_inherited();
@@ -269,20 +270,16 @@ impl Reconciler {
         }
     }
 
-    /// Reports a MAC address that the bridge has learned or forgotten on a local port. If notifications were lost,
-    /// reports all learned addresses again.
-    async fn report_address(&self, change: AddressChange) {
-        match change {
-            AddressChange::Learned { mac, port: _ } => {
-                self.report(KernelReport::Learned { mac, present: true }).await
+    /// Reports all MAC addresses that the bridge has learned on local ports.
+    async fn report_all_learned(&mut self) {
+        match self.fastpath.entries.learned().await {
+            Ok(all) => {
+                let macs = all.into_keys().map(|mac| (mac, true)).collect();
+                self.report(KernelReport::Learned { macs, is_complete: true }).await;
             }
-            AddressChange::Forgotten { mac } => {
-                self.report(KernelReport::Learned { mac, present: false }).await
-            }
-            AddressChange::Lost => {
-                for mac in self.fastpath.entries.learned().await.unwrap_or_default().into_keys() {
-                    self.report(KernelReport::Learned { mac, present: true }).await;
-                }
+            Err(error) => {
+                tracing::debug!(%error, "failed to list the learned MAC addresses");
+                self.monitors.list_learned_after(RETRY_INTERVAL);
             }
         }
     }

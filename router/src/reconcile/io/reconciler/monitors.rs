@@ -1,11 +1,13 @@
 //! The reconciler's event sources other than jobs: netlink notifications, MAC addresses learned on local ports, the
 //! firewall watcher and timers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use weft_fastpath::{AddressChange, AddressMonitor, Fastpath, KernelEntries, KernelNotification, Monitor};
+use weft_fastpath::{
+    AddressChange, AddressMonitor, Fastpath, KernelEntries, KernelNotification, MacAddr, Monitor,
+};
 
 use crate::io::or_never;
 use crate::reconcile::DesiredKernel;
@@ -15,14 +17,18 @@ use crate::reconcile::io::firewall_watch::{FirewallReport, FirewallWatch};
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// The poll interval for state without notifications: sysctls, table occupancy and drop counters.
 const POLL_INTERVAL: Duration = Duration::from_millis(800);
+/// The minimum interval between two reports of learned MAC addresses, so that a flood of them comes in batches.
+const LEARNED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The event that woke the reconciler.
 #[derive(Debug)]
 pub(super) enum Wakeup {
     /// Netlink notifications about objects that we own or rely on.
     Notifications(BTreeSet<KernelNotification>),
-    /// The bridge has learned or forgotten a MAC address on a local port.
-    Address(AddressChange),
+    /// The bridge has learned (true) or forgotten these MAC addresses on local ports.
+    Learned(BTreeMap<MacAddr, bool>),
+    /// Notifications about learned MAC addresses were lost.
+    LearnedUnknown,
     /// The firewall watcher has a report.
     Firewalls(FirewallReport),
     /// The full resync is due.
@@ -38,6 +44,10 @@ pub(super) struct Monitors {
     links: Option<Monitor>,
     filter: Option<Monitor>,
     addresses: Option<AddressMonitor>,
+    /// The unreported changes of learned MAC addresses; `None` if some were lost.
+    learned: Option<BTreeMap<MacAddr, bool>>,
+    /// The earliest time to report them.
+    learned_at: Instant,
     firewalls: FirewallWatch,
     resync_at: Instant,
     refresh_at: Instant,
@@ -51,6 +61,8 @@ impl Monitors {
             links: None,
             filter: None,
             addresses: None,
+            learned: Some(BTreeMap::new()),
+            learned_at: now,
             firewalls,
             resync_at: now + RESYNC_INTERVAL,
             refresh_at: now + KernelEntries::REFRESH_INTERVAL,
@@ -73,9 +85,25 @@ impl Monitors {
         self.resync_at = self.resync_at.min(Instant::now() + time);
     }
 
+    /// Schedules [`Wakeup::LearnedUnknown`], and ignores single changes until then.
+    pub(super) fn list_learned_after(&mut self, time: Duration) {
+        (self.learned, self.learned_at) = (None, Instant::now() + time);
+    }
+
+    fn collect(&mut self, change: &AddressChange) {
+        let Some(learned) = &mut self.learned else { return };
+        match change {
+            AddressChange::Learned { mac, .. } => _ = learned.insert(*mac, true),
+            AddressChange::Forgotten { mac } => _ = learned.insert(*mac, false),
+            // The delay drains the older notifications, which would contradict the list.
+            AddressChange::Lost => self.list_learned_after(LEARNED_INTERVAL),
+        }
+    }
+
     /// Waits for the next event. Cancel safe.
     pub(super) async fn next(&mut self, desired: &DesiredKernel) -> Wakeup {
         loop {
+            let has_learned = self.learned.as_ref().is_none_or(|macs| !macs.is_empty());
             let error = tokio::select! {
                 result = or_never(self.links.as_mut().map(Monitor::changed)) => match result {
                     Ok(notification) => return Wakeup::Notifications(notification),
@@ -86,9 +114,12 @@ impl Monitors {
                     Err(error) => { self.filter = None; error }
                 },
                 result = or_never(self.addresses.as_mut().map(AddressMonitor::next)) => match result {
-                    Ok(change) => return Wakeup::Address(change),
+                    Ok(change) => { self.collect(&change); continue }
                     Err(error) => { self.addresses = None; error }
                 },
+                () = expiry(&mut self.learned_at, LEARNED_INTERVAL), if has_learned => {
+                    return self.learned.replace(BTreeMap::new()).map_or(Wakeup::LearnedUnknown, Wakeup::Learned);
+                }
                 Some(report) = self.firewalls.next(desired) => return Wakeup::Firewalls(report),
                 () = expiry(&mut self.resync_at, RESYNC_INTERVAL) => return Wakeup::Resync,
                 () = expiry(&mut self.refresh_at, KernelEntries::REFRESH_INTERVAL) => return Wakeup::Refresh,
