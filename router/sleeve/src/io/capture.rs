@@ -19,7 +19,7 @@ use weft_mac::MacAddr;
 /// - link-local frames (STP, pause frames, LLDP),
 /// - frames with a multicast source address,
 /// - ARP requests for 192.0.0.8, which are fastpath's own probes.
-const CARRIED: &str = "not (ether[0:4] = 0x0180c200 and ether[4:2] < 0x10) and ether[6] & 1 = 0 \
+const CARRIED: &str = "not (ether[0:4] = 0x0180c200 and ether[4:2] > 0 and ether[4:2] < 0x10) and ether[6] & 1 = 0 \
                        and not (arp and arp[24:4] = 0xc0000008)";
 /// A filter that matches nothing: no frame is 13 bytes or shorter. libpcap rejects filters that are trivially false.
 const NOTHING: &str = "less 13";
@@ -187,10 +187,11 @@ mod tests {
             frame(container, 2, &[8, 0, 0x45]),
             frame(broadcast, 2, &arp([10, 0, 0, 1])),
             frame([0x01, 0x80, 0xc2, 0, 0, 0x10], 2, &[8, 0]),
+            frame([0x01, 0x80, 0xc2, 0, 0, 0], 2, &[0, 38]),
             frame([0x33, 0x33, 0, 0, 0, 1], 2, &[0x86, 0xdd]),
         ];
         let rejected = [
-            frame([0x01, 0x80, 0xc2, 0, 0, 0], 2, &[0, 38]),
+            frame([0x01, 0x80, 0xc2, 0, 0, 2], 2, &[0x88, 0x09]),
             frame([0x01, 0x80, 0xc2, 0, 0, 0x0e], 2, &[0x88, 0xcc]),
             frame(container, 3, &[8, 0, 0x45]),
             frame(broadcast, 2, &arp([192, 0, 0, 8])),
