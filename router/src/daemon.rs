@@ -527,6 +527,9 @@ impl Parts {
             dataplane::spawn(config, sockets, events_in)
         });
         let data = data.transpose().context("cannot start sleeve")?;
+        if let Some(data) = &data {
+            data.send(Command::SiteFloodLimit { per_second: config.site_flood_limit })?;
+        }
         protection::record(config)?;
         node.handle_kernel(KernelReport::Applied(status), clock::now());
         Ok(Self { node, desired, prober, data, events })
