@@ -29,6 +29,8 @@ pub(super) fn run(
             // Send the test packets first. If a new firewall rule drops them, the router has time to detect that rule
             // before its own checks are requested.
             let tried = packets::lines(&context.client, &status, outside);
+            // This makes the router read sleeve's drop counters, which its checks use.
+            crate::status::get(context)?;
             let Response::Doctor(lines) = context.call(&Request::Doctor)? else {
                 return Err(CliError::Unexpected);
             };
