@@ -241,7 +241,7 @@ fn the_first_peer_over_ipv6_needs_a_convergence() {
         let error = change_remotes(&fastpath, &come).await.unwrap_err();
         assert_eq!(error.to_string(), "weft-v6: it does not exist (yet)");
         let desired = wants(1, Underlay::V6, [2]);
-        assert_eq!(fastpath.converge(&desired).await.unwrap().unmet, []);
+        assert_eq!(fastpath.converge(&desired).await.unwrap().entries_error, None);
         assert_eq!(fastpath.plan(&desired).await.unwrap(), Plan::default());
         change_remotes(&fastpath, &BTreeMap::from([(id, (Some(peer), None))])).await.unwrap();
         let actual = fastpath.observe().await.unwrap();

@@ -117,7 +117,10 @@ pub(crate) fn mesh(count: usize, underlay: Underlay) -> Mesh {
                 add.execute().await.unwrap();
             }
             let report = fastpath().converge(&wants(at + 1, underlay, 1..=count)).await.unwrap();
-            assert!(report.no_vxlan.is_empty() && report.unmet.is_empty(), "{report:?}");
+            assert!(
+                report.no_vxlan.is_empty() && report.unmet.is_empty() && report.entries_error.is_none(),
+                "{report:?}"
+            );
         });
     }
     Mesh { hosts, _underlay: wire }

@@ -206,7 +206,7 @@ fn a_udp_port_in_use_blocks_only_vxlan_until_it_is_free() {
         assert!(left.contains(&"weft-vx: up".to_owned()), "{left:?}");
         drop(taken);
         let report = fastpath().converge(&desired).await.unwrap();
-        assert_eq!((report.no_vxlan, report.unmet), Default::default());
+        assert_eq!((report.no_vxlan, report.unmet, report.entries_error), Default::default());
         assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
     });
 }
