@@ -16,11 +16,11 @@ use std::{fmt, io, os::fd::BorrowedFd};
 use weft_mac::MacAddr;
 
 /// The pcap filter for the frames that sleeve forwards. It excludes
-/// - link-local frames (STP, pause frames, LLDP),
+/// - link-local frames other than STP (pause frames, LACP, LLDP),
 /// - frames with a multicast source address,
 /// - ARP requests for 192.0.0.8, which are fastpath's own probes.
-const CARRIED: &str = "not (ether[0:4] = 0x0180c200 and ether[4:2] > 0 and ether[4:2] < 0x10) and ether[6] & 1 = 0 \
-                       and not (arp and arp[24:4] = 0xc0000008)";
+const CARRIED: &str = "not (ether[0:4] = 0x0180c200 and ether[4:2] > 0 and ether[4:2] < 0x10) \
+                       and ether[6] & 1 = 0 and not (arp and arp[24:4] = 0xc0000008)";
 /// A filter that matches nothing: no frame is 13 bytes or shorter. libpcap rejects filters that are trivially false.
 const NOTHING: &str = "less 13";
 

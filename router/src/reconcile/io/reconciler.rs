@@ -362,7 +362,7 @@ async fn disconnect_ports(fastpath: &mut Fastpath, changed: &Changed, problems: 
 }
 
 /// Corrects the ARP caches of the containers and of the host, where addresses may have moved.
-async fn correct_arp_caches(fastpath: &mut Fastpath, desired: &DesiredKernel, changed: &Changed) {
+async fn correct_arp_caches(fastpath: &Fastpath, desired: &DesiredKernel, changed: &Changed) {
     for (address, mac) in &changed.neighbours {
         fastpath.announce_neighbour(&desired.local.links, *address, *mac);
     }

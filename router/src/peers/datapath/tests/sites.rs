@@ -308,7 +308,7 @@ fn gateways_cannot_decrypt_what_they_relay() {
 #[test]
 fn a_storm_of_broadcasts_is_limited_between_sites_and_not_within_one() {
     let mut sites = Sites::settled();
-    let limit = weft_sleeve::dataplane::Command::SiteFloodLimit { per_second: 4000 };
+    let limit = Command::SiteFloodLimit { per_second: 4000 };
     sites.net.nodes[0].data.handle_command(limit, sites.net.now);
     for step in 0..50 {
         let storm: Vec<_> =
