@@ -93,6 +93,8 @@ pub struct Config {
     pub mtu: Option<Mtu>,
     /// How much each container may send.
     pub limits: PortLimits,
+    /// How many DNS queries may wait for a resolver at a time.
+    pub dns_pending_limit: u16,
     /// How many copies of flooded frames this host sends to other sites per second.
     pub site_flood_limit: u32,
     /// Whether the DNS server for container names is enabled.
@@ -165,6 +167,7 @@ impl Config {
             ("threads", self.threads.map_or_else(|| "auto".to_owned(), |threads| threads.to_string())),
             ("mtu", self.mtu.map_or_else(|| "measured".to_owned(), |mtu| mtu.get().to_string())),
             ("limits", format!("{:?}", self.limits)),
+            ("dns_pending_limit", self.dns_pending_limit.to_string()),
             ("site_flood_limit", self.site_flood_limit.to_string()),
             ("dns", self.dns.to_string()),
             ("discovery", self.discovery.to_string()),

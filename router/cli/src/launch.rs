@@ -123,6 +123,7 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
             dns: launch.dns_limit,
             macs: launch.mac_limit,
         },
+        dns_pending_limit: launch.dns_pending_limit,
         site_flood_limit: launch.site_flood_limit,
         routed_subnets: launch.routed_subnets.iter().map(ipnet::IpNet::trunc).collect(),
         range: launch.range.0,

@@ -39,6 +39,9 @@ const BUFFER: usize = 4 << 20;
 /// The state that the control plane shares with the server thread.
 #[derive(Debug, Default)]
 struct Shared {
+    /// The maximum number of pending UDP queries, each of which needs 64 kB per resolver. A query beyond it gets
+    /// SERVFAIL. Half as many TCP connections are allowed.
+    slots: usize,
     zone: RwLock<Zone>,
     clients: Mutex<Clients>,
     clients_changed: Notify,
@@ -62,11 +65,12 @@ pub struct NameServer {
 
 impl NameServer {
     /// Spawns the server for the containers on this bridge. It starts to listen after [`Self::set_clients`].
+    /// At most `slots` queries wait for a resolver at a time.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub fn spawn(bridge: String, zone: Zone) -> io::Result<Self> {
-        let shared = Arc::new(Shared { zone: RwLock::new(zone), ..Shared::default() });
+    pub fn spawn(bridge: String, zone: Zone, slots: usize) -> io::Result<Self> {
+        let shared = Arc::new(Shared { slots, zone: RwLock::new(zone), ..Shared::default() });
         let (report, changes) = mpsc::channel(1);
         let (_running, ended) = oneshot::channel::<Infallible>();
         let for_thread = Arc::clone(&shared);

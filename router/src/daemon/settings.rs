@@ -64,7 +64,12 @@ pub(super) fn log_start(config: &Config, node: &NodeConfig, state: &State) {
 /// Starts the DNS server, unless it is disabled.
 pub(super) fn name_server(config: &Config) -> std::io::Result<Option<NameServer>> {
     let zone = || Zone::new(config.ranges().collect());
-    config.dns.then(|| NameServer::spawn(config.bridge.as_str().to_owned(), zone())).transpose()
+    config
+        .dns
+        .then(|| {
+            NameServer::spawn(config.bridge.as_str().to_owned(), zone(), config.dns_pending_limit.into())
+        })
+        .transpose()
 }
 
 /// Returns the ports that this router listens on.

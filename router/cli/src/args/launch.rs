@@ -118,6 +118,9 @@ pub(crate) struct Launch {
     /// Packets per second that a container may send to the DNS server
     #[arg(long, value_name = "N", env = "WEFT_DNS_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().dns)]
     pub dns_limit: u32,
+    /// DNS queries of all containers that may wait for a resolver
+    #[arg(long, value_name = "N", env = "WEFT_DNS_PENDING_LIMIT", default_value = "128", value_parser = clap::value_parser!(u16).range(1..=4096))]
+    pub dns_pending_limit: u16,
     /// MAC addresses behind a container without a spoof check
     #[arg(long, value_name = "N", env = "WEFT_MAC_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().macs)]
     pub mac_limit: u32,

@@ -13,10 +13,6 @@ use tokio::time::timeout;
 use super::{Shared, Sockets, upstream};
 use crate::{Reply, Slots, Transport};
 
-/// The maximum number of pending UDP queries, each of which needs 64 kB. A query rejected by this limit gets SERVFAIL.
-const MAX_PENDING_QUERIES: usize = 128;
-/// The maximum number of TCP connections. A connection rejected by this limit is closed.
-const MAX_CONNECTIONS: usize = 64;
 /// The read and write timeout of a TCP connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum time that a new container's query waits for the container's names and group to become known. It is
@@ -45,7 +41,7 @@ impl Drop for Task {
 /// Serves queries until `is_good` reports that the sockets are no longer valid.
 pub(super) async fn serve(sockets: Sockets, shared: &Arc<Shared>, is_good: impl Fn() -> bool) {
     let udp = Arc::new(sockets.udp);
-    let (mut waiting, mut connections) = (Slots::new(MAX_PENDING_QUERIES), Slots::new(MAX_CONNECTIONS));
+    let (mut waiting, mut connections) = (Slots::new(shared.slots), Slots::new(shared.slots.div_ceil(2)));
     let mut check = tokio::time::interval(INTERVAL);
     let mut buffer = vec![0; MAX_QUERY_SIZE];
     loop {
