@@ -59,6 +59,20 @@ fn alone(work: impl FnOnce() + Send) {
 
 const TABLE: &str = r#"table inet weft-weft {
 	comment "the source filter of weft"
+	set dropped-4 {
+		type ipv4_addr . mark
+		size 1024
+		flags dynamic,timeout
+		timeout 30s
+	}
+
+	set dropped-6 {
+		type ipv6_addr . mark
+		size 1024
+		flags dynamic,timeout
+		timeout 30s
+	}
+
 	set mesh_tcp {
 		type inet_service
 		elements = { 6783 }
@@ -79,6 +93,27 @@ const TABLE: &str = r#"table inet weft-weft {
 		elements = { 2001:db8::2 }
 	}
 
+	chain container {
+		tcp dport @mesh_tcp counter packets 0 bytes 0 meta mark set 0xc96eb452 goto drop-by-saddr comment "container to a mesh port"
+		udp dport @mesh_udp counter packets 0 bytes 0 meta mark set 0xc96eb452 goto drop-by-saddr comment "container to a mesh port"
+	}
+
+	chain drop-by-daddr {
+		update @dropped-4 { ip daddr . meta mark counter } comment "count by container"
+		update @dropped-6 { ip6 daddr . meta mark counter } comment "count by container"
+		counter packets 0 bytes 0 drop comment "total"
+	}
+
+	chain drop-by-saddr {
+		update @dropped-4 { ip saddr . meta mark counter } comment "count by container"
+		update @dropped-6 { ip6 saddr . meta mark counter } comment "count by container"
+		counter packets 0 bytes 0 drop comment "total"
+	}
+
+	chain inbound {
+		counter packets 0 bytes 0 meta mark set 0x7e6b2b99 goto drop-by-daddr comment "inbound from outside --routed-subnets"
+	}
+
 	chain forward {
 		type filter hook forward priority raw; policy accept;
 		oifgroup 2003134068 iifname "weft" accept comment "between containers"
@@ -86,14 +121,8 @@ const TABLE: &str = r#"table inet weft-weft {
 		oifgroup 2003134068 accept comment "to another Weft bridge"
 		udp dport 6784 udp sport & 65024 == 512 ip saddr != @sources4 counter packets 0 bytes 0 drop comment "forwarded VXLAN from a non-peer"
 		udp dport 6784 udp sport & 65024 == 512 ip6 saddr != @sources6 counter packets 0 bytes 0 drop comment "forwarded VXLAN from a non-peer"
-		iifgroup 2003134068 tcp dport @mesh_tcp counter packets 0 bytes 0 drop comment "container to a mesh port of another host"
-		iifgroup 2003134068 udp dport @mesh_udp counter packets 0 bytes 0 drop comment "container to a mesh port of another host"
-	}
-
-	chain prerouting {
-		type filter hook prerouting priority raw; policy accept;
-		@nh,128,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 drop comment "loopback address from a container"
-		@nh,96,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 drop comment "loopback address from a container"
+		iifgroup 2003134068 tcp dport @mesh_tcp counter packets 0 bytes 0 meta mark set 0x6937c8ee goto drop-by-saddr comment "container to a mesh port of another host"
+		iifgroup 2003134068 udp dport @mesh_udp counter packets 0 bytes 0 meta mark set 0x6937c8ee goto drop-by-saddr comment "container to a mesh port of another host"
 	}
 
 	chain input {
@@ -103,13 +132,10 @@ const TABLE: &str = r#"table inet weft-weft {
 		th dport 6784 meta l4proto udp counter packets 0 bytes 0 drop comment "not from a peer"
 	}
 
-	chain inbound {
-		counter packets 0 bytes 0 drop comment "inbound from outside --routed-subnets"
-	}
-
-	chain container {
-		tcp dport @mesh_tcp counter packets 0 bytes 0 drop comment "container to a mesh port"
-		udp dport @mesh_udp counter packets 0 bytes 0 drop comment "container to a mesh port"
+	chain prerouting {
+		type filter hook prerouting priority raw; policy accept;
+		@nh,128,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x87ac3180 goto drop-by-saddr comment "loopback address from a container"
+		@nh,96,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x87ac3180 goto drop-by-saddr comment "loopback address from a container"
 	}
 }
 "#;
