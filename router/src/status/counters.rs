@@ -96,11 +96,21 @@ fn rejected(reason: &str, count: u64) -> Counter {
     counter("sleeve_rejected_datagrams", help, &[("reason", reason)], count)
 }
 
+/// Spells a drop reason as one word, like those of sleeve.
+pub(super) fn reason_label(reason: &str) -> String {
+    reason.replace(' ', "-")
+}
+
 pub(super) fn container_drops(container: &str, reason: &str, count: u64) -> Counter {
     let help = "Dropped frames from or to a container of this host, by container and reason";
     // The encoder does not escape label values, and the name may be a path.
     let container = container.replace(['"', '\\', '\n'], "_");
-    counter("container_dropped_frames", help, &[("container", &container), ("reason", reason)], count)
+    counter(
+        "container_dropped_frames",
+        help,
+        &[("container", &container), ("reason", &reason_label(reason))],
+        count,
+    )
 }
 
 /// Returns an example of each counter that is exported only after its first event, for the reference.

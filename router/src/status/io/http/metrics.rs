@@ -10,7 +10,7 @@ use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::registry::Registry;
 use weft_api::{CallTimes, Counter, Datapath, IpamState, Metrics, Settlement, Status};
 
-use crate::status::counters::counter;
+use crate::status::counters::{counter, reason_label};
 
 /// The `Content-Type` of the `/metrics` response.
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -95,11 +95,9 @@ fn families(snapshot: &Metrics) -> BTreeMap<&str, Vec<Counter>> {
     for counter in &snapshot.counters {
         families.entry(&counter.name).or_default().push(counter.clone());
     }
-    let drops = snapshot
-        .status
-        .drops
-        .iter()
-        .map(|(reason, value)| counter("dropped_frames", DROPS_HELP, &[("reason", reason)], *value));
+    let drops = snapshot.status.drops.iter().map(|(reason, value)| {
+        counter("dropped_frames", DROPS_HELP, &[("reason", &reason_label(reason))], *value)
+    });
     let failures = snapshot
         .cni
         .iter()
