@@ -172,6 +172,7 @@ groups:
             no-path and no-key: a host has no working datapath, see `weft status peers`. site-limit: a pod sends too many
             broadcasts for other sites. inject-failed: the bridge does not accept frames, see `weft doctor`.
             heavy-hitter: a pod sends more than the router can encrypt or decrypt; only that pod loses frames.
+            For other reasons, `weft doctor` names the pod and the setting.
 
       - alert: WeftEncryptionDiffers
         expr: max by (job) (weft_encryption) != min by (job) (weft_encryption)
