@@ -73,11 +73,10 @@ if [ "$for_all_tests" ] && ! command -v promtool >/dev/null && command -v apt-ge
   rm -r "$dir"
 fi
 
-# Firewalls and network managers would take over this machine if they were installed. So they are only unpacked, with the
-# packages that they need. Tests overlay that directory on /usr and /etc in namespaces of their own (src/system.rs).
-system=/opt/weft-tests/system
-if [ "$for_all_tests" ] && [ ! -e "$system/usr/sbin/firewalld" ] && command -v apt-get >/dev/null; then
-  wanted=(firewalld ufw network-manager systemd udev dbus-daemon)
+# Unpacks packages with those that they need, unless the directory has the file.
+unpack() { # DIRECTORY FILE PACKAGE...
+  local system=$1 file=$2 wanted=("${@:3}") dir
+  [ ! -e "$system/$file" ] || return 0
   echo "setup: unpacking into $system: ${wanted[*]}"
   dir=$(mktemp -d)
   (
@@ -95,6 +94,13 @@ if [ "$for_all_tests" ] && [ ! -e "$system/usr/sbin/firewalld" ] && command -v a
   "${as_root[@]}" rm -rf "$system"
   "${as_root[@]}" mv "$dir/tree" "$system"
   rm -r "$dir"
+}
+
+# Firewalls, network managers and servers would take over this machine if they were installed. So they are only unpacked,
+# and tests run them in namespaces of their own (src/system.rs, src/unpacked.rs).
+if [ "$for_all_tests" ] && command -v apt-get >/dev/null; then
+  unpack /opt/weft-tests/system usr/sbin/firewalld firewalld ufw network-manager systemd udev dbus-daemon
+  unpack /opt/weft-tests/lan usr/sbin/keepalived keepalived dnsmasq-base avahi-daemon mdns-scan cyclonedds-tools
 fi
 
 if ! command -v cargo >/dev/null; then

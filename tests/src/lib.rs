@@ -21,6 +21,7 @@ pub mod policies;
 pub mod sniff;
 pub mod starve;
 pub mod system;
+pub mod unpacked;
 pub mod world;
 
 pub use docker::Docker;

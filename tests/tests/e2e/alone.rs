@@ -9,7 +9,7 @@ use anyhow::Result;
 use weft_tests::{scenario_alone, scenarios_alone};
 
 use crate::lan::{egress, publish};
-use crate::{datapath, policy_cluster, terminal};
+use crate::{datapath, multicast, policy_cluster, terminal};
 
 #[test]
 fn the_routers_do_not_work_more_when_gigabytes_pass_by_fastpath() -> Result<()> {
@@ -42,4 +42,14 @@ fn egress_fails_over_within_two_seconds_and_no_partition_leaves_two_owners() -> 
 #[test]
 fn the_terminal_shows_two_sites() -> Result<()> {
     scenario_alone(terminal::two_sites)
+}
+
+#[test]
+fn multicast_of_100_mbit_reaches_three_other_hosts_on_fastpath() -> Result<()> {
+    scenario_alone(|fabric| multicast::video(fabric, "fastpath"))
+}
+
+#[test]
+fn multicast_of_100_mbit_reaches_three_other_hosts_on_sleeve() -> Result<()> {
+    scenario_alone(|fabric| multicast::video(fabric, "sleeve"))
 }

@@ -3,6 +3,7 @@
 //! `WEFT_ARCHIVE` names an archive from `make release` to start from. Otherwise, the binary under test is packed into
 //! one.
 
+mod bridging;
 mod moving;
 pub(crate) mod page;
 mod sites;

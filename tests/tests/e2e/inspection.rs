@@ -14,14 +14,14 @@ use weft_tests::{Fabric, Host, deadline, host, scenario};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Starts a command of the client that runs until it is stopped; what it prints is in the log of the process.
-fn start(fabric: &Fabric, host: &Host, arguments: &[&str]) -> Result<Process> {
+pub(crate) fn start(fabric: &Fabric, host: &Host, arguments: &[&str]) -> Result<Process> {
     let mut weft = Command::new(host::binary()?);
     weft.args(arguments).env("WEFT_SOCKET", host.socket());
     Process::start(host.netns(), weft, &fabric.home().join(format!("{}.txt", arguments[0])))
 }
 
 /// Waits until a process has printed all of these, in this order.
-fn prints(process: &Process, wanted: &[&str]) -> Result<()> {
+pub(crate) fn prints(process: &Process, wanted: &[&str]) -> Result<()> {
     let mut printed = String::new();
     let all = || {
         printed = std::fs::read_to_string(process.log())?;

@@ -119,6 +119,7 @@ fn policies_are_shown_tested_counted_and_outlive_their_router() -> Result<()> {
         ensure!(hosts[0].weft(&["policy", "test", "front", "wbe", "80"])?.code == 2);
         hosts[0].wait_status("a drop is counted", 5 * SECOND, |status| {
             status["drops"]["isolated by web"].as_u64().is_some_and(|count| count > 0)
+                && status["container_drops"].to_string().contains("isolated by web")
         })?;
 
         hosts[0].kill()?;

@@ -1,0 +1,125 @@
+//! What Weft drops appears with its reason and container in the status, the events, the metrics and the doctor.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use weft_tests::counters::Counters;
+use weft_tests::host::{attach_each, mesh, settle};
+use weft_tests::traffic::wait_reaches;
+use weft_tests::{Container, Host, deadline, frames, kernel, scenario};
+
+use crate::inspection::{prints, start};
+
+const SOON: Duration = Duration::from_secs(10);
+
+fn send(from: &Container, to: &str, count: usize) -> Result<()> {
+    let socket = from.netns().run(|| Ok(UdpSocket::bind((from.address(), 0))?))?;
+    let to: SocketAddr = to.parse()?;
+    socket.set_broadcast(true)?;
+    (0..count).try_for_each(|_| Ok(socket.send_to(b"x", to).map(drop)?))
+}
+
+/// Returns how many frames of a container the status lists for a reason.
+fn listed(host: &Host, container: &Container, reason: &str) -> Result<u64> {
+    let status: Value = serde_json::from_str(&host.expect(&["status", "-o", "json"])?)?;
+    let all = status["container_drops"].as_array().into_iter().flatten();
+    let is_its = |one: &&Value| one["container"].as_str() == container.netns().path().to_str();
+    Ok(all
+        .filter(is_its)
+        .filter(|one| one["reason"] == reason)
+        .filter_map(|one| one["frames"].as_u64())
+        .sum())
+}
+
+#[test]
+fn each_limit_and_rule_names_its_container_and_the_setting_that_lifts_it() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(1)?;
+        mesh(&mut hosts, &["--multicast-limit=5", "--broadcast-limit=5", "--dns-limit=1"])?;
+        let (host, mut culprit, mut other) =
+            (&hosts[0], fabric.container("culprit")?, fabric.container("other")?);
+        let gateway = weft_tests::host::first_address(&host.expect(&["expose"])?)?;
+        host.attach(&mut culprit)?;
+        host.attach(&mut other)?;
+        let events = start(fabric, host, &["events"])?;
+        prints(&events, &["is attached with"])?;
+        let cases = [
+            ("239.1.1.1:9".to_owned(), "too much multicast", "--multicast-limit"),
+            ("255.255.255.255:9".to_owned(), "too many broadcasts", "--broadcast-limit"),
+            (format!("{}:9", weft_api::DNS_ADDRESS), "too many DNS queries", "--dns-limit"),
+            (format!("{}:68", other.address()), "rogue DHCP server", "--no-spoof-check"),
+            (format!("{gateway}:6783"), "container to a mesh port", "--vxlan-port"),
+        ];
+        for (to, reason, _) in &cases {
+            deadline::until_true(reason, SOON, || {
+                send(&culprit, to, 500)?;
+                Ok(listed(host, &culprit, reason)? > 0)
+            })?;
+            ensure!(listed(host, &other, reason)? == 0, "{reason}");
+        }
+        let (doctor, status) = (host.weft(&["doctor"])?.stdout, host.expect(&["status"])?);
+        let (metrics, name) = (Counters::of(host)?, culprit.netns().path().display().to_string());
+        for (_, reason, setting) in cases {
+            ensure!(
+                doctor.contains(&format!("{name} were dropped: {reason}")) && doctor.contains(setting),
+                "{doctor}"
+            );
+            ensure!(status.contains(&format!("{name}: {reason}")), "{status}");
+            let reason = reason.replace(' ', "-");
+            let series =
+                format!("weft_container_dropped_frames_total{{container=\"{name}\",reason=\"{reason}\"");
+            ensure!(metrics.sum(&series) > 0.0, "{series}");
+        }
+        prints(&events, &["too much multicast", &format!("frames of {name}")])?;
+
+        host.expect(&["detach", culprit.netns().name()])?;
+        host.attach(&mut culprit)?;
+        ensure!(listed(host, &culprit, "too much multicast")? == 0, "a new container inherits no drops");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_full_set_of_counters_lets_no_frame_through() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(1)?;
+        mesh(&mut hosts, &[])?;
+        let (host, culprit) = (&hosts[0], attach_each(fabric, &hosts)?.remove(0));
+        let elements: Vec<String> = (0..1024).map(|mark| format!("x . {mark} timeout 1h")).collect();
+        kernel::nft(
+            host.netns(),
+            &format!("add element bridge weft-weft dropped-ports {{ {} }}\n", elements.join(",")),
+        )?;
+        let forged = frames::frame(frames::BROADCAST, [2, 0x99, 0, 0, 0, 1], b"forged");
+        frames::send_frame(culprit.netns(), "eth0", &forged)?;
+        host.wait_status("the drop is counted", SOON, |status| status["drops"]["spoofed MAC address"] == 1)?;
+        ensure!(listed(host, &culprit, "spoofed MAC address")? == 0, "the set is not full");
+        ensure!(
+            !kernel::forwarding(host.netns())?.concat().contains("02:99:00:00:00:01"),
+            "the bridge saw it"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn the_limit_between_sites_names_its_container_and_its_setting() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
+        let east = format!("quic://{}", hosts[0].address());
+        hosts[0].launch(&["--site=east", "--gateway", "--site-flood-limit=20"])?;
+        hosts[1].launch(&["--site=west", "--gateway", &east])?;
+        settle(&mut hosts)?;
+        let containers = attach_each(fabric, &hosts)?;
+        wait_reaches(containers[0].netns(), containers[1].address(), SOON)?;
+        send(&containers[0], "239.1.1.1:9", 500)?;
+        deadline::until_true("the doctor advises", SOON, || {
+            Ok(hosts[0].weft(&["doctor"])?.stdout.contains("--site-flood-limit"))
+        })?;
+        ensure!(listed(&hosts[0], &containers[0], "site-limit")? > 0);
+        Ok(())
+    })
+}
