@@ -41,7 +41,10 @@ fn order(host: &Netns) -> Result<String> {
     let addresses: Vec<&str> = shown.lines().filter_map(|line| line.split_whitespace().nth(3)).collect();
     let settings = host.run(|| Ok(std::fs::read_to_string(SILENT)?))?;
     let written: Vec<String> = Kernel::look(host)?.written.into_iter().collect();
-    let table = run("nft", &["list", "table", "inet", "weft-weft"])?;
+    let ruleset = host.filters()?;
+    let mut tables = ruleset.split("\n}\n");
+    let table =
+        tables.find(|table| table.starts_with("table inet weft-weft {")).context("the filter is missing")?;
     let table: Vec<&str> =
         table.lines().map(|line| line.split("counter").next().unwrap_or_default()).collect();
     Ok([
