@@ -158,7 +158,8 @@ fn error(query: &Message<&[u8]>, rcode: OptRcode) -> Vec<u8> {
 }
 
 /// Encodes a response. Without records, it carries the zone's SOA in the authority section (RFC 2308). If the records
-/// exceed `max_size` bytes, they are omitted and the TC bit is set, so that the client retries over TCP.
+/// exceed `max_size` bytes, it has those that fit and the TC bit. Most clients then retry over TCP, but musl before
+/// 1.2.4 uses what it got.
 fn compose(
     query: &Message<&[u8]>,
     rcode: OptRcode,
@@ -188,7 +189,7 @@ fn compose(
         for record in records {
             match answer.push((asked.qname(), TTL, record)) {
                 Err(PushError::LimitExceeded) => {
-                    answer = answer.tc_rewind_into();
+                    answer.header_mut().set_tc(true);
                     break;
                 }
                 pushed => pushed?,

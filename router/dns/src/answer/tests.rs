@@ -122,7 +122,9 @@ fn a_long_response_is_truncated_over_udp_but_not_tcp() {
     for (size, limit) in [(None, 512), (Some(100), 512), (Some(600), 600), (Some(65_000), 1232)] {
         let asked = query("many.weft.internal", Rtype::A, size);
         let answer = ask(&asked, Transport::Udp);
-        assert!(answer.header().tc() && answer.as_slice().len() <= limit && data(&answer).is_empty());
+        assert!(answer.header().tc() && answer.as_slice().len() <= limit);
+        assert!(answer.as_slice().len() + 16 > limit, "another A record would fit");
+        assert!(data(&answer).len() >= 29);
         assert_eq!(answer.opt().is_some(), size.is_some());
         let whole = ask(&asked, Transport::Tcp);
         assert!(!whole.header().tc());
