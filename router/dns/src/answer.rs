@@ -5,10 +5,10 @@
 
 use std::net::IpAddr;
 
-use domain::base::iana::{Class, Opcode, OptRcode};
-use domain::base::message_builder::{PushError, StaticCompressor};
+use domain::base::iana::{Class, Opcode, OptRcode, Rcode};
+use domain::base::message_builder::{AdditionalBuilder, PushError, StaticCompressor};
 use domain::base::{Message, MessageBuilder, Name, RecordData as _, Rtype, Serial, Ttl};
-use domain::rdata::{A, Aaaa, Ns, Ptr, Soa, ZoneRecordData};
+use domain::rdata::{A, Aaaa, AllRecordData, Ns, Ptr, Soa, ZoneRecordData};
 use weft_api::{DNS_DOMAIN, best_name_first};
 
 use super::Zone;
@@ -101,6 +101,40 @@ pub(crate) fn is_answer(message: &[u8], query: &[u8]) -> bool {
         let blank = message.header_counts().qdcount() == 0 && message.header().id() == query.header().id();
         message.is_answer(&query) || blank && message.header().qr()
     })
+}
+
+/// Whether an upstream response ends the lookup. Like glibc, the server tries the next resolver after SERVFAIL, NOTIMP
+/// or REFUSED, and after an empty response from a server that is neither recursive nor authoritative.
+pub(crate) fn is_conclusive(response: &[u8]) -> bool {
+    let Ok(response) = Message::from_octets(response) else { return false };
+    let header = response.header();
+    match header.rcode() {
+        Rcode::SERVFAIL | Rcode::NOTIMP | Rcode::REFUSED => false,
+        Rcode::NOERROR => header.ra() || header.aa() || header.tc() || response.header_counts().ancount() > 0,
+        _ => true,
+    }
+}
+
+/// Whether a response has the TC bit.
+pub(crate) fn is_truncated(response: &[u8]) -> bool {
+    Message::from_octets(response).is_ok_and(|response| response.header().tc())
+}
+
+/// Truncates a complete response to the answer records that fit the UDP size of `query`; `None` if either is malformed.
+pub(crate) fn truncate(response: &[u8], query: &[u8]) -> Option<Vec<u8>> {
+    let (whole, query) = (Message::from_octets(response).ok()?, Message::from_octets(query).ok()?);
+    let builder = MessageBuilder::from_target(StaticCompressor::new(Vec::new())).ok()?;
+    let mut answer = builder.start_answer(&query, whole.header().rcode()).ok()?;
+    *answer.header_mut() = whole.header();
+    answer.header_mut().set_tc(true);
+    answer.set_push_limit(max_size(&query, Transport::Udp) + 1); // The limit is exclusive.
+    for record in whole.answer().ok()?.limit_to::<AllRecordData<_, _>>() {
+        if answer.push(record.ok()?).is_err() {
+            break;
+        }
+    }
+    answer.clear_push_limit();
+    finish(answer.additional(), &query, whole.opt_rcode()).ok()
 }
 
 /// A response could not be encoded. This does not happen with valid container names.
@@ -201,7 +235,15 @@ fn compose(
     if let (Some(zone), true) = (zone, records.is_empty()) {
         authority.push((parse(zone)?, TTL, start_of_authority(zone)?))?;
     }
-    let mut additional = authority.additional();
+    finish(authority.additional(), query, rcode)
+}
+
+/// Ends a response with an OPT record if the query has one.
+fn finish(
+    mut additional: AdditionalBuilder<StaticCompressor<Vec<u8>>>,
+    query: &Message<&[u8]>,
+    rcode: OptRcode,
+) -> Result<Vec<u8>, EncodeError> {
     if query.opt().is_some() {
         additional.opt(|opt| {
             opt.set_udp_payload_size(MAX_UDP_SIZE);

@@ -47,6 +47,7 @@ struct Shared {
     clients_changed: Notify,
     /// Starts the server once the clients are set. An earlier start would forward queries that policies deny.
     clients_set: Notify,
+    forwarder: Arc<upstream::Forwarder>,
 }
 
 impl Shared {

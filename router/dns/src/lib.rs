@@ -32,13 +32,14 @@
 mod answer;
 mod clients;
 mod io;
+mod lookup;
 mod resolvers;
 mod reverse;
 mod slots;
 mod zone;
 
+use answer::refusal;
 pub use answer::{Reply, Transport, failure, reply};
-use answer::{is_answer, refusal};
 pub use clients::{Client, Clients};
 pub use io::NameServer;
 use resolvers::resolvers;

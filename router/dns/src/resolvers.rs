@@ -1,6 +1,7 @@
 //! Reads the addresses of the host's resolvers from `/etc/resolv.conf`, as `resolv.conf(5)` describes it.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
+use std::str::SplitWhitespace;
 
 use weft_api::DNS_ADDRESS;
 
@@ -8,14 +9,19 @@ use weft_api::DNS_ADDRESS;
 const LIMIT: usize = 3;
 const PORT: u16 = 53;
 
-/// Returns the configured resolvers in order, or localhost if there are none.
+/// Returns the configured resolvers in order, or localhost if there are none. `index_of` looks up the ifindex of the
+/// interface in a scoped address such as `fe80::1%eth0`.
 #[must_use]
-pub(crate) fn resolvers(text: &str) -> Vec<SocketAddr> {
-    let lines = text.lines().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        (words.next() == Some("nameserver")).then(|| words.next()?.parse::<IpAddr>().ok()).flatten()
-    });
-    let mut found: Vec<SocketAddr> = lines.take(LIMIT).map(|address| (address, PORT).into()).collect();
+pub(crate) fn resolvers(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> Vec<SocketAddr> {
+    let parse = |word: &str| match word.split_once('%') {
+        None => Some(SocketAddr::new(word.parse().ok()?, PORT)),
+        Some((address, scope)) => {
+            let scope = index_of(scope).or_else(|| scope.parse().ok())?;
+            Some(SocketAddrV6::new(address.parse().ok()?, PORT, 0, scope).into())
+        }
+    };
+    let lines = values(text, &["nameserver"]).filter_map(|mut words| parse(words.next()?));
+    let mut found: Vec<SocketAddr> = lines.take(LIMIT).collect();
     if found.is_empty() {
         found.push((Ipv4Addr::LOCALHOST, PORT).into());
     }
@@ -23,12 +29,26 @@ pub(crate) fn resolvers(text: &str) -> Vec<SocketAddr> {
     found
 }
 
+/// Returns the remaining words of each line that starts with one of the `keywords`.
+fn values<'a>(text: &'a str, keywords: &[&str]) -> impl Iterator<Item = SplitWhitespace<'a>> {
+    text.lines().filter_map(|line| {
+        let mut words = line.split(['#', ';']).next()?.split_whitespace();
+        keywords.contains(&words.next()?).then_some(words)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn found(text: &str) -> Vec<String> {
-        resolvers(text).iter().map(ToString::to_string).collect()
+        resolvers(text, |name| (name == "eth0").then_some(2)).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn a_link_local_resolver_keeps_its_interface() {
+        let text = "nameserver fe80::1%eth0\nnameserver fe80::1%gone\nnameserver fe80::1%7\n";
+        assert_eq!(found(text), ["[fe80::1%2]:53", "[fe80::1%7]:53"]);
     }
 
     #[test]

@@ -112,7 +112,13 @@ async fn answer(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transp
             if resolvers.is_empty() {
                 return Some(crate::refusal(query));
             }
-            Some(upstream::ask(resolvers, query, transport).await.unwrap_or_else(|| crate::failure(query)))
+            Some(
+                shared
+                    .forwarder
+                    .ask(&resolvers, query, transport)
+                    .await
+                    .unwrap_or_else(|| crate::failure(query)),
+            )
         }
     }
 }

@@ -1,38 +1,121 @@
-//! Forwards queries to the host's resolvers. Responses are relayed unchanged and are not cached.
+//! Forwards queries to the host's resolvers. Responses are not cached.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use nix::net::if_::if_nametoindex;
 use tokio::net::{TcpStream, UdpSocket};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::serve::{read, write};
 use crate::Transport;
+use crate::answer::{is_answer, is_truncated, truncate};
+use crate::lookup::{Lookup, Silent, Step};
 
 const CONFIGURATION: &str = "/etc/resolv.conf";
-/// The timeout for each resolver. Most clients give up after five seconds.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for each resolver, which is the C library's default (`RES_TIMEOUT`).
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a truncated response is held back while its records are fetched over TCP.
+const REFILL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many answered queries may go on waiting for silent resolvers, to notice their recovery.
+const MAX_LINGERING: usize = 16;
 
 /// Returns the host's resolvers. `/etc/resolv.conf` is small and can change at any time, so it is read for each query.
 pub(super) fn resolvers() -> Vec<SocketAddr> {
-    crate::resolvers(&std::fs::read_to_string(CONFIGURATION).unwrap_or_default())
+    crate::resolvers(&configuration(), |interface| if_nametoindex(interface).ok())
 }
 
-/// Tries the resolvers in order; `None` if none of them responds.
-pub(super) async fn ask(resolvers: Vec<SocketAddr>, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-    for resolver in resolvers {
-        let asked = async {
-            match transport {
-                Transport::Udp => query_udp(resolver, query).await,
-                Transport::Tcp => query_tcp(resolver, query).await,
+fn configuration() -> String {
+    String::from_utf8_lossy(&std::fs::read(CONFIGURATION).unwrap_or_default()).into_owned()
+}
+
+/// A resolver and its response, if any.
+type Attempt = (SocketAddr, Option<Vec<u8>>);
+
+/// Forwards queries, and remembers which resolvers are silent.
+#[derive(Debug)]
+pub(super) struct Forwarder {
+    silent: Mutex<Silent>,
+    lingering: Arc<Semaphore>,
+}
+
+impl Default for Forwarder {
+    fn default() -> Self {
+        Self { silent: Mutex::default(), lingering: Arc::new(Semaphore::new(MAX_LINGERING)) }
+    }
+}
+
+impl Forwarder {
+    /// Returns the first conclusive response, or else the last error response; `None` if no resolver responds.
+    pub(super) async fn ask(
+        self: &Arc<Self>,
+        resolvers: &[SocketAddr],
+        query: &[u8],
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        let (mut lookup, mut attempts) = (Lookup::new(resolvers), JoinSet::new());
+        loop {
+            let step = lookup.poll_step(&self.silent());
+            let wait = match step {
+                Step::Ask(resolver, head_start) => {
+                    attempts.spawn(Arc::clone(self).attempt(resolver, query.to_vec(), transport));
+                    head_start
+                }
+                Step::Wait => ANSWER_TIMEOUT,
+                Step::Done(response) => {
+                    self.linger(attempts);
+                    return response;
+                }
+            };
+            if let Ok(finished) = timeout(wait, attempts.join_next()).await {
+                let (resolver, response) = finished?.ok()?;
+                lookup.handle_result(resolver, response, &mut self.silent());
             }
-        };
-        if let Ok(Ok(answer)) = timeout(ANSWER_TIMEOUT, asked).await {
-            return Some(answer);
         }
     }
-    None
+
+    async fn attempt(self: Arc<Self>, resolver: SocketAddr, query: Vec<u8>, transport: Transport) -> Attempt {
+        let Ok(Ok(response)) = timeout(ANSWER_TIMEOUT, exchange(resolver, &query, transport)).await else {
+            return (resolver, None);
+        };
+        self.silent().remove(&resolver);
+        (resolver, Some(response))
+    }
+
+    /// Lets the remaining attempts of a finished lookup run on, or aborts them at [`MAX_LINGERING`].
+    fn linger(&self, attempts: JoinSet<Attempt>) {
+        if !attempts.is_empty()
+            && let Ok(permit) = Arc::clone(&self.lingering).try_acquire_owned()
+        {
+            tokio::spawn(async move {
+                attempts.join_all().await;
+                drop(permit);
+            });
+        }
+    }
+
+    fn silent(&self) -> MutexGuard<'_, Silent> {
+        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Queries one resolver. Many resolvers leave a truncated response empty, so it is refilled for clients without TCP.
+async fn exchange(resolver: SocketAddr, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
+    if transport == Transport::Tcp {
+        return query_tcp(resolver, query).await;
+    }
+    let response = query_udp(resolver, query).await?;
+    if is_truncated(&response)
+        && let Ok(Ok(whole)) = timeout(REFILL_TIMEOUT, query_tcp(resolver, query)).await
+        && let Some(refilled) = truncate(&whole, query)
+    {
+        return Ok(refilled);
+    }
+    Ok(response)
 }
 
 async fn query_udp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
@@ -44,7 +127,7 @@ async fn query_udp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut answer = vec![0; usize::from(u16::MAX)];
     loop {
         let length = socket.recv(&mut answer).await?;
-        if crate::is_answer(&answer[..length], query) {
+        if is_answer(&answer[..length], query) {
             answer.truncate(length);
             return Ok(answer);
         }
@@ -56,3 +139,6 @@ async fn query_tcp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     write(&mut stream, query).await?;
     read(&mut stream).await
 }
+
+#[cfg(test)]
+mod tests;
