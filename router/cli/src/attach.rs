@@ -39,7 +39,6 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
     let descriptors = namespace.into_descriptors()?;
     let response = context.client.call_with(&request, &descriptors).map_err(|error| typed.explain(error))?;
     if let Some(resolver) = resolver
-        && !resolver.exists()
         && status(context).is_some_and(|status| status.dns.is_some())
         && let Err(error) = resolver.write()
     {

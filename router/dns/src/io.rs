@@ -25,6 +25,7 @@ use weft_api::DNS_ADDRESS;
 use weft_gossip::PeerName;
 
 use crate::{Clients, Named, Zone};
+pub use upstream::container_resolv_conf;
 
 const PORT: u16 = 53;
 /// The delay before the sockets are bound again.

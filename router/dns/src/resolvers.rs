@@ -1,9 +1,9 @@
-//! Reads the addresses of the host's resolvers from `/etc/resolv.conf`, as `resolv.conf(5)` describes it.
+//! Reads the host's resolvers and search domains from `/etc/resolv.conf`, as `resolv.conf(5)` describes it.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::str::SplitWhitespace;
 
-use weft_api::DNS_ADDRESS;
+use weft_api::{DNS_ADDRESS, DNS_DOMAIN};
 
 /// The maximum number of resolvers, as in the C library (`MAXNS`).
 const LIMIT: usize = 3;
@@ -29,6 +29,21 @@ pub(crate) fn resolvers(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> V
     found
 }
 
+/// Returns the `resolv.conf` for a container, with the search domains and `ndots` of the host's file (`text`). The last
+/// `search` or `domain` line counts, and the default is the domain of `hostname`.
+pub(crate) fn for_container(text: &str, hostname: &str) -> String {
+    let domains: Vec<&str> = match values(text, &["search", "domain"]).last() {
+        Some(listed) => listed.collect(),
+        None => hostname.split_once('.').map(|(_, domain)| domain).into_iter().collect(),
+    };
+    // systemd-resolved writes `search .` for an empty list.
+    let domains = domains.into_iter().filter(|domain| ![".", DNS_DOMAIN].contains(domain));
+    let search = [DNS_DOMAIN].into_iter().chain(domains).collect::<Vec<_>>().join(" ");
+    let ndots = values(text, &["options"]).flatten().filter(|option| option.starts_with("ndots:")).last();
+    let options = ndots.map(|ndots| format!("options {ndots}\n")).unwrap_or_default();
+    format!("nameserver {DNS_ADDRESS}\nsearch {search}\n{options}")
+}
+
 /// Returns the remaining words of each line that starts with one of the `keywords`.
 fn values<'a>(text: &'a str, keywords: &[&str]) -> impl Iterator<Item = SplitWhitespace<'a>> {
     text.lines().filter_map(|line| {
@@ -43,6 +58,25 @@ mod tests {
 
     fn found(text: &str) -> Vec<String> {
         resolvers(text, |name| (name == "eth0").then_some(2)).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn a_container_searches_the_domains_that_its_host_does() {
+        for (text, hostname, inherited) in [
+            ("", "host", ""),
+            ("", "host.a.example", " a.example"),
+            ("search .", "host.a.example", ""),
+            ("search a.example\ndomain b.example", "host", " b.example"),
+            (
+                "domain c.example\nsearch a.example weft.internal b.example # VPN",
+                "host",
+                " a.example b.example",
+            ),
+            ("options ndots:3\noptions rotate ndots:2", "host", "\noptions ndots:2"),
+        ] {
+            let expected = format!("nameserver 169.254.32.53\nsearch weft.internal{inherited}\n");
+            assert_eq!(for_container(text, hostname), expected, "{text}");
+        }
     }
 
     #[test]

@@ -67,3 +67,19 @@ fn a_container_is_detached_by_its_name_unless_another_one_shares_it() -> Result<
             .map(drop)
     })
 }
+
+#[test]
+fn the_resolver_file_follows_the_search_domains_of_the_host_until_it_is_edited() -> Result<()> {
+    with_router(|host| {
+        let search_after_attach = |line: &str| {
+            let attach = "unshare --mount sh -c 'mount --bind /run/conf /etc/resolv.conf && weft attach web'";
+            run(host, &format!("echo {line} > /run/conf; {attach}"))?;
+            run(host, "grep ^search /etc/netns/web/resolv.conf")
+        };
+        ensure!(search_after_attach("search a.test b.test")?.trim() == "search weft.internal a.test b.test");
+        ensure!(search_after_attach("domain c.test")?.trim() == "search weft.internal c.test");
+        run(host, "sed -i s/c.test/own.test/ /etc/netns/web/resolv.conf; weft detach web")?;
+        ensure!(search_after_attach("domain d.test")?.trim() == "search weft.internal own.test");
+        Ok(())
+    })
+}

@@ -29,6 +29,13 @@ pub(super) fn resolvers() -> Vec<SocketAddr> {
     crate::resolvers(&configuration(), |interface| if_nametoindex(interface).ok())
 }
 
+/// Returns the `resolv.conf` for a container of this host: Weft's server and domain, and the host's search domains.
+#[must_use]
+pub fn container_resolv_conf() -> String {
+    let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    crate::resolvers::for_container(&configuration(), hostname.trim())
+}
+
 fn configuration() -> String {
     String::from_utf8_lossy(&std::fs::read(CONFIGURATION).unwrap_or_default()).into_owned()
 }

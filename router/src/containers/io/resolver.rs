@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use weft_api::{DNS_ADDRESS, DNS_DOMAIN};
+use blake2::{Blake2s256, Digest as _};
 
 use crate::reconcile::io::host::boot_id;
 
@@ -20,12 +20,11 @@ const FILE: &str = "resolv.conf";
 /// The `resolv.conf` of one namespace.
 pub struct ResolvConf(PathBuf);
 
-/// Returns the `resolv.conf` content that precedes the [`Origin`] line. A file with any other content was not written
-/// by Weft and is never modified.
-fn text() -> String {
-    format!(
-        "# Made by 'weft attach', removed by 'weft detach'.\nnameserver {DNS_ADDRESS}\nsearch {DNS_DOMAIN}\n"
-    )
+/// Prepends the header, which has a checksum of `body`. A file without the matching header was written or edited by
+/// the user, and is never modified.
+fn with_header(body: &str) -> String {
+    let checksum = hex::encode(&Blake2s256::digest(body)[..4]);
+    format!("# Made by 'weft attach', removed by 'weft detach' unless edited ({checksum}).\n{body}")
 }
 
 /// Identifies the `/run/netns` directory that a `resolv.conf` was written for. Stored in the file's last line, so that
@@ -67,14 +66,18 @@ impl ResolvConf {
         self.0.exists()
     }
 
-    /// Creates the file, unless it exists.
+    /// Creates or updates the file, unless the user has one.
     ///
     /// # Errors
     /// Fails if the file cannot be written. The message includes its path.
     pub fn write(&self) -> Result<(), String> {
         let directory = self.0.parent().map_or(Ok(()), fs::create_dir_all);
-        let made = directory.and_then(|()| OpenOptions::new().write(true).create_new(true).open(&self.0));
-        match made.and_then(|mut file| file.write_all((text() + &Origin::here().line()).as_bytes())) {
+        let text = with_header(&(weft_dns::container_resolv_conf() + &Origin::here().line()));
+        // Update the file in place, because running processes have it mounted.
+        let open = |()| {
+            OpenOptions::new().write(true).truncate(true).create_new(self.origin().is_none()).open(&self.0)
+        };
+        match directory.and_then(open).and_then(|mut file| file.write_all(text.as_bytes())) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => {
                 Err(format!("cannot write {}: {error}", self.0.display()))
             }
@@ -84,7 +87,9 @@ impl ResolvConf {
 
     /// Reads the file's origin line; `None` if Weft did not write the file.
     fn origin(&self) -> Option<Origin> {
-        Origin::parse(fs::read_to_string(&self.0).ok()?.strip_prefix(&text())?)
+        let text = fs::read_to_string(&self.0).ok()?;
+        let (_, body) = text.split_once('\n').filter(|(_, body)| with_header(body) == text)?;
+        Origin::parse(body.lines().last()?)
     }
 
     /// Removes the file if Weft wrote it, along with any parent directories that become empty.
@@ -139,7 +144,7 @@ mod tests {
         ] {
             let directory = settings.path().join(name);
             fs::create_dir(&directory).unwrap();
-            fs::write(directory.join(FILE), format!("{}# Origin: {origin}\n", text())).unwrap();
+            fs::write(directory.join(FILE), with_header(&format!("# Origin: {origin}\n"))).unwrap();
             remove_orphans_in(settings.path(), namespaces.path(), &Origin { boot: "now".into(), device: 1 });
             assert_eq!(directory.exists(), stays, "{name}");
         }
@@ -154,7 +159,7 @@ mod tests {
         assert!(
             fs::read_to_string(&resolver.0)
                 .unwrap()
-                .contains("nameserver 169.254.32.53\nsearch weft.internal\n")
+                .contains("nameserver 169.254.32.53\nsearch weft.internal")
         );
         resolver.remove();
         assert!(!directory.path().join("c1").exists());
