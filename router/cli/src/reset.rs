@@ -46,12 +46,12 @@ pub(super) fn leave(
             if !context.client.wait_for_end(EXIT_TIMEOUT) {
                 return Err(anyhow::anyhow!("the router has left the cluster but is still running").into());
             }
-            resolver::remove_all();
+            resolver::remove_unused();
             Ok(response)
         }
         Err(error) if error.code == ErrorCode::NoRouter && force => {
             let lines = daemon::offline_reset(&router.state_dir, &router.bridge)?;
-            resolver::remove_all();
+            resolver::remove_unused();
             Ok(Response::Done(lines))
         }
         Err(error) if error.code == ErrorCode::NoRouter => Err(CliError::Api(ApiError::no_router(format!(

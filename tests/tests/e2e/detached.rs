@@ -83,3 +83,23 @@ fn the_resolver_file_follows_the_search_domains_of_the_host_until_it_is_edited()
         Ok(())
     })
 }
+
+#[test]
+fn a_reset_keeps_the_resolver_files_of_another_router() -> Result<()> {
+    with_router(|host| {
+        let second =
+            "WEFT_SOCKET=/run/second.sock WEFT_STATE_DIR=/run/second nsenter --net=/run/netns/second weft";
+        run(
+            host,
+            &format!("ip netns add second; ip -n second link set lo up; {second} launch &> /run/log2 &"),
+        )?;
+        wait_for(host, &format!("{second} prime"))?;
+        run(host, &format!("weft attach web; {second} attach db; weft reset"))?;
+        run(
+            host,
+            "test ! -e /etc/netns/web; test -e /etc/netns/db/resolv.conf; kill $(ip netns pids second)",
+        )?;
+        wait_for(host, "test -z \"$(ip netns pids second)\"")?;
+        run(host, &format!("{second} reset --force; test ! -e /etc/netns/db")).map(drop)
+    })
+}

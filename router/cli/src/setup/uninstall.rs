@@ -57,7 +57,7 @@ pub(crate) fn run(
     service.stop_router()?;
     // The service cannot remove its own state directory, and a stopped router has removed nothing.
     daemon::offline_reset(&router.state_dir, &router.bridge)?;
-    weft_router::containers::io::resolver::remove_all();
+    weft_router::containers::io::resolver::remove_unused();
     if host.is_default() {
         service.stop_plugin()?;
         lines.extend(cni::uninstall_default(&context.socket)?);

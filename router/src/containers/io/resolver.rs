@@ -4,12 +4,15 @@
 //! `ip netns delete` leaves the file behind, and the router may be unable to write to `/etc`. So each `weft attach` and
 //! `weft detach` removes the files of namespaces that are gone.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::thread;
 
 use blake2::{Blake2s256, Digest as _};
+use nix::sched::{CloneFlags, setns};
+use weft_api::DNS_ADDRESS;
 
 use crate::reconcile::io::host::boot_id;
 
@@ -104,11 +107,30 @@ impl ResolvConf {
     }
 }
 
-/// Removes every `resolv.conf` that Weft wrote, including those of namespaces deleted without a `weft detach`.
-pub fn remove_all() {
+/// Removes the `resolv.conf` files that a reset has made useless. Those of namespaces that another router on this
+/// machine serves stay.
+pub fn remove_unused() {
+    remove_orphans();
     for entry in fs::read_dir(SETTINGS).into_iter().flatten().flatten() {
-        ResolvConf(entry.path().join(FILE)).remove();
+        let resolver = ResolvConf(entry.path().join(FILE));
+        if resolver.origin().is_some()
+            && has_dns_route(&Path::new(NAMESPACES).join(entry.file_name())) == Some(false)
+        {
+            resolver.remove();
+        }
     }
+}
+
+/// Whether a namespace has the route to the DNS server that comes with an attachment; `None` if it cannot be entered.
+fn has_dns_route(netns: &Path) -> Option<bool> {
+    let netns = File::open(netns).ok()?;
+    let read = move || {
+        setns(netns, CloneFlags::CLONE_NEWNET).ok()?;
+        fs::read_to_string("/proc/thread-self/net/route").ok()
+    };
+    let routes = thread::Builder::new().spawn(read).ok()?.join().ok()??;
+    let server = format!("{:08X}", u32::from_ne_bytes(DNS_ADDRESS.octets()));
+    Some(routes.lines().any(|route| route.split_whitespace().nth(1) == Some(&server)))
 }
 
 /// Removes the `resolv.conf` files of namespaces that were deleted without a `weft detach`, or lost in a reboot.

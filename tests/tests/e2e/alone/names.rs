@@ -1,7 +1,6 @@
 //! Containers resolve each other's names from every host, with standard tools.
 //!
-//! These scenarios run alone: all test hosts share `/etc/netns`, so a `weft reset` in another scenario would remove the
-//! `resolv.conf` of their containers.
+//! These scenarios run alone, because they expect names to spread within a second.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};
