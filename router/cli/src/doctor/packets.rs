@@ -195,7 +195,7 @@ impl Checks<'_> {
         let Some(target) = target else {
             return Ok(DoctorLine::skipped(
                 OUTSIDE,
-                "this host has no default gateway; set an address with --outside",
+                "only IPv4 is tested, and this host has no IPv4 gateway; set an address with --outside",
             ));
         };
         if self.is_denied(self.name, target.into(), "icmp") {
