@@ -46,6 +46,8 @@ pub enum Component {
     OtherAddresses,
     /// The addresses and ports that the router listens on.
     Sockets,
+    /// The MTU inside containers, which only an attach can change.
+    InnerMtu,
 }
 
 impl Component {
@@ -68,6 +70,7 @@ impl Component {
             Self::Settings => "settings",
             Self::Routes => "routes",
             Self::Sockets => "port",
+            Self::InnerMtu => "mtu",
         }
     }
 
@@ -81,6 +84,7 @@ impl Component {
                 | Self::Routes
                 | Self::OtherAddresses
                 | Self::Sockets
+                | Self::InnerMtu
         )
     }
 }

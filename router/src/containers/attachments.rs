@@ -137,7 +137,7 @@ impl Attachment {
     pub(crate) fn bridge_port(&self, settings: &Settings) -> ContainerPort {
         let pod = self.pod.as_ref();
         ContainerPort {
-            mtu: pod.and_then(|pod| pod.mtu).unwrap_or(settings.kernel.mtu),
+            mtu: pod.and_then(|pod| pod.mtu).unwrap_or(u32::MAX).min(settings.kernel.mtu),
             up: self.conflicts.is_empty(),
             // A bridge in the container would learn its own machines from the reflected frames, on the wrong port.
             hairpin: self.spoof_check && pod.is_none_or(|pod| pod.hairpin),

@@ -278,7 +278,8 @@ impl LocalHost {
             routes_loopback: rules.nat.uses_loopback(),
             ..containers.desired_links()
         };
-        DesiredHost { links, rules, enforcement, policy_hash }
+        let names = containers.iter().filter_map(|one| Some((one.key.port()?, one.name()))).collect();
+        DesiredHost { links, names, rules, enforcement, policy_hash }
     }
 
     /// Returns the output that reports a detached container.

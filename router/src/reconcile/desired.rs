@@ -17,7 +17,8 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use weft_fastpath::{
     ChangedRemotes, ConntrackLimits, ContainerPort, Desired, Enforcement, Fdb, Filter, HostRules, Inbound,
-    KernelNotification, MacAddr, NativeRouting, Needs, OwnTable, PortId, Remote, RemoteId, Vxlan, tables,
+    KernelNotification, MacAddr, NativeRouting, Needs, OwnTable, PortId, Problem, Remote, RemoteId, Vxlan,
+    tables,
 };
 use weft_gossip::PeerName;
 
@@ -29,6 +30,8 @@ use crate::config::Ports;
 pub struct DesiredHost {
     /// Bridge, sleeve port, container ports and addresses.
     pub links: Desired,
+    /// The name of each port's container, for messages.
+    pub names: BTreeMap<PortId, String>,
     /// The host firewall rules for containers: forwarding, NAT and anti-spoofing.
     pub rules: HostRules,
     /// The rules that enforce network policies.
@@ -38,6 +41,30 @@ pub struct DesiredHost {
 }
 
 impl DesiredHost {
+    /// Names the containers whose `actual` MTU differs from the desired one, in one warning per pair of values.
+    pub(super) fn mtu_problems(&self, actual: &BTreeMap<PortId, u32>) -> Vec<Problem> {
+        let mut stale = BTreeMap::<_, Vec<&str>>::new();
+        for (id, port) in &self.links.ports {
+            if let Some(found) = actual.get(id).filter(|found| **found != port.mtu) {
+                stale
+                    .entry((&id.ifname, found, port.mtu))
+                    .or_default()
+                    .push(self.names.get(id).unwrap_or(&id.id));
+            }
+        }
+        let problems = stale.into_iter().map(|((ifname, found, wanted), mut names)| {
+            names.sort_unstable();
+            Problem::warning(
+                format!(
+                    "MTU {found} instead of {wanted} on {ifname} of {}: large packets are lost",
+                    names.join(", ")
+                ),
+                "repeat `weft attach` for a namespace, restart a Docker container, or recreate a pod",
+            )
+        });
+        problems.collect()
+    }
+
     /// Whether `other` has a different bridge, bridge addresses or bridge settings. Container ports are ignored, so
     /// that adding or removing a container does not trigger a full link resync.
     fn needs_other_bridge(&self, other: &Self) -> bool {
@@ -92,6 +119,8 @@ pub struct Changed {
     pub routes: bool,
     /// Whether sysctls, or the occupancy of kernel tables, may have changed.
     pub settings: bool,
+    /// Whether the MTU inside a container may have changed.
+    pub inner_mtus: bool,
     /// The peers whose FDB entries must change, each with its old and new state.
     pub peers: ChangedRemotes,
 }
@@ -106,6 +135,7 @@ impl Changed {
             links: true,
             routes: true,
             settings: true,
+            inner_mtus: true,
             ..Self::default()
         }
     }
@@ -298,6 +328,7 @@ mod tests {
         let links = Desired::new(BridgeName::default(), MacAddr::from_peer(1), 1450);
         let mut host = DesiredHost {
             links,
+            names: BTreeMap::new(),
             rules: HostRules::default(),
             enforcement: Arc::default(),
             policy_hash: None,

@@ -38,6 +38,7 @@ mod leave;
 mod liveness;
 mod local_user;
 mod monitoring;
+mod mtu;
 mod multicast;
 mod name_server;
 mod native;

@@ -4,21 +4,22 @@
 //! unknown type and `EINVAL` for a known one, and creates nothing in either case. (It does load the module, as it
 //! would for the first real request.)
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use netlink_packet_route::AddressFamily;
-use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth};
+use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
 use crate::error::Error;
 use crate::host::support::Support;
-use crate::io::netlink::{Kernel, ask};
+use crate::io::netlink::{Kernel, all, ask};
 use crate::io::routes;
+use crate::link::Owner;
 use crate::link::desired::Desired;
-use crate::link::io::observe::{self, mtu_of};
-use crate::names::BridgeName;
+use crate::link::io::observe::{self, Seen, mtu_of};
+use crate::names::{BridgeName, Mark, PortId, Role};
 use crate::uplink::Underlay;
 
 /// The standard Ethernet MTU in bytes, used when no route provides an MTU.
@@ -48,6 +49,33 @@ impl Inspector<'_> {
             vxlan: self.knows(InfoKind::Vxlan).await?,
             leftovers: observe::links(self.kernel, self.bridge).await?.actual.leftovers(self.bridge, &wanted),
         })
+    }
+
+    /// Returns the MTU in bytes that each link has inside its container. The kernel reads a link by the ID of its
+    /// namespace (nsid), but changes it only for a socket in that namespace, which the router does not keep.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out. Containers that have just exited are skipped.
+    pub async fn inner_mtus(&self) -> Result<BTreeMap<PortId, u32>, Error> {
+        let (host, mut mtus) = (observe::interfaces(self.kernel).await?, BTreeMap::new());
+        for (name, link) in host.actual.links {
+            if let Owner::Ours(Mark { bridge, role: Role::Container(port) }) = link.owner
+                && bridge == *self.bridge
+                && let Some(&Seen { below: Some(index), namespace: Some(namespace), .. }) =
+                    host.seen.get(&name)
+            {
+                let request = || {
+                    let mut request = self.kernel.handle.link().get().match_index(index);
+                    request.message_mut().attributes.push(LinkAttribute::IfNetnsId(namespace));
+                    request.execute()
+                };
+                match all(&format!("container link {port}"), "read the MTU of", request).await {
+                    Err(error) if error.is(&[libc::ENODEV, libc::EINVAL]) => {}
+                    found => mtus.extend(found?.first().and_then(mtu_of).map(|mtu| (port, mtu))),
+                }
+            }
+        }
+        Ok(mtus)
     }
 
     async fn knows(&self, kind: InfoKind) -> Result<bool, Error> {

@@ -202,9 +202,9 @@ impl Reconciler {
         self.send(Answer::Inspected(call, result)).await;
     }
 
-    /// Refreshes the lines of `weft doctor`, because the user may have just changed a sysctl or a route.
+    /// Refreshes the lines of `weft doctor`, because the user may have just changed a sysctl, a route or an MTU.
     async fn refresh_doctor_lines(&mut self, lines: &mut Vec<DoctorLine>) {
-        let changed = Changed { settings: true, routes: true, ..Changed::default() };
+        let changed = Changed { settings: true, routes: true, inner_mtus: true, ..Changed::default() };
         let mut status = self.status.clone();
         apply(&mut self.fastpath, &self.desired, &changed, &mut status).await;
         let (before, after) = (self.status.lines(), status.lines());
@@ -263,6 +263,7 @@ impl Reconciler {
     async fn poll(&mut self) {
         let host = &self.desired.local;
         self.changed.settings = true;
+        self.changed.inner_mtus = self.status.problems.of(Component::InnerMtu).is_some();
         self.changed.vips =
             self.fastpath.vips.renew(&host.rules.vips, |held| held.needs_router).await.is_err();
         for report in self.drops.read(&mut self.fastpath.firewall, host.enforcement.has_tables()) {
@@ -349,6 +350,15 @@ pub async fn apply(
     discover_interfaces(fastpath, desired, changed, status).await;
     write_native(fastpath, desired, changed, status).await;
     maintain_prerequisites(fastpath, desired, changed, &mut status.problems).await;
+    if changed.inner_mtus {
+        let problems = match fastpath.inspector().inner_mtus().await {
+            Ok(actual) => desired.local.mtu_problems(&actual),
+            Err(error) => {
+                vec![Problem::warning(error.to_string(), "check it with `ip link` in the container")]
+            }
+        };
+        status.problems.set(Component::InnerMtu, problems);
+    }
 }
 
 /// Removes or takes down container links. `weft doctor` lists a link that cannot be removed as a leftover.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use weft_api::{ApiError, DoctorLine, Response};
-use weft_fastpath::{Error, Fastpath, Support};
+use weft_fastpath::{Component, Error, Fastpath, Support};
 
 use crate::reconcile::io::host::{self, Listening};
 use crate::reconcile::{DesiredKernel, Inspection};
@@ -18,7 +18,7 @@ pub(super) async fn answer(
 ) -> Result<Response, ApiError> {
     match inspection {
         Inspection::Doctor(mut lines) => {
-            lines.extend(host_lines(fastpath, desired, listening, peers).await);
+            add_host_lines(&mut lines, fastpath, desired, listening, peers).await;
             Ok(Response::Doctor(lines))
         }
         Inspection::Plan => plan(fastpath, desired)
@@ -27,7 +27,7 @@ pub(super) async fn answer(
             .map_err(|error| ApiError::failed(error.to_string())),
         Inspection::Report(mut report) => {
             report.plan = plan(fastpath, desired).await.unwrap_or_else(|error| vec![error.to_string()]);
-            report.doctor.extend(host_lines(fastpath, desired, listening, peers).await);
+            add_host_lines(&mut report.doctor, fastpath, desired, listening, peers).await;
             Ok(Response::Report(report))
         }
     }
@@ -47,27 +47,31 @@ async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String
     Ok(lines)
 }
 
-async fn host_lines(
+async fn add_host_lines(
+    lines: &mut Vec<DoctorLine>,
     fastpath: &Fastpath,
     desired: &DesiredKernel,
     listening: Listening,
     peers: &[IpAddr],
-) -> Vec<DoctorLine> {
-    let mut lines = match fastpath.inspector().support(Some(&desired.links(true))).await {
+) {
+    lines.extend(match fastpath.inspector().support(Some(&desired.links(true))).await {
         Ok(support) => support_lines(&support),
         Err(error) => vec![DoctorLine::error(
             "kernel",
             format!("netlink request failed: {error}"),
             "the router needs CAP_NET_ADMIN and CAP_NET_RAW",
         )],
-    };
+    });
     lines.extend(listening.held_lines());
     // Ignore a netlink error here, because the kernel support check has already reported it.
     if let Ok(most) = fastpath.inspector().container_mtu(peers).await {
-        lines.push(host::mtu_line(desired.local.links.mtu, most));
+        let line = host::mtu_line(desired.local.links.mtu, most);
+        // The desired MTU is only good news if the containers have it.
+        if !line.ok || lines.iter().all(|other| other.check != Component::InnerMtu.name()) {
+            lines.push(line);
+        }
     }
     lines.push(host::clock_line());
-    lines
 }
 
 /// Reports whether the kernel supports each device type, and whether unused interfaces are left over.
