@@ -258,7 +258,9 @@ impl Containers {
     pub(crate) fn desired_links(&self) -> Desired {
         let kernel = &self.settings.kernel;
         let exposed = self.settings.with_ipv6(&self.host.exposed).into_iter();
+        let fixed = self.iter().filter(|a| a.spoof_check && a.conflicts.is_empty());
         Desired {
+            neighbours: fixed.flat_map(|a| self.all_addresses(a).into_iter().map(|ip| (ip, a.mac))).collect(),
             addresses: exposed.chain(kernel.dns.then_some(NAME_SERVER.into())).collect(),
             ranges: self.settings.with_ipv6(self.settings.range.as_slice()).into_iter().collect(),
             sleeve: kernel.sleeve.then_some(Sleeve { offloads: kernel.offloads }),

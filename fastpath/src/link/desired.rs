@@ -12,6 +12,7 @@
 //! remote endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
@@ -55,6 +56,9 @@ pub struct Desired {
     /// The container links recorded in the router's journal. Convergence keeps these links attached to the bridge, but
     /// never creates or deletes them.
     pub ports: BTreeMap<PortId, ContainerPort>,
+    /// The permanent neighbour entries for local containers. Only those with a spoof check have any, because the others
+    /// may change their MAC address.
+    pub neighbours: BTreeMap<IpAddr, MacAddr>,
 }
 
 /// The settings of the sleeve port, which connects the bridge to the router's data plane.
@@ -93,6 +97,7 @@ impl Desired {
             remotes: BTreeMap::new(),
             inherited: Fdb::default(),
             ports: BTreeMap::new(),
+            neighbours: BTreeMap::new(),
         }
     }
 
@@ -120,8 +125,15 @@ impl Desired {
         self.remotes.values().filter_map(Remote::underlay).chain(inherited).chain([Underlay::V4]).collect()
     }
 
-    /// Returns the desired FDB and neighbour entries. Without VXLAN, all remote endpoints are behind the sleeve port.
+    /// Returns the desired FDB and neighbour entries.
     pub fn fdb(&self) -> Fdb {
+        let mut fdb = self.remote_fdb();
+        fdb.neighbours.extend(&self.neighbours);
+        fdb
+    }
+
+    /// Returns the entries for remote endpoints. Without VXLAN, all of them are behind the sleeve port.
+    fn remote_fdb(&self) -> Fdb {
         let remotes = self.remotes.iter().map(|(id, remote)| (*id, remote));
         if self.vxlan.is_some() {
             let mut fdb = Fdb::of(remotes, Some(self.mac));

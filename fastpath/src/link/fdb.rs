@@ -17,11 +17,12 @@
 //!
 //! The neighbour entries let the bridge answer ARP requests for announced addresses (proxy ARP). The bridge answers
 //! only while its FDB has the MAC address behind an uplink, so a stale entry is harmless. Neighbour entries are
-//! *permanent*, because the kernel keeps only about a thousand dynamic ones (`gc_thresh3`).
+//! *permanent*, because the kernel keeps only about a thousand dynamic ones (`gc_thresh3`). For that reason
+//! local containers have them too ([`Desired::neighbours`](crate::Desired::neighbours)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use crate::MacAddr;
 use crate::uplink::{Underlay, UplinkPort};
@@ -114,8 +115,8 @@ pub struct Fdb {
     pub floods: BTreeSet<SocketAddr>,
     /// The bridge FDB: the uplink of each MAC address.
     pub ports: BTreeMap<MacAddr, UplinkPort>,
-    /// The neighbour table of the bridge: the MAC address of each IPv4 address.
-    pub neighbours: BTreeMap<Ipv4Addr, MacAddr>,
+    /// The neighbour table of the bridge: the MAC address of each IP address.
+    pub neighbours: BTreeMap<IpAddr, MacAddr>,
 }
 
 /// One FDB or neighbour entry.
@@ -142,10 +143,10 @@ pub enum Entry {
         /// The uplink to which the bridge forwards frames for this MAC address.
         port: UplinkPort,
     },
-    /// A neighbour (ARP) entry of the bridge.
+    /// A neighbour (ARP or NDP) entry of the bridge.
     Neighbour {
         /// The IP address.
-        address: Ipv4Addr,
+        address: IpAddr,
         /// Its MAC address.
         mac: MacAddr,
     },
@@ -177,6 +178,7 @@ impl fmt::Display for Entry {
             Self::Host { mac, to, .. } => write!(f, "VXLAN: {mac} is behind {to}"),
             Self::Flood { to } => write!(f, "VXLAN: flooded frames go to {to}"),
             Self::Port { mac, port } => write!(f, "bridge: {mac} is behind {port}"),
+            Self::Neighbour { address: IpAddr::V6(address), mac } => write!(f, "NDP: {address} has {mac}"),
             Self::Neighbour { address, mac } => write!(f, "ARP: {address} has {mac}"),
         }
     }
@@ -237,7 +239,7 @@ impl Fdb {
             self.forward_to(*mac, fastpath);
             for address in addresses {
                 if let IpAddr::V4(address) = address.to_canonical() {
-                    self.neighbours.entry(address).or_insert(*mac);
+                    self.neighbours.entry(address.into()).or_insert(*mac);
                 }
             }
         }

@@ -16,9 +16,9 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use weft_fastpath::{
-    ChangedRemotes, ConntrackLimits, ContainerPort, Desired, Enforcement, Fdb, Filter, HostRules, Inbound,
-    KernelNotification, MacAddr, NativeRouting, Needs, OwnTable, PortId, Problem, Remote, RemoteId, Vxlan,
-    tables,
+    ChangedRemotes, ConntrackLimits, ContainerPort, Desired, Enforcement, Entry, EntryChanges, Fdb, Filter,
+    HostRules, Inbound, KernelNotification, MacAddr, NativeRouting, Needs, OwnTable, PortId, Problem, Remote,
+    RemoteId, Vxlan, tables,
 };
 use weft_gossip::PeerName;
 
@@ -68,7 +68,11 @@ impl DesiredHost {
     /// Whether `other` has a different bridge, bridge addresses or bridge settings. Container ports are ignored, so
     /// that adding or removing a container does not trigger a full link resync.
     fn needs_other_bridge(&self, other: &Self) -> bool {
-        let bridge = |links: &Desired| Desired { ports: BTreeMap::new(), ..links.clone() };
+        let bridge = |links: &Desired| Desired {
+            ports: BTreeMap::new(),
+            neighbours: BTreeMap::new(),
+            ..links.clone()
+        };
         bridge(&self.links) != bridge(&other.links)
             || self.rules.vips.has_ingress_or_egress() != other.rules.vips.has_ingress_or_egress()
     }
@@ -107,6 +111,8 @@ pub struct Changed {
     pub down: BTreeSet<PortId>,
     /// See [`KernelUpdate::neighbours`].
     pub neighbours: BTreeMap<Ipv4Addr, MacAddr>,
+    /// The former neighbour entries of local containers, if they have changed.
+    pub old_local_neighbours: Option<BTreeMap<IpAddr, MacAddr>>,
     /// Whether our nftables tables may differ.
     pub tables: bool,
     /// Whether the firewall rules of other software may have changed.
@@ -164,9 +170,14 @@ impl DesiredKernel {
     fn replace_host(&mut self, host: DesiredHost, changed: &mut Changed) {
         // The bridge would answer ARP requests for a local address with the MAC address of its former, remote user.
         for address in &host.rules.local_addresses {
-            changed.links |= self.inherited.neighbours.remove(address).is_some();
+            changed.links |= self.inherited.neighbours.remove(&(*address).into()).is_some();
         }
         let (before, after) = (std::mem::replace(&mut self.local, host), &self.local);
+        if before.links.neighbours != after.links.neighbours {
+            // An entry from the previous run must not outlive its container.
+            self.inherited.neighbours.retain(|address, _| !before.links.neighbours.contains_key(address));
+            changed.old_local_neighbours.get_or_insert_with(|| before.links.neighbours.clone());
+        }
         changed.tables |= before.rules != after.rules || before.enforcement != after.enforcement;
         changed.tables |= before.policy_hash != after.policy_hash;
         changed.vips |= before.rules.vips != after.rules.vips;
@@ -210,7 +221,9 @@ impl DesiredKernel {
             // container is detached.
             KernelNotification::EntryRemoved(mac) => changed.links = changed.links || self.needs_entry(mac),
             KernelNotification::NeighbourRemoved(address) => {
-                changed.links = changed.links || self.is_remote(address)
+                changed.links = changed.links
+                    || self.local.links.neighbours.contains_key(&address)
+                    || self.is_remote(address)
             }
             KernelNotification::Lost => *changed = Changed::everything(),
         }
@@ -247,6 +260,30 @@ impl DesiredKernel {
         let here = self.local.rules.spoof_checks.values().map(|own| (&own.mac, &own.addresses));
         let mut all = here.chain(self.remotes.values().flat_map(|remote| &remote.endpoints));
         all.find(|(_, addresses)| addresses.contains(&address)).map(|(mac, _)| *mac)
+    }
+
+    /// Returns the changes to the FDB and neighbour entries of the peers and local containers in `changed`.
+    #[must_use]
+    pub fn entry_changes(&self, changed: &Changed) -> EntryChanges {
+        let local = &self.local.links.neighbours;
+        let mut changes = Fdb::changes_for(&changed.peers, self.local.links.mac);
+        // An address that has moved to this host or away from it keeps the entry of its new container.
+        changes.retain(
+            |entry| !matches!(entry, Entry::Neighbour { address, .. } if local.contains_key(address)),
+        );
+        if let Some(old) = &changed.old_local_neighbours {
+            let [mut before, after] =
+                [old, local].map(|all| Fdb { neighbours: all.clone(), ..Fdb::default() });
+            for entry in &changes.writes {
+                if let Entry::Neighbour { address, .. } = entry {
+                    before.neighbours.remove(address);
+                }
+            }
+            let EntryChanges { writes, removals } = before.changes_to(&after);
+            changes.writes.extend(writes);
+            changes.removals.extend(removals);
+        }
+        changes
     }
 
     /// Returns the host prerequisites of this state.
@@ -333,7 +370,7 @@ mod tests {
             enforcement: Arc::default(),
             policy_hash: None,
         };
-        let neighbours = [taken, other].map(|address| (address, MacAddr::from_ip(address))).into();
+        let neighbours = [taken, other].map(|address| (address.into(), MacAddr::from_ip(address))).into();
         let mut desired = DesiredKernel {
             me: PeerName::from_u64(1),
             ports: Ports::default(),

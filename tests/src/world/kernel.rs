@@ -18,10 +18,10 @@ use weft_fastpath::link::{Flag, Owner};
 use weft_fastpath::names::Role;
 use weft_fastpath::{
     Actual, AttachedLink, BridgeName, Change, ContainerLink, ContainerPort, Desired, Enforcement, Entry,
-    EntryChanges, Fdb, MacAddr, NativeRouting, Plan, PortId, Remote, RemoteId, Underlay, UplinkPort, plan,
+    EntryChanges, MacAddr, NativeRouting, Plan, PortId, Underlay, UplinkPort, plan,
 };
 use weft_gossip::PeerName;
-use weft_router::reconcile::DesiredKernel;
+use weft_router::reconcile::{Changed, DesiredKernel};
 
 use super::container::number;
 use super::frame::{self, Arp};
@@ -122,15 +122,15 @@ impl Kernel {
         if rest == Plan::default() { Ok(()) } else { Err(format!("the plan does not end: {rest:?}")) }
     }
 
-    /// Applies (before, after) changes of remote peers. Returns false if a required interface is missing.
-    pub(super) fn change_remotes(
+    /// Applies the changes to FDB and neighbour entries. Returns false if a required interface is missing.
+    pub(super) fn change_entries(
         &mut self,
-        changed: &BTreeMap<RemoteId, (Option<Remote>, Option<Remote>)>,
+        changed: &Changed,
         wanted: &DesiredKernel,
         now: Duration,
     ) -> bool {
         self.sources = wanted.filter().sources;
-        let changes = Fdb::changes_for(changed, self.mac);
+        let changes = wanted.entry_changes(changed);
         let mut possible = changes.clone();
         possible.retain(|entry| entry.port().is_none_or(|port| self.has_uplink(port)));
         self.write_entries(&possible, now);
@@ -309,7 +309,7 @@ impl Kernel {
     /// ARP suppression: the bridge replies itself if the target is a known neighbour behind an uplink.
     fn answer(&self, frame: &[u8]) -> Option<Vec<u8>> {
         let request = Arp::parse(frame).filter(|arp| arp.is_request && !arp.is_ipv6)?;
-        let mac = *self.actual.fdb.neighbours.get(&request.target.1)?;
+        let mac = *self.actual.fdb.neighbours.get(&request.target.1.into())?;
         matches!(self.port_of(mac), Some(Port::Uplink(_))).then(|| request.answer(mac))
     }
 

@@ -84,7 +84,7 @@ impl Host {
         self.kernel.enforce(&router.desired.local.enforcement);
         // Without the VXLAN device, the next pass writes the entries.
         if !self.launch.fastpath || self.launch.has_vxlan {
-            changed.links |= !self.kernel.change_remotes(&changed.peers, &router.desired, self.now);
+            changed.links |= !self.kernel.change_entries(&changed, &router.desired, self.now);
         }
         if changed.native() {
             self.write_native();

@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use weft_tests::host::{mesh, wait_all_on};
+use weft_tests::host::{first_address, mesh, wait_all_on};
 use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{silent_ones, wait_reaches};
 use weft_tests::{Container, deadline, scenario};
@@ -75,4 +75,37 @@ fn no_arp_request_for_a_known_address_leaves_a_host_by_fastpath() -> Result<()> 
 #[test]
 fn no_arp_request_for_a_known_address_leaves_a_host_by_sleeve() -> Result<()> {
     requests_stay_local(&["--no-fastpath"], "sleeve")
+}
+
+#[test]
+fn traffic_between_a_host_and_its_container_takes_no_room_in_the_neighbour_table() -> Result<()> {
+    const SOON: Duration = Duration::from_secs(20);
+    scenario(|fabric| {
+        let (mut host, mut web) = (fabric.host("host1")?, fabric.container("web")?);
+        let flags = ["--ipv6-prefix", "fd00:32::/96"];
+        host.launch(&flags)?;
+        host.wait_ready()?;
+        let gateway = first_address(&host.expect(&["expose"])?)?;
+        host.attach(&mut web)?;
+        let netns = host.netns().clone();
+        let permanent = || anyhow::Ok(netns.ip("neigh show dev weft nud permanent")?.lines().count());
+        ensure!(permanent()? == 2, "one entry for each IP version");
+        deadline::until_true("the container resolves its gateway in an exempt entry", SOON, || {
+            wait_reaches(&netns, web.address(), SOON)?;
+            let entry = web.netns().ip(&format!("neigh show {gateway}"))?;
+            Ok(entry.contains("lladdr") && entry.contains("extern_learn"))
+        })?;
+        netns.ip("-6 neigh flush dev weft nud permanent")?;
+        deadline::until_true("the entry is restored", SOON, || Ok(permanent()? == 2))?;
+
+        host.kill()?;
+        host.launch(&flags)?;
+        host.wait_ready()?;
+        host.expect(&["detach", web.netns().name()])?;
+        host.attach_with(&mut web, &["--no-spoof-check"])?;
+        web.netns().ip("link set eth0 address 02:00:00:00:00:07")?;
+        wait_reaches(&netns, web.address(), SOON)?;
+        ensure!(permanent()? == 0, "the entries have outlived the first attachment");
+        Ok(())
+    })
 }

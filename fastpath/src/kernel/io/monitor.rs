@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use netlink_packet_core::{NetlinkBuffer, NetlinkMessage, NetlinkPayload};
-use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
+use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket};
@@ -23,7 +23,7 @@ use crate::MacAddr;
 use crate::error::{Error, TEMPORARY};
 use crate::io::bpf::{EQUAL, RETURN, SHORT_AT, step};
 use crate::io::{routes, sys};
-use crate::link::io::fdb::NEIGHBOUR_MARK;
+use crate::link::io::fdb::{NEIGHBOUR_MARK, ip};
 use crate::vip::io::vip_mark;
 
 /// How long notifications are coalesced before they are reported. Attaching one container causes a dozen notifications.
@@ -179,8 +179,8 @@ fn removed(entry: &NeighbourMessage) -> Option<KernelNotification> {
     }
     let is_ours = entry.attributes.contains(&NeighbourAttribute::Protocol(NEIGHBOUR_MARK));
     entry.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) if is_ours => {
-            Some(KernelNotification::NeighbourRemoved((*address).into()))
+        NeighbourAttribute::Destination(address) if is_ours => {
+            ip(address).map(KernelNotification::NeighbourRemoved)
         }
         _ => None,
     })

@@ -35,6 +35,7 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NL
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::RouteNetlinkMessage::{DelAddress, NewAddress, NewLink, NewRoute};
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
+use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use netlink_packet_route::route::{RouteMessage, RouteScope};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::stat::fstat;
@@ -370,7 +371,28 @@ fn route_to(index: u32, net: IpNet, by: Option<IpAddr>) -> RouteMessage {
 async fn announce(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
     let same = named(&link.ifname).append_extra_attribute(LinkAttribute::Broadcast(vec![0xff; 6])).build();
     let request = inside.handle.link().add(same).set_flags(NLM_F_REQUEST | NLM_F_ACK);
-    ask(&inner(&link.ifname), "send gratuitous ARP from", request.execute()).await
+    ask(&inner(&link.ifname), "send gratuitous ARP from", request.execute()).await?;
+    // The request has also flushed the neighbour entries of the interface.
+    if let Err(error) = exempt_next_hops(inside, link).await {
+        tracing::debug!(id = link.id, %error, "the container's next hops count against gc_thresh3");
+    }
+    Ok(())
+}
+
+/// Creates the container's neighbour entries for its gateways and the DNS server. `NTF_EXT_LEARNED` exempts them from
+/// `gc_thresh3`, which all namespaces share. Unlike permanent entries, they still follow ARP and NDP.
+async fn exempt_next_hops(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
+    let Some(interface) = inside.link(&link.ifname).await? else { return Ok(()) };
+    let next_hop =
+        |(net, by): &ContainerRoute| by.or((net.prefix_len() == net.max_prefix_len()).then(|| net.addr()));
+    let hops: BTreeSet<IpAddr> =
+        link.routes.iter().chain(&link.default_routes).filter_map(next_hop).collect();
+    for hop in hops {
+        let entry = inside.handle.neighbours().add(interface.header.index, hop).replace();
+        let entry = entry.state(NeighbourState::None).flags(NeighbourFlags::ExtLearned);
+        ask(&inner(&format!("neighbour {hop}")), "add", entry.execute()).await?;
+    }
+    Ok(())
 }
 
 /// Repeats the gratuitous ARP after a delay, unless the container has exited or changed its MAC address by then.

@@ -103,7 +103,7 @@ impl KernelEntries {
             !matches!(entry.header.state, NeighbourState::Permanent | NeighbourState::Noarp)
         };
         let mut resolved = neighbours(&self.kernel, &self.bridge, bridge, is_dynamic).await?;
-        resolved.retain(|_, mac| macs.contains(mac));
+        resolved.retain(|address, mac| address.is_ipv4() && macs.contains(mac));
         let entries = resolved.into_iter().map(|(address, mac)| Entry::Neighbour { address, mac });
         self.send(entries.filter_map(|entry| remove_request(&entry, &indices)).collect()).await
     }
@@ -180,7 +180,7 @@ fn message(entry: &Entry, indices: &Indices) -> Option<NeighbourMessage> {
     (message.header.family, message.header.flags) = match entry {
         Entry::Host { .. } | Entry::Flood { .. } => (AddressFamily::Bridge, NeighbourFlags::Own),
         Entry::Port { .. } => (AddressFamily::Bridge, NeighbourFlags::Controller),
-        Entry::Neighbour { .. } => (AddressFamily::Inet, NeighbourFlags::empty()),
+        Entry::Neighbour { address, .. } => (family_of(*address), NeighbourFlags::empty()),
     };
     let link = |mac: MacAddr| LinkLayerAddress(mac.octets().to_vec());
     message.attributes = match *entry {
@@ -192,6 +192,10 @@ fn message(entry: &Entry, indices: &Indices) -> Option<NeighbourMessage> {
         }
     };
     Some(message)
+}
+
+fn family_of(address: IpAddr) -> AddressFamily {
+    if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
 /// Reads the FDB entries of the uplinks and the neighbour entries of the bridge.
@@ -299,7 +303,7 @@ fn row(message: &NeighbourMessage, vxlan_port: u16) -> Option<Row> {
 }
 
 /// Parses `NDA_DST` by its length, because `netlink-packet-route` leaves it raw in `AF_BRIDGE` messages.
-fn ip(address: &NeighbourAddress) -> Option<IpAddr> {
+pub(crate) fn ip(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(v4) => Some(IpAddr::V4(*v4)),
         NeighbourAddress::Inet6(v6) => Some(IpAddr::V6(*v6)),
@@ -317,9 +321,8 @@ async fn neighbours(
     bridge: &BridgeName,
     index: u32,
     chosen: fn(&NeighbourMessage) -> bool,
-) -> Result<BTreeMap<Ipv4Addr, MacAddr>, Error> {
+) -> Result<BTreeMap<IpAddr, MacAddr>, Error> {
     let mut filter = NeighbourMessage::default();
-    filter.header.family = AddressFamily::Inet;
     filter.attributes.push(NeighbourAttribute::IfIndex(index));
     let request = || kernel.send(RouteNetlinkMessage::GetNeighbour(filter.clone()), NLM_F_DUMP);
     let replies = retry_while_busy(&format!("neighbours of {bridge}"), "list", request).await?;
@@ -328,7 +331,7 @@ async fn neighbours(
         let (mut address, mut mac) = (None, None);
         for attribute in &message.attributes {
             match attribute {
-                NeighbourAttribute::Destination(NeighbourAddress::Inet(found)) => address = Some(*found),
+                NeighbourAttribute::Destination(found) => address = ip(found),
                 NeighbourAttribute::LinkLayerAddress(octets) => mac = MacAddr::from_slice(octets),
                 _ => {}
             }

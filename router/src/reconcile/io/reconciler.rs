@@ -24,8 +24,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weft_api::{ApiError, Descriptors, DoctorLine, Response};
 use weft_fastpath::{
-    Component, ConntrackLimits, ContainerLink, Error, Fastpath, Fdb, PortId, Problem, Problems, Underlay,
-    attach,
+    Component, ConntrackLimits, ContainerLink, EntryChanges, Error, Fastpath, PortId, Problem, Problems,
+    Underlay, attach,
 };
 
 use super::firewall_watch::{FirewallReport, FirewallWatch};
@@ -333,8 +333,8 @@ pub async fn apply(
     let mut lacks_entries = false;
     // Skip the incremental FDB update while the VXLAN device is missing: all FDB entries are written when the device
     // is created.
-    if !changed.peers.is_empty() && status.problems.of(Component::Fastpath).is_none() {
-        let changes = Fdb::changes_for(&changed.peers, desired.local.links.mac);
+    let changes = desired.entry_changes(changed);
+    if changes != EntryChanges::default() && status.problems.of(Component::Fastpath).is_none() {
         lacks_entries = fastpath.entries.write(&changes).await.is_err();
     }
     // A link sync also removes the VXLAN device if its source filter is missing, and recreates the device if FDB
