@@ -3,6 +3,7 @@
 //! ```text
 //! host_rules        masquerade, anti-spoofing and rate limits on local ports, and the host's FORWARD chain
 //! conntrack_limits  conntrack limits for each container
+//! invalid           protects translated connections from packets that conntrack calls invalid
 //! tables            the list of Weft's tables, in the order in which they are written
 //! diagnosis         finds the chains of other programs that drop Weft's packets
 //! io                reads and writes the tables, and deletes stale conntrack entries
@@ -11,5 +12,6 @@
 pub(crate) mod conntrack_limits;
 pub mod diagnosis;
 pub mod host_rules;
+mod invalid;
 pub(crate) mod io;
 pub(crate) mod tables;

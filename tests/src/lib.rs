@@ -20,6 +20,7 @@ pub mod machine;
 pub mod policies;
 pub mod sniff;
 pub mod starve;
+pub mod stray;
 pub mod system;
 pub mod unpacked;
 pub mod world;

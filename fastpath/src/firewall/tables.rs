@@ -9,6 +9,7 @@ use weft_nftables::{Family, Table, TableChange, TableId};
 
 use super::conntrack_limits::{self, ConntrackLimits};
 use super::host_rules::{self, HostRules};
+use super::invalid;
 use crate::names::BridgeName;
 use crate::nat;
 use crate::policy::{self, Enforcement, Grant, permits, secondary};
@@ -86,6 +87,9 @@ fn tables_of_host_rules<'a>(
         }),
         table(Component::Translation, host_rules::masquerade6_table_id(bridge), |found| {
             rules.plan_masquerade6(bridge, found)
+        }),
+        table(Component::Translation, invalid::table_id(bridge), move |found| {
+            invalid::plan(rules, filter, bridge, found)
         }),
         OwnTable {
             only_beside_nat: rules.masquerade.is_none() && !rules.nat.publishes(),

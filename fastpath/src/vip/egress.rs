@@ -170,7 +170,7 @@ fn from_another_host() -> Vec<Expression> {
     [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut), from_a_bridge, begins].concat()
 }
 
-fn is_not_ours(group: Meta) -> Vec<Expression> {
+pub(crate) fn is_not_ours(group: Meta) -> Vec<Expression> {
     vec![Expression::Meta(group), Expression::IsNot(GROUP.to_ne_bytes().into())]
 }
 

@@ -83,10 +83,16 @@ pub(crate) fn asks(
     Some((asker, answered))
 }
 
+const CREATED: [&str; 2] = [
+    "create the masquerade: traffic leaving 10.32.0.0/12",
+    "create the invalid packet filter: for translated connections",
+];
+const DELETED: [&str; 2] = ["delete the masquerade", "delete the invalid packet filter"];
+
 #[test]
 fn external_traffic_is_masqueraded_and_replies_return() {
     let world = World::new();
-    assert_eq!(converge(&world.host, &policy()), ["create the masquerade: traffic leaving 10.32.0.0/12"]);
+    assert_eq!(converge(&world.host, &policy()), CREATED);
     assert_eq!(converge(&world.host, &policy()), Vec::<String>::new(), "a restart finds it right");
     assert_eq!(asks(&world.one, &world.world, "192.0.2.2", NEVER), None, "the host does not forward yet");
     world.host.run(crate::firewall::switch_forwarding_on);
@@ -99,7 +105,7 @@ fn external_traffic_is_masqueraded_and_replies_return() {
     assert_eq!(asker.ip(), ip("10.32.0.1"), "to the host itself");
 
     // The control: without the rule, the external host sees the container's address.
-    assert_eq!(converge(&world.host, &HostRules::default()), ["delete the masquerade"]);
+    assert_eq!(converge(&world.host, &HostRules::default()), DELETED);
     let (asker, answered) = asks(&world.two, &world.world, "192.0.2.2", NEVER).expect("it arrives");
     assert_eq!((asker.ip(), answered), (ip("10.32.0.2"), false));
 }
@@ -166,19 +172,19 @@ fn nft_lists_the_masquerade_and_external_changes_are_reverted() {
         assert!(shown.contains(line), "{shown}");
     }
     for (command, expected) in [
-        ("flush ruleset", "create the masquerade: traffic leaving 10.32.0.0/12"),
-        ("flush table ip weft-weft", "replace the masquerade: chain postrouting differs"),
+        ("flush ruleset", &CREATED[..]),
+        ("flush table ip weft-weft", &["replace the masquerade: chain postrouting differs"]),
         (
             "insert rule ip weft-weft postrouting masquerade",
-            "replace the masquerade: chain postrouting differs",
+            &["replace the masquerade: chain postrouting differs"],
         ),
     ] {
         host.run(|| run("nft", command));
-        assert_eq!(converge(&host, &policy()), [expected], "{command}");
+        assert_eq!(converge(&host, &policy()), expected, "{command}");
     }
     host.block_on(|| async {
         let mut fastpath = fastpath();
-        assert_eq!(plan_removal(&fastpath), ["delete the masquerade"]);
+        assert_eq!(plan_removal(&fastpath), DELETED);
         let done = fastpath.teardown().await;
         assert!(done.removed.contains(&"nftables table ip weft-weft".to_owned()), "{done:?}");
         assert!(write_policy(&mut fastpath, &HostRules::default()).await.is_empty());

@@ -13,7 +13,7 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use serde_json::{Value, json};
 use weft_tests::cni::{Attachment, Conflist, Runtime, addresses, network, network_with, runtime};
 use weft_tests::deadline::until_true;
-use weft_tests::{Container, Fabric, Host, Netns, frames, scenario};
+use weft_tests::{Container, Fabric, Host, Netns, frames, scenario, stray};
 
 const SOON: Duration = Duration::from_secs(20);
 /// How long to wait for a packet that must not arrive.
@@ -409,6 +409,20 @@ fn an_sctp_port_is_published() -> Result<()> {
         server.set_read_timeout(Some(SOON))?;
         server.recv(&mut packet)?;
         ensure!(packet.ends_with(&[0, 9, 0, 80]), "{packet:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_host_port_survives_invalid_segments() -> Result<()> {
+    scenario(|fabric| {
+        let node = Node::new(fabric)?;
+        let (web, other) = (node.pod("web", &[port("tcp", 8080)])?, node.pod("other", &[])?);
+        for client in [node.outside.netns(), other.container.netns()] {
+            for to in [node.at(8080), "[fd99::1]:8080".parse()?] {
+                stray::is_harmless(client, to, web.container.netns(), &web.tcp)?;
+            }
+        }
         Ok(())
     })
 }

@@ -9,6 +9,7 @@
 
 mod docker;
 pub(crate) mod egress;
+mod invalid;
 pub(crate) mod publish;
 mod visits;
 

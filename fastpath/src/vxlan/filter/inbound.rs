@@ -48,7 +48,7 @@ pub struct Inbound {
     ranges: Vec<IpNet>,
     /// Whether the host has an address in one of these networks, so that containers can route through it.
     is_gateway: bool,
-    routed: BTreeSet<IpNet>,
+    pub(crate) routed: BTreeSet<IpNet>,
 }
 
 impl Inbound {
