@@ -30,6 +30,7 @@ use weft_nftables::builder::{Hook, IpVersion, accept, drop, inside, is, is_proto
 use weft_nftables::{CtKey, Expression, Family, Header, Meta, Rule, Table, TableChange, TableId, state};
 
 use super::host_rules::HostRules;
+use crate::drops::{Blame, with_counters};
 use crate::names::{BRIDGE_BITS, BridgeName, marks_of, table_name};
 use crate::nat::Protocol;
 use crate::nat::rules::is_ours;
@@ -61,7 +62,7 @@ pub(crate) fn plan(
     let wanted = (masquerades || host.nat.publishes() || host.vips.has_ingress_or_egress()).then(|| {
         let routed: Vec<IpNet> = filter.iter().flat_map(|filter| &filter.inbound.routed).copied().collect();
         let chain = Hook::Postrouting.filter(0, rules(host, &routed, bridge));
-        Table { chains: [("postrouting".to_owned(), chain)].into(), ..Table::default() }
+        with_counters(Table { chains: [("postrouting".to_owned(), chain)].into(), ..Table::default() })
     });
     Table::plan(wanted.as_ref().zip(Some("for translated connections")), found, WHAT)
 }
@@ -78,18 +79,21 @@ fn rules(host: &HostRules, routed: &[IpNet], bridge: &BridgeName) -> Vec<Rule> {
         accept("valid", vec![Expression::Ct(CtKey::State), masked(state::INVALID), is(&[0; 4])]),
         drop(RESET, [reset(), vec![Expression::SourceType, Expression::this_host()]].concat()),
     ];
-    rules.extend(
-        routed.iter().map(|net| drop(RESET, [reset(), inbound(), has(IpVersion::source, *net)].concat())),
-    );
+    rules.extend(routed.iter().map(|net| {
+        Blame::Destination.drop(RESET, [reset(), inbound(), has(IpVersion::source, *net)].concat())
+    }));
     rules.extend([
-        drop(UNTRANSLATED, [egress(), is_not_ours(Meta::GroupIn)].concat()),
+        Blame::Source.drop(UNTRANSLATED, [egress(), is_not_ours(Meta::GroupIn)].concat()),
         accept("stays in the overlay", is_ours(Meta::GroupOut)),
-        drop(UNTRANSLATED, egress()),
+        Blame::Source.drop(UNTRANSLATED, egress()),
     ]);
     rules.extend(routed.iter().map(|net| accept("to a routed subnet", has(IpVersion::destination, *net))));
     for masquerade in host.masquerade.iter().chain(&host.masquerade6).filter(|one| one.outward) {
         for range in [&masquerade.range].into_iter().chain(&masquerade.earlier) {
-            rules.push(drop(UNTRANSLATED, [is_ours(Meta::GroupIn), has(IpVersion::source, *range)].concat()));
+            rules.push(
+                Blame::Source
+                    .drop(UNTRANSLATED, [is_ours(Meta::GroupIn), has(IpVersion::source, *range)].concat()),
+            );
         }
     }
     rules
