@@ -212,7 +212,7 @@ impl Dataplane {
         }
         let has_changes = !self.batch.changed.is_empty() || self.has_events();
         self.report_changes();
-        self.set_sources_for_gateways();
+        self.pin_sources();
         outputs.transmits.append(&mut self.batch.transmits);
         self.deliver(outputs);
         has_changes
@@ -273,8 +273,8 @@ impl Dataplane {
         Ok(())
     }
 
-    /// Sets the source address or port of datagrams to remote gateways, so that NATs and firewalls accept them.
-    fn set_sources_for_gateways(&mut self) {
+    /// Applies the pinned source addresses and ports, so that NATs and firewalls accept the datagrams.
+    fn pin_sources(&mut self) {
         for transmit in self.batch.transmits.iter_mut().filter(|transmit| transmit.source.is_none()) {
             transmit.source = self.addresses.source(transmit.to());
         }

@@ -16,11 +16,11 @@ pub struct Route {
     pub relays: Vec<u8>,
 }
 
-/// The local address or port to send from. It must match an established flow, or NATs and firewalls between two sites
-/// drop the datagram.
+/// The local address or port to send from. It must match an established flow, or NATs and stateful firewalls drop the
+/// datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// The local address that the remote gateway dialled.
+    /// The local address that the peer dialled.
     Address(IpAddr),
     /// The spare port from which this gateway dialled.
     Port(u16),
@@ -37,6 +37,8 @@ pub struct PeerAddresses {
     /// The address in use for each peer: the configured address, unless the peer has since roamed to another one.
     current: BTreeMap<PeerName, SocketAddr>,
     sources: BTreeMap<PeerName, Source>,
+    /// `sources` by the configured and the current address of each peer.
+    sources_by_address: BTreeMap<SocketAddr, Source>,
 }
 
 /// Returns the combined size of the IP and UDP headers for this destination, in bytes.
@@ -63,7 +65,8 @@ impl Route {
 impl PeerAddresses {
     /// Creates an empty table for the router `me`.
     pub fn new(me: PeerName) -> Self {
-        Self { me, configured: BTreeMap::new(), current: BTreeMap::new(), sources: BTreeMap::new() }
+        let (configured, current, sources, sources_by_address) = Default::default();
+        Self { me, configured, current, sources, sources_by_address }
     }
 
     /// Sets or removes a peer's configured address. Returns whether it changed.
@@ -80,6 +83,7 @@ impl PeerAddresses {
         }
         self.current.remove(&peer);
         self.current.extend(address.map(|address| (peer, address)));
+        self.index_sources();
         true
     }
 
@@ -91,18 +95,27 @@ impl PeerAddresses {
     /// Records that a peer has roamed: its newest authenticated datagram came from `from`.
     pub fn follow(&mut self, peer: PeerName, from: SocketAddr) {
         self.current.insert(peer, from);
+        self.index_sources();
     }
 
     /// Pins the source of datagrams to this peer; `None` lets the kernel choose.
     pub fn set_source(&mut self, peer: PeerName, source: Option<Source>) {
         self.sources.remove(&peer);
         self.sources.extend(source.map(|source| (peer, source)));
+        self.index_sources();
+    }
+
+    fn index_sources(&mut self) {
+        self.sources_by_address.clear();
+        for (peer, source) in &self.sources {
+            let addresses = self.configured.get(peer).into_iter().chain(self.current.get(peer));
+            self.sources_by_address.extend(addresses.map(|address| (*address, *source)));
+        }
     }
 
     /// Returns the pinned source for datagrams to this address, if there is one.
     pub fn source(&self, to: SocketAddr) -> Option<Source> {
-        let is_there = |peer| self.current.get(peer) == Some(&to) || self.configured.get(peer) == Some(&to);
-        self.sources.iter().find(|(peer, _)| is_there(*peer)).map(|(_, source)| *source)
+        self.sources_by_address.get(&to).copied()
     }
 
     /// The route to a peer on this path; `None` while the address of the first hop is unknown.

@@ -137,9 +137,18 @@ impl Sockets {
         match source {
             None => socket_for(run.to, &self.listening[0])?.send(run),
             Some(Source::Lane(lane)) => socket_for(run.to, &self.lanes[usize::from(lane) - 1])?.send(run),
-            Some(Source::Address(address)) => socket_for(run.to, &self.listening[0])?.send_from(address, run),
+            Some(Source::Address(address)) => self.send_from_address(address, run),
             Some(Source::Port(port)) => self.send_from_spare(port, run),
         }
+    }
+
+    /// Lets the kernel choose the source if the host has lost `address`. The peer then follows to the new source.
+    fn send_from_address(&self, address: IpAddr, run: Run<'_>) -> io::Result<()> {
+        let socket = socket_for(run.to, &self.listening[0])?;
+        socket.send_from(address, run).or_else(|error| match error.raw_os_error() {
+            Some(libc::ENETUNREACH | libc::EINVAL) => socket.send(run),
+            _ => Err(error),
+        })
     }
 
     fn send_from_spare(&self, port: u16, run: Run<'_>) -> io::Result<()> {
