@@ -330,7 +330,11 @@ impl Connections {
         let timeouts = older.iter().filter_map(|older| Some(self.links.get(older)?.liveness.timeout()));
         self.connector.hold(id, who, now + timeouts.max().unwrap_or(VERIFY_TIMEOUT) + VERIFY_TIMEOUT);
         for older in older {
-            self.ask(older, |liveness| liveness.verify(Duration::ZERO, now));
+            if self.links.get(&older).map(|link| link.connected.remote.ip()) == self.connector.remote_ip(id) {
+                self.ask(older, |liveness| liveness.verify_after_restart(now));
+            } else {
+                self.ask(older, |liveness| liveness.verify(Duration::ZERO, now));
+            }
         }
     }
 

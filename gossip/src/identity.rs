@@ -97,6 +97,11 @@ impl Identity {
         PeerName::of_key(&self.signing_key)
     }
 
+    /// Derives a key for the purpose that `context` names. It is the same after a restart.
+    pub fn subkey(&self, context: &[u8]) -> [u8; 32] {
+        derive(&self.secret, context)
+    }
+
     pub(crate) fn noise_secret(&self) -> &[u8; 32] {
         &self.noise_secret
     }

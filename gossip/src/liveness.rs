@@ -86,7 +86,15 @@ impl Liveness {
     /// Starts a ping with a deadline, and returns its nonce. If an outstanding ping has an earlier deadline, that
     /// deadline is kept.
     pub(crate) fn verify(&mut self, extra_timeout: Duration, now: Instant) -> u64 {
-        let deadline = now + self.timeout() + extra_timeout;
+        self.verify_by(now + self.timeout() + extra_timeout, now)
+    }
+
+    /// Like [`Self::verify`], for a peer that has most likely restarted. It gets no extra time between sites.
+    pub(crate) fn verify_after_restart(&mut self, now: Instant) -> u64 {
+        self.verify_by(now + self.timeout_of_at_least(VERIFY_TIMEOUT), now)
+    }
+
+    fn verify_by(&mut self, deadline: Instant, now: Instant) -> u64 {
         let deadline =
             self.ping.and_then(|ping| ping.deadline).map_or(deadline, |before| before.min(deadline));
         self.ask(now, Some(deadline))
@@ -116,7 +124,11 @@ impl Liveness {
 
     /// The timeout for the ping of a suspect session.
     pub(crate) fn timeout(&self) -> Duration {
-        (self.rtt.unwrap_or_default() * ROUND_TRIPS).clamp(self.shortest_timeout, SILENCE_LIMIT)
+        self.timeout_of_at_least(self.shortest_timeout)
+    }
+
+    fn timeout_of_at_least(&self, shortest: Duration) -> Duration {
+        (self.rtt.unwrap_or_default() * ROUND_TRIPS).clamp(shortest, SILENCE_LIMIT)
     }
 
     /// Checks the timers and returns the action to take.
@@ -173,6 +185,16 @@ mod tests {
         liveness.verify(Duration::ZERO, start + VERIFY_TIMEOUT / 2);
         assert_eq!(liveness.due(), start + VERIFY_TIMEOUT, "asking again gives no more time");
         assert_eq!(liveness.handle_timeout(start + VERIFY_TIMEOUT), Verdict::Silent);
+    }
+
+    #[test]
+    fn a_restart_shortens_the_timeout_between_sites() {
+        let start = origin();
+        let mut liveness = Liveness::between_sites(start);
+        liveness.verify(Duration::ZERO, start);
+        assert_eq!(liveness.due(), start + BETWEEN_SITES);
+        liveness.verify_after_restart(start);
+        assert_eq!(liveness.due(), start + VERIFY_TIMEOUT);
     }
 
     #[test]

@@ -513,6 +513,9 @@ impl Parts {
         if status.has_vxlan {
             prober.open();
         }
+        if let Some(udp) = resources.udp.as_mut().filter(|_| config.gateway) {
+            udp.start_quic(&mut resources.transport, &identity).context("cannot start QUIC")?;
+        }
         let (events_in, events) = mpsc::channel(EVENTS);
         let data = resources.udp.take().map(|sockets| {
             let config = DataplaneConfig {

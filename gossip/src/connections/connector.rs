@@ -6,7 +6,7 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -264,6 +264,11 @@ impl Connector {
             self.dialer.learn(peer, &[dial_target], false, &mut self.entropy, now);
         }
         Some((pending, key))
+    }
+
+    /// The remote address of a connection that is in its handshake, or held.
+    pub(super) fn remote_ip(&self, id: ConnectionId) -> Option<IpAddr> {
+        Some(self.handshakes.get(&id)?.connected.remote.ip())
     }
 
     /// Sends the reason for a refusal, and closes the connection.

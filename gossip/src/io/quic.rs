@@ -23,6 +23,8 @@ use quinn::{
     ClientConfig, Endpoint, EndpointConfig, Incoming, RecvStream, SendStream, ServerConfig, TokioRuntime,
     TransportConfig, VarInt,
 };
+use quinn_proto::HashedConnectionIdGenerator;
+use ring::hmac;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::mpsc::Sender;
 use tokio::sync::oneshot;
@@ -33,6 +35,7 @@ use super::resolve::try_addresses;
 use super::transport::Report;
 use crate::connections::source_key;
 use crate::event::Connected;
+use crate::identity::Identity;
 use crate::target::Target;
 use handshakes::{Decision, Handshakes, LIMIT, Permit};
 use port::{LARGEST_DATAGRAM, OpenPort, Port};
@@ -42,6 +45,8 @@ use tls::{Configs, NAME};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Keep-alive interval, which also refreshes NAT mappings.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
+/// The RTT assumed for a new connection. A dial that a restarting gateway has missed is repeated after three times this.
+const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// Flow-control windows in bytes, before and after the mesh has accepted the connection.
 const INITIAL_WINDOW: u32 = 16 << 10;
 const WINDOW: u32 = 1 << 20;
@@ -64,7 +69,12 @@ pub(super) struct Quic {
 
 impl Quic {
     /// Starts the endpoint on `port`, which serves both inbound and outbound connections.
-    pub(super) fn start(port: Port, open_port: OpenPort, reports: Sender<Report>) -> io::Result<Self> {
+    pub(super) fn start(
+        port: Port,
+        identity: &Identity,
+        open_port: OpenPort,
+        reports: Sender<Report>,
+    ) -> io::Result<Self> {
         let local = port.local;
         let Configs { server, client } = Configs::new().map_err(io::Error::other)?;
         let transport = Arc::new(transport_config().map_err(io::Error::other)?);
@@ -80,7 +90,7 @@ impl Quic {
         let handle = runtime.handle().clone();
         let endpoint = {
             let _there = handle.enter(); // quinn spawns the endpoint's tasks on the current runtime
-            endpoint(port, Some(server))?
+            endpoint(port, restartable(identity), Some(server))?
         };
         handle.spawn(accept(endpoint.clone(), local.port(), reports));
         let dialer = QuicDialer { endpoint: endpoint.clone(), client, local, open_port };
@@ -106,8 +116,21 @@ impl Drop for Quic {
     }
 }
 
-fn endpoint(port: Port, server: Option<ServerConfig>) -> io::Result<Endpoint> {
-    let mut config = EndpointConfig::default();
+/// Returns a configuration whose keys survive a restart. A router that was killed then ends its former connections with
+/// stateless resets (RFC 9000, section 10.3), as the kernel does for TCP, and its peers need no timeout.
+///
+/// Only one endpoint may use these keys: another would reveal the reset tokens of live connections (section 21.11).
+fn restartable(identity: &Identity) -> EndpointConfig {
+    let reset_key = hmac::Key::new(hmac::HMAC_SHA256, &identity.subkey(b"weft quic reset key"));
+    let id_key = u64::from_le_bytes(identity.subkey(b"weft quic connection id key").as_chunks().0[0]);
+    let mut config = EndpointConfig::new(Arc::new(reset_key));
+    config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
+    // All peers need their reset at the same moment. A reset is smaller than the packet that causes it.
+    config.min_reset_interval(Duration::ZERO);
+    config
+}
+
+fn endpoint(port: Port, mut config: EndpointConfig, server: Option<ServerConfig>) -> io::Result<Endpoint> {
     config.max_udp_payload_size(LARGEST_DATAGRAM).map_err(io::Error::other)?;
     config.grease_quic_bit(false); // Keep the fixed bit (0x40) set: `is_quic` demultiplexes on it.
     Endpoint::new_with_abstract_socket(config, server, Arc::new(port), Arc::new(TokioRuntime))
@@ -122,6 +145,7 @@ fn transport_config() -> Result<TransportConfig, quinn::VarIntBoundsExceeded> {
         .receive_window(INITIAL_WINDOW.into())
         .send_window(u64::from(WINDOW))
         .max_idle_timeout(Some(IDLE_TIMEOUT.try_into()?))
+        .initial_rtt(INITIAL_RTT)
         .keep_alive_interval(Some(KEEP_ALIVE))
         .datagram_receive_buffer_size(None)
         .mtu_discovery_config(None);
@@ -151,7 +175,8 @@ impl QuicDialer {
 
     async fn connect_from_spare_port(&self, address: SocketAddr) -> Result<NewConnection, String> {
         sleep(SPARE_PORT_AFTER).await;
-        let spare = Port::spare(&self.open_port, address).and_then(|port| endpoint(port, None));
+        let spare = Port::spare(&self.open_port, address)
+            .and_then(|port| endpoint(port, EndpointConfig::default(), None));
         self.connect_from(&spare.map_err(|error| error.to_string())?, address).await
     }
 

@@ -26,6 +26,7 @@ use super::quic::port::{OpenPort, Port, QuicInbox};
 use super::quic::{Quic, QuicConnection};
 use super::tcp;
 use crate::event::{Connected, ConnectionId, Input, Output, WRITE_REPORT_BYTES};
+use crate::identity::Identity;
 use crate::target::{Target, TransportKind};
 
 /// Timeout for a dial, including DNS resolution.
@@ -144,9 +145,14 @@ impl Transport {
     ///
     /// # Errors
     /// If `sockets` is empty, or the QUIC thread cannot be started.
-    pub fn start_quic(&mut self, sockets: Vec<UdpSocket>, open_port: OpenPort) -> io::Result<QuicInbox> {
+    pub fn start_quic(
+        &mut self,
+        identity: &Identity,
+        sockets: Vec<UdpSocket>,
+        open_port: OpenPort,
+    ) -> io::Result<QuicInbox> {
         let (port, inbox) = Port::new(sockets)?;
-        self.quic = Some(Quic::start(port, open_port, self.reporter.clone())?);
+        self.quic = Some(Quic::start(port, identity, open_port, self.reporter.clone())?);
         Ok(inbox)
     }
 

@@ -76,7 +76,7 @@ impl HostResources {
             listen.set_ip(Ipv4Addr::LOCALHOST.into());
         }
         let spare = SocketAddr::new(listen.ip(), 0);
-        let mut transport = listen_on(if taken.mesh.is_some() { spare } else { listen }).await?;
+        let transport = listen_on(if taken.mesh.is_some() { spare } else { listen }).await?;
         if taken.mesh.is_some() {
             // The mesh port is in use, so the listener has an ephemeral port. Accept no connections there, because the
             // firewall does not block containers from that port.
@@ -86,12 +86,9 @@ impl HostResources {
             listen = spare;
         }
         let udp = config.sleeve.then(|| Sockets::bind(listen));
-        let mut udp = udp.transpose().with_context(|| format!("UDP {listen} cannot be bound"))?;
-        if let Some(udp) = &mut udp {
+        let udp = udp.transpose().with_context(|| format!("UDP {listen} cannot be bound"))?;
+        if let Some(udp) = &udp {
             listen.set_port(udp.port()?);
-            if config.gateway {
-                udp.start_quic(&mut transport).context("cannot start QUIC")?;
-            }
         }
         Ok(Self {
             claim,

@@ -24,6 +24,7 @@ use std::{
     os::fd::{AsFd, AsRawFd, BorrowedFd},
     sync::Arc,
 };
+use weft_gossip::Identity;
 use weft_gossip::io::{QuicInbox, Transport, is_quic};
 
 const RECEIVE_BUFFER: usize = 16 << 20;
@@ -94,14 +95,14 @@ impl Sockets {
     ///
     /// # Errors
     /// When QUIC cannot be started.
-    pub fn start_quic(&mut self, transport: &mut Transport) -> io::Result<()> {
+    pub fn start_quic(&mut self, transport: &mut Transport, identity: &Identity) -> io::Result<()> {
         let copies = self.listening[0].iter().map(|socket| socket.socket.try_clone());
         let copies: Vec<UdpSocket> = copies.collect::<io::Result<_>>()?;
         let listen = copies.first().ok_or(io::ErrorKind::InvalidInput)?.local_addr()?;
         let spare = Arc::new(SparePorts::new(listen.ip())?);
         self.spare = Some(Arc::clone(&spare));
         let open_port = Arc::new(move |remote, inbox| spare.open(remote, inbox));
-        let quic = transport.start_quic(copies, open_port)?;
+        let quic = transport.start_quic(identity, copies, open_port)?;
         self.listening[0].iter_mut().for_each(|socket| socket.quic = Some(quic.clone()));
         Ok(())
     }
@@ -359,7 +360,7 @@ mod tests {
     async fn datagrams_of_quic_are_sorted_out_of_a_run() {
         let (mut sockets, to) = bind();
         let mut transport = Transport::bind(SocketAddr::new(to.ip(), 0)).await.unwrap();
-        sockets.start_quic(&mut transport).unwrap();
+        sockets.start_quic(&mut transport, &Identity::from_secret([1; 32])).unwrap();
         sockets.send(None, Run { to, segment: 2, bytes: &[0x24, 1, 0x41, 2, 0x25, 3, 0xc0] }).unwrap();
         assert_eq!(received(&sockets, 0), [(to, vec![0x24, 1]), (to, vec![0x25, 3])]);
     }

@@ -49,3 +49,27 @@ fn a_link_that_is_cut_in_one_direction_is_one_problem_also_after_a_restart_of_it
         Ok(())
     })
 }
+
+#[test]
+fn a_killed_gateway_resets_its_old_connection_whichever_side_has_dialled() -> Result<()> {
+    scenario(|fabric| {
+        let (mut hosts, wan) = build(fabric, &[("east", 1), ("west", 1)])?;
+        let far = [Vec::new(), targets(&wan, &hosts[..1])];
+        // A spare port would not survive the restart, so nothing would answer there.
+        kernel::drop_arriving(hosts[1].netns(), "udp sport 6783 udp dport != 6783")?;
+        (0..2).try_for_each(|site| launch(&mut hosts[site..=site], 1, &far[site]))?;
+        settle(&mut hosts)?;
+        let containers = attach_each(fabric, &hosts)?;
+        for (killed, other) in [(0, 1), (1, 0)] {
+            // On a busy machine, a restart can take so long that the peer has timed out before.
+            deadline::until_true("the peer gets a stateless reset", 60 * SECOND, || {
+                wait_reaches(containers[0].netns(), containers[1].address(), 30 * SECOND)?;
+                hosts[killed].kill()?;
+                launch(&mut hosts[killed..=killed], 1, &far[killed])?;
+                settle(&mut hosts)?;
+                Ok(hosts[other].log()?.contains("reset by peer"))
+            })?;
+        }
+        soon(&containers[0], &containers[1])
+    })
+}
