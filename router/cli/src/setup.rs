@@ -43,6 +43,8 @@ pub(super) use uninstall::run as uninstall;
 
 /// The config file of the package, which explains the common settings and sets none.
 const TEMPLATE: &str = include_str!("../../../packages/weft.toml");
+/// An empty file that says that Docker had no gateway bridge before Weft, so that `weft uninstall` may remove it.
+const OWNS_GATEWAY_BRIDGE: &str = "/etc/weft/owns-docker_gwbridge";
 /// What `weft init` prints last. It omits the token, because the output of provisioning tools ends up in logs.
 const HOW_TO_JOIN: [&str; 4] = [
     "",
@@ -217,6 +219,9 @@ fn set_up_docker(
         return Ok("Docker is not set up, because IPAM is off".to_owned());
     };
     service.start_plugin(installed)?;
+    if !docker.has_gateway_bridge()? {
+        installed.create(Path::new(OWNS_GATEWAY_BRIDGE), std::io::empty(), 0o644)?;
+    }
     docker.create_network(&range)?;
     Ok(format!("Docker can use the network '{}'", docker::NETWORK))
 }

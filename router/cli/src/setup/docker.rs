@@ -16,6 +16,10 @@ use serde_json::{Value, json};
 pub(super) const NETWORK: &str = "weft";
 /// The name of the network driver and of the IPAM driver.
 const DRIVER: &str = "weft";
+/// The network that gives containers external connectivity. Docker creates it on first use, and never removes it.
+const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+/// The drivers whose networks do without [`GATEWAY_BRIDGE`].
+const SELF_CONTAINED_DRIVERS: [&str; 5] = ["bridge", "host", "ipvlan", "macvlan", "null"];
 const SOCKET: &str = "/run/docker.sock";
 /// How long Docker may take to answer. Under socket activation, the first request also starts it.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -74,10 +78,25 @@ impl Docker {
     /// Returns the networks that use Weft's driver, with their containers.
     pub(super) fn networks(&self) -> Result<Vec<Network>> {
         let ours = self.list()?.into_iter().filter(|network| network.driver == DRIVER);
-        ours.map(|network| {
-            Ok(serde_json::from_str(&self.request(&format!("GET /networks/{}", network.id), None)?)?)
-        })
-        .collect()
+        ours.map(|network| self.inspect(&network)).collect()
+    }
+
+    pub(super) fn has_gateway_bridge(&self) -> Result<bool> {
+        Ok(self.list()?.iter().any(|network| network.name == GATEWAY_BRIDGE))
+    }
+
+    /// Returns [`GATEWAY_BRIDGE`] if it exists, and no container, other network or swarm depends on it.
+    pub(super) fn unused_gateway_bridge(&self) -> Result<Option<Network>> {
+        let networks = self.list()?;
+        let Some(bridge) = networks.iter().find(|network| network.name == GATEWAY_BRIDGE) else {
+            return Ok(None);
+        };
+        let bridge = self.inspect(bridge)?;
+        let info: Value = serde_json::from_str(&self.request("GET /info", None)?)?;
+        let is_unused = bridge.containers().next().is_none()
+            && networks.iter().all(|network| SELF_CONTAINED_DRIVERS.contains(&network.driver.as_str()))
+            && info["Swarm"]["LocalNodeState"] == "inactive";
+        Ok(is_unused.then_some(bridge))
     }
 
     /// Disconnects the containers of a network, which keep running, and removes it.
@@ -87,6 +106,10 @@ impl Docker {
             self.request(&format!("POST /networks/{}/disconnect", network.id), Some(&which))?;
         }
         self.request(&format!("DELETE /networks/{}", network.id), None).map(drop)
+    }
+
+    fn inspect(&self, network: &Network) -> Result<Network> {
+        Ok(serde_json::from_str(&self.request(&format!("GET /networks/{}", network.id), None)?)?)
     }
 
     fn list(&self) -> Result<Vec<Network>> {

@@ -13,7 +13,7 @@ use weft_router::store::io::{self as store, Condition};
 use super::docker::Docker;
 use super::files::{self, Installed};
 use super::service::{self, Service};
-use super::{Host, TEMPLATE, start_advice, systemd};
+use super::{Host, OWNS_GATEWAY_BRIDGE, TEMPLATE, start_advice, systemd};
 use crate::{Context, args::RouterFlags, cni, error::CliError, exit_code::ExitCode, peer, reset};
 
 pub(crate) fn run(
@@ -80,8 +80,8 @@ pub(crate) fn run(
     context.show(Response::Done(lines))
 }
 
-/// Removes the Docker networks that use Weft. If the router `needs_heir`, no container is disconnected while it could
-/// still refuse to leave.
+/// Removes the Docker networks that exist because of Weft. If the router `needs_heir`, no container is disconnected
+/// while it could still refuse to leave.
 fn remove_networks(
     context: &Context<'_>,
     docker: &Docker,
@@ -89,10 +89,7 @@ fn remove_networks(
     installed: &mut Installed,
     needs_heir: bool,
 ) -> Result<Vec<String>, CliError> {
-    let networks = docker.networks()?;
-    if networks.is_empty() {
-        return Ok(Vec::new());
-    }
+    let mut networks = docker.networks()?;
     if needs_heir && networks.iter().any(|network| network.containers().next().is_some()) {
         let peers = peer::status(context)?.peers;
         if !peers.is_empty() && !peers.iter().any(|peer| peer.reachable) {
@@ -102,8 +99,15 @@ fn remove_networks(
             )));
         }
     }
-    service.start_plugin(installed)?;
-    let remove =
-        |network| docker.remove(network).map(|()| format!("removed the Docker network '{}'", network.name));
-    Ok(networks.iter().map(remove).collect::<anyhow::Result<_>>()?)
+    if !networks.is_empty() {
+        service.start_plugin(installed)?;
+    }
+    networks.iter().try_for_each(|network| docker.remove(network))?;
+    if installed.contains(Path::new(OWNS_GATEWAY_BRIDGE))
+        && let Some(bridge) = docker.unused_gateway_bridge()?
+    {
+        docker.remove(&bridge)?;
+        networks.push(bridge);
+    }
+    Ok(networks.iter().map(|network| format!("removed the Docker network '{}'", network.name)).collect())
 }

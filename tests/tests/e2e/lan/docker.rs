@@ -26,6 +26,10 @@ fn the_compose_project_of_the_readme_is_behind_one_vip_and_has_egress() -> Resul
             copy_archive(host, "weft weft-docker")?;
             host.run("cat > /root/compose.yaml", COMPOSE_FILE)?.success("copying compose.yaml")?;
         }
+        shell(
+            &hosts[0],
+            "docker network create -o com.docker.network.bridge.name=docker_gwbridge docker_gwbridge",
+        )?;
         for step in &steps {
             let is_outside = step.host.as_deref() == Some("laptop");
             step.follow(if is_outside { std::slice::from_ref(&laptop) } else { &hosts })?;
@@ -64,7 +68,13 @@ fn the_compose_project_of_the_readme_is_behind_one_vip_and_has_egress() -> Resul
         shell(&hosts[2], "docker run --detach --network weft busybox sleep 1000")?;
         shell(&hosts[2], "weft uninstall")?;
         let left = shell(&hosts[2], "docker network ls; ip link; ls /run/docker/plugins /usr/local/bin")?;
-        ensure!(!left.contains("weft"), "{left}");
+        ensure!(!left.contains("weft") && !left.contains("docker_gwbridge"), "{left}");
+
+        // The gateway bridge stays where something else uses it, and where it is older than Weft.
+        shell(&hosts[1], "docker run --detach --network docker_gwbridge busybox sleep 1000")?;
+        for host in &hosts[..2] {
+            shell(host, "weft uninstall --force && ip link show docker_gwbridge")?;
+        }
         Ok(())
     })
 }
