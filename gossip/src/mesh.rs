@@ -25,7 +25,7 @@ mod removal;
 mod secrets;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 pub use config::{Counters, MeshConfig};
@@ -338,7 +338,7 @@ impl Mesh {
     /// Sends our record as the first message of a new session.
     fn opened(&mut self, session: SessionHandle, local: Option<SocketAddr>, now: Instant) {
         if let Some(local) = local {
-            self.own.seen_at(local, now);
+            self.advertise(local.ip(), now);
         }
         self.publish_record(now);
         send_records(&self.directory, &[self.me], session.connection, &mut self.connections);
@@ -430,6 +430,11 @@ impl Mesh {
         if self.own.record.entries.set_all(entries) {
             self.own.changed(now);
         }
+    }
+
+    /// Adds an address at which peers can dial this router to its record, unless the addresses are configured.
+    pub fn advertise(&mut self, address: IpAddr, now: Instant) {
+        self.own.advertise(address, now);
     }
 
     /// Exempts the pending record changes from the rate limit.

@@ -1,6 +1,6 @@
 //! This router's own record, and the rate-limited publishing of its changes.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::directory::{Directory, Entry, Signed};
@@ -72,10 +72,10 @@ impl OwnRecord {
         self.due
     }
 
-    /// Advertises the local address of a session, unless the addresses are configured.
-    pub(crate) fn seen_at(&mut self, local: SocketAddr, now: Instant) {
+    /// Advertises a local address, unless the addresses are configured.
+    pub(crate) fn advertise(&mut self, local: IpAddr, now: Instant) {
         let Some(port) = self.seen_port else { return };
-        let address = SocketAddr::new(local.ip().to_canonical(), port);
+        let address = SocketAddr::new(local.to_canonical(), port);
         let mut addresses = self.record.addresses();
         if !address.ip().is_unspecified() && addresses.len() < ADDRESS_LIMIT && !addresses.contains(&address)
         {

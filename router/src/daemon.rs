@@ -323,6 +323,11 @@ impl Daemon {
                     self.prober.send(mac, self.mtu, datapath)
                 }
                 Output::Probe { mac, size: Size::Small, datapath } => self.prober.send(mac, 0, datapath),
+                Output::FindRoute { peer, address } => {
+                    if let Some(source) = host::address_towards(address, self.transport.local_addr().ip()) {
+                        self.node.handle_route(peer, source, clock::now());
+                    }
+                }
                 Output::Stop => self.must_stop = true,
                 Output::Leave(call) => self.begin_leaving(call),
             }

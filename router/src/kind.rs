@@ -24,4 +24,5 @@ pub(crate) enum Kind {
     Refused = 19,
     Reservation = 20,
     PolicyState = 24,
+    VxlanSource = 28,
 }

@@ -27,6 +27,7 @@ mod reload;
 mod startup;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -115,6 +116,12 @@ impl Node {
         let connection = self.peers.network.mesh.accept(connected, now);
         self.reconcile(now);
         connection
+    }
+
+    /// Handles the result of [`Output::FindRoute`].
+    pub fn handle_route(&mut self, peer: PeerName, source: IpAddr, now: Instant) {
+        self.peers.network.handle_route(peer, source, now);
+        self.reconcile(now);
     }
 
     /// Handles an event on a gossip connection.

@@ -11,6 +11,7 @@ mod ping;
 mod removals;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -48,6 +49,8 @@ pub(crate) enum Output {
     Data(Command),
     /// Probe the kernel datapath to the peer whose VXLAN device has this MAC address.
     Probe { mac: MacAddr, size: Size, datapath: ProbeDatapath },
+    /// Look up the source address of the route to a peer.
+    FindRoute { peer: PeerName, address: IpAddr },
 }
 
 /// The configuration of [`Peers`], including the state saved by the previous run.

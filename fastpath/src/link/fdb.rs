@@ -54,6 +54,8 @@ pub struct Hop {
 pub struct Remote {
     /// The peer's address on the underlay.
     pub address: IpAddr,
+    /// Another address of the peer from which its VXLAN packets are accepted.
+    pub source: Option<IpAddr>,
     /// The UDP port of the peer's VXLAN device.
     pub port: u16,
     /// Whether both this host and the peer allow fastpath. If so, the peer is probed and its VXLAN packets are
@@ -102,8 +104,9 @@ pub type ChangedRemotes = BTreeMap<RemoteId, (Option<Remote>, Option<Remote>)>;
 /// Returns the source addresses from which VXLAN is accepted: those of peers that allow fastpath, and the VTEPs
 /// inherited from the router's previous run.
 pub fn sources<'a>(remotes: impl Iterator<Item = &'a Remote>, inherited: &Fdb) -> BTreeSet<IpAddr> {
-    let offering = remotes.filter(|remote| remote.allows_fastpath).filter_map(Remote::socket);
-    offering.chain(inherited.hosts.values().copied()).map(|socket| socket.ip()).collect()
+    let offering = remotes.filter(|remote| remote.allows_fastpath);
+    let addresses = offering.flat_map(|remote| [remote.socket().map(|socket| socket.ip()), remote.source]);
+    addresses.flatten().chain(inherited.hosts.values().map(SocketAddr::ip)).collect()
 }
 
 /// The FDB and neighbour entries for remote endpoints, by kernel table.

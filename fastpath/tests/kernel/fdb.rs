@@ -291,6 +291,7 @@ fn many(peers: u32) -> BTreeMap<RemoteId, Remote> {
         let remote = Remote {
             address: Ipv4Addr::from(0xc612_0001 + peer).into(),
             port: 6784,
+            source: None,
             allows_fastpath: true,
             uplink: Some(Uplink::Fastpath),
             native: None,

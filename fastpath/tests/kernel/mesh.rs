@@ -66,6 +66,7 @@ pub(crate) fn remote(underlay: Underlay, number: usize) -> (RemoteId, Remote) {
     let remote = Remote {
         address: address(underlay, number),
         port: PORT,
+        source: None,
         allows_fastpath: true,
         uplink: Some(Uplink::Fastpath),
         native: None,

@@ -1,6 +1,7 @@
 //! The effects that the control plane requests.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use weft_api::{ApiError, Response};
 use weft_fastpath::{ContainerLink, Listener, MacAddr, ProbeDatapath};
@@ -44,6 +45,13 @@ pub enum Output {
         /// The datapath over which to send the probe.
         datapath: ProbeDatapath,
     },
+    /// Look up the route to a peer, and pass its source address to [`super::Node::handle_route`].
+    FindRoute {
+        /// The peer.
+        peer: PeerName,
+        /// The peer's underlay address.
+        address: IpAddr,
+    },
     /// Listen for ARP and NDP about exactly these addresses, and report to [`super::Node::handle_address_claims`].
     Listen(BTreeSet<Listener>),
     /// Send a frame on the NIC of a listener.
@@ -69,6 +77,7 @@ impl From<peers::Output> for Output {
         match output {
             peers::Output::Transport(output) => Self::Transport(output),
             peers::Output::Data(command) => Self::Data(command),
+            peers::Output::FindRoute { peer, address } => Self::FindRoute { peer, address },
             peers::Output::Probe { mac, size, datapath } => Self::Probe { mac, size, datapath },
         }
     }

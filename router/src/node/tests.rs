@@ -34,6 +34,7 @@ fn words(outputs: &[Output]) -> Vec<&'static str> {
         Output::Stop => Some("stop"),
         Output::KernelUpdate(_)
         | Output::Probe { .. }
+        | Output::FindRoute { .. }
         | Output::Listen(_)
         | Output::Frame(..)
         | Output::AttachAgain(_)

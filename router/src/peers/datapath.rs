@@ -75,6 +75,11 @@ pub enum DatapathOutput {
         /// The peer.
         peer: PeerName,
     },
+    /// Look up the route to this peer again. A changed source address would explain why its probes are lost.
+    FindRoute {
+        /// The peer.
+        peer: PeerName,
+    },
     /// The peer's datapath, its path, or the reason for the choice has changed.
     Changed {
         /// The peer.
@@ -115,6 +120,10 @@ impl Datapaths {
         self.devices.insert(MacAddr::vxlan_of(name.as_u64()), name);
         let peer = self.peers.entry(name).or_insert_with(|| Peer::new(name, &self.local));
         let before = std::mem::replace(&mut peer.profile, profile);
+        // The first record of a restarted router lacks the source address, from which its kernel keeps sending.
+        if peer.is_probed() && before.address == peer.profile.address {
+            peer.profile.source = peer.profile.source.or(before.source);
+        }
         if before.sleeve != peer.profile.sleeve {
             self.outputs.push_back(DatapathOutput::Data(Command::Address {
                 peer: name,
@@ -181,6 +190,9 @@ impl Datapaths {
             let mac = MacAddr::vxlan_of(name.as_u64());
             for probe in peer.probe.iter_mut().chain(&mut peer.native_probe) {
                 let due = probe.handle_timeout(interval, now);
+                if due.is_some() && probe.is_failing() {
+                    self.outputs.push_back(DatapathOutput::FindRoute { peer: name });
+                }
                 self.outputs.extend(due.map(|size| DatapathOutput::Probe {
                     mac,
                     size,
@@ -455,6 +467,7 @@ impl Peer {
         let used = self.choice.datapath == Some(Datapath::Native);
         (!self.profile.other_cluster).then(|| Remote {
             address: self.profile.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+            source: self.profile.source,
             port: self.allowed.fastpath.clone().unwrap_or_default(),
             allows_fastpath: self.is_probed(),
             uplink: self.uplink(),
@@ -521,6 +534,8 @@ impl Peer {
             "address": self.profile.address,
             "address_is_confirmed": self.profile.confirmed,
             "our_address": self.profile.our_address,
+            "source": self.profile.source,
+            "our_source": self.profile.our_source,
             "offer": self.profile.offer,
             "fastpath_probes": self.probe.as_ref().map(Probe::state),
             "native_probes": self.native_probe.as_ref().map(Probe::state),

@@ -57,6 +57,16 @@ impl RecordEntry for RelayedPeer {
     type Id = PeerName;
 }
 
+/// The address from which the publishing host sends VXLAN to a peer (the entry's key). It is published only if the peer
+/// knows the host by another address. The kernel takes it from the routing table, and cannot set it per peer.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct VxlanSource(pub IpAddr);
+
+impl RecordEntry for VxlanSource {
+    const KIND: u16 = Kind::VxlanSource as u16;
+    type Id = PeerName;
+}
+
 /// Other routers may remove the publishing router after it has been unreachable for this long.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RemoveAfter(pub Duration);

@@ -29,11 +29,10 @@ use weft_sleeve::dataplane::Command;
 use weft_sleeve::handshake::{Handshakes, KnownPeer};
 use weft_sleeve::packet::Destination;
 use weft_sleeve::path::{Path, PathState};
-use weft_sleeve::route::Source;
 
 use super::Output;
 use super::datapath::{self, DatapathOutput, Datapaths, Peer, Profiles, SiteLinks};
-use super::entries::{Endpoint, RelayedPeer};
+use super::entries::{Endpoint, RelayedPeer, VxlanSource};
 use crate::config::Settings;
 use crate::reconcile::UpdateTracker;
 use endpoints::Endpoints;
@@ -124,16 +123,45 @@ impl Network {
         network
     }
 
-    /// Looks up this host's source address for reaching each peer. The result is used until a session with that peer
-    /// shows the address actually in use.
+    /// Looks up this host's source address for reaching each peer, before there are sessions.
     pub(crate) fn find_own_addresses(&mut self, towards: impl Fn(IpAddr) -> Option<IpAddr>, now: Instant) {
-        let address = |peer: PeerName| self.datapaths.peer(peer)?.profile().address;
         let peers = self.mesh.records().map(|record| record.name);
-        let ours = peers.filter_map(|peer| Some((peer, towards(address(peer)?)?)));
-        for (peer, own) in ours.collect::<Vec<_>>() {
-            self.profiles.our_addresses.entry(peer).or_insert(own);
+        let sources = peers.filter_map(|peer| Some((peer, towards(self.address(peer)?)?)));
+        for (peer, source) in sources.collect::<Vec<_>>() {
+            self.handle_route(peer, source, now);
+        }
+    }
+
+    fn address(&self, peer: PeerName) -> Option<IpAddr> {
+        self.datapaths.peer(peer)?.profile().address
+    }
+
+    /// Requests the route to a peer of this site. Between sites, QUIC decides on the source address.
+    fn find_route(&mut self, peer: PeerName) {
+        let address = self.address(peer).filter(|_| !self.is_in_other_site(peer));
+        self.outputs.extend(address.map(|address| Output::FindRoute { peer, address }));
+    }
+
+    /// Handles the source address of the route to a peer, which may know this host by another address. Sleeve then
+    /// sends from that other address. VXLAN cannot, so the peer is told which source to accept.
+    pub(crate) fn handle_route(&mut self, peer: PeerName, source: IpAddr, now: Instant) {
+        let advertised = || Some(self.mesh.own_record().addresses().first()?.ip());
+        let differs =
+            self.profiles.session_address(peer).or_else(advertised).is_some_and(|known| known != source);
+        self.mesh.set(&peer, differs.then_some(&VxlanSource(source)), now);
+        if differs {
+            // The known address may be a VIP that moves to another host.
+            self.mesh.advertise(source, now);
+        }
+        if self.profiles.note_route(peer, source) {
+            self.pin_sleeve_source(peer);
             self.record_changed(peer, now);
         }
+    }
+
+    fn pin_sleeve_source(&mut self, peer: PeerName) {
+        let source = self.profiles.sleeve_source(peer);
+        self.outputs.push_back(Output::Data(Command::Source { peer, source }));
     }
 
     /// Handles a transport event.
@@ -274,6 +302,7 @@ impl Network {
             }
             DatapathOutput::Changed { peer } => self.datapath_changed(peer, now),
             DatapathOutput::FindRelays { peer } => self.look_for_relays(peer, now),
+            DatapathOutput::FindRoute { peer } => self.find_route(peer),
             DatapathOutput::OfferChanged => self.mesh.set(&(), Some(&self.datapaths.offer()), now),
         }
     }
@@ -287,15 +316,15 @@ impl Network {
         self.mesh.set_all(self.datapaths.relayed().into_iter().map(|peer| (peer, RelayedPeer)), now);
     }
 
-    /// Handles a new session. On a gateway, also sets the source address or port for sleeve datagrams to this peer.
+    /// Handles a new session.
     fn established(&mut self, peer: PeerName, connected: Connected, outbound: bool, now: Instant) {
         tracing::info!(%peer, nickname = self.nickname(peer), remote = %connected.remote, "session established");
-        self.profiles.note_session(peer, connected);
-        if self.settings.gateway {
-            self.outputs
-                .push_back(Output::Data(Command::Source { peer, source: source(connected, outbound) }));
+        self.profiles.note_session(peer, connected, outbound);
+        if connected.transport() == TransportKind::Quic {
+            self.pin_sleeve_source(peer);
         }
         self.record_changed(peer, now);
+        self.find_route(peer);
     }
 
     /// Handles a new record of a peer, or a new session with it.
@@ -392,6 +421,7 @@ impl Network {
     /// host.
     fn look_for_relays(&mut self, peer: PeerName, now: Instant) {
         self.mesh.verify(peer, now);
+        self.find_route(peer);
         let extra_timeout = self.mesh.extra_timeout(now);
         if !self.datapaths.peer(peer).is_some_and(|known| known.may_be_late(extra_timeout, now)) {
             self.find_paths(peer, now);
@@ -438,6 +468,7 @@ impl Network {
         self.site_links.forget(peer, &mut self.mesh, now);
         self.regrade_links(now);
         self.profiles.forget(peer);
+        self.mesh.set::<VxlanSource>(&peer, None, now);
         // A router that leaves by itself disconnects its containers.
         if !self.mesh.has_left_by_itself(peer) {
             self.cluster_changes.abandoned.extend(self.arbiter.listed_by(peer));
@@ -563,11 +594,4 @@ fn endpoints_command(peer: PeerName, remote: Option<&Remote>) -> Command {
     let macs = remote.map(|remote| remote.endpoints.keys().copied().collect()).unwrap_or_default();
     let flooded = remote.is_some_and(|remote| remote.is_flooded_by(Uplink::Sleeve));
     Command::Endpoints { peer, macs, flooded }
-}
-
-/// Returns the source address or port that makes sleeve datagrams take the same path as a QUIC connection; `None` for a
-/// TCP connection.
-fn source(connected: Connected, outbound: bool) -> Option<Source> {
-    let local = connected.local.filter(|_| connected.transport() == TransportKind::Quic)?;
-    Some(if outbound { Source::Port(local.port()) } else { Source::Address(local.ip()) })
 }

@@ -202,7 +202,7 @@ impl DesiredKernel {
             return;
         }
         // The VXLAN source filter in our nftables tables depends on each peer's address and fastpath permission.
-        let source = |remote: &Remote| (remote.allows_fastpath, remote.address);
+        let source = |remote: &Remote| (remote.allows_fastpath, remote.address, remote.source);
         changed.tables |= before.as_ref().map(source) != after.as_ref().map(source);
         let (_, newest) = changed.peers.entry(id).or_insert((before, None));
         *newest = after;

@@ -186,6 +186,7 @@ impl World {
             | Output::Detached { .. }
             | Output::DnsClients(_)
             | Output::Probe { .. }
+            | Output::FindRoute { .. }
             | Output::Listen(_)
             | Output::Frame(..)
             | Output::AttachAgain(_)

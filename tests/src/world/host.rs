@@ -260,6 +260,7 @@ impl Host {
                 self.later(QUEUE, |host| host.data(|data, time| data.handle_command(command, time)));
             }
             Output::Names(..) | Output::Detached { .. } | Output::DnsClients(_) => {} // DNS and events are not simulated
+            Output::FindRoute { .. } => {} // a simulated host has one address
             Output::Persist => self.write(),
             Output::KernelUpdate(update) => self.order(Job::Update(update)),
             Output::Connect(call, link) => self.order(Job::Connect(call, link)),

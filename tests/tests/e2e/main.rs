@@ -59,6 +59,7 @@ mod reload;
 mod remove;
 mod restart;
 mod router_outage;
+mod second_address;
 mod second_launch;
 mod secret;
 mod service;

@@ -217,7 +217,8 @@ fn remote(name: u8, address: &str, uplink: Option<Uplink>) -> (RemoteId, Remote)
     let endpoint = Ipv4Addr::new(10, 32, 0, name);
     let endpoints = BTreeMap::from([(MacAddr::from_ip(endpoint), BTreeSet::from([endpoint.into()]))]);
     let address = address.parse().unwrap();
-    let remote = Remote { address, port: 6784, allows_fastpath: true, uplink, native: None, endpoints };
+    let remote =
+        Remote { address, port: 6784, source: None, allows_fastpath: true, uplink, native: None, endpoints };
     (RemoteId(u64::from(name) << 32), remote)
 }
 

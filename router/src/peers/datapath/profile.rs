@@ -9,10 +9,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use weft_fastpath::{MacAddr, Nic};
 use weft_gossip::{Connected, Mesh, PeerName, PeerSecret, Record, TransportKind};
+use weft_sleeve::route::Source;
 use weft_sleeve::suite::{Suite, Suites};
 
 use super::offer::{Fastpath, Offer, Plaintext};
 use super::reason::Reason;
+use crate::peers::entries::VxlanSource;
 
 /// A peer's address and offer, taken from its record and its session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,6 +22,8 @@ pub struct Profile {
     /// The peer's underlay address. It is `None` for a peer in another site, unless both routers are gateways, because
     /// sites may use overlapping underlay addresses.
     pub address: Option<IpAddr>,
+    /// The source address of the peer's VXLAN packets, if it is not `address`.
+    pub source: Option<IpAddr>,
     /// The destination of sleeve datagrams; `None` if there is no direct path.
     pub sleeve: Option<SocketAddr>,
     /// Whether the peer is in another site.
@@ -33,6 +37,8 @@ pub struct Profile {
     pub confirmed: bool,
     /// This host's address as the peer sees it; `None` until it is learned from a session or a route lookup.
     pub our_address: Option<IpAddr>,
+    /// The source address of this host's route to the peer; `None` until it has been looked up.
+    pub our_source: Option<IpAddr>,
     /// The datapaths that the peer offers; `None` if its record has no offer that this version can decode.
     pub offer: Option<Offer>,
 }
@@ -43,16 +49,21 @@ pub(crate) struct Profiles {
     /// The site of this router, and whether it is a gateway.
     site: String,
     gateway: bool,
-    /// Our own address as each peer sees it, from the last session or from this host's routing table.
-    pub(crate) our_addresses: BTreeMap<PeerName, IpAddr>,
-    /// The remote ports of the QUIC sessions with other gateways. Behind NAT, they differ from the offered ports.
-    quic_ports: BTreeMap<PeerName, u16>,
+    /// The latest session with each peer, even if it has ended.
+    sessions: BTreeMap<PeerName, Session>,
+    /// The source address of this host's route to each peer.
+    route_sources: BTreeMap<PeerName, IpAddr>,
+}
+
+#[derive(Debug)]
+struct Session {
+    connected: Connected,
+    outbound: bool,
 }
 
 impl Profiles {
     pub(crate) fn new(site: String, gateway: bool) -> Self {
-        let (our_addresses, quic_ports) = Default::default();
-        Self { site, gateway, our_addresses, quic_ports }
+        Self { site, gateway, sessions: BTreeMap::new(), route_sources: BTreeMap::new() }
     }
 
     /// Builds the profile of a peer; `None` for a peer of this site that has no address.
@@ -77,10 +88,12 @@ impl Profiles {
         // Sleeve datagrams use the same port as QUIC, so that they pass through the same NAT mapping.
         let offered =
             offer.as_ref().and_then(|offer| offer.sleeve).filter(|_| !other_cluster && !other_secret);
-        let port = offered.map(|offered| self.quic_ports.get(&record.name).copied().unwrap_or(offered));
+        let session = self.sessions.get(&record.name).map(|session| session.connected);
+        let quic = session.filter(|session| session.transport() == TransportKind::Quic);
+        let port = offered.map(|offered| quic.map_or(offered, |quic| quic.remote.port()));
         let sleeve = address.zip(port).map(SocketAddr::from);
         let confirmed = address.is_some_and(|address| advertised.contains(&address));
-        let our_address = self.our_addresses.get(&record.name).copied();
+        let our_source = self.route_sources.get(&record.name).copied();
         Some(Profile {
             address,
             sleeve,
@@ -88,26 +101,45 @@ impl Profiles {
             other_cluster,
             other_secret,
             confirmed,
-            our_address,
+            source: record.entries.get(&mesh.name()).map(|VxlanSource(source)| source),
+            our_address: self.session_address(record.name).or(our_source),
+            our_source,
             offer,
         })
     }
 
-    /// Records our local address from a new session, and the peer's port if the session uses QUIC.
-    pub(crate) fn note_session(&mut self, peer: PeerName, connected: Connected) {
-        if let Some(ours) = connected.local {
-            self.our_addresses.insert(peer, ours.ip());
-        }
-        match connected.transport() {
-            TransportKind::Quic => self.quic_ports.insert(peer, connected.remote.port()),
-            TransportKind::Tcp => self.quic_ports.remove(&peer),
-        };
+    /// Records a new session. Its remote address may have another route than that of the previous one.
+    pub(crate) fn note_session(&mut self, peer: PeerName, connected: Connected, outbound: bool) {
+        self.sessions.insert(peer, Session { connected, outbound });
+        self.route_sources.remove(&peer);
     }
 
-    /// Forgets the sessions with a peer that was removed.
+    /// Records the source address of the route to a peer. Returns whether it has changed.
+    pub(crate) fn note_route(&mut self, peer: PeerName, source: IpAddr) -> bool {
+        self.route_sources.insert(peer, source) != Some(source)
+    }
+
+    /// Returns this host's address in the latest session with a peer.
+    pub(crate) fn session_address(&self, peer: PeerName) -> Option<IpAddr> {
+        Some(self.sessions.get(&peer)?.connected.local?.ip())
+    }
+
+    /// Returns the source that lets sleeve datagrams pass the same NATs and firewalls as the session with a peer;
+    /// `None` if the kernel chooses it anyway.
+    pub(crate) fn sleeve_source(&self, peer: PeerName) -> Option<Source> {
+        let Session { connected, outbound } = self.sessions.get(&peer)?;
+        let local = connected.local?;
+        match connected.transport() {
+            TransportKind::Quic if *outbound => Some(Source::Port(local.port())),
+            TransportKind::Tcp if *self.route_sources.get(&peer)? == local.ip() => None,
+            TransportKind::Quic | TransportKind::Tcp => Some(Source::Address(local.ip())),
+        }
+    }
+
+    /// Forgets a peer that was removed.
     pub(crate) fn forget(&mut self, peer: PeerName) {
-        self.our_addresses.remove(&peer);
-        self.quic_ports.remove(&peer);
+        self.sessions.remove(&peer);
+        self.route_sources.remove(&peer);
     }
 }
 
@@ -179,7 +211,9 @@ impl LocalHost {
             return Err(Reason::OtherSite);
         }
         self.config.fastpath.ok_or(Reason::FastpathOffHere)?;
-        if !self.config.plaintext.allows(peer.address.filter(|_| peer.confirmed)) {
+        let theirs = [peer.address.filter(|_| peer.confirmed), peer.source.or(peer.address)];
+        let ours = [peer.our_address, peer.our_source.or(peer.our_address)];
+        if !theirs.into_iter().all(|address| self.config.plaintext.allows(address)) {
             return Err(Reason::NotTrustedHere);
         }
         self.kernel.clone().map_err(Reason::FastpathImpossibleHere)?;
@@ -187,7 +221,9 @@ impl LocalHost {
         match &offer.fastpath {
             Fastpath::SwitchedOff => Err(Reason::FastpathOffThere),
             Fastpath::Impossible(why) => Err(Reason::FastpathImpossibleThere(why.clone())),
-            Fastpath::Port(port) if offer.plaintext.allows(peer.our_address) => Ok(*port),
+            Fastpath::Port(port) if ours.into_iter().all(|address| offer.plaintext.allows(address)) => {
+                Ok(*port)
+            }
             Fastpath::Port(_) => Err(Reason::NotTrustedThere),
         }
     }

@@ -66,6 +66,8 @@ impl Scene {
             other_cluster: false,
             other_secret: false,
             confirmed: true,
+            source: None,
+            our_source: None,
             our_address: Some(address(1)),
             offer: Some(offer),
         };
@@ -103,6 +105,7 @@ impl Scene {
                 DatapathOutput::Probe { .. }
                 | DatapathOutput::Data(_)
                 | DatapathOutput::SleeveEnded { .. }
+                | DatapathOutput::FindRoute { .. }
                 | DatapathOutput::Changed { .. }
                 | DatapathOutput::OfferChanged => {}
             }
@@ -315,6 +318,20 @@ fn no_plaintext_is_sent_to_an_unconfirmed_address() {
             "encrypted as configured: secret set and link not trusted".into()
         )
     );
+}
+
+#[test]
+fn plaintext_needs_trusted_source_addresses_at_both_ends() {
+    let within = || Plaintext::Within(vec!["192.0.2.0/24".parse().unwrap()]);
+    let (inside, outside) = (Some([192, 0, 2, 9].into()), Some([198, 51, 100, 9].into()));
+    for (source, our_source, is_allowed) in
+        [(inside, inside, true), (outside, None, false), (None, outside, false)]
+    {
+        let mut scene = Scene::new(within(), Offer { plaintext: within(), ..offer() });
+        let profile = scene.datapaths.peer(PEER).unwrap().profile().clone();
+        scene.datapaths.set_peer(PEER, Profile { source, our_source, ..profile }, scene.now);
+        assert_eq!(scene.datapaths.peer(PEER).unwrap().is_probed(), is_allowed);
+    }
 }
 
 #[test]

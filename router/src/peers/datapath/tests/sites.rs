@@ -72,6 +72,8 @@ impl Sites {
                 sleeve: None,
                 other_site: site(one) != site(two),
                 confirmed: true,
+                source: None,
+                our_source: None,
                 our_address: None,
                 offer: Some(offer.clone()),
             };
@@ -130,6 +132,7 @@ impl Sites {
                     self.datapaths[router].find_relays(peer, usable, now);
                 }
                 DatapathOutput::Probe { .. }
+                | DatapathOutput::FindRoute { .. }
                 | DatapathOutput::Changed { .. }
                 | DatapathOutput::OfferChanged => {}
             }
