@@ -260,6 +260,16 @@ impl Dialer {
         self.waiting.set(key.clone(), Some(now + OURSELVES_INTERVAL));
     }
 
+    /// Records that a dial to `peer` has reached another router, which now has that address. Tries the next address.
+    pub(crate) fn address_moved(&mut self, peer: PeerName, address: SocketAddr, now: Instant) {
+        let key = Key::Peer(peer);
+        let Some(candidate) = self.end_attempt(&key) else { return };
+        candidate.dial_targets.retain(|target| target.address() != Some(address));
+        if !candidate.dial_targets.is_empty() && !self.connected.contains(&peer) {
+            self.waiting.set(key, Some(now + SPREAD));
+        }
+    }
+
     /// Records that a dial succeeded and that the candidate is `peer`.
     pub(crate) fn succeeded(&mut self, key: &Key, peer: PeerName) {
         if let Some(candidate) = self.end_attempt(key) {

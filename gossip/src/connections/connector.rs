@@ -253,6 +253,9 @@ impl Connector {
         let key = pending.dial.take().map(|dial| dial.key);
         self.deadlines.set(id, None);
         match &key {
+            Some(Key::Peer(wanted)) if *wanted != peer => {
+                self.dialer.address_moved(*wanted, pending.connected.remote, now)
+            }
             Some(key) => self.dialer.succeeded(key, peer),
             None => self.limiter.leave(ip, id, true),
         }

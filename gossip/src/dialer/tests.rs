@@ -203,3 +203,15 @@ fn all_targets_of_a_departed_peer_are_dropped() {
     assert_eq!(dialer.candidates().count(), 1, "another peer's target stays");
     assert_eq!(dialer.targets(), [dial_target(3)]);
 }
+
+#[test]
+fn an_address_that_has_moved_to_another_router_is_dropped_and_the_next_is_tried() {
+    let (mut dialer, mut now) = (Dialer::new(lower()), origin());
+    dialer.learn(higher(), &[dial_target(2), dial_target(3)], false, &mut entropy(), now);
+    for host in [2, 3] {
+        now += SECOND;
+        assert_eq!(dial(&mut dialer, now).1, dial_target(host));
+        dialer.address_moved(higher(), address(host), now);
+    }
+    assert_eq!(dialer.due(), None);
+}
