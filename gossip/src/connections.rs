@@ -150,6 +150,7 @@ impl Connections {
         match input {
             Input::Received { connection, bytes } => self.receive(connection, &bytes, now),
             Input::Writable { connection, queued } => self.writable(connection, queued),
+            Input::Migrated { connection, remote } => self.migrated(connection, remote),
             Input::Closed { connection, error } => self.closed(connection, error.as_deref(), now),
             Input::Dialed { connection, connected } => self.dialed(connection, connected, now),
             Input::DialFailed { connection, error } => self.dial_failed(connection, &error, now),
@@ -202,6 +203,15 @@ impl Connections {
         link.queued = queued;
         if queued < DRAINED_AT && std::mem::take(&mut link.is_slow) {
             self.reports.events.push_back(Event::NeedsResync(connection));
+        }
+    }
+
+    fn migrated(&mut self, connection: ConnectionId, remote: SocketAddr) {
+        let Some(link) = self.links.get_mut(&connection) else { return };
+        link.connected.remote = remote;
+        let (peer, connected, outbound) = (link.handle.peer, link.connected, link.key.is_some());
+        if self.peers.get(&peer).is_some_and(|sessions| sessions.reported == Some(connection)) {
+            self.reports.output(Output::Established { peer, connected, outbound });
         }
     }
 

@@ -47,6 +47,8 @@ pub enum Input {
     DialFailed { connection: ConnectionId, error: String },
     /// Bytes arrived, in order.
     Received { connection: ConnectionId, bytes: Vec<u8> },
+    /// The remote end of a QUIC connection has a new address or port.
+    Migrated { connection: ConnectionId, remote: SocketAddr },
     /// The connection ended: the other side closed it, or there was an error.
     Closed { connection: ConnectionId, error: Option<String> },
     /// Bytes were written, and `queued` bytes remain in the send queue. See [`WRITE_REPORT_BYTES`].
@@ -63,7 +65,7 @@ pub enum Output {
     Send { connection: ConnectionId, bytes: Vec<u8> },
     /// Flush the send queue with a short timeout, then close. Also cancels a dial. No response is needed.
     Close { connection: ConnectionId },
-    /// A session with a peer is open and its record has arrived. Emitted again if a new session replaces this one.
+    /// A session with a peer is open and its record has arrived. Emitted again if it migrates or is replaced.
     Established { peer: PeerName, connected: Connected, outbound: bool },
     /// The last session with a peer ended. `is_orderly` says that the peer closed it or was removed.
     Lost { peer: PeerName, reason: String, is_orderly: bool },

@@ -1,5 +1,6 @@
 //! Read-only snapshots of connections, for `weft status`.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::Link;
@@ -28,6 +29,8 @@ pub struct ConnectionView {
     pub connection: Option<ConnectionId>,
     /// The target as configured, or the remote address.
     pub address: String,
+    /// The remote address that the session uses now; `None` without a session.
+    pub remote: Option<SocketAddr>,
     /// TCP or QUIC.
     pub transport: TransportKind,
     /// Whether this router initiated the connection.
@@ -69,6 +72,7 @@ pub(super) fn of_session(link: &Link) -> ConnectionView {
         connection: Some(link.handle.connection),
         target: target.is_some(),
         address: target.unwrap_or_else(|| link.connected.remote.to_string()),
+        remote: Some(link.connected.remote),
         transport: link.connected.transport(),
         outbound: link.key.is_some(),
         state: ConnectionState::Established,
@@ -96,6 +100,7 @@ fn of_candidate(dialer: &Dialer, key: &Key, candidate: &Candidate) -> Option<Con
         connection: attempt,
         target: matches!(key, Key::Target(_)),
         address: candidate.dial_target()?.to_string(),
+        remote: None,
         transport: candidate.dial_target()?.transport(),
         outbound: true,
         state,

@@ -184,7 +184,7 @@ impl QuicDialer {
         let port = endpoint.local_addr().map_err(|error| error.to_string())?.port();
         let connecting = endpoint.connect_with(self.client.clone(), address, NAME);
         let connection = connecting.map_err(|error| error.to_string())?.await;
-        let connection = QuicConnection { connection: connection.map_err(|error| error.to_string())? };
+        let connection = QuicConnection::new(connection.map_err(|error| error.to_string())?);
         let stream = connection.connection.open_bi().await.map_err(|error| error.to_string())?;
         let local = source_towards(address, self.local.ip());
         connection.opened(stream, local.map(|ip| SocketAddr::new(ip, port)))
@@ -221,7 +221,7 @@ async fn accept(endpoint: Endpoint, port: u16, reports: Sender<Report>) {
 async fn greet(incoming: Incoming, port: u16, permit: Permit, reports: Sender<Report>) {
     let remote = incoming.remote_address();
     let greeting = async {
-        let connection = QuicConnection { connection: incoming.await.map_err(|error| error.to_string())? };
+        let connection = QuicConnection::new(incoming.await.map_err(|error| error.to_string())?);
         let stream = connection.connection.accept_bi().await.map_err(|error| error.to_string())?;
         let local = connection.connection.local_ip();
         connection.opened(stream, local.map(|ip| SocketAddr::new(ip, port)))
@@ -240,9 +240,21 @@ async fn greet(incoming: Incoming, port: u16, permit: Permit, reports: Sender<Re
 #[derive(Debug)]
 pub(super) struct QuicConnection {
     connection: quinn::Connection,
+    /// The remote address that the mesh knows.
+    remote: SocketAddr,
 }
 
 impl QuicConnection {
+    fn new(connection: quinn::Connection) -> Self {
+        Self { remote: canonical(connection.remote_address()), connection }
+    }
+
+    /// Returns the remote address if it has changed since the last call. quinn has no event for this.
+    pub(super) fn take_migration(&mut self) -> Option<SocketAddr> {
+        let current = canonical(self.connection.remote_address());
+        (std::mem::replace(&mut self.remote, current) != current).then_some(current)
+    }
+
     /// Combines the opened stream, the addresses and the channel binding into a [`NewConnection`].
     fn opened(
         self,
@@ -252,8 +264,8 @@ impl QuicConnection {
         let mut binding = [0; 32];
         let exported = self.connection.export_keying_material(&mut binding, b"EXPORTER-weft-session", b"");
         exported.map_err(|_| "cannot export the TLS channel binding".to_owned())?;
-        let remote = canonical(self.connection.remote_address());
-        let connected = Connected { remote, local: local.map(canonical), binding: Some(binding) };
+        let connected =
+            Connected { remote: self.remote, local: local.map(canonical), binding: Some(binding) };
         let (reader, writer) = (Box::new(reader), WriteHalf::Quic(writer));
         Ok(NewConnection { connected, reader, writer, quic: Some(self) })
     }

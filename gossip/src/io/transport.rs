@@ -178,6 +178,10 @@ impl Transport {
                 return TransportEvent::Input(input);
             }
             match self.reports.recv().await.expect("the transport holds a sender itself") {
+                Report::Input(input @ Input::Received { connection, .. }) => {
+                    self.check_migration(connection);
+                    return TransportEvent::Input(input);
+                }
                 Report::Input(input) => return TransportEvent::Input(input),
                 Report::Accepted(new) => {
                     return TransportEvent::Accepted { connected: new.connected, token: AcceptToken(new) };
@@ -227,6 +231,12 @@ impl Transport {
         if matches!(self.connections.get(&connection), Some(Connection::Dialing { .. })) {
             self.own.push_back(Input::Dialed { connection, connected: new.connected });
             self.open(connection, new);
+        }
+    }
+
+    fn check_migration(&mut self, connection: ConnectionId) {
+        if let Some(Connection::Open { quic: Some(quic), .. }) = self.connections.get_mut(&connection) {
+            self.own.extend(quic.take_migration().map(|remote| Input::Migrated { connection, remote }));
         }
     }
 

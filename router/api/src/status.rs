@@ -113,6 +113,8 @@ pub struct ThisPeer {
 pub struct Connection {
     /// The address of the peer, `HOST:PORT`.
     pub address: String,
+    /// The `IP:PORT` that the session uses now, also if `address` has a host name; `None` without a session.
+    pub remote: Option<String>,
     /// The protocol of the session.
     pub transport: Transport,
     /// Which side dialled.

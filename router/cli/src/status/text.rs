@@ -42,9 +42,15 @@ pub(super) fn connections(status: &Status) -> String {
             Direction::Outbound => "→",
             Direction::Inbound => "←",
         };
+        let address = match &connection.remote {
+            Some(remote) if !connection.address.ends_with(remote) => {
+                format!("{} ({remote})", connection.address)
+            }
+            Some(_) | None => connection.address.clone(),
+        };
         table.row([
             or_nothing(connection.nickname.as_ref()),
-            format!("{arrow} {}", connection.address),
+            format!("{arrow} {address}"),
             connection.state.to_string(),
             or_nothing(connection.datapath),
             or_nothing(connection.mtu),

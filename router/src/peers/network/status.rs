@@ -62,6 +62,7 @@ fn connection(network: &Network, view: ConnectionView, now: Instant) -> Connecti
     let Reach { datapath, reason, mtu, round_trip, .. } = reached.unwrap_or_default();
     Connection {
         address: view.address,
+        remote: view.remote.map(|remote| remote.to_string()),
         transport: match view.transport {
             TransportKind::Tcp => Transport::Tcp,
             TransportKind::Quic => Transport::Quic,

@@ -154,9 +154,12 @@ async fn a_client_whose_source_port_changes_keeps_its_session() {
     let (contact, forget) = nat(first.quic()).await;
     let mut routers = vec![first, Router::gateway(2, &psk, &[contact]).await];
     until(&mut routers, |all| all.iter().all(|router| router.established() == 1)).await;
+    let shown = |router: &Router| router.mesh.connections().next().unwrap().address;
+    let before = shown(&routers[0]);
     forget.send(()).await.unwrap();
     talk(&mut routers, 1, 0, 1_000).await;
     talk(&mut routers, 0, 1, 1_000).await;
+    until(&mut routers, |all| shown(&all[0]) != before).await;
     let counters = routers.iter().map(|router| *router.mesh.counters());
     assert!(counters.clone().all(|counters| (counters.sessions, counters.sessions_lost) == (1, 0)));
 }

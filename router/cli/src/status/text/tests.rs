@@ -11,6 +11,7 @@ use super::*;
 fn connection(nickname: Option<&str>, address: &str) -> Connection {
     Connection {
         address: address.to_owned(),
+        remote: Some(address.to_owned()),
         transport: Transport::Tcp,
         direction: Direction::Outbound,
         state: ConnectionState::Established,
@@ -298,7 +299,7 @@ fn the_document_has_the_keys_of_the_contract() {
     assert_eq!(keys(&document["peer"]), "gateway incarnation name nickname site");
     assert_eq!(
         keys(&document["connections"][0]),
-        "address datapath direction encrypted error mtu nickname peer reason retry_in_ms rtt_us state transport"
+        "address datapath direction encrypted error mtu nickname peer reason remote retry_in_ms rtt_us state transport"
     );
     assert_eq!(document["connections"][2]["datapath"], serde_json::Value::Null);
     assert_eq!(document["connections"][0]["datapath"], "sleeve");
@@ -317,4 +318,11 @@ fn the_document_has_the_keys_of_the_contract() {
     let text = serde_json::to_string(&status()).unwrap();
     assert!(text.starts_with(r#"{"version":"0.1.0","ready":true,"peer":{"name":"#), "{text}");
     assert_eq!(serde_json::from_str::<Status>(&text).unwrap(), status());
+}
+
+#[test]
+fn a_host_name_is_shown_with_the_address_in_use() {
+    let named = Connection { address: "host2:6783".to_owned(), ..connection(Some("host2"), "10.0.0.2:6783") };
+    let text = connections(&Status { connections: vec![named], ..status() });
+    assert!(text.contains("host2:6783 (10.0.0.2:6783)"), "{text}");
 }
