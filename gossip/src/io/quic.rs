@@ -9,6 +9,7 @@
 //! After a NAT's public address changes, it may keep a stale mapping for our port, and each retry refreshes it. So an
 //! unanswered dial is also tried from a *spare port*, which gets a new mapping and is closed with its connection.
 
+mod echo;
 mod handshakes;
 pub(super) mod port;
 mod tls;
@@ -170,7 +171,19 @@ impl QuicDialer {
         tokio::select! {
             result = self.connect_from(&self.endpoint, address) => result,
             Ok(connection) = self.connect_from_spare_port(address) => Ok(connection),
+            Some(error) = self.diagnose(address) => Err(error),
         }
+    }
+
+    /// Returns an error if a dial is unanswered because the path is too small.
+    async fn diagnose(&self, address: SocketAddr) -> Option<String> {
+        sleep(SPARE_PORT_AFTER).await;
+        let local = source_towards(address, self.local.ip())?;
+        let needs = LARGEST_DATAGRAM + if address.is_ipv4() { 28 } else { 48 }; // the IP and UDP headers
+        let is_too_small = echo::is_path_too_small(local, address).await.ok()?;
+        is_too_small.then(|| {
+            format!("the gateway answers, but the path MTU is below the {needs} bytes that QUIC needs")
+        })
     }
 
     async fn connect_from_spare_port(&self, address: SocketAddr) -> Result<NewConnection, String> {

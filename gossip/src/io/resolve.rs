@@ -29,6 +29,7 @@ where
         match timeout(share, connect(address)).await {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => last = error,
+            Err(_) if !last.is_empty() => {} // A timeout says no more than an earlier error.
             Err(_) => last = format!("connection to {address}{over} timed out"),
         }
     }

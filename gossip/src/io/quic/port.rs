@@ -13,6 +13,7 @@ use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
+use super::echo;
 use crate::io::connection::canonical;
 
 /// Maximum QUIC datagram size, in bytes. Every path that supports QUIC can carry it (RFC 9000, section 14).
@@ -119,6 +120,16 @@ impl AsyncUdpSocket for Port {
         let arrived = self.arrived.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context);
         // A closed inbox is not an error, so that connections can still send their final packets.
         let Poll::Ready(Some(Datagram { mut from, to, bytes })) = arrived else { return Poll::Pending };
+        if let Some(contents) = &echo::reply(&bytes) {
+            self.try_send(&Transmit {
+                destination: from,
+                ecn: None,
+                contents,
+                segment_size: None,
+                src_ip: to,
+            })?;
+            return Poll::Ready(Ok(0));
+        }
         if let IpAddr::V4(address) = from.ip() {
             from.set_ip(address.to_ipv6_mapped().into());
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{DoctorLine, Severity};
-use weft_gossip::{PeerName, Record, Target, TransportKind};
+use weft_gossip::{ConnectionView, PeerName, Record, Target, TransportKind};
 
 use super::Network;
 use super::joining::{is_at, is_unanswered};
@@ -19,10 +19,13 @@ use crate::peers::{Electorate, SPLIT_ADVICE};
 const NAMED: usize = 5;
 
 const SAME_SITE: &str = "if both hosts are in the same site, launch both routers with the same --site";
-const CHECK_LINK: &str = "check that the gateways of both sites are running and that UDP passes between them; both sites keep working and reconnect automatically";
+const CHECK_LINK: &str = "check that the gateways of both sites are running and that UDP packets of 1280 bytes pass between them; both sites keep working and reconnect automatically";
 /// The placeholder in advice texts for the arguments of `weft peer remove`.
 const PEER_NAME: &str = "NAME";
 const SAME_SECRET: &str = "launch both routers with the same secret (--secret-file or WEFT_SECRET)";
+
+const RAISE_MTU: &str =
+    "raise the MTU of the path between the gateways to at least 1280 bytes; the port is open";
 
 /// A problem with a peer: severity, description and advice.
 type Finding = (Severity, String, String);
@@ -70,9 +73,7 @@ pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
     }
     // A target that is this router itself is not a problem, because all hosts may share one peer list.
     for target in network.mesh.connections().filter(is_unanswered) {
-        let is_cut_off =
-            |target: Target| cut_off.values().flatten().any(|record| is_at(&network.mesh, record, &target));
-        if target.transport == TransportKind::Quic && target.address.parse().is_ok_and(is_cut_off) {
+        if cut_off.values().flatten().any(|router| is_dial_to(network, &target, router)) {
             continue; // The `link` line for the unreachable site already covers this target.
         }
         let error = target.error.filter(|_| target.unreachable);
@@ -91,11 +92,24 @@ pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
         line.about(peers)
     }));
     for (site, routers) in &cut_off {
-        let error = routers.iter().find_map(|router| errors.get(router.name.to_string().as_str()));
-        lines.push(cut_off_line(site, routers, error.copied()));
+        let dials = network
+            .mesh
+            .connections()
+            .filter(|dial| routers.iter().any(|router| is_dial_to(network, dial, router)));
+        let error = dials.filter_map(|dial| dial.error).find(|error| refusal_advice(error).is_some());
+        lines.push(cut_off_line(site, routers, error.as_deref()));
     }
     lines.extend(link_lines(network));
     lines
+}
+
+/// Whether a dial is meant for this router of another site.
+fn is_dial_to(network: &Network, dial: &ConnectionView, router: &Record) -> bool {
+    let has_address = |target: Target| is_at(&network.mesh, router, &target);
+    match dial.peer {
+        Some(peer) => peer == router.name,
+        None => dial.transport == TransportKind::Quic && dial.address.parse().is_ok_and(has_address),
+    }
 }
 
 /// The advice about unreachable peers for a router without a majority, which may itself be the one that is cut off.
@@ -234,7 +248,7 @@ fn open_udp(port: Option<u16>) -> String {
     format!("open UDP{port} between the hosts, in both directions")
 }
 
-/// Returns advice if the error comes from a running router that rejects the connection.
+/// Returns advice if the error shows that the remote router is running and its port is open.
 fn refusal_advice(error: &str) -> Option<&'static str> {
     if is_secret(error) {
         Some(SAME_SECRET)
@@ -242,6 +256,8 @@ fn refusal_advice(error: &str) -> Option<&'static str> {
         Some(SPLIT_ADVICE)
     } else if error.contains("joined only by gateways") {
         Some(SAME_SITE)
+    } else if error.contains("that QUIC needs") {
+        Some(RAISE_MTU)
     } else {
         None
     }

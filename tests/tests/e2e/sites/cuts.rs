@@ -73,3 +73,25 @@ fn a_killed_gateway_resets_its_old_connection_whichever_side_has_dialled() -> Re
         soon(&containers[0], &containers[1])
     })
 }
+
+#[test]
+fn a_path_that_is_too_small_for_quic_is_named_in_either_direction() -> Result<()> {
+    scenario(|fabric| {
+        let (mut hosts, wan) = build(fabric, &[("east", 1), ("west", 1)])?;
+        let east = targets(&wan, &hosts[..1]);
+        let names_the_size =
+            |lines: &[String]| lines.iter().any(|line| line.contains("the 1228 bytes that QUIC needs"));
+        hosts[1].netns().ip("link set eth1 mtu 1200")?;
+        launch(&mut hosts[..1], 1, &[])?;
+        launch(&mut hosts[1..], 1, &east)?;
+        wait_problems(&hosts[1], names_the_size)?;
+        hosts[1].netns().ip("link set eth1 mtu 1500")?;
+        settle(&mut hosts)?;
+
+        // Now the site is known, and only the return path is too small.
+        kernel::drop_arriving(hosts[1].netns(), "meta length > 1100")?;
+        hosts[0].terminate()?;
+        launch(&mut hosts[..1], 1, &[])?;
+        wait_problems(&hosts[1], |lines| names_the_size(lines) && names_only_the_link(lines, "east"))
+    })
+}

@@ -1,0 +1,75 @@
+//! Echo requests, which tell a path that is too small for QUIC from a closed port.
+//!
+//! QUIC pads its first datagram to 1,200 bytes, so both look the same to it. A gateway returns an echo request at its
+//! own size, which tests both directions and amplifies nothing.
+//!
+//! ```text
+//! 0xc0 (request) or 0xc1 (reply) │ a reserved QUIC version (RFC 9000, section 15) │ 8 random bytes │ padding
+//! ```
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use quinn::udp::UdpSocketState;
+use ring::rand::SystemRandom;
+use tokio::net::UdpSocket;
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::port::LARGEST_DATAGRAM;
+
+const REQUEST: [u8; 5] = [0xc0, 0x7a, 0x7a, 0x7a, 0x7a];
+const REPLY: [u8; 5] = [0xc1, 0x7a, 0x7a, 0x7a, 0x7a];
+const INTERVAL: Duration = Duration::from_millis(100);
+/// How many small replies without a large one are too many for random loss.
+const CONCLUSIVE: u8 = 10;
+
+/// Returns the reply to a datagram, if it is an echo request.
+pub(super) fn reply(datagram: &[u8]) -> Option<Vec<u8>> {
+    Some([&REPLY, datagram.strip_prefix(&REQUEST)?].concat())
+}
+
+/// Whether small datagrams reach a gateway and return, while those of QUIC's size do not. It keeps trying while nothing
+/// answers, so the caller must apply a timeout.
+///
+/// # Errors
+/// If the socket cannot be set up or read.
+pub(super) async fn is_path_too_small(local: IpAddr, remote: SocketAddr) -> io::Result<bool> {
+    let socket = UdpSocket::bind((local, 0)).await?;
+    UdpSocketState::new((&socket).into())?; // Forbids fragmentation, as for QUIC.
+    let nonce: [u8; 8] =
+        ring::rand::generate(&SystemRandom::new()).map_err(|_| io::ErrorKind::Other)?.expose();
+    let [small, expected] = [REQUEST, REPLY].map(|kind| [&kind[..], &nonce].concat());
+    let mut large = small.clone();
+    large.resize(LARGEST_DATAGRAM.into(), 0);
+
+    let (mut buffer, mut small_replies) = (vec![0; large.len()], 0);
+    let mut ticks = interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    while small_replies < CONCLUSIVE {
+        tokio::select! {
+            _ = ticks.tick() => {
+                // A send error, such as `EMSGSIZE` from the local interface, counts as loss.
+                let _ = socket.send_to(&large, remote).await;
+                let _ = socket.send_to(&small, remote).await;
+            }
+            received = socket.recv_from(&mut buffer) => match &buffer[..received?.0] {
+                reply if !reply.starts_with(&expected) => {}
+                reply if reply.len() == large.len() => return Ok(false),
+                _ => small_replies += 1,
+            },
+        }
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reply_is_no_larger_than_its_request_and_is_not_answered() {
+        let answer = reply(&REQUEST).unwrap();
+        assert_eq!((answer.len(), reply(&answer)), (REQUEST.len(), None));
+    }
+}
