@@ -182,6 +182,7 @@ pub(super) fn node_config(
     let datapaths = DatapathConfig {
         sleeve: config.sleeve.then_some(config.ports.mesh),
         fastpath: config.fastpath.then_some(config.ports.vxlan),
+        vni: config.vni.get(),
         mtu: u16::try_from(kernel.mtu).unwrap_or(u16::MAX),
         plaintext: plaintext(config),
         suites: suites(config.cipher),

@@ -103,6 +103,7 @@ impl Bench {
             datapaths: datapath::DatapathConfig {
                 sleeve: Some(6783),
                 fastpath: Some(6784),
+                vni: 1,
                 mtu: 1450,
                 plaintext: datapath::Plaintext::Everywhere,
                 suites: Suites::accepted(true),

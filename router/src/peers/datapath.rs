@@ -603,12 +603,6 @@ impl Peer {
         self.allowed.sleeve.as_ref().ok().copied()
     }
 
-    /// Whether sleeve cannot be used because the two routers accept no common cipher suite.
-    #[must_use]
-    pub fn lacks_common_suite(&self) -> bool {
-        matches!(self.allowed.sleeve, Err(Reason::NoCommonCipher { .. }))
-    }
-
     fn quality(&self) -> Option<Quality> {
         self.paths.as_ref().and_then(Paths::quality)
     }

@@ -137,10 +137,11 @@ pub(super) fn offers() -> Vec<Vec<u8>> {
     let nic = Some(weft_fastpath::MacAddr::new([2, 0, 0, 0, 0, 7]));
     let suites = Suites::accepted(true);
     let offers = [
-        Offer { sleeve: Some(6783), fastpath: Fastpath::Port(6784), plaintext, native: nic, suites },
+        Offer { sleeve: Some(6783), fastpath: Fastpath::Port(6784), vni: 1, plaintext, native: nic, suites },
         Offer {
             sleeve: None,
             fastpath: Fastpath::SwitchedOff,
+            vni: 1,
             plaintext: Plaintext::Within(vec![subnet]),
             native: None,
             suites,
@@ -148,6 +149,7 @@ pub(super) fn offers() -> Vec<Vec<u8>> {
         Offer {
             sleeve: Some(1),
             fastpath: Fastpath::Impossible("no VXLAN".into()),
+            vni: 1,
             plaintext: Plaintext::Within(Vec::new()),
             native: None,
             suites,

@@ -63,6 +63,7 @@ fn datapaths() -> DatapathConfig {
     DatapathConfig {
         sleeve: Some(6783),
         fastpath: Some(6784),
+        vni: 1,
         mtu: 1450,
         plaintext: Plaintext::Everywhere,
         suites: Suites::accepted(false),

@@ -201,6 +201,7 @@ fn node_config(
         datapaths: DatapathConfig {
             sleeve: launch.sleeve.then_some(ports.mesh),
             fastpath: launch.fastpath.then_some(ports.vxlan),
+            vni: VNI,
             mtu,
             plaintext: launch.plaintext(),
             suites: Suites::accepted(seed.is_multiple_of(3) && launch.entropy.is_none()),

@@ -1,5 +1,6 @@
 //! End-to-end tests on real hosts, with one module per feature.
 
+mod advice;
 mod alone;
 mod anti_spoofing;
 mod arp;

@@ -15,6 +15,8 @@ pub struct Offer {
     pub sleeve: Option<u16>,
     /// The router's VXLAN port, or the reason why it has no VXLAN device.
     pub fastpath: Fastpath,
+    /// The VXLAN network identifier (`--vni`).
+    pub vni: u32,
     /// The underlay addresses with which the router exchanges unencrypted frames.
     pub plaintext: Plaintext,
     /// The MAC address of the router's NIC, if it accepts natively routed packets (`--native-routing`).

@@ -150,6 +150,8 @@ pub struct DatapathConfig {
     pub sleeve: Option<u16>,
     /// The UDP port of our VXLAN device; `None` with `--no-fastpath`.
     pub fastpath: Option<u16>,
+    /// The VXLAN network identifier.
+    pub vni: u32,
     /// The container MTU in bytes.
     pub mtu: u16,
     /// The underlay addresses with which this router exchanges unencrypted frames.
@@ -189,7 +191,8 @@ impl LocalHost {
         };
         let plaintext = self.config.plaintext.clone();
         let native = self.native.as_ref().and_then(|nic| Some(nic.as_ref().ok()?.mac));
-        Offer { sleeve: self.config.sleeve, fastpath, plaintext, native, suites: self.config.suites }
+        let DatapathConfig { sleeve, vni, suites, .. } = self.config;
+        Offer { sleeve, fastpath, vni, plaintext, native, suites }
     }
 
     /// Returns the datapaths that may be used to reach a peer.
@@ -221,6 +224,9 @@ impl LocalHost {
         match &offer.fastpath {
             Fastpath::SwitchedOff => Err(Reason::FastpathOffThere),
             Fastpath::Impossible(why) => Err(Reason::FastpathImpossibleThere(why.clone())),
+            Fastpath::Port(_) if offer.vni != self.config.vni => {
+                Err(Reason::OtherVni { here: self.config.vni, there: offer.vni })
+            }
             Fastpath::Port(port) if ours.into_iter().all(|address| offer.plaintext.allows(address)) => {
                 Ok(*port)
             }

@@ -54,6 +54,13 @@ pub enum Reason {
     FastpathImpossibleHere(String),
     /// The peer's kernel cannot provide fastpath, for this reason.
     FastpathImpossibleThere(String),
+    /// The two routers were launched with different values of `--vni`.
+    OtherVni {
+        /// The VNI of this router.
+        here: u32,
+        /// The VNI of the peer.
+        there: u32,
+    },
     /// No VXLAN probe has been answered yet.
     FastpathUntried,
     /// VXLAN probes are answered again after a failure, but the hold-down has not expired yet.
@@ -121,6 +128,9 @@ impl fmt::Display for Reason {
             Self::FastpathImpossibleHere(why) => return write!(f, "fastpath is unavailable here: {why}"),
             Self::FastpathImpossibleThere(why) => {
                 return write!(f, "fastpath is unavailable at the peer: {why}");
+            }
+            Self::OtherVni { here, there } => {
+                return write!(f, "the VNI is {here} here and {there} at the peer (--vni)");
             }
             Self::FastpathUntried => "probing fastpath",
             Self::FastpathRecovering => "VXLAN has recovered; waiting for it to stay up",

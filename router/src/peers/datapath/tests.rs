@@ -45,7 +45,7 @@ impl Scene {
     fn new(plaintext: Plaintext, offer: Offer) -> Self {
         let suites = Suites::accepted(false);
         let config =
-            DatapathConfig { sleeve: Some(6783), fastpath: Some(6784), mtu: 1450, plaintext, suites };
+            DatapathConfig { sleeve: Some(6783), fastpath: Some(6784), vni: 1, mtu: 1450, plaintext, suites };
         #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
         let now = Instant::now();
         let mut scene = Self {
@@ -135,7 +135,7 @@ impl Scene {
 fn offer() -> Offer {
     let fastpath = Fastpath::Port(6784);
     let suites = Suites::accepted(true);
-    Offer { sleeve: Some(6783), fastpath, plaintext: Plaintext::Everywhere, native: None, suites }
+    Offer { sleeve: Some(6783), fastpath, vni: 1, plaintext: Plaintext::Everywhere, native: None, suites }
 }
 
 /// The MAC address of the peer's NIC.

@@ -2,6 +2,8 @@
 //!
 //! Peers with the same problem share a line, because a blocked port usually affects many at once.
 
+mod advice;
+
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -12,12 +14,15 @@ use super::Network;
 use super::joining::{is_at, is_unanswered};
 use super::naming::resolve;
 use super::status::{Reach, bad_links_here, connections};
-use crate::peers::datapath::{self, Reason};
+use crate::peers::datapath;
+use crate::peers::entries::RelayedPeer;
 use crate::peers::{Electorate, SPLIT_ADVICE};
+use advice::{Advice, HOSTS};
 
 /// The maximum number of peers that are listed by name in one line of `weft doctor`.
 const NAMED: usize = 5;
 
+const TRY_AGAIN: &str = "run `weft doctor` again in a moment";
 const SAME_SITE: &str = "if both hosts are in the same site, launch both routers with the same --site";
 const CHECK_LINK: &str = "check that the gateways of both sites are running and that UDP packets of 1280 bytes pass between them; both sites keep working and reconnect automatically";
 /// The placeholder in advice texts for the arguments of `weft peer remove`.
@@ -60,7 +65,7 @@ pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
                 let site = network.is_in_other_site(id).then_some(peer.site.as_str());
                 Some(silent(kernel_forwards, site, errors.get(id.to_string().as_str()).copied(), electorate))
             }
-            Some(known) => datapath_problem(known, network.datapaths.config(), relayed.contains(&id), now),
+            Some(known) => datapath_problem(network, peer, known, relayed.contains(&id), now),
         };
         match problem {
             Some(problem) => {
@@ -82,7 +87,8 @@ pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
     }
     lines.extend(problems.into_iter().rev().map(|((severity, finding, advice), (names, peers))| {
         let text = format!("{}: {finding}", list(&names));
-        let advice = advice.replace(PEER_NAME, &removal_arguments(network, &peers));
+        let advice =
+            advice.replace(PEER_NAME, &removal_arguments(network, &peers)).replace(HOSTS, &list(&names));
         let line = match severity {
             Severity::Error => DoctorLine::error("peer", text, advice),
             Severity::Warning | Severity::Skipped | Severity::Info => {
@@ -171,7 +177,7 @@ fn finding(severity: Severity, text: impl Into<String>, advice: impl Into<String
 }
 
 fn dialled() -> Finding {
-    finding(Severity::Warning, "is being dialled", "run `weft doctor` again in a moment")
+    finding(Severity::Warning, "is being dialled", TRY_AGAIN)
 }
 
 /// Returns the `weft doctor` line for a site with no reachable router.
@@ -214,38 +220,28 @@ fn silent(
 
 /// Diagnoses the datapath to a reachable peer.
 fn datapath_problem(
+    network: &Network,
+    record: &Record,
     peer: &datapath::Peer,
-    config: &datapath::DatapathConfig,
     relayed: bool,
     now: Instant,
 ) -> Option<Finding> {
     let datapath::Choice { datapath, reason } = peer.choice();
+    let advice = Advice { config: network.datapaths.config(), peer: peer.profile() };
     if datapath.is_none() && peer.is_cut_off(now) {
-        let advice = if peer.lacks_common_suite() {
-            "launch both routers with the same --cipher".to_owned()
-        } else {
-            open_udp(config.sleeve.or(config.fastpath))
-        };
+        let advice = advice.about(reason).unwrap_or_else(|| TRY_AGAIN.to_owned());
         return Some(finding(Severity::Error, format!("no working datapath: {reason}"), advice));
     }
     if datapath.is_none() {
-        return Some(finding(
-            Severity::Warning,
-            "searching for a working datapath",
-            "run `weft doctor` again in a moment",
-        ));
+        return Some(finding(Severity::Warning, "searching for a working datapath", TRY_AGAIN));
     }
     if relayed {
+        // Acks return through the relay too, so each router has tested the direction in which it sends.
+        let is_mutual = record.entries.get::<RelayedPeer>(&network.settings.me).is_some();
         let text = "frames are relayed through other hosts, because the direct UDP path is down";
-        return Some(finding(Severity::Warning, text, open_udp(config.sleeve)));
+        return Some(finding(Severity::Warning, text, advice.open_sleeve(is_mutual)));
     }
-    let advice = fallback_advice(reason)?;
-    Some(finding(Severity::Warning, format!("using a fallback datapath: {reason}"), advice))
-}
-
-fn open_udp(port: Option<u16>) -> String {
-    let port = port.map_or_else(String::new, |port| format!(" {port}"));
-    format!("open UDP{port} between the hosts, in both directions")
+    Some(finding(Severity::Warning, format!("using a fallback datapath: {reason}"), advice.about(reason)?))
 }
 
 /// Returns advice if the error shows that the remote router is running and its port is open.
@@ -258,6 +254,8 @@ fn refusal_advice(error: &str) -> Option<&'static str> {
         Some(SAME_SITE)
     } else if error.contains("that QUIC needs") {
         Some(RAISE_MTU)
+    } else if error.starts_with("refused: ") || error.starts_with("the other router runs") {
+        Some("remove the cause that the message names; the remote router is running, and its port is open")
     } else {
         None
     }
@@ -276,53 +274,6 @@ fn unanswered(address: &str, error: Option<&str>) -> Finding {
         "check that the remote router is running, that the address is correct, and that its TCP port is open"
     };
     finding(Severity::Error, error, format!("{advice}; or drop it with `weft peer forget {address}`"))
-}
-
-/// Returns advice if a fault keeps the peer on a slower datapath than the configuration allows.
-fn fallback_advice(reason: &Reason) -> Option<String> {
-    match reason {
-        Reason::PathTooSmall { .. } => Some(
-            "raise the MTU of the network between the hosts, or launch all routers with a smaller --mtu"
-                .to_owned(),
-        ),
-        Reason::FastpathImpossibleHere(_) => {
-            Some("see `weft doctor` for details, or disable fastpath with --no-fastpath".to_owned())
-        }
-        Reason::FastpathImpossibleThere(_) => Some("run `weft doctor` on that host".to_owned()),
-        Reason::NativeBlocked => Some(
-            "allow source addresses from the container range in the underlay, or remove --native-routing"
-                .to_owned(),
-        ),
-        Reason::NativeImpossible(_) => {
-            Some("pass another interface to --native-routing, or remove the flag".to_owned())
-        }
-        Reason::FastpathBlocked { port } | Reason::FastpathBlockedThere { port } => {
-            Some(open_udp(Some(*port)))
-        }
-        Reason::NoOffer
-        | Reason::OtherCluster
-        | Reason::OtherSecret
-        | Reason::OtherSite
-        | Reason::NoGateway
-        | Reason::Plaintext
-        | Reason::Trusted
-        | Reason::NotTrustedHere
-        | Reason::NotTrustedThere
-        | Reason::FastpathOffHere
-        | Reason::FastpathOffThere
-        | Reason::FastpathUntried
-        | Reason::FastpathRecovering
-        | Reason::NativeOffThere
-        | Reason::NativeElsewhere
-        | Reason::NativeUntried
-        | Reason::NativeRecovering
-        | Reason::SleeveOffHere
-        | Reason::SleeveOffThere
-        | Reason::NoCommonCipher { .. }
-        | Reason::SleeveUntried
-        | Reason::SleeveSilent
-        | Reason::Neither(..) => None,
-    }
 }
 
 /// Whether this error reports a secret mismatch.
@@ -360,5 +311,6 @@ mod tests {
         assert!(unanswered("192.0.2.1:6783", refusal).2.starts_with(SAME_SITE));
         assert!(unanswered("quic://192.0.2.1:6783", Some("no answer")).2.contains("UDP port"));
         assert!(unanswered("192.0.2.1:6783", Some("no answer")).2.contains("TCP port"));
+        assert!(!unanswered("192.0.2.1:6783", Some("refused: not authorized")).2.contains("check"));
     }
 }

@@ -52,6 +52,7 @@ impl Sites {
         let config = DatapathConfig {
             sleeve: Some(6783),
             fastpath: None,
+            vni: 1,
             mtu: 1450,
             plaintext: plaintext.clone(),
             suites,
@@ -59,7 +60,7 @@ impl Sites {
         let datapaths = (0..ROUTERS).map(|_| Datapaths::new(config.clone())).collect();
         let mut sites = Self { net, datapaths, mark: 0 };
         let fastpath = Fastpath::Port(6784);
-        let offer = Offer { sleeve: Some(6783), fastpath, plaintext, native: None, suites };
+        let offer = Offer { sleeve: Some(6783), fastpath, vni: 1, plaintext, native: None, suites };
         for (one, two) in (0..ROUTERS).flat_map(|one| (0..ROUTERS).map(move |two| (one, two))) {
             if one == two {
                 continue;
