@@ -100,7 +100,7 @@ groups:
           summary: "{{ $labels.instance }} sees hosts of another cluster"
           description: >-
             Two clusters were founded separately and were then connected. `weft status ipam` names the hosts. Choose the
-            cluster to give up, and run `weft reset` on each of its hosts.
+            cluster to give up, and follow the advice of `weft status` on each of its hosts.
 
       - alert: WeftAddressConflict
         expr: weft_ipam_duplicate_addresses > 0

@@ -34,8 +34,8 @@ pub(crate) use removals::Electorate;
 use removals::Removals;
 
 /// The advice shown when this router is connected to a different cluster.
-pub const SPLIT_ADVICE: &str =
-    "run `weft reset` on every host of one cluster, then launch those hosts with a peer of the other cluster";
+pub const SPLIT_ADVICE: &str = "on every host of one cluster, run `weft uninstall` and then `weft join` with a token of the other; \
+     for a router that was launched by hand, run `weft reset` and launch it with a peer of the other";
 
 /// The advice shown when a cluster has existed, and no reachable router has its ring.
 pub(crate) const FOUND_ADVICE: &str = "connect this host to a member of the cluster; only if every host has lost its state, run `weft found` on one of them";
