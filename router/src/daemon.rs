@@ -97,7 +97,7 @@ fn run_once(reloader: &mut Reloader) -> anyhow::Result<StopReason> {
         let bridge = reloader.config.bridge.clone();
         let mut hangups = signal(SignalKind::hangup())?;
         let mut daemon = Daemon::start(reloader.config.clone()).await?;
-        daemon.node.set_reload_problem(reloader.problem.clone());
+        daemon.node.show_config(&reloader.config, reloader.problem.clone());
         notify_service_manager(NotifyState::Ready);
         let reason = daemon.serve(&mut hangups, reloader).await;
         log_stop(&reason);

@@ -278,7 +278,7 @@ impl Overview<'_> {
     pub(crate) fn report(&self) -> Report {
         Report {
             status: self.status(),
-            configuration: self.settings.described.clone(),
+            configuration: self.observed.configuration.clone(),
             state: self.views(),
             counters: self.counter_list(),
             plan: Vec::new(),

@@ -1,6 +1,5 @@
 //! Values that are fixed while the router runs, and that every feature reads.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
@@ -40,7 +39,6 @@ pub(crate) struct Settings {
     /// The range that containers get addresses from; `None` with `--range none`.
     pub(crate) range: Option<Ipv4Net>,
     pub(crate) version: String,
-    pub(crate) described: BTreeMap<String, String>,
     pub(crate) me: PeerName,
     pub(crate) nickname: String,
     pub(crate) site: String,

@@ -54,7 +54,7 @@ impl Reloader {
                 Some(DoctorLine::error("config", text, "correct the file, and run `systemctl reload weft`"))
             }
         };
-        node.set_reload_problem(self.problem.clone());
+        node.show_config(&self.config, self.problem.clone());
     }
 
     fn apply(&mut self, Config { secret, mut peers, .. }: Config, node: &mut Node) {

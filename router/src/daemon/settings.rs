@@ -195,7 +195,6 @@ pub(super) fn node_config(
         datapaths,
         kernel,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        described: config.describe(),
         seed: u64::from_le_bytes(first(random())),
         left_out: Vec::new(),
         policies: crate::policy::PolicyStart::default(),

@@ -1,6 +1,5 @@
 //! The startup configuration of the control plane.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -28,8 +27,6 @@ pub struct NodeConfig {
     pub kernel: KernelConfig,
     /// The version that `status` reports.
     pub version: String,
-    /// The configuration as key-value text for `weft report`, excluding the secret.
-    pub described: BTreeMap<String, String>,
     /// The seed for the allocator's random choices and for the initial version of the policy marks.
     pub seed: u64,
     /// The state files to ignore in this run, because two earlier starts failed with them loaded.
@@ -49,7 +46,6 @@ impl NodeConfig {
             ipv6: self.ipv6,
             range: self.ipam.as_ref().map(|ipam| ipam.range),
             version: self.version.clone(),
-            described: self.described.clone(),
             me: self.mesh.identity.name(),
             nickname: self.mesh.nickname.clone(),
             site: self.mesh.site.clone(),

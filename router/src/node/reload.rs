@@ -6,6 +6,7 @@ use weft_api::DoctorLine;
 use weft_gossip::{Psk, Target};
 
 use super::Node;
+use crate::config::Config;
 use crate::peers::datapath::Plaintext;
 
 impl Node {
@@ -30,8 +31,9 @@ impl Node {
         self.reconcile(now);
     }
 
-    /// Sets the problem of the latest reload, which `weft status` shows.
-    pub fn set_reload_problem(&mut self, problem: Option<DoctorLine>) {
+    /// Sets the configuration that `weft report` shows, and the problem of the latest reload for `weft status`.
+    pub fn show_config(&mut self, config: &Config, problem: Option<DoctorLine>) {
+        self.observed.configuration = config.describe();
         self.observed.reload_problem = problem;
     }
 }

@@ -119,7 +119,6 @@ impl Bench {
                 host_boot: None,
             },
             version: "test".into(),
-            described: BTreeMap::new(),
             seed: 1,
             left_out: Vec::new(),
             policies: crate::policy::PolicyStart::default(),

@@ -4,6 +4,7 @@
 //! router restarts. The gauges are in `io/http/metrics.rs`.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -38,6 +39,8 @@ pub(crate) struct Observations {
     pub(crate) kube_problems: Vec<DoctorLine>,
     /// Error messages for the Kubernetes annotations that `weft-kube` cannot parse.
     pub(crate) kube_errors: Vec<String>,
+    /// The configuration in force, as text for `weft report`.
+    pub(crate) configuration: BTreeMap<String, String>,
     /// Why the latest reload did not apply the whole configuration.
     pub(crate) reload_problem: Option<DoctorLine>,
     /// Whether "ready" has been logged. It is logged only once.

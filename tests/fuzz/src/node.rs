@@ -89,7 +89,6 @@ fn config() -> NodeConfig {
             host_boot: None,
         },
         version: "fuzzed".into(),
-        described: BTreeMap::new(),
         seed: 7,
         left_out: Vec::new(),
         policies: weft_router::policy::PolicyStart::default(),

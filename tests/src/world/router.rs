@@ -217,7 +217,6 @@ fn node_config(
             host_boot: None,
         },
         version: "simulated".to_owned(),
-        described: BTreeMap::new(),
         seed,
         left_out: Vec::new(),
         policies: weft_router::policy::PolicyStart::default(),

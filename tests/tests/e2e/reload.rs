@@ -88,6 +88,9 @@ fn a_reload_applies_peers_reports_other_changes_and_rejects_a_bad_file() -> Resu
         host.wait_answers()?;
         reload(&mut host, "weft.toml", "peers = ['10.99.0.99']\nmtu = 1300")?;
         wait_problem(&host, "need a restart: mtu\"")?;
+        let report: serde_json::Value = serde_json::from_str(&host.expect(&["report"])?)?;
+        let in_force = &report["configuration"];
+        ensure!(in_force["peers"] == "10.99.0.99:6783" && in_force["mtu"] == "measured", "{in_force}");
         reload(&mut host, "secret", "a passphrase")?;
         reload(&mut host, "weft.toml", "peers = []")?;
         wait_problem(&host, "invalid secret file")?;
