@@ -1,4 +1,4 @@
-//! SIGHUP reloads the secret and the peers of a running router.
+//! SIGHUP reloads the secret, the peers and the log level of a running router.
 
 use std::fs;
 use std::path::PathBuf;
@@ -44,13 +44,24 @@ fn wait_problem(host: &Host, text: &str) -> Result<()> {
 
 #[test]
 fn a_rotation_loses_no_ping_and_excludes_a_host_with_the_retired_secret() -> Result<()> {
+    rotate("", |_| String::new())
+}
+
+#[test]
+fn a_rotation_works_between_sites_over_quic() -> Result<()> {
+    rotate("quic://", |host| format!("gateway = true\nsite = '{}'", host.name()))
+}
+
+/// Rotates the secret of three of four hosts under pings. `scheme` is the prefix of their targets.
+fn rotate(scheme: &str, settings: impl Fn(&Host) -> String) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(4)?;
         let (old, new) =
             (hosts[0].expect(&["secret", "generate"])?, hosts[0].expect(&["secret", "generate"])?);
-        let config =
-            format!("peers = {:?}", hosts.iter().map(|host| host.address().to_string()).collect::<Vec<_>>());
-        hosts.iter_mut().try_for_each(|host| launch(host, &old, &config))?;
+        let peers: Vec<_> = hosts.iter().map(|host| format!("{scheme}{}", host.address())).collect();
+        for host in &mut hosts {
+            launch(host, &old, &format!("peers = {peers:?}\n{}", settings(host)))?;
+        }
         settle(&mut hosts)?;
         let containers = attach_each(fabric, &hosts)?;
         wait_all_on(&hosts, "sleeve")?;
@@ -106,6 +117,22 @@ fn a_reload_applies_peers_reports_other_changes_and_rejects_a_bad_file() -> Resu
         ensure!(
             status["targets"] == serde_json::json!([]) && !status["problems"].to_string().contains("reload")
         );
+        Ok(())
+    })
+}
+
+#[test]
+fn a_reload_changes_the_log_level_unless_the_file_is_invalid() -> Result<()> {
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        let secret = host.expect(&["secret", "generate"])?;
+        launch(&mut host, &secret, "log = 'error'")?;
+        host.wait_answers()?;
+        // Had this level been applied, the failure would not be logged.
+        reload(&mut host, "weft.toml", "log = 'off'\nmtu = 1")?;
+        ensure!(!host.log()?.contains("INFO"));
+        reload(&mut host, "weft.toml", "log = 'info'")?;
+        ensure!(host.log()?.contains("INFO configuration reloaded"));
         Ok(())
     })
 }
