@@ -77,8 +77,9 @@ check: setup-check ## format, vocabulary, lints, documentation, licences and ban
 	$(call reference_in,$(TARGET)/reference)
 	@diff -ru docs/reference $(TARGET)/reference || { echo 'docs/reference is stale: run `make reference`'; exit 1; }
 
-# `make test` starts with the same build, and reuses it.
-reference_in = $(CARGO) build --quiet $(TESTED) --bin weft && rm -rf $(1) && $(TARGET)/debug/weft --config /dev/null reference $(1)
+# The tests need the same build, and reuse it.
+reference_in = $(CARGO) build --quiet $(TESTED) --bin weft --bin weft-docker --bin weft-kube && rm -rf $(1) && \
+  $(TARGET)/debug/weft --config /dev/null reference $(1)
 
 reference: setup ### regenerates docs/reference from the source
 	$(call reference_in,docs/reference)
