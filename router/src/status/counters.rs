@@ -4,7 +4,6 @@
 //! router restarts. The gauges are in `io/http/metrics.rs`.
 
 use std::collections::BTreeMap;
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
 

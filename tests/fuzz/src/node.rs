@@ -1,7 +1,7 @@
 //! Fuzzes a whole node with API calls, a malicious authenticated peer, unauthenticated clients, kernel and disk
 //! failures, and time.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 

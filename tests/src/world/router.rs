@@ -1,6 +1,6 @@
 //! The launch options and running state of a simulated router.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
