@@ -120,8 +120,9 @@ impl Node {
 
     /// Handles the result of [`Output::FindRoute`].
     pub fn handle_route(&mut self, peer: PeerName, source: IpAddr, now: Instant) {
-        self.peers.network.handle_route(peer, source, now);
-        self.reconcile(now);
+        if self.peers.network.handle_route(peer, source, now) {
+            self.reconcile(now);
+        }
     }
 
     /// Handles an event on a gossip connection.

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weft_fastpath::{MacAddr, Remote, Uplink};
-use weft_gossip::{ClusterId, Connected, Input, Mesh, PeerName, Record, TransportKind};
+use weft_gossip::{ClusterId, Connected, Input, Mesh, PeerName, Record};
 use weft_ipam::arbiter::{Arbiter, Lease, LeaseList, Lessee};
 use weft_ipam::published::AllocatorSummary;
 use weft_sleeve::dataplane::Command;
@@ -143,20 +143,23 @@ impl Network {
     }
 
     /// Handles the source address of the route to a peer, which may know this host by another address. Sleeve then
-    /// sends from that other address. VXLAN cannot, so the peer is told which source to accept.
-    pub(crate) fn handle_route(&mut self, peer: PeerName, source: IpAddr, now: Instant) {
+    /// sends from that other address. VXLAN cannot, so the peer is told which source to accept. Returns whether the
+    /// source has changed.
+    pub(crate) fn handle_route(&mut self, peer: PeerName, source: IpAddr, now: Instant) -> bool {
         let advertised = || Some(self.mesh.own_record().addresses().first()?.ip());
         let differs =
             self.profiles.session_address(peer).or_else(advertised).is_some_and(|known| known != source);
         self.mesh.set(&peer, differs.then_some(&VxlanSource(source)), now);
-        if differs {
-            // The known address may be a VIP that moves to another host.
+        if self.profiles.take_dialled(peer) && differs {
+            // The dialled address may be a VIP that moves to another host.
             self.mesh.advertise(source, now);
         }
-        if self.profiles.note_route(peer, source) {
+        let has_changed = self.profiles.note_route(peer, source);
+        if has_changed {
             self.pin_sleeve_source(peer);
             self.record_changed(peer, now);
         }
+        has_changed
     }
 
     fn pin_sleeve_source(&mut self, peer: PeerName) {
@@ -320,9 +323,7 @@ impl Network {
     fn established(&mut self, peer: PeerName, connected: Connected, outbound: bool, now: Instant) {
         tracing::info!(%peer, nickname = self.nickname(peer), remote = %connected.remote, "session established");
         self.profiles.note_session(peer, connected, outbound);
-        if connected.transport() == TransportKind::Quic {
-            self.pin_sleeve_source(peer);
-        }
+        self.pin_sleeve_source(peer);
         self.record_changed(peer, now);
         self.find_route(peer);
     }

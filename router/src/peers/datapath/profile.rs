@@ -59,6 +59,7 @@ pub(crate) struct Profiles {
 struct Session {
     connected: Connected,
     outbound: bool,
+    is_new: bool,
 }
 
 impl Profiles {
@@ -108,10 +109,16 @@ impl Profiles {
         })
     }
 
-    /// Records a new session. Its remote address may have another route than that of the previous one.
+    /// Records a new session.
     pub(crate) fn note_session(&mut self, peer: PeerName, connected: Connected, outbound: bool) {
-        self.sessions.insert(peer, Session { connected, outbound });
-        self.route_sources.remove(&peer);
+        self.sessions.insert(peer, Session { connected, outbound, is_new: true });
+    }
+
+    /// Whether the peer has dialled this router since the last call.
+    pub(crate) fn take_dialled(&mut self, peer: PeerName) -> bool {
+        self.sessions
+            .get_mut(&peer)
+            .is_some_and(|session| std::mem::take(&mut session.is_new) && !session.outbound)
     }
 
     /// Records the source address of the route to a peer. Returns whether it has changed.
@@ -127,7 +134,7 @@ impl Profiles {
     /// Returns the source that lets sleeve datagrams pass the same NATs and firewalls as the session with a peer;
     /// `None` if the kernel chooses it anyway.
     pub(crate) fn sleeve_source(&self, peer: PeerName) -> Option<Source> {
-        let Session { connected, outbound } = self.sessions.get(&peer)?;
+        let Session { connected, outbound, .. } = self.sessions.get(&peer)?;
         let local = connected.local?;
         match connected.transport() {
             TransportKind::Quic if *outbound => Some(Source::Port(local.port())),
