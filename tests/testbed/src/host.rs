@@ -152,7 +152,7 @@ impl Host {
     pub fn launch(&mut self, arguments: &[&str]) -> Result<()> {
         let mut weft = self.launcher()?;
         weft.arg("launch").args(["--nickname", &self.name]).arg("--state-dir").arg(self.state_dir());
-        weft.args(["--log", "info"]).args(arguments);
+        weft.args(arguments);
         match &self.secret {
             Some(secret) => weft.env("WEFT_SECRET", secret),
             None => weft.env_remove("WEFT_SECRET"),
