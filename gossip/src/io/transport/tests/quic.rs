@@ -11,7 +11,7 @@ async fn gateway_transport(ip: IpAddr) -> Transport {
     let mut transport = Transport::bind(SocketAddr::new(ip, 0)).await.unwrap();
     let socket = std::net::UdpSocket::bind((ip, 0)).unwrap();
     let no_spare_port = Arc::new(|_, _| Err(io::ErrorKind::Unsupported.into()));
-    let identity = crate::Identity::from_secret([1; 32]);
+    let identity = Identity::from_secret([1; 32]);
     let inbox = transport.start_quic(&identity, vec![socket.try_clone().unwrap()], no_spare_port).unwrap();
     let socket = UdpSocket::from_std(socket).unwrap();
     tokio::spawn(async move {
