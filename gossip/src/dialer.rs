@@ -255,6 +255,10 @@ impl Dialer {
     /// Records that a dial has reached this router itself.
     pub(crate) fn ourselves(&mut self, key: &Key, now: Instant) {
         let Some(candidate) = self.end_attempt(key) else { return };
+        if let (Key::Peer(peer), Some(address), 2..) = (key, candidate.address, candidate.dial_targets.len())
+        {
+            return self.address_moved(*peer, address, now);
+        }
         candidate.ourselves = true;
         candidate.error = Some("the target is this router itself".into());
         self.waiting.set(key.clone(), Some(now + OURSELVES_INTERVAL));

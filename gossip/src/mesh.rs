@@ -167,7 +167,7 @@ impl Mesh {
                 Event::Opened(session, local) => self.opened(session, local, now),
                 Event::NeedsResync(connection) => self.resync(connection),
                 Event::Gained(peer) => self.session_began(peer, now),
-                Event::Lost(peer) => self.reachability.session_ended(&self.directory, peer, now),
+                Event::Lost(peer) => self.session_ended(peer, now),
                 Event::Output(output) => self.outputs.push_back(output),
             }
         }
@@ -352,6 +352,16 @@ impl Mesh {
         self.reachability.session_began(peer);
         self.load.count(now);
         self.anti_entropy.prefer(peer, now);
+    }
+
+    /// Handles the end of the last session with a peer, which may have advertised more addresses since it began.
+    fn session_ended(&mut self, peer: PeerName, now: Instant) {
+        self.reachability.session_ended(&self.directory, peer, now);
+        // From another site, these would mostly be private addresses.
+        if let Some(record) = self.directory.record(peer).filter(|record| record.site == self.own.record.site)
+        {
+            self.connections.connector.discover(record, false, now);
+        }
     }
 
     /// Sends our record and our hashes to a peer that may have missed messages.
