@@ -8,7 +8,7 @@ use weft_tests::kernel::{drop_arriving, nft};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Container, Host, deadline, scenario};
 
-const SOON: Duration = Duration::from_secs(60);
+const SOON: Duration = Duration::from_secs(30);
 const VIP: &str = "10.99.0.200";
 
 /// Launches the hosts, which all dial the first one at `target`.
@@ -66,6 +66,7 @@ fn fastpath_follows_a_new_ipv6_source_address() -> Result<()> {
         // As when a temporary address is replaced: the session keeps the old one, and the kernel prefers the new one.
         hosts[1].netns().ip("addr add fd99::22/64 dev eth0 nodad")?;
         hosts[1].netns().ip("addr change fd99::2/64 dev eth0 nodad preferred_lft 0")?;
+        hosts[1].netns().ip("route add fd99::1/128 dev eth0")?; // VXLAN caches the source until a route changes.
         deadline::until_true("the peer accepts the new source", SOON, || {
             Ok(nft(hosts[0].netns(), "list ruleset")?.contains("fd99::22"))
         })?;

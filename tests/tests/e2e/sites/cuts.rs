@@ -87,6 +87,7 @@ fn a_path_that_is_too_small_for_quic_is_named_in_either_direction() -> Result<()
         wait_problems(&hosts[1], names_the_size)?;
         hosts[1].netns().ip("link set eth1 mtu 1500")?;
         settle(&mut hosts)?;
+        let _containers = attach_each(fabric, &hosts)?;
 
         // Now the site is known, and only the return path is too small.
         kernel::drop_arriving(hosts[1].netns(), "meta length > 1100")?;
