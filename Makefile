@@ -79,7 +79,7 @@ check: setup-check ## format, vocabulary, lints, documentation, licences and ban
 
 # The tests need the same build, and reuse it.
 reference_in = $(CARGO) build --quiet $(TESTED) --bin weft --bin weft-docker --bin weft-kube && rm -rf $(1) && \
-  $(TARGET)/debug/weft --config /dev/null reference $(1)
+  docs/reference.sh $(TARGET)/debug $(1)
 
 reference: setup ### regenerates docs/reference from the source
 	$(call reference_in,docs/reference)

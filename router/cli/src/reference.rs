@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use clap::{Arg, Command, ValueEnum};
 
 use crate::config_file::CLI_ONLY_FLAGS;
@@ -22,16 +22,12 @@ const SPARSE_LABELS: [(&str, &[&str]); 7] = [
     ("weft_site_reachable", &["site"]),
 ];
 
-/// The commands of the other binaries that have flags. The binaries must be in the directory of this one.
-const COMPANIONS: [(&str, &[&str]); 3] =
-    [("weft-docker", &[]), ("weft-kube", &[]), ("weft-kube", &["leave"])];
-
 /// Writes all pages to a directory.
 pub(super) fn write(directory: &Path) -> Result<ExitCode, CliError> {
     let mut weft = crate::command().term_width(100);
     weft.build();
     let pages = [
-        ("commands.md", "Commands", commands(&weft) + &companions()?),
+        ("commands.md", "Commands", commands(&weft)),
         ("settings.md", "Settings", settings(&weft)),
         ("metrics.md", "Metrics", metrics(&launch::idle_metrics()?)),
         ("exit-codes.md", "Exit codes", exit_codes()),
@@ -50,26 +46,9 @@ pub(super) fn write(directory: &Path) -> Result<ExitCode, CliError> {
 fn commands(command: &Command) -> String {
     let name = command.get_bin_name().unwrap_or(command.get_name());
     let help = command.clone().term_width(100).render_help().to_string();
-    let listed = command.get_subcommands().filter(|one| !one.is_hide_set() && one.get_name() != "help");
-    section(name, &help) + &listed.map(commands).collect::<String>()
-}
-
-fn companions() -> anyhow::Result<String> {
-    let weft = std::env::current_exe().context("cannot find the path of this binary")?;
-    let help = |(binary, words): (&str, &[&str])| {
-        let path = weft.with_file_name(binary);
-        // The help shows the values of environment variables, and follows `COLUMNS`.
-        let output = std::process::Command::new(&path).args(words).arg("--help").env_clear().output();
-        let output = output.with_context(|| format!("cannot run {}", path.display()))?;
-        ensure!(output.status.success(), "{} has not printed its help", path.display());
-        Ok(section(&[&[binary], words].concat().join(" "), &String::from_utf8_lossy(&output.stdout)))
-    };
-    COMPANIONS.into_iter().map(help).collect()
-}
-
-fn section(command: &str, help: &str) -> String {
     let help: Vec<&str> = help.lines().map(str::trim_end).collect();
-    format!("\n## {command}\n\n```text\n{}\n```\n", help.join("\n"))
+    let listed = command.get_subcommands().filter(|one| !one.is_hide_set() && one.get_name() != "help");
+    format!("\n## {name}\n\n```text\n{}\n```\n{}", help.join("\n"), listed.map(commands).collect::<String>())
 }
 
 fn settings(weft: &Command) -> String {
