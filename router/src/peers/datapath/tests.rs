@@ -9,7 +9,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use weft_fastpath::{Hop, MacAddr, Nic, Uplink};
 use weft_gossip::PeerName;
-use weft_sleeve::suite::Suites;
+use weft_sleeve::suite::{Suite, Suites};
 
 use super::*;
 
