@@ -23,7 +23,7 @@ use crate::record::{Location, Record, Signature, keep_session};
 pub(crate) const HELLO_LENGTH: usize = 12;
 const MAGIC: [u8; 4] = *b"WEFT";
 /// The version of the protocol that this build speaks.
-pub(crate) const VERSION: u16 = 8;
+pub(crate) const VERSION: u16 = 9;
 
 /// The plaintext hello: the protocol versions and features of one side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use crate::policy::SavedPolicies;
 const LIMIT: usize = 256 << 20;
 
 /// The magic bytes that identify this format.
-const FORMAT: &[u8; 8] = b"weft-st7";
+const FORMAT: &[u8; 8] = b"weft-st8";
 
 /// The state of one router on disk.
 #[derive(Clone, Debug, Default)]
