@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use crate::samples::Pairs;
-use crate::stage::Stage;
+use crate::stage::{Cable, Stage};
 use crate::system::{System, cipher};
 use crate::traffic::{self, Measure};
 use crate::{Settings, pods, say, threads};
@@ -51,24 +51,36 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
 fn compare(mut comparisons: Vec<[System; 2]>, rounds: usize) -> Result<()> {
     let stages = build(&comparisons)?;
     comparisons.retain(|pair| pair.iter().all(|system| stages.contains_key(system)));
-    for measure in Measure::ALL.into_iter().filter(|_| !comparisons.is_empty()) {
-        if let Measure::Stream(cable) = measure {
-            stages.values().try_for_each(|stage| stage.set_cable(cable))?;
-        }
+    if comparisons.is_empty() {
+        return Ok(());
+    }
+    let table = |title: &str, cable, rounds, sample: &dyn Fn(&Stage) -> Result<f64>| {
+        stages.values().try_for_each(|stage| stage.set_cable(cable))?;
         let mut found: Vec<Pairs> = comparisons.iter().map(|_| Pairs::default()).collect();
         for _ in 0..rounds {
             for (systems, pairs) in comparisons.iter().zip(&mut found) {
-                pairs.take(|side| sample(&stages[&systems[side]], measure))?;
+                pairs.take(|side| sample(&stages[&systems[side]]))?;
             }
         }
         stages.iter().try_for_each(|(system, stage)| system.verify(stage))?;
-        let unit = if measure == Measure::RoundTrip { "µs" } else { "Gbit/s" };
-        heading(&format!("{}, {unit}", measure.name()));
+        heading(title);
         for ([system, reference], pairs) in comparisons.iter().zip(&found) {
             row(system.name(), reference.name(), pairs);
         }
+        anyhow::Ok(())
+    };
+    for measure in Measure::ALL {
+        let (cable, unit) = match measure {
+            Measure::RoundTrip => (Cable::Whole, "µs"),
+            Measure::Stream(cable) => (cable, "Gbit/s"),
+        };
+        table(&format!("{}, {unit}", measure.name()), cable, rounds, &|stage| sample(stage, measure))?;
     }
-    Ok(())
+    table("64-byte UDP, kpps", Cable::Nic, rounds, &|stage| traffic::small_packets(stage, STREAM))?;
+    table("TCP request/response, 1000/s", Cable::Nic, rounds, &|stage| {
+        traffic::request_response(stage, STREAM)
+    })?;
+    table("round trip under load, p90, ms", Cable::Nic, rounds.div_ceil(3), &traffic::loaded_round_trip)
 }
 
 /// Builds every system once. A machine may lack WireGuard; all others must work.

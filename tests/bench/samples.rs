@@ -21,23 +21,23 @@ impl Pairs {
     pub(crate) fn summary(&self) -> String {
         let [own, reference] = [0, 1].map(|side| median(self.0.iter().map(|pair| pair[side])));
         let ratios = || self.0.iter().map(|[own, reference]| own / reference);
-        let [low, middle, high] = [1, 2, 3].map(|quarters| quartile(ratios(), quarters));
+        let [low, middle, high] = [25, 50, 75].map(|percent| percentile(ratios(), percent));
         format!("{own:>9.2} {reference:>9.2} {middle:>7.2}  ({low:.2} to {high:.2})")
     }
 }
 
 /// The median; not a number if there are no values.
 pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
-    quartile(values, 2)
+    percentile(values, 50)
 }
 
-/// The value below which this many quarters of all values lie.
-fn quartile(values: impl IntoIterator<Item = f64>, quarters: usize) -> f64 {
+/// The value below which this percentage of all values lie.
+pub(crate) fn percentile(values: impl IntoIterator<Item = f64>, percent: usize) -> f64 {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
     let Some(last) = values.len().checked_sub(1) else { return f64::NAN };
-    let place = last * quarters;
-    values[place / 4].midpoint(values[place.div_ceil(4)])
+    let place = last * percent;
+    values[place / 100].midpoint(values[place.div_ceil(100)])
 }
 
 #[cfg(test)]

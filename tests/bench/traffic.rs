@@ -1,14 +1,14 @@
-//! The traffic that samples are taken with: TCP streams and pings, from the first container to the second.
+//! The traffic that samples are taken with: TCP, UDP and pings, from the first container to the second.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, setsockopt, socket, sockopt};
 use weft_tests::deadline;
 
-use crate::samples::median;
+use crate::samples::{median, percentile};
 use crate::stage::{Cable, Stage};
 
 /// Bytes of one read or write, as iperf3 has them.
@@ -18,7 +18,7 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 /// A ping without an answer after this time is lost.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is measured of a system.
+/// What is measured both by the clock and in instructions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Measure {
     /// One TCP stream over a link with these offloads.
@@ -45,10 +45,14 @@ impl Measure {
 /// Sends on this many new connections for some time, and waits until everything has arrived. Returns Gbit/s.
 pub(crate) fn streams(stage: &Stage, count: u32, time: Duration) -> Result<f64> {
     let connections = (0..count).map(|_| connect(stage)).collect::<Result<Vec<_>>>()?;
+    saturate(&connections, time)
+}
+
+fn saturate(connections: &[(TcpStream, TcpStream)], time: Duration) -> Result<f64> {
     let begin = deadline::now();
     let bytes = std::thread::scope(|scope| {
         let mut receivers = Vec::new();
-        for (near, far) in &connections {
+        for (near, far) in connections {
             // If the sender fails, its receiver does, too.
             scope.spawn(move || send(near, begin + time));
             receivers.push(scope.spawn(move || receive(far)));
@@ -94,14 +98,75 @@ fn receive(mut stream: &TcpStream) -> io::Result<usize> {
 
 /// Sends 56-byte pings one at a time, with a pause before each. Returns the median RTT in µs.
 pub(crate) fn round_trip(stage: &Stage, count: u16, pause: Duration) -> Result<f64> {
-    let socket = stage.containers[0].netns().run(|| ping_socket(stage.containers[1].address()))?;
-    let mut times = Vec::new();
-    for number in 0..count {
-        deadline::pause(pause);
-        times.extend(ping(&socket, number)?);
-    }
+    let times: Vec<_> = pings(stage, count, pause, None)?.into_iter().flatten().collect();
     ensure!(times.len() * 2 > count.into(), "only {} of {count} pings were answered", times.len());
     Ok(median(times.iter().map(|time| time.as_secs_f64() * 1e6)))
+}
+
+/// Pings beside eight streams with CUBIC, which fills every queue on its path. Returns the 90th percentile in ms.
+pub(crate) fn loaded_round_trip(stage: &Stage) -> Result<f64> {
+    const LOAD: Duration = Duration::from_millis(1500);
+    let connections = (0..8).map(|_| connect(stage)).collect::<Result<Vec<_>>>()?;
+    for (near, _) in &connections {
+        setsockopt(near, sockopt::TcpCongestion, &"cubic".into()).context("cannot select CUBIC")?;
+    }
+    let end = deadline::now() + LOAD;
+    std::thread::scope(|scope| {
+        let load = scope.spawn(|| saturate(&connections, LOAD));
+        deadline::pause(LOAD / 3);
+        let times = pings(stage, u16::MAX, Duration::from_millis(5), Some(end))?;
+        load.join().map_err(|_| anyhow!("the load panicked"))??;
+        Ok(percentile(times.iter().map(|time| time.unwrap_or(PING_TIMEOUT).as_secs_f64() * 1e3), 90))
+    })
+}
+
+/// Sends UDP datagrams with 64 bytes of payload as fast as possible. Returns how many thousands arrive per second.
+pub(crate) fn small_packets(stage: &Stage, time: Duration) -> Result<f64> {
+    let [near, far] = [0, 1].map(|side| {
+        let container = &stage.containers[side];
+        container.netns().run(|| Ok(UdpSocket::bind((container.address(), 0))?))
+    });
+    let (near, far) = (near?, far?);
+    near.connect(far.local_addr()?)?;
+    far.set_read_timeout(Some(Duration::from_millis(50)))?;
+    let end = deadline::now() + time;
+    let mut arrived = 0;
+    std::thread::scope(|scope| {
+        scope.spawn(|| while deadline::now() < end && near.send(&[1; 64]).is_ok() {});
+        // The backlog does not count, but it must drain before the next sample.
+        while far.recv(&mut [0; 64]).is_ok() {
+            arrived += u32::from(deadline::now() < end);
+        }
+    });
+    Ok(f64::from(arrived) / time.as_secs_f64() / 1e3)
+}
+
+/// Exchanges one byte at a time on a TCP connection, like netperf's `TCP_RR`. Returns thousands of exchanges per second.
+pub(crate) fn request_response(stage: &Stage, time: Duration) -> Result<f64> {
+    let (mut near, far) = connect(stage)?;
+    near.set_read_timeout(Some(STREAM_TIMEOUT))?;
+    std::thread::scope(|scope| {
+        scope.spawn(|| while (&far).read_exact(&mut [0]).and_then(|()| (&far).write_all(&[1])).is_ok() {});
+        let (begin, mut exchanges) = (deadline::now(), 0);
+        while begin.elapsed() < time {
+            near.write_all(&[1])?;
+            near.read_exact(&mut [0])?;
+            exchanges += 1;
+        }
+        near.shutdown(Shutdown::Write)?;
+        Ok(f64::from(exchanges) / begin.elapsed().as_secs_f64() / 1e3)
+    })
+}
+
+/// Sends `count` pings, or as many as fit before `end`. Returns the RTT of each, or `None` if it is lost.
+fn pings(stage: &Stage, count: u16, pause: Duration, end: Option<Instant>) -> Result<Vec<Option<Duration>>> {
+    let socket = stage.containers[0].netns().run(|| ping_socket(stage.containers[1].address()))?;
+    let mut times = Vec::new();
+    for number in (0..count).take_while(|_| end.is_none_or(|end| deadline::now() + pause < end)) {
+        deadline::pause(pause);
+        times.push(ping(&socket, number)?);
+    }
+    Ok(times)
 }
 
 /// A socket for which the kernel fills in the identifier and the checksum of each ping.
