@@ -163,7 +163,7 @@ groups:
 
       - alert: WeftFramesDropped
         expr: >-
-          sum by (instance, reason) (rate(weft_dropped_frames_total{reason!~"link-local|malformed|bad-source"}[10m])) > 10
+          sum by (instance, reason) (rate(weft_dropped_frames_total{reason!~"congestion|link-local|malformed|bad-source"}[10m])) > 10
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -171,7 +171,7 @@ groups:
           description: >-
             no-path and no-key: a host has no working datapath, see `weft status peers`. site-limit: a pod sends too many
             broadcasts for other sites. inject-failed: the bridge does not accept frames, see `weft doctor`.
-            heavy-hitter: a pod sends more than the router can encrypt or decrypt; only that pod loses frames.
+            queue-full: a pod sends more than the router can forward, and does not slow down.
             For other reasons, `weft doctor` names the pod and the setting.
 
       - alert: WeftEncryptionDiffers

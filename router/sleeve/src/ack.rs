@@ -1,7 +1,8 @@
 //! Repeats heartbeat acks under load, so that congestion is not mistaken for path failure.
 //!
-//! An overloaded receiver drops datagrams, including heartbeats. To compensate, the receiver repeats the ack of the
-//! last heartbeat after every 32 datagrams that arrive on that heartbeat's path, but at most once per 100 ms.
+//! Heartbeats bypass the routers' flow queues, but a saturated link in the underlay drops them like any datagram. To
+//! compensate, the receiver repeats the ack of the last heartbeat after every 32 datagrams that arrive on that
+//! heartbeat's path, but at most once per 100 ms.
 
 use super::{chunk::Heartbeat, path::Path};
 use std::{

@@ -12,8 +12,7 @@
 //! ```
 //!
 //! Broadcast, multicast and unknown unicast frames are flooded: each peer in the flood set gets a copy. Copies for
-//! other sites are rate limited (`flood_limit.rs`). While a receive queue is congested, frames from the top senders are
-//! dropped (`heavy_hitters.rs`).
+//! other sites are rate limited (`flood_limit.rs`).
 //!
 //! Each router has one [`Dataplane`]. It knows nothing about the mesh: the control plane sends it [`Command`]s and
 //! receives [`Event`]s.
@@ -39,13 +38,15 @@ use crate::{
     RejectReason,
     chunk::{MAX_FRAME, VnetHeader},
     drop_reason::DropReason,
+    flow::FlowHasher,
     handshake::Mac1Check,
     keys::{Cipher, KeyLimits, SessionKeys},
     packet::{Data, Destination, Opened, Opener, Transmit},
     paths::MeasuredPaths,
-    relay::RelayHeader,
+    queue::{Origin, Packet},
+    relay::{CONTROL_FLOW, RelayHeader},
     route::{PeerAddresses, Route, udp_overhead},
-    session::{Batch, Frame, Session, SessionConfig},
+    session::{Batch, Frame, OwnedFrame, Session, SessionConfig},
 };
 use flood_limit::FloodLimit;
 use heavy_hitters::HeavyHitters;
@@ -78,18 +79,9 @@ pub struct Setup {
 #[derive(Default)]
 pub struct Outputs {
     /// Frames to inject into the bridge, with their offload metadata.
-    pub frames: Vec<(Vec<u8>, Option<VnetHeader>)>,
+    pub frames: Vec<OwnedFrame>,
     /// Datagrams to encrypt and send.
     pub transmits: Vec<Transmit>,
-}
-
-/// The thread and queue that the input of a batch comes from.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct BatchOrigin {
-    /// The index of the worker thread. Worker *n* sends on lane *n*.
-    pub thread: u8,
-    /// Whether the receive queue is more than half full.
-    pub is_congested: bool,
 }
 
 /// The data plane of one router.
@@ -116,7 +108,7 @@ impl Dataplane {
     pub fn new(setup: &Setup, now: Instant) -> Self {
         Self {
             config: SessionConfig { me: setup.me, limits: setup.limits, lanes: 1, epoch: now },
-            switch: Switch::new(now),
+            switch: Switch::default(),
             sessions: BTreeMap::new(),
             opener: Arc::new(Opener::new(setup.me)),
             mac1_check: Mac1Check::new(&setup.noise_key, &setup.psk),
@@ -136,10 +128,17 @@ impl Dataplane {
         self
     }
 
-    /// Starts a batch. `done` holds the outputs of the previous batch; their buffers are recycled, leaving it empty.
-    pub fn begin_batch(&mut self, origin: BatchOrigin, done: &mut Outputs) {
-        self.batch.thread = origin.thread;
-        self.switch.is_congested = origin.is_congested;
+    /// Perturbs the flow labels of relayed frames, so that an observer cannot compute the label of a given flow.
+    #[must_use]
+    pub fn with_flow_seed(mut self, seed: u64) -> Self {
+        self.batch.flows = FlowHasher::new(seed);
+        self
+    }
+
+    /// Starts a batch of the worker with the index `thread`, which is also its lane. `done` holds the outputs of earlier
+    /// batches; their buffers are recycled, leaving it empty.
+    pub fn begin_batch(&mut self, thread: u8, done: &mut Outputs) {
+        self.batch.thread = thread;
         done.frames.drain(..).for_each(|(frame, _)| self.batch.frame_pool.recycle(frame));
         done.transmits
             .drain(..)
@@ -158,7 +157,7 @@ impl Dataplane {
 
     /// Sends a frame to the peer that hosts its destination MAC, or floods it if that MAC is unknown or multicast.
     fn forward(&mut self, frame: Frame<'_>) -> Result<(), DropReason> {
-        let (destination, source) = self.switch.admit(frame.bytes, self.batch.now)?;
+        let (destination, source) = Switch::admit(frame.bytes)?;
         let Some(peer) = self.switch.peers.get(&destination) else {
             self.flood(source, frame);
             return Ok(());
@@ -221,7 +220,7 @@ impl Dataplane {
     /// Moves the frames received in this batch to `outputs`, unless the switch drops them.
     fn deliver(&mut self, outputs: &mut Outputs) {
         for (frame, vnet) in self.batch.frames.drain(..) {
-            if let Err(reason) = self.switch.admit(&frame, self.batch.now) {
+            if let Err(reason) = Switch::admit(&frame) {
                 self.counters.drop(reason);
                 self.batch.frame_pool.recycle(frame);
             } else {
@@ -260,6 +259,11 @@ impl Dataplane {
         }
         self.batch.events.push_back(Event::Handshake { reply_to, bytes: message.to_vec() });
         Ok(())
+    }
+
+    /// Whether this is a datagram with frames that this router would relay. Only those are worth queueing.
+    pub fn is_transit(&self, from: SocketAddr, header: &RelayHeader) -> bool {
+        header.flow != CONTROL_FLOW && self.addresses.next_hop(header, from).is_ok()
     }
 
     /// Relays a datagram to its next hop unchanged.
@@ -418,9 +422,18 @@ impl Dataplane {
         }
     }
 
-    /// Counts a frame that could not be injected into the bridge.
-    pub fn handle_inject_failed(&mut self) {
-        self.counters.drop(DropReason::InjectFailed);
+    /// Counts a packet that flow queueing has dropped.
+    pub(crate) fn handle_queue_drop(&mut self, packet: &Packet, reason: DropReason, now: Instant) {
+        match packet.origin {
+            Origin::Captured(_) => self.counters.drop_captured(&packet.bytes, reason, now),
+            Origin::Received(_) => self.counters.drop_received(&packet.bytes, reason, now),
+            Origin::Transit(_) => self.counters.drop(reason),
+        }
+    }
+
+    /// Counts a frame that could not be read from the bridge or written to it.
+    pub fn handle_dropped(&mut self, reason: DropReason) {
+        self.counters.drop(reason);
     }
 
     /// Counts a handshake message that was dropped because the control plane is overloaded.
@@ -431,11 +444,6 @@ impl Dataplane {
     /// Whether sleeve carries frames to at least one peer. If it does not, capture can be turned off.
     pub fn wants_frames(&self) -> bool {
         self.sessions.values().any(|session| session.paths.used().is_some())
-    }
-
-    /// Returns the source MACs that contribute most to congested receive queues.
-    pub fn heavy_hitters(&self) -> impl Iterator<Item = MacAddr> {
-        self.switch.congestion.senders()
     }
 
     /// Returns the socket counters, which the I/O threads update.
@@ -454,6 +462,7 @@ impl Dataplane {
 ///
 /// Every router announces its own MAC addresses, and the control plane installs them here. There is no MAC learning, so
 /// a delayed or forged frame cannot redirect traffic.
+#[derive(Default)]
 struct Switch {
     /// The forwarding table: the peer of each remote MAC address.
     peers: BTreeMap<MacAddr, PeerName>,
@@ -461,25 +470,11 @@ struct Switch {
     endpoints: BTreeMap<PeerName, BTreeSet<MacAddr>>,
     /// The flood set: the peers that get a copy of broadcast, multicast and unknown unicast frames.
     flood: BTreeSet<PeerName>,
-    /// Whether the receive queue of the current batch is congested.
-    is_congested: bool,
-    /// Tracks which source MACs send the most while a receive queue is congested.
-    congestion: HeavyHitters,
 }
 
 impl Switch {
-    fn new(now: Instant) -> Self {
-        Self {
-            peers: BTreeMap::new(),
-            endpoints: BTreeMap::new(),
-            flood: BTreeSet::new(),
-            is_congested: false,
-            congestion: HeavyHitters::new(now),
-        }
-    }
-
     /// Validates an incoming or outgoing frame. Returns its destination and source, or the reason to drop it.
-    fn admit(&mut self, bytes: &[u8], now: Instant) -> Result<(MacAddr, MacAddr), DropReason> {
+    fn admit(bytes: &[u8]) -> Result<(MacAddr, MacAddr), DropReason> {
         let header: &[u8; ETHERNET_HEADER] = bytes.first_chunk().ok_or(DropReason::Malformed)?;
         let (addresses, _) = header.as_chunks();
         let (destination, source) = (MacAddr::new(addresses[0]), MacAddr::new(addresses[1]));
@@ -491,9 +486,6 @@ impl Switch {
         }
         if is_link_local(destination) {
             return Err(DropReason::LinkLocal);
-        }
-        if self.is_congested && self.congestion.count(source, bytes.len(), 1, now) {
-            return Err(DropReason::HeavyHitter);
         }
         Ok((destination, source))
     }

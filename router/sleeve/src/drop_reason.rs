@@ -18,8 +18,10 @@ pub enum DropReason {
     NoKey,
     /// The frame is a flooded copy for another site and exceeds the rate limit (`dataplane/flood_limit.rs`).
     SiteLimit,
-    /// A receive queue is congested, and the source container is one of the top senders (`dataplane/heavy_hitters.rs`).
-    HeavyHitter,
+    /// The frame's flow has a standing queue and does not support ECN. This is how TCP finds its rate (`queue.rs`).
+    Congestion,
+    /// The worker's queue is full, and the frame belongs to the longest flow of the largest source.
+    QueueFull,
     /// Writing the frame to the capture interface failed.
     InjectFailed,
 }

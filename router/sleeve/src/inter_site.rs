@@ -8,8 +8,9 @@
 use super::{
     chunk::NEEDS_CHECKSUM,
     drop_reason::DropReason,
+    ip::{IpHeader, TCP},
     offload::Offload,
-    segment::{Unfinishable, finish, fold, get, network_offset, put},
+    segment::{Unfinishable, finish, fold, get, put},
 };
 use crate::session::Frame;
 
@@ -22,7 +23,6 @@ pub(crate) struct InterSitePath {
     pub is_high_latency: bool,
 }
 
-const TCP: u8 = 6;
 const SYN: u8 = 2;
 /// The size of a TCP header without options, and the option kinds that are parsed here.
 const TCP_HEADER: usize = 20;
@@ -90,14 +90,7 @@ fn clamp_mss(
 
 /// Returns the offset of the TCP header, if the frame has one.
 fn tcp_offset(frame: &[u8]) -> Option<usize> {
-    let network = network_offset(frame)?;
-    let first = *frame.get(network)?;
-    let (length, protocol) = match first >> 4 {
-        4 if get(frame, network + 6).ok()? & 0x1fff == 0 => (usize::from(first & 15) * 4, 9),
-        6 => (40, 6),
-        _ => return None,
-    };
-    (*frame.get(network + protocol)? == TCP).then_some(network + length)
+    IpHeader::parse(frame).filter(|ip| ip.protocol == TCP && ip.has_transport_header()).map(|ip| ip.transport)
 }
 
 /// Returns the offset of the MSS value within the TCP options.

@@ -20,6 +20,8 @@
 //! MTU probes (`pmtu.rs`) measure each path of a session separately (`paths.rs`). On the direct path, each thread sends
 //! on its own *lane*: a UDP source port with its own counters and replay window.
 //!
+//! Under load, frames wait in per-flow queues (`queue.rs`) before they are sent, relayed or injected.
+//!
 //! A container's MTU never depends on the path, because sleeve fragments any frame that exceeds the path MTU.
 //!
 //! # Example
@@ -30,7 +32,7 @@
 //! use std::time::Instant;
 //!
 //! use weft_gossip::{Identity, Psk};
-//! use weft_sleeve::dataplane::{Dataplane, Outputs, BatchOrigin, Setup};
+//! use weft_sleeve::dataplane::{Dataplane, Outputs, Setup};
 //! use weft_sleeve::keys::KeyLimits;
 //!
 //! let identity = Identity::from_secret([1; 32]);
@@ -41,7 +43,7 @@
 //!
 //! let broadcast = [&[0xff; 6][..], &[2, 0, 0, 0, 0, 1], &[0x08, 0x06], &[0; 46]].concat();
 //! let mut outputs = Outputs::default();
-//! dataplane.begin_batch(BatchOrigin::default(), &mut outputs);
+//! dataplane.begin_batch(0, &mut outputs);
 //! dataplane.handle_captured(&broadcast, None, now);
 //! dataplane.end_batch(&mut outputs);
 //!
@@ -51,19 +53,25 @@
 
 mod ack;
 pub mod chunk;
+mod coalesce;
 mod counters;
 pub mod dataplane;
 pub mod drop_reason;
+mod flow;
 pub mod handshake;
 mod heartbeat_history;
 mod inter_site;
 pub mod io;
+mod ip;
 pub mod keys;
 mod offload;
+mod overload;
 pub mod packet;
 pub mod path;
 mod paths;
 mod pmtu;
+pub mod pool;
+mod queue;
 pub mod reassembly;
 mod reject_reason;
 pub mod relay;

@@ -25,7 +25,7 @@ use super::{
     chunk::{Control, Fragment, FrameHeader, VnetHeader},
     keys::{Cipher, Keys, TAG},
     path::Path,
-    relay::RelayHeader,
+    relay::{FLOW_AT, RelayHeader},
     route::{Route, Source},
 };
 use std::{collections::BTreeMap, net::SocketAddr};
@@ -166,6 +166,14 @@ impl Transmit {
     /// Creates a transmit that holds no datagrams yet. `buffer` must be empty; its allocation is reused.
     pub fn new(route: Route, buffer: Vec<u8>) -> Self {
         Self { source: None, route, bytes: buffer, lengths: Vec::new(), finished: 0, key: None }
+    }
+
+    /// Sets the flow label for the frames that are added next. It has no effect on the direct path.
+    pub fn set_flow(&mut self, flow: u8) {
+        if let Some(label) = self.route.relays.get_mut(FLOW_AT).filter(|label| **label != flow) {
+            *label = flow;
+            self.finish_datagram();
+        }
     }
 
     /// Packs a frame into datagrams of at most `limit` payload bytes. A larger frame is fragmented, with frame ID `id`.
@@ -316,6 +324,9 @@ pub struct Data<'a> {
     pub arrival: Arrival,
     /// The key index and the counter.
     pub header: Header,
+    /// The lane of a direct datagram, or the flow label of a relayed one. Routers reorder only datagrams that differ
+    /// in this.
+    pub sequence: u8,
     /// The plaintext: a sequence of chunks.
     pub chunks: &'a [u8],
     /// The length of the datagram in bytes, including headers and authentication tag.
@@ -367,9 +378,10 @@ impl Opener {
     ) -> Result<Data<'a>, RejectReason> {
         let (header, length) = (Header::parse(&bytes[start..])?, bytes.len());
         let (peer, cipher) = self.keys.get(&header.index).ok_or(RejectReason::UnknownIndex)?;
+        let sequence = bytes[..start].get(FLOW_AT).copied().unwrap_or(header.lane());
         let (front, body) = bytes.split_at_mut(start + HEADER);
         let chunks = cipher.open(header.counter, front, body)?;
-        Ok(Data { peer: *peer, arrival, header, chunks, length })
+        Ok(Data { peer: *peer, arrival, header, sequence, chunks, length })
     }
 }
 

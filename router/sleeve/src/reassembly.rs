@@ -1,9 +1,10 @@
 //! Reassembles fragmented frames.
 //!
 //! Each peer has its own reassembler, so one peer cannot exhaust another's buffer space. Fragments may arrive in any
-//! order; overlapping ones are rejected. A lane sends its frames in sequence, so when a frame completes, incomplete
-//! earlier frames on that lane that are at least [`REORDER_TOLERANCE`] old have lost a fragment. They are abandoned,
-//! and their usable TCP data is delivered. A frame without a successor is abandoned after [`TIMEOUT`].
+//! order; overlapping ones are rejected. The frames of one *sequence* (a lane, or a relayed flow) travel in order. So
+//! when a frame completes, incomplete earlier frames of its sequence that are at least [`REORDER_TOLERANCE`] old have
+//! lost a fragment. They are abandoned, and their usable TCP data is delivered. A frame without a successor is abandoned
+//! after [`TIMEOUT`].
 
 use super::{
     RejectReason,
@@ -30,7 +31,7 @@ pub struct Reassembler {
 }
 
 struct PartialFrame {
-    lane: u8,
+    sequence: u8,
     id: u32,
     total: u32,
     began: Instant,
@@ -46,13 +47,13 @@ impl Reassembler {
         self.lost
     }
 
-    /// Adds a frame or fragment received on `lane`. Completed frames are appended to [`Batch::frames`].
+    /// Adds a frame or fragment of `sequence`. Completed frames are appended to [`Batch::frames`].
     ///
     /// # Errors
     /// If a fragment conflicts with earlier ones, or leaves too many gaps in its frame.
     pub fn add(
         &mut self,
-        lane: u8,
+        sequence: u8,
         head: FrameHeader,
         bytes: &[u8],
         batch: &mut Batch,
@@ -62,7 +63,9 @@ impl Reassembler {
             return Ok(());
         };
         let found = self.frames.iter().rposition(|frame| frame.id == fragment.id);
-        let at = found.unwrap_or_else(|| self.begin(lane, fragment, batch.frame_pool.take(), batch.now));
+        let at = found.unwrap_or_else(|| {
+            self.begin(sequence, fragment, batch.frame_pool.take(fragment.total as usize), batch.now)
+        });
         let frame = &mut self.frames[at];
         if frame.total != fragment.total || !frame.add(fragment.offset, bytes) {
             return Err(RejectReason::BadFragment);
@@ -70,17 +73,18 @@ impl Reassembler {
         frame.vnet = frame.vnet.or(head.vnet);
         if frame.have == [(0, frame.total)] {
             let whole = self.frames.remove(at);
-            self.abandon_earlier(at, lane, batch);
+            self.abandon_earlier(at, sequence, batch);
             batch.frames.push((whole.bytes, whole.vnet));
         }
         Ok(())
     }
 
-    /// Abandons earlier incomplete frames on this lane that are older than the reordering tolerance. For a TCP GSO
+    /// Abandons earlier incomplete frames of this sequence that are older than the reordering tolerance. For a TCP GSO
     /// frame, the byte ranges that did arrive are delivered as TCP segments.
-    fn abandon_earlier(&mut self, before: usize, lane: u8, batch: &mut Batch) {
-        let is_lost =
-            |older: &mut PartialFrame| older.lane == lane && batch.now >= older.began + REORDER_TOLERANCE;
+    fn abandon_earlier(&mut self, before: usize, sequence: u8, batch: &mut Batch) {
+        let is_lost = |older: &mut PartialFrame| {
+            older.sequence == sequence && batch.now >= older.began + REORDER_TOLERANCE
+        };
         for mut lost in self.frames.extract_if(..before, is_lost) {
             self.lost += 1;
             let Some(vnet) = lost.vnet else { continue };
@@ -107,13 +111,21 @@ impl Reassembler {
     /// Starts reassembling a new frame in the empty buffer `bytes`, and returns its index in `self.frames`.
     fn begin(
         &mut self,
-        lane: u8,
+        sequence: u8,
         Fragment { id, total, .. }: Fragment,
         bytes: Vec<u8>,
         now: Instant,
     ) -> usize {
         self.abandon(usize::from(self.frames.len() >= MAX_FRAMES));
-        self.frames.push(PartialFrame { lane, id, total, began: now, vnet: None, bytes, have: vec![(0, 0)] });
+        self.frames.push(PartialFrame {
+            sequence,
+            id,
+            total,
+            began: now,
+            vnet: None,
+            bytes,
+            have: vec![(0, 0)],
+        });
         self.frames.len() - 1
     }
 }

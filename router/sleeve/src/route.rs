@@ -1,6 +1,12 @@
 //! Underlay addressing: the address of each peer, and the first hop and relay header for each path.
 
-use super::{RejectReason, keys::TAG, packet::HEADER, path::Path, relay::RelayHeader};
+use super::{
+    RejectReason,
+    keys::TAG,
+    packet::HEADER,
+    path::Path,
+    relay::{CONTROL_FLOW, RelayHeader},
+};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
@@ -51,7 +57,7 @@ impl Route {
     pub fn new(sender: PeerName, path: Path, receiver: PeerName, to: SocketAddr) -> Self {
         let mut relays = Vec::new();
         if !path.is_direct() {
-            RelayHeader { sender, path, receiver }.write(&mut relays);
+            RelayHeader { flow: CONTROL_FLOW, sender, path, receiver }.write(&mut relays);
         }
         Self { to, relays }
     }

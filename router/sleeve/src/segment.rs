@@ -11,7 +11,7 @@ use super::{chunk::NEEDS_CHECKSUM, offload::Offload};
 const NONE: u8 = 0;
 const TCP4: u8 = 1;
 const TCP6: u8 = 4;
-const UDP: u8 = 5;
+pub(super) const UDP: u8 = 5;
 const ECN: u8 = 0x80;
 
 const FIN_PUSH: u8 = 0x09;
@@ -222,7 +222,7 @@ fn short(number: usize) -> Result<u16, Unfinishable> {
 }
 
 /// Adds big-endian 16-bit words to an Internet checksum (RFC 1071).
-fn add(sum: u64, bytes: &[u8]) -> u64 {
+pub(super) fn add(sum: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<2>();
     let odd = rest.first().map_or(0, |byte| u64::from(*byte) << 8);
     words.iter().fold(sum + odd, |sum, word| sum + u64::from(u16::from_be_bytes(*word)))

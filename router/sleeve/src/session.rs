@@ -5,11 +5,14 @@ use crate::{
     chunk::{Chunk, Chunks, Control, VnetHeader},
     dataplane::Event,
     drop_reason::DropReason,
+    flow::FlowHasher,
     inter_site::prepare,
     keys::{KeyLimits, Keys, SessionKeys},
     packet::{Data, Transmit},
     paths::{MeasuredPath, MeasuredPaths},
+    pool::{BufferPool, FramePool},
     reassembly::Reassembler,
+    relay::flow_label,
     route::Route,
 };
 use std::{
@@ -24,8 +27,6 @@ const KEY_REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// If all paths are down and the keys are older than this, the session rekeys, since the peer may have lost its keys.
 const REKEY_WHEN_DOWN_AFTER: Duration = Duration::from_secs(30);
-/// The maximum total capacity of a buffer pool, in bytes.
-const SPARE: usize = 4 << 20;
 
 /// The configuration shared by all sessions of a router.
 #[derive(Debug, Clone, Copy)]
@@ -48,6 +49,9 @@ pub(crate) struct Frame<'a> {
     /// Its offload metadata, if it needs checksumming or segmentation.
     pub vnet: Option<VnetHeader>,
 }
+
+/// A frame in its own buffer, with its offload metadata.
+pub type OwnedFrame = (Vec<u8>, Option<VnetHeader>);
 
 /// The encrypted session with one peer.
 pub(crate) struct Session {
@@ -94,6 +98,9 @@ impl Session {
         self.frame_id = self.frame_id.wrapping_add(1);
         self.counters.sent_frames += 1;
         let transmit = self.transmit.get_or_insert_with(|| batch.begin_transmit(self.peer, route));
+        if !route.relays.is_empty() {
+            transmit.set_flow(flow_label(batch.flows.hash_frame(frame.bytes)));
+        }
         transmit.add_frame(frame.bytes, frame.vnet, self.frame_id, path.mtu.room());
         Ok(())
     }
@@ -140,7 +147,7 @@ impl Session {
         self.paths.repeat_ack(&data.arrival, &mut self.keys, batch);
         for chunk in Chunks::new(data.chunks) {
             match chunk? {
-                Chunk::Frame(head, bytes) => self.reassembler.add(data.header.lane(), head, bytes, batch)?,
+                Chunk::Frame(head, bytes) => self.reassembler.add(data.sequence, head, bytes, batch)?,
                 Chunk::Control(control) => self.paths.control(control, &data.arrival, &mut self.keys, batch),
             }
         }
@@ -217,7 +224,7 @@ pub struct Batch {
     /// Datagrams that are ready for encryption and sending.
     pub transmits: Vec<Transmit>,
     /// Received frames, with their offload metadata.
-    pub frames: Vec<(Vec<u8>, Option<VnetHeader>)>,
+    pub frames: Vec<OwnedFrame>,
     /// Events for the control plane. They stay queued across batches until they are polled.
     pub events: VecDeque<Event>,
     /// The peers whose sessions may have a path change to report or a new deadline. Usually empty after a batch that
@@ -226,16 +233,11 @@ pub struct Batch {
     /// The buffer pool for outgoing datagrams. It is separate from `frame_pool` because its buffers grow larger.
     pub transmit_pool: BufferPool,
     /// The pool for received frames.
-    pub frame_pool: BufferPool,
+    pub frame_pool: FramePool,
     /// The work buffer for software segmentation.
     pub(crate) scratch: Vec<u8>,
-}
-
-/// A pool of reusable buffers, which avoids allocating one per frame.
-#[derive(Default)]
-pub struct BufferPool {
-    spare: Vec<Vec<u8>>,
-    spare_bytes: usize,
+    /// Provides the flow labels of relayed frames.
+    pub(crate) flows: FlowHasher,
 }
 
 impl Batch {
@@ -250,8 +252,9 @@ impl Batch {
             events: VecDeque::new(),
             changed: Vec::new(),
             transmit_pool: BufferPool::default(),
-            frame_pool: BufferPool::default(),
+            frame_pool: FramePool::default(),
             scratch: Vec::new(),
+            flows: FlowHasher::new(0),
         }
     }
 
@@ -291,31 +294,6 @@ impl Batch {
                 transmit.add_datagram(datagram);
                 self.transmits.push(transmit);
             }
-        }
-    }
-}
-
-impl BufferPool {
-    /// Returns an empty buffer.
-    pub fn take(&mut self) -> Vec<u8> {
-        let buffer = self.spare.pop().unwrap_or_default();
-        self.spare_bytes -= buffer.capacity();
-        buffer
-    }
-
-    /// Returns a buffer with a copy of `bytes`.
-    pub fn copy(&mut self, bytes: &[u8]) -> Vec<u8> {
-        let mut buffer = self.take();
-        buffer.extend_from_slice(bytes);
-        buffer
-    }
-
-    /// Returns a buffer to the pool, or frees it if the pool is full.
-    pub fn recycle(&mut self, mut buffer: Vec<u8>) {
-        if self.spare_bytes + buffer.capacity() <= SPARE {
-            buffer.clear();
-            self.spare_bytes += buffer.capacity();
-            self.spare.push(buffer);
         }
     }
 }

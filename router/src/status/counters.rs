@@ -269,6 +269,21 @@ fn sleeve(data: &dataplane::Counters) -> Vec<Counter> {
             "Frames that the kernel dropped because sleeve did not read the capture fast enough",
         ),
         (
+            "sleeve_receive_buffer_overflows",
+            data.io.socket_dropped,
+            "UDP datagrams or GRO batches that the kernel dropped because sleeve did not read them fast enough",
+        ),
+        (
+            "sleeve_floods_filtered",
+            data.io.floods_filtered,
+            "Times that a flow or container outran the capture, and the kernel dropped its frames for up to 50 ms",
+        ),
+        (
+            "sleeve_ecn_marked_frames",
+            data.io.marked,
+            "Frames that got an ECN mark because their flow had a standing queue",
+        ),
+        (
             "sleeve_send_buffer_overflows",
             data.io.send_full,
             "UDP sends that failed because the socket's send buffer was full",

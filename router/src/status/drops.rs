@@ -86,8 +86,15 @@ fn name_of(reason: DropReason) -> String {
 }
 
 fn remedy(reason: &str) -> Option<Remedy> {
-    let is_site_limit = reason == name_of(DropReason::SiteLimit);
-    if is_site_limit { Some(Remedy::Limit("raise --site-flood-limit")) } else { reason::remedy(reason) }
+    let of_sleeve = [
+        (DropReason::SiteLimit, "raise --site-flood-limit"),
+        (
+            DropReason::QueueFull,
+            "sleeve cannot keep up; slow the sender down, or give the router more CPU and --threads",
+        ),
+    ];
+    let found = of_sleeve.into_iter().find(|(known, _)| name_of(*known) == reason);
+    found.map(|(_, advice)| Remedy::Limit(advice)).or_else(|| reason::remedy(reason))
 }
 
 /// The drops of the local containers, by container name and reason.
@@ -101,7 +108,7 @@ impl ByContainer {
                 tally(&mut all, (attachment.shown(settings).display_name(), reason.clone()), *count);
             }
         }
-        for ((mac, reason), count) in &observed.data.sender_drops {
+        for ((mac, reason), count) in &observed.data.local_drops {
             let name = match containers.iter().find(|attachment| attachment.mac == *mac) {
                 Some(attachment) => attachment.shown(settings).display_name(),
                 None if mac.octets().starts_with(&MacAddr::CONTAINER_PREFIX) => continue, // It was detached.

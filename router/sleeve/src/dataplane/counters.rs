@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, time::Instant};
 use weft_gossip::PeerName;
 use weft_mac::MacAddr;
 
-/// The maximum size of [`Counters::sender_drops`]. A full table starts again, so past senders cannot keep new ones out.
-const SENDER_LIMIT: usize = 1024;
+/// The maximum size of [`Counters::local_drops`]. A full table starts again, which makes room for new endpoints.
+const LOCAL_DROPS_LIMIT: usize = 1024;
 
 /// A count of frames or datagrams, and their total size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
@@ -42,9 +42,9 @@ pub struct Counters {
     pub datagrams: u64,
     /// Dropped frames, by reason.
     pub drops: BTreeMap<DropReason, u64>,
-    /// The dropped frames of local senders, by source MAC address and reason, with the time of the last drop.
+    /// The dropped frames of local endpoints, by MAC address and reason, with the time of the last drop.
     #[serde(skip)]
-    pub sender_drops: BTreeMap<(MacAddr, DropReason), (u64, Instant)>,
+    pub local_drops: BTreeMap<(MacAddr, DropReason), (u64, Instant)>,
     /// Rejected datagrams, by reason.
     pub rejects: BTreeMap<RejectReason, u64>,
     /// The number of remote MAC addresses in the forwarding table.
@@ -63,12 +63,21 @@ impl Counters {
 
     /// Counts a dropped frame from this host's bridge, also for its sender.
     pub fn drop_captured(&mut self, frame: &[u8], reason: DropReason, now: Instant) {
+        self.drop_for(frame.get(6..12), reason, now);
+    }
+
+    /// Counts a dropped frame for this host's bridge, also for its receiver.
+    pub fn drop_received(&mut self, frame: &[u8], reason: DropReason, now: Instant) {
+        self.drop_for(frame.get(..6), reason, now);
+    }
+
+    fn drop_for(&mut self, mac: Option<&[u8]>, reason: DropReason, now: Instant) {
         self.drop(reason);
-        let Some(sender) = frame.get(6..12).and_then(MacAddr::from_slice) else { return };
-        if self.sender_drops.len() >= SENDER_LIMIT {
-            self.sender_drops.clear();
+        let Some(mac) = mac.and_then(MacAddr::from_slice) else { return };
+        if self.local_drops.len() >= LOCAL_DROPS_LIMIT {
+            self.local_drops.clear();
         }
-        let (frames, last) = self.sender_drops.entry((sender, reason)).or_insert((0, now));
+        let (frames, last) = self.local_drops.entry((mac, reason)).or_insert((0, now));
         (*frames, *last) = (*frames + 1, now);
     }
 
@@ -87,6 +96,12 @@ pub struct IoCounters {
     pub capture_opened: u64,
     /// Frames that the kernel dropped because the threads were too slow.
     pub capture_dropped: u64,
+    /// Datagrams or GRO runs that the kernel dropped for the same reason.
+    pub socket_dropped: u64,
+    /// How often the capture filter was set to drop a flood (`overload.rs`). The kernel does not count its frames.
+    pub floods_filtered: u64,
+    /// Frames that got an ECN mark because their flow had a standing queue.
+    pub marked: u64,
     /// Sends that failed because the send buffer was full.
     pub send_full: u64,
     /// Sends that failed because they exceeded the interface MTU (`EMSGSIZE`).

@@ -1,19 +1,15 @@
-//! Heavy-hitter detection: finds the containers that send most, so that only their frames are dropped under overload.
-//!
-//! A full queue drops frames from all senders alike. Dropping a frame is much cheaper than forwarding it, so a
-//! congested queue drains if the heavy hitters' frames are dropped as soon as they are read.
+//! Heavy-hitter detection: finds the containers that flood most, so that they reach the limit between sites first.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_mac::MacAddr;
 
+use crate::queue;
+
 /// The measurement period. All counts are reset when it ends.
 const PERIOD: Duration = Duration::from_millis(100);
-/// The fixed cost per frame, in bytes, added to the frame's length. Forwarding a short frame takes nearly as much work
-/// as forwarding a long one.
-const FRAME_COST: usize = 1000;
-/// The cost per period that a sender must exceed to be a heavy hitter: about 1,200 short frames/s, or 6 Mbit/s.
+/// The cost per period that a sender must exceed to be a heavy hitter: about 1,400 short frames/s, or 6 Mbit/s.
 const MIN_COST: usize = 128 << 10;
 
 /// Tracks the forwarding cost (bytes plus a fixed cost per frame) of each source MAC in the current period.
@@ -37,14 +33,9 @@ impl HeavyHitters {
             *self = Self::new(now);
         }
         let cost = self.costs.entry(sender).or_default();
-        *cost += (length + FRAME_COST) * copies;
+        *cost += queue::cost(length) * copies;
         self.highest = self.highest.max(*cost);
         *cost > threshold(self.highest)
-    }
-
-    /// Returns the current heavy hitters.
-    pub(super) fn senders(&self) -> impl Iterator<Item = MacAddr> {
-        self.costs.iter().filter(|(_, cost)| **cost > threshold(self.highest)).map(|(sender, _)| *sender)
     }
 }
 

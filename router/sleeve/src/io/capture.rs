@@ -11,9 +11,8 @@ use super::{
     sys,
     vnet::VnetCapture,
 };
-use crate::chunk::VnetHeader;
-use std::{fmt, io, os::fd::BorrowedFd};
-use weft_mac::MacAddr;
+use crate::{chunk::VnetHeader, overload::Flood, pool::FramePool, session::OwnedFrame};
+use std::{collections::BTreeSet, fmt, io, os::fd::BorrowedFd};
 
 /// The pcap filter for the frames that sleeve forwards. It excludes
 /// - link-local frames other than STP (pause frames, LACP, LLDP),
@@ -25,31 +24,25 @@ const CARRIED: &str = "not (ether[0:4] = 0x0180c200 and ether[4:2] > 0 and ether
 const NOTHING: &str = "less 13";
 
 /// A callback that receives one captured frame.
-pub type Take<'a> = &'a mut dyn FnMut(&[u8], Option<VnetHeader>);
+pub type Take<'a> = &'a mut dyn FnMut(Vec<u8>, Option<VnetHeader>);
 
 /// A handle that captures and injects frames on the sleeve port.
 pub trait Capture: Send {
     /// Returns a descriptor that is readable while frames are queued.
     fn fd(&self) -> BorrowedFd<'_>;
 
-    /// Reads a batch of queued frames, or a single frame if `only_one` is set. Returns `true` if the batch was full,
-    /// in which case more frames may be queued.
+    /// Passes a batch of queued frames to `take`, or a single frame if `only_one` is set. Returns `true` if the batch
+    /// was full, in which case more frames may be queued.
     ///
     /// # Errors
     /// `WouldBlock` if no frame is queued, and `EINVAL` if the kernel dropped a frame. Any other error means that the
     /// interface is gone and the capture is unusable.
-    fn read(&mut self, only_one: bool) -> io::Result<bool>;
+    fn read(&mut self, only_one: bool, pool: &mut FramePool, take: Take<'_>) -> io::Result<bool>;
 
-    /// Calls `take` for each frame of the last read.
-    fn hand_over(&mut self, take: Take<'_>);
+    /// Sends frames out of the interface, into the bridge. Returns how many of them could not be written.
+    fn inject(&mut self, frames: &[OwnedFrame]) -> usize;
 
-    /// Sends a frame out of the interface, into the bridge.
-    ///
-    /// # Errors
-    /// If the frame cannot be written to the interface.
-    fn inject(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> io::Result<()>;
-
-    /// Whether the receive queue is more than half full.
+    /// Whether the kernel's buffer holds a backlog that may soon overflow it.
     fn is_congested(&mut self) -> bool;
 
     /// Returns how many frames the kernel has dropped since the last call.
@@ -64,17 +57,20 @@ pub(super) fn filter(socket: BorrowedFd<'_>, frames: bool) -> io::Result<()> {
     sys::attach_filter(socket, &pcap::compile(if frames { CARRIED } else { NOTHING })?)
 }
 
-/// Attaches the filter that accepts sleeve's frames, except those from `senders`.
+/// Attaches the filter that accepts sleeve's frames, except those of `floods`.
 ///
 /// # Errors
 /// If libpcap cannot compile the filter or the kernel rejects it.
-pub(super) fn filter_without(socket: BorrowedFd<'_>, senders: &[MacAddr]) -> io::Result<()> {
-    sys::attach_filter(socket, &pcap::compile(&carried_without(senders))?)
+pub(super) fn filter_without(socket: BorrowedFd<'_>, floods: &BTreeSet<Flood>) -> io::Result<()> {
+    sys::attach_filter(socket, &pcap::compile(&carried_without(floods))?)
 }
 
-fn carried_without(senders: &[MacAddr]) -> String {
+fn carried_without(floods: &BTreeSet<Flood>) -> String {
     let mut expression = CARRIED.to_owned();
-    expression.extend(senders.iter().map(|sender| format!(" and not ether src {sender}")));
+    expression.extend(floods.iter().map(|Flood { source, ports }| match ports {
+        Some([from, to]) => format!(" and not (ether src {source} and src port {from} and dst port {to})"),
+        None => format!(" and not ether src {source}"),
+    }));
     expression
 }
 
@@ -172,6 +168,8 @@ pub(super) fn ignore_own(socket: BorrowedFd<'_>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ip::tests::datagram;
+    use weft_mac::MacAddr;
 
     #[test]
     fn the_filter_passes_what_sleeve_carries_and_nothing_else() {
@@ -198,7 +196,17 @@ mod tests {
         ];
         assert!(passed.iter().all(|frame| carried.filter(frame)));
         assert!(!rejected.iter().any(|frame| carried.filter(frame)));
-        let others = pcap::program(&carried_without(&[MacAddr::new([2, 0, 0, 0, 0, 1])])).unwrap();
+        let without = |source, ports| {
+            pcap::program(&carried_without(&[Flood { source: MacAddr::new(source), ports }].into())).unwrap()
+        };
+        let other_flows = without([2; 6], Some([1, 2]));
+        for ipv6 in [false, true] {
+            assert_eq!(
+                [1, 3].map(|port| other_flows.filter(&datagram(ipv6, port, b"data").0)),
+                [false, true]
+            );
+        }
+        let others = without([2, 0, 0, 0, 0, 1], None);
         assert!(!others.filter(&passed[0]) && others.filter(&frame(container, 6, &[8, 0, 0x45])));
         let nothing = pcap::program(NOTHING).unwrap();
         assert!(!passed.iter().chain(&rejected).any(|frame| nothing.filter(frame)));

@@ -6,9 +6,9 @@
 //!  network ── hashed by peer and lane ──▶ worker ──╯    (locked)       ╰── inject ─────────▶ bridge
 //! ```
 //!
-//! Each worker (`worker.rs`) has its own sockets and capture. The kernel steers a flow, or a peer's lane, to the same
-//! worker every time, and that worker runs it to completion, so frames of a flow stay in order. The workers share one
-//! data plane behind a mutex. Reading, encryption and writing, which take longer, run in parallel outside the lock.
+//! Each worker (`worker.rs`) has its own sockets, capture and flow queues. The kernel steers a flow, or a peer's lane, to
+//! the same worker every time, so frames of a flow stay in order. The workers share one data plane behind a mutex
+//! (`driver.rs`). Reading, encryption and writing, which take longer, run in parallel outside the lock.
 //!
 //! One more thread (`coordinator.rs`) handles commands, timers and events. Events go into a bounded channel, with a
 //! bounded backlog for overflow. Handshake messages may fill only half of the channel, so that a handshake flood never
@@ -17,6 +17,7 @@
 //! If the capture interface disappears, the coordinator reopens it when it returns. Sessions stay up meanwhile.
 
 mod coordinator;
+mod driver;
 mod worker;
 
 pub use coordinator::{DataplaneHandle, SendError};
@@ -28,7 +29,9 @@ use crate::{
     suite::Suites,
 };
 use coordinator::Coordinator;
+use driver::{Driver, Shared};
 use std::{
+    hash::{BuildHasher, RandomState},
     io,
     num::NonZero,
     sync::{Arc, mpsc::channel},
@@ -36,7 +39,7 @@ use std::{
 };
 use tokio::sync::mpsc;
 use weft_gossip::{PeerName, Psk};
-use worker::{Driver, Shared, Worker};
+use worker::Worker;
 
 /// The upper limit for the default number of workers. Additional workers would mostly wait for the data plane lock.
 const MAX_THREADS: u8 = 8;
@@ -81,7 +84,7 @@ pub fn spawn(
         psk: config.psk.clone(),
         limits: KeyLimits::default(),
     };
-    let data = Dataplane::new(&setup, now()).with_lanes(lanes);
+    let data = Dataplane::new(&setup, now()).with_lanes(lanes).with_flow_seed(random_seed());
     let (notices, inbox) = channel();
     let shared = Arc::new(Shared::new(data, sockets, notices, count)?);
     let mut handle = DataplaneHandle { shared: Arc::clone(&shared), threads: Vec::new() };
@@ -113,6 +116,10 @@ pub fn suitable_threads() -> NonZero<u8> {
 #[expect(clippy::disallowed_methods, reason = "code under io/ may read the clock")]
 pub(crate) fn now() -> Instant {
     Instant::now()
+}
+
+fn random_seed() -> u64 {
+    RandomState::new().hash_one(())
 }
 
 /// Returns the cipher suites that a router accepts by default on this CPU.

@@ -9,7 +9,7 @@ use super::{
     capture::{Capture, Take, filter, ignore_own},
     sys::Instruction,
 };
-use crate::{chunk::VnetHeader, segment};
+use crate::{chunk::VnetHeader, pool::FramePool, segment, session::OwnedFrame};
 use pcap::{Active, BpfProgram, Direction, Linktype};
 use std::{
     io,
@@ -51,9 +51,6 @@ pub(super) fn compile(expression: &str) -> io::Result<Vec<Instruction>> {
 pub struct PcapCapture {
     handle: pcap::Capture<Active>,
     scratch: Vec<u8>,
-    /// The frames of the last read, back to back, and their lengths.
-    frames: Vec<u8>,
-    lengths: Vec<usize>,
     /// The approximate capacity of the ring in frames, and the number of frames read from it.
     slots: u32,
     read: u32,
@@ -78,46 +75,10 @@ impl PcapCapture {
         ignore_own(handle.as_fd())?;
         filter(handle.as_fd(), false)?;
         let slots = (RING / (i32::from(mtu) + SNAPLEN_EXTRA)).unsigned_abs();
-        Ok(Self {
-            handle,
-            scratch: Vec::new(),
-            frames: Vec::new(),
-            lengths: Vec::new(),
-            slots,
-            read: 0,
-            reported: 0,
-        })
-    }
-}
-
-impl Capture for PcapCapture {
-    fn fd(&self) -> BorrowedFd<'_> {
-        self.handle.as_fd()
+        Ok(Self { handle, scratch: Vec::new(), slots, read: 0, reported: 0 })
     }
 
-    fn read(&mut self, _only_one: bool) -> io::Result<bool> {
-        self.frames.clear();
-        self.lengths.clear();
-        let taken = self.handle.dispatch(Some(BATCH), |packet| {
-            self.read = self.read.wrapping_add(1);
-            // A truncated frame means that offloads were re-enabled on the port. Replace it with an empty frame, which
-            // the data plane counts as a drop.
-            let frame = if packet.header.caplen < packet.header.len { &[] } else { packet.data };
-            self.frames.extend_from_slice(frame);
-            self.lengths.push(frame.len());
-        });
-        taken.map(|taken| taken == BATCH).map_err(failed)
-    }
-
-    fn hand_over(&mut self, take: Take<'_>) {
-        let mut start = 0;
-        for length in &self.lengths {
-            take(&self.frames[start..start + length], None);
-            start += length;
-        }
-    }
-
-    fn inject(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> io::Result<()> {
+    fn send(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> io::Result<()> {
         let Some(vnet) = vnet else { return self.handle.sendpacket(frame).map_err(failed) };
         let (handle, mut sent) = (&mut self.handle, Ok(()));
         let finished = segment::finish(frame, &vnet.into(), &mut self.scratch, &mut |segment| {
@@ -127,6 +88,27 @@ impl Capture for PcapCapture {
         });
         finished.map_err(|_| io::Error::from(io::ErrorKind::InvalidData))?;
         sent
+    }
+}
+
+impl Capture for PcapCapture {
+    fn fd(&self) -> BorrowedFd<'_> {
+        self.handle.as_fd()
+    }
+
+    fn read(&mut self, _only_one: bool, pool: &mut FramePool, take: Take<'_>) -> io::Result<bool> {
+        let taken = self.handle.dispatch(Some(BATCH), |packet| {
+            self.read = self.read.wrapping_add(1);
+            // A truncated frame means that offloads were re-enabled on the port. Replace it with an empty frame, which
+            // the data plane counts as a drop.
+            let frame = if packet.header.caplen < packet.header.len { &[] } else { packet.data };
+            take(pool.copy(frame), None);
+        });
+        taken.map(|taken| taken == BATCH).map_err(failed)
+    }
+
+    fn inject(&mut self, frames: &[OwnedFrame]) -> usize {
+        frames.iter().filter(|(frame, vnet)| self.send(frame, *vnet).is_err()).count()
     }
 
     fn is_congested(&mut self) -> bool {

@@ -1,8 +1,12 @@
-//! System calls without a safe wrapper: packet sockets and `recvmmsg`. All `unsafe` code of this crate is here.
+//! System calls without a safe wrapper: packet sockets and batched I/O. All `unsafe` code of this crate is here.
 
-use crate::chunk::{MAX_FRAME, VNET_HEADER};
+use crate::{
+    chunk::{VNET_HEADER, VnetHeader},
+    pool::LARGEST,
+    session::OwnedFrame,
+};
 use std::{
-    io,
+    io::{self, IoSlice},
     net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6},
     os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd},
     ptr,
@@ -139,8 +143,6 @@ pub(super) fn bind_to_interface(socket: impl AsFd, index: u32) -> io::Result<()>
 
 /// The number of messages per `recvmmsg` call, small enough that even large ones stay in the CPU cache.
 const MESSAGES: u8 = 8;
-/// The buffer size per message: enough for any frame or GRO run, plus one byte to detect oversized frames.
-const LONGEST: usize = VNET_HEADER + MAX_FRAME + 1;
 /// The sizes of a message's source address buffer (`sockaddr_in6`) and control buffer, in bytes.
 const SENDER: libc::socklen_t = 28;
 const CONTROL: usize = 160;
@@ -148,8 +150,10 @@ const CONTROL: usize = 160;
 /// Buffers that receive several messages with one `recvmmsg` call.
 pub(super) struct RecvBuffers {
     slots: Box<[Slot]>,
-    /// The length and metadata of each message from the last read.
-    messages: Vec<(usize, RecvMeta)>,
+    /// Whether each message starts with a virtio-net header.
+    has_vnet: bool,
+    /// The metadata of each message from the last read.
+    messages: Vec<RecvMeta>,
 }
 
 /// The metadata of a received message, from its source address and control messages.
@@ -163,23 +167,38 @@ pub(super) struct RecvMeta {
     pub(super) segment: Option<usize>,
     /// Packet sockets only: the VLAN tag that the kernel stripped from the frame.
     pub(super) vlan: Option<[u8; 4]>,
+    /// Packet sockets only: the offload metadata.
+    pub(super) vnet: VnetHeader,
 }
 
-/// The buffers for one message: control data, source address and payload, aligned for `struct cmsghdr`.
+/// The buffers for one message, aligned for `struct cmsghdr`.
 #[repr(C, align(8))]
 struct Slot {
     control: [u8; CONTROL],
-    sender: libc::sockaddr_in6,
-    /// A `struct iovec`, stored as integers because a raw pointer would make the type `!Send`.
-    vector: [usize; 2],
-    bytes: [u8; LONGEST],
+    /// A `struct sockaddr_in6`.
+    sender: [u32; SENDER as usize / 4],
+    /// A `struct iovec` each for `vnet` and `bytes`, as integers because a raw pointer would make the type `!Send`.
+    vectors: [[usize; 2]; 2],
+    vnet: [u8; VNET_HEADER],
+    bytes: Vec<u8>,
 }
 
 impl RecvBuffers {
-    pub(super) fn new() -> Self {
-        // SAFETY: a slot holds only integers, for which zero is valid. Zeroed allocation leaves unused pages untouched.
-        let slots = unsafe { Box::new_zeroed_slice(MESSAGES.into()).assume_init() };
-        Self { slots, messages: Vec::new() }
+    /// Creates the buffers for UDP sockets.
+    pub(super) fn for_datagrams() -> Self {
+        let slot = |_| Slot {
+            control: [0; CONTROL],
+            sender: Default::default(),
+            vectors: Default::default(),
+            vnet: Default::default(),
+            bytes: Vec::with_capacity(LARGEST),
+        };
+        Self { slots: (0..MESSAGES).map(slot).collect(), has_vnet: false, messages: Vec::new() }
+    }
+
+    /// Creates the buffers for a packet socket with [`PacketOption::VnetHeader`].
+    pub(super) fn for_frames() -> Self {
+        Self { has_vnet: true, ..Self::for_datagrams() }
     }
 
     /// Reads queued messages from a non-blocking socket. Returns `true` if all buffers were filled, in which case more
@@ -193,24 +212,55 @@ impl RecvBuffers {
         // SAFETY: these are plain C structures, for which all-zero bytes are a valid value.
         let mut headers: [libc::mmsghdr; MESSAGES as usize] = unsafe { std::mem::zeroed() };
         for (header, slot) in headers.iter_mut().zip(&mut self.slots[..most.into()]) {
-            slot.vector = [slot.bytes.as_mut_ptr().expose_provenance(), slot.bytes.len()];
+            slot.vectors = [
+                [slot.vnet.as_mut_ptr().expose_provenance(), VNET_HEADER],
+                [slot.bytes.as_mut_ptr().expose_provenance(), slot.bytes.capacity()],
+            ];
+            let vectors = &mut slot.vectors[usize::from(!self.has_vnet)..];
             let header = &mut header.msg_hdr;
-            (header.msg_iov, header.msg_iovlen) = ((&raw mut slot.vector).cast(), 1);
+            (header.msg_iovlen, header.msg_iov) =
+                (if self.has_vnet { 2 } else { 1 }, vectors.as_mut_ptr().cast());
             (header.msg_name, header.msg_namelen) = ((&raw mut slot.sender).cast(), SENDER);
             (header.msg_control, header.msg_controllen) = ((&raw mut slot.control).cast(), CONTROL as _);
         }
         // SAFETY: the first `most` headers hold valid pointers and lengths for buffers in `self`, which stays borrowed.
         let count = unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), most.into(), 0, ptr::null_mut()) };
         let read = &headers[..usize::try_from(count).map_err(|_| io::Error::last_os_error())?];
-        self.messages.extend(read.iter().map(|one| (one.msg_len as usize, RecvMeta::of(&one.msg_hdr))));
+        let prefix = if self.has_vnet { VNET_HEADER } else { 0 };
+        for (header, slot) in read.iter().zip(&mut self.slots) {
+            self.messages.push(RecvMeta { vnet: VnetHeader(slot.vnet), ..RecvMeta::of(&header.msg_hdr) });
+            // SAFETY: without `MSG_TRUNC`, `msg_len` is the number of bytes that the kernel has written to the vectors.
+            unsafe { slot.bytes.set_len((header.msg_len as usize).saturating_sub(prefix)) };
+        }
         Ok(read.len() == usize::from(MESSAGES))
     }
 
-    /// Returns the messages from the last read.
-    pub(super) fn messages(&mut self) -> impl Iterator<Item = (&mut [u8], RecvMeta)> {
-        let read = self.slots.iter_mut().zip(&self.messages);
-        read.map(|(slot, (length, meta))| (&mut slot.bytes[..*length], *meta))
+    /// Returns the messages from the last read. The caller may swap a buffer for another of the same capacity.
+    pub(super) fn messages(&mut self) -> impl Iterator<Item = (&mut Vec<u8>, RecvMeta)> {
+        self.slots.iter_mut().zip(&self.messages).map(|(slot, meta)| (&mut slot.bytes, *meta))
     }
+}
+
+/// Writes the first frames to a packet socket with [`PacketOption::VnetHeader`], by one `sendmmsg` call. Returns how
+/// many were written.
+///
+/// # Errors
+/// If the first frame cannot be written.
+pub(super) fn send_frames(socket: impl AsFd, frames: &[OwnedFrame]) -> io::Result<usize> {
+    const AT_ONCE: usize = 32;
+    let mut vectors = [[IoSlice::new(&[]); 2]; AT_ONCE];
+    // SAFETY: these are plain C structures, for which all-zero bytes are a valid value.
+    let mut headers: [libc::mmsghdr; AT_ONCE] = unsafe { std::mem::zeroed() };
+    let mut count = 0;
+    for ((header, vector), (frame, vnet)) in headers.iter_mut().zip(&mut vectors).zip(frames) {
+        *vector =
+            [IoSlice::new(vnet.as_ref().map_or(&[0; VNET_HEADER], |vnet| &vnet.0)), IoSlice::new(frame)];
+        (header.msg_hdr.msg_iov, header.msg_hdr.msg_iovlen) = (vector.as_mut_ptr().cast(), 2);
+        count += 1;
+    }
+    // SAFETY: the first `count` headers point to `vectors`, and `IoSlice` has the layout of `struct iovec`.
+    let sent = unsafe { libc::sendmmsg(socket.as_fd().as_raw_fd(), headers.as_mut_ptr(), count, 0) };
+    usize::try_from(sent).map_err(|_| io::Error::last_os_error())
 }
 
 impl RecvMeta {
@@ -283,10 +333,26 @@ pub(super) fn dropped(socket: impl AsFd) -> io::Result<u64> {
     Ok(statistics.tp_drops.into())
 }
 
-/// Whether more than half of the receive buffer of a socket is in use.
-pub(super) fn is_half_full(socket: impl AsFd) -> bool {
+/// The state of a socket's receive buffer.
+pub(super) struct ReceiveBuffer {
+    /// The memory in use, and its limit, in bytes.
+    pub(super) used: u32,
+    pub(super) size: u32,
+    /// The messages dropped since the socket was created. The count wraps.
+    pub(super) drops: u32,
+}
+
+/// Reads the state of a socket's receive buffer.
+///
+/// # Errors
+/// If `getsockopt` fails.
+pub(super) fn receive_buffer(socket: impl AsFd) -> io::Result<ReceiveBuffer> {
     const SO_MEMINFO: libc::c_int = 55;
-    get::<[u32; 2]>(socket, libc::SOL_SOCKET, SO_MEMINFO).is_ok_and(|[used, size]| used > size / 2)
+    get::<[u32; 9]>(socket, libc::SOL_SOCKET, SO_MEMINFO).map(|[used, size, .., drops]| ReceiveBuffer {
+        used,
+        size,
+        drops,
+    })
 }
 
 /// Reads a socket option. `T` must be a plain C structure or integer.

@@ -22,7 +22,10 @@ use std::{
     io::{self, IoSlice},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     os::fd::{AsFd, AsRawFd, BorrowedFd},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
 };
 use weft_gossip::Identity;
 use weft_gossip::io::{QuicInbox, Transport, is_quic};
@@ -39,6 +42,7 @@ pub(super) struct Socket {
     ipv4: bool,
     /// On a gateway: the queue for received QUIC packets.
     quic: Option<QuicInbox>,
+    reported_drops: AtomicU32,
 }
 
 /// All UDP sockets of sleeve.
@@ -219,7 +223,7 @@ impl Socket {
         sys::never_fragment(&socket, address.is_ipv4())?;
         // GRO is optional: without it, datagrams arrive one at a time.
         let _ = setsockopt(&socket, sockopt::UdpGroSegment, &true);
-        Ok(Self { socket, ipv4: address.is_ipv4(), quic: None })
+        Ok(Self { socket, ipv4: address.is_ipv4(), quic: None, reported_drops: AtomicU32::new(0) })
     }
 
     fn on_same_port(&self) -> io::Result<Self> {
@@ -306,9 +310,10 @@ impl Socket {
         })
     }
 
-    /// Whether the receive buffer is more than half full.
-    pub(super) fn is_congested(&self) -> bool {
-        sys::is_half_full(self)
+    /// Returns how many datagrams or GRO runs the kernel has dropped since the last call.
+    pub(super) fn dropped(&self) -> u64 {
+        let Ok(total) = sys::receive_buffer(self).map(|buffer| buffer.drops) else { return 0 };
+        total.wrapping_sub(self.reported_drops.swap(total, Ordering::Relaxed)).into()
     }
 }
 
@@ -333,7 +338,8 @@ mod tests {
 
     /// Drains the datagrams queued for a worker.
     fn received(sockets: &Sockets, thread: u8) -> Vec<(SocketAddr, Vec<u8>)> {
-        let (socket, mut buffers, mut all) = (&sockets.of(thread)[0], RecvBuffers::new(), Vec::new());
+        let (socket, mut buffers, mut all) =
+            (&sockets.of(thread)[0], RecvBuffers::for_datagrams(), Vec::new());
         loop {
             let may_have_more = buffers.read(socket, false).unwrap_or(false);
             all.extend(socket.datagrams(&mut buffers).map(|(from, bytes)| (from, bytes.to_vec())));

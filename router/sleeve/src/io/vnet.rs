@@ -10,8 +10,12 @@ use super::{
 };
 use crate::{
     chunk::{NEEDS_CHECKSUM, VnetHeader},
+    coalesce::coalesce,
     offload::Offload,
+    pool::FramePool,
+    session::OwnedFrame,
 };
+use nix::errno::Errno;
 use nix::sys::{
     socket::{setsockopt, sockopt},
     uio::writev,
@@ -28,6 +32,10 @@ const VLAN_AT: usize = 12;
 pub(crate) struct VnetCapture {
     socket: OwnedFd,
     buffers: RecvBuffers,
+    /// Whether to coalesce UDP datagrams. Cleared when the kernel rejects the result, as it does before Linux 6.2.
+    has_udp_gso: bool,
+    /// The buffer for a coalesced frame.
+    scratch: Vec<u8>,
 }
 
 impl VnetCapture {
@@ -47,12 +55,31 @@ impl VnetCapture {
         }
         filter(socket.as_fd(), false)?;
         sys::bind_to_interface(&socket, index)?;
-        Ok(Self { socket, buffers: RecvBuffers::new() })
+        Ok(Self { socket, buffers: RecvBuffers::for_frames(), has_udp_gso: true, scratch: Vec::new() })
+    }
+
+    /// Injects one frame.
+    pub(crate) fn send(&self, frame: &[u8], VnetHeader(header): VnetHeader) -> nix::Result<()> {
+        writev(&self.socket, &[IoSlice::new(&header), IoSlice::new(frame)]).map(drop)
+    }
+
+    /// Injects frames without coalescing them. Returns how many have failed.
+    fn send_each(&self, mut frames: &[OwnedFrame]) -> usize {
+        let mut failed = 0;
+        loop {
+            let sent = match frames {
+                [] => return failed,
+                [(frame, vnet)] => self.send(frame, vnet.unwrap_or_default()).map_or(0, |()| 1),
+                _ => sys::send_frames(&self.socket, frames).unwrap_or(0),
+            };
+            failed += usize::from(sent == 0);
+            frames = &frames[sent.max(1)..];
+        }
     }
 }
 
-/// Reinserts the VLAN tag that the kernel stripped, adjusts the offload offsets, and passes the frame to `take`.
-fn take_with_tag(take: Take<'_>, frame: &[u8], vnet: VnetHeader, tag: [u8; 4]) {
+/// Reinserts the VLAN tag that the kernel stripped, and returns the adjusted offload metadata.
+fn insert_tag(frame: &mut Vec<u8>, vnet: VnetHeader, tag: [u8; 4]) -> VnetHeader {
     let mut offload = Offload::from(vnet);
     if offload.flags & NEEDS_CHECKSUM != 0 {
         offload.checksum_start = offload.checksum_start.saturating_add(4);
@@ -60,8 +87,9 @@ fn take_with_tag(take: Take<'_>, frame: &[u8], vnet: VnetHeader, tag: [u8; 4]) {
     if offload.segmentation != 0 {
         offload.header_length = offload.header_length.saturating_add(4);
     }
-    let (addresses, rest) = frame.split_at(VLAN_AT.min(frame.len()));
-    take(&[addresses, &tag, rest].concat(), Some(offload.into()));
+    let at = VLAN_AT.min(frame.len());
+    frame.splice(at..at, tag);
+    offload.into()
 }
 
 fn socket() -> io::Result<OwnedFd> {
@@ -77,28 +105,34 @@ impl Capture for VnetCapture {
         self.socket.as_fd()
     }
 
-    fn read(&mut self, only_one: bool) -> io::Result<bool> {
-        self.buffers.read(&self.socket, only_one)
+    fn read(&mut self, only_one: bool, pool: &mut FramePool, take: Take<'_>) -> io::Result<bool> {
+        let may_have_more = self.buffers.read(&self.socket, only_one)?;
+        for (frame, meta) in self.buffers.messages() {
+            let vnet = meta.vlan.map_or(meta.vnet, |tag| insert_tag(frame, meta.vnet, tag));
+            take(pool.detach(frame), Some(vnet));
+        }
+        Ok(may_have_more)
     }
 
-    fn hand_over(&mut self, take: Take<'_>) {
-        for (bytes, meta) in self.buffers.messages() {
-            let Some((header, frame)) = bytes.split_first_chunk() else { continue };
-            match meta.vlan {
-                None => take(frame, Some(VnetHeader(*header))),
-                Some(tag) => take_with_tag(take, frame, VnetHeader(*header), tag),
+    fn inject(&mut self, frames: &[OwnedFrame]) -> usize {
+        let (mut failed, mut sent, mut next) = (0, 0, 0);
+        while self.has_udp_gso && next < frames.len() {
+            let Some((count, vnet)) = coalesce(&frames[next..], &mut self.scratch) else {
+                next += 1;
+                continue;
+            };
+            failed += self.send_each(&frames[sent..next]);
+            (sent, next) = (next, next + count);
+            match self.send(&self.scratch, vnet) {
+                Ok(()) => sent = next,
+                Err(errno) => self.has_udp_gso = errno != Errno::EINVAL,
             }
         }
-    }
-
-    fn inject(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> io::Result<()> {
-        let VnetHeader(header) = vnet.unwrap_or_default();
-        writev(&self.socket, &[IoSlice::new(&header), IoSlice::new(frame)])?;
-        Ok(())
+        failed + self.send_each(&frames[sent..])
     }
 
     fn is_congested(&mut self) -> bool {
-        sys::is_half_full(&self.socket)
+        sys::receive_buffer(&self.socket).is_ok_and(|buffer| buffer.used > buffer.size / 4)
     }
 
     fn dropped(&mut self) -> u64 {

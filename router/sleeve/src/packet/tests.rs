@@ -19,7 +19,7 @@ proptest! {
         let header = Header { index, counter };
         prop_assert_eq!(Header::parse(&header.bytes()), Ok(header));
         let relays: Vec<_> = relays.into_iter().map(name).collect();
-        let header = RelayHeader { sender: name(sender), path: Path::through(&relays).unwrap(), receiver: name(receiver) };
+        let header = RelayHeader { flow: 7, sender: name(sender), path: Path::through(&relays).unwrap(), receiver: name(receiver) };
         let mut bytes = Vec::new();
         header.write(&mut bytes);
         prop_assert_eq!(bytes.len(), header.length());
@@ -39,9 +39,9 @@ fn the_headers_are_laid_out_as_drawn() {
     assert_eq!(header.bytes(), [0x24, 1, 2, 3, 4, 0, 0, 0, 0, 0, 0, 0, 5]);
     let path = Path::through(&[name(2)]).unwrap();
     let mut bytes = Vec::new();
-    RelayHeader { sender: name(1), path, receiver: name(3) }.write(&mut bytes);
+    RelayHeader { flow: 7, sender: name(1), path, receiver: name(3) }.write(&mut bytes);
     let names = [[0, 0, 0, 0, 0, 0, 0, 1], [0, 0, 0, 0, 0, 0, 0, 2], [0, 0, 0, 0, 0, 0, 0, 3]];
-    assert_eq!(bytes, [&[0x25, 1][..], names.as_flattened()].concat());
+    assert_eq!(bytes, [&[0x25, 1, 7][..], names.as_flattened()].concat());
     assert_eq!(Kind::of(&[0x24]), Ok(Kind::Data));
     assert_eq!(Kind::of(&[]), Err(RejectReason::Truncated));
     assert_eq!([0x14, 0x20, 0x26, 0x34].map(|byte| Kind::of(&[byte])), [Err(RejectReason::UnknownKind); 4]);
@@ -50,7 +50,7 @@ fn the_headers_are_laid_out_as_drawn() {
 #[test]
 fn a_relay_finds_its_previous_and_next_hop() {
     let path = Path::through(&[name(2), name(3)]).unwrap();
-    let header = RelayHeader { sender: name(1), path, receiver: name(4) };
+    let header = RelayHeader { flow: 7, sender: name(1), path, receiver: name(4) };
     assert_eq!(header.neighbours(name(2)), Some((name(1), name(3))));
     assert_eq!(header.neighbours(name(3)), Some((name(2), name(4))));
     assert_eq!([1, 4, 5].map(|other| header.neighbours(name(other))), [None; 3]);

@@ -2,7 +2,7 @@
 
 use crate::sim::{Fate, MILLI, Net, SECOND, frame, mac};
 use crate::{
-    dataplane::{BatchOrigin, Outputs},
+    dataplane::Outputs,
     packet::{Header, Kind},
 };
 use std::{cell::Cell, rc::Rc, time::Duration};
@@ -25,7 +25,7 @@ fn behind_firewall(blocked: u8) -> (Net, Rc<Cell<u8>>) {
 fn stream(net: &mut Net, thread: u8, time: Duration) -> Vec<Option<u8>> {
     let send = |_| {
         net.clear();
-        net.nodes[0].data.begin_batch(BatchOrigin { thread, is_congested: false }, &mut Outputs::default());
+        net.nodes[0].data.begin_batch(thread, &mut Outputs::default());
         net.capture(0, &frame(mac(0), mac(1), 100, 1));
         let lane = lane_of(&net.seen[0].2);
         net.run(MILLI * 10);

@@ -4,6 +4,7 @@ use crate::sim::{Fate, MILLI, Net, SECOND, frame, is_up, mac, name, path};
 use crate::{
     RejectReason,
     dataplane::{Command, Dataplane, Outputs},
+    ip::tests::datagram,
     keys::KeyLimits,
     packet::Kind,
     path::{Path, PathState},
@@ -122,7 +123,8 @@ fn a_relay_serves_only_the_path_that_names_it_and_the_hop_before_it() {
     let (one, two) = (net.addresses[0], net.addresses[2]);
     let datagram = |sender, relays: &[usize], receiver| {
         let mut bytes = Vec::new();
-        RelayHeader { sender: name(sender), path: path(relays), receiver: name(receiver) }.write(&mut bytes);
+        RelayHeader { flow: 7, sender: name(sender), path: path(relays), receiver: name(receiver) }
+            .write(&mut bytes);
         bytes.extend([Kind::Data.byte(); 60]);
         bytes
     };
@@ -194,6 +196,24 @@ fn a_relay_cannot_change_the_path_unseen() {
     assert_eq!((net.frames(2).len(), rejected(&net, 2, RejectReason::Forged)), (0, 2));
     net.datagram(2, relay, &sent);
     assert_eq!(net.frames(2).len(), 1);
+}
+
+#[test]
+fn a_relay_tells_flows_apart_by_their_labels_and_queues_no_heartbeat() {
+    let mut net = chain(3);
+    net.command(0, Command::Endpoints { peer: name(1), macs: [].into(), flooded: false });
+    let frames = [1, 1, 2, 1].map(|port| datagram(false, port, b"small").0);
+    net.capture_all(0, &frames);
+    net.run(SECOND);
+    assert_eq!(net.frames(2), frames);
+    let relayed =
+        net.seen.iter().filter(|(from, _, bytes)| *from == 0 && Kind::of(bytes) == Ok(Kind::Relayed));
+    let (queued, control): (Vec<_>, Vec<_>) = relayed
+        .map(|(_, _, bytes)| RelayHeader::parse(bytes).unwrap())
+        .partition(|header| net.nodes[1].data.is_transit(net.addresses[0], header));
+    assert!(matches!(queued[..], [one, two, again] if one != two && one == again), "{queued:?}");
+    assert!(!control.is_empty());
+    assert!(!net.nodes[1].data.is_transit(net.addresses[2], &queued[0]), "it comes from the wrong hop");
 }
 
 /// Sends frames in both directions for `time`.

@@ -1,9 +1,7 @@
 //! Tests of the switch's frame filter and forwarding table.
 
-#![expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
-
 use crate::{dataplane::Switch, drop_reason::DropReason};
-use std::{collections::BTreeSet, time::Instant};
+use std::collections::BTreeSet;
 use weft_gossip::PeerName;
 use weft_mac::MacAddr;
 
@@ -13,7 +11,7 @@ const THEIRS: MacAddr = MacAddr::new([2, 0, 0, 0, 0, 2]);
 
 #[test]
 fn a_known_address_is_forwarded_and_everything_else_is_flooded() {
-    let mut switch = Switch::new(Instant::now());
+    let mut switch = Switch::default();
     assert_eq!(switch.peers.get(&THEIRS).copied(), None);
     switch.set_endpoints(ONE, [THEIRS, MacAddr::BROADCAST].into(), false);
     assert_eq!(switch.peers.get(&THEIRS).copied(), Some(ONE));
@@ -24,7 +22,7 @@ fn a_known_address_is_forwarded_and_everything_else_is_flooded() {
 
 #[test]
 fn an_address_that_moved_stays_with_its_new_peer_when_the_old_one_gives_it_up() {
-    let mut switch = Switch::new(Instant::now());
+    let mut switch = Switch::default();
     switch.set_endpoints(ONE, [THEIRS].into(), false);
     switch.set_endpoints(TWO, [THEIRS].into(), false);
     switch.set_endpoints(ONE, BTreeSet::new(), false);
@@ -32,7 +30,7 @@ fn an_address_that_moved_stays_with_its_new_peer_when_the_old_one_gives_it_up() 
 }
 
 fn admit(bytes: &[u8]) -> Result<(MacAddr, MacAddr), DropReason> {
-    Switch::new(Instant::now()).admit(bytes, Instant::now())
+    Switch::admit(bytes)
 }
 
 #[test]

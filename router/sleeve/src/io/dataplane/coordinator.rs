@@ -5,7 +5,7 @@
 
 use super::{DataplaneConfig, Driver, Shared, now};
 use crate::{
-    dataplane::{BatchOrigin, Command, Event},
+    dataplane::{Command, Event},
     io::capture::{Capture, CaptureKind, filter},
 };
 use std::{
@@ -128,14 +128,13 @@ impl Coordinator {
                 match notice {
                     Notice::Command(command) => {
                         self.driver.shared.waiting.fetch_sub(1, Ordering::Relaxed);
-                        self.driver
-                            .run_batch(BatchOrigin::default(), |data, now| data.handle_command(command, now));
+                        self.driver.run_batch(0, |data, now| data.handle_command(command, now));
                     }
                     Notice::CaptureLost(error) => self.lose_captures(&error),
                     Notice::Wake => {}
                 }
             }
-            self.driver.run_batch(BatchOrigin::default(), |data, now| data.handle_timeout(now));
+            self.driver.run_batch(0, |data, now| data.handle_timeout(now));
             self.reopen_captures();
             self.set_filter();
             self.report();

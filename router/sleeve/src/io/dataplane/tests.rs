@@ -6,18 +6,20 @@
 //!
 //! `ca` and `cb` stand in for the bridges: the test writes and reads frames there. It also acts as both control planes.
 
+mod load;
+
 use super::{coordinator::Notice, *};
 use crate::{
     chunk::VnetHeader,
     dataplane::{Command, Counters},
-    drop_reason::DropReason,
     handshake::{HandshakeConfig, Handshakes},
     io::{
-        capture::{Capture, CaptureKind, Take, filter},
+        capture::{Capture, CaptureKind, filter},
         vnet::VnetCapture,
     },
     offload::Offload,
     path::{Path, PathState},
+    pool::FramePool,
 };
 use nix::poll::poll;
 use std::{collections::BTreeMap, net::SocketAddr, process::Command as Process, time::Duration};
@@ -25,6 +27,7 @@ use weft_gossip::{Entropy, Identity, Incarnation, Psk};
 use weft_mac::MacAddr;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+const PLAIN: VnetHeader = VnetHeader([0; 10]);
 const MAC_A: MacAddr = MacAddr::new([2, 0, 0, 0, 0, 1]);
 const MAC_B: MacAddr = MacAddr::new([2, 0, 0, 0, 0, 2]);
 /// An ethertype for experiments, so that nothing else on the interfaces looks like a test frame.
@@ -204,13 +207,13 @@ fn frame(from: MacAddr, to: MacAddr, length: usize, mark: u8) -> Vec<u8> {
 }
 
 /// Reads all queued frames.
-fn receive(capture: &mut dyn Capture, take: Take<'_>) -> io::Result<()> {
+fn receive(capture: &mut dyn Capture, take: &mut dyn FnMut(&[u8])) -> io::Result<()> {
     loop {
-        let may_have_more = match capture.read(false) {
+        let may_have_more = match capture.read(false, &mut FramePool::default(), &mut |frame, _| take(&frame))
+        {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
             read => read?,
         };
-        capture.hand_over(take);
         if !may_have_more {
             return Ok(());
         }
@@ -221,7 +224,7 @@ fn receive(capture: &mut dyn Capture, take: Take<'_>) -> io::Result<()> {
 fn read(probe: &mut VnetCapture, count: usize, wanted: fn(&[u8]) -> bool) -> Vec<Vec<u8>> {
     let mut frames = Vec::new();
     until(|| {
-        receive(probe, &mut |frame, _| frames.extend(wanted(frame).then(|| frame.to_vec()))).unwrap();
+        receive(probe, &mut |frame| frames.extend(wanted(frame).then(|| frame.to_vec()))).unwrap();
         (frames.len() >= count).then_some(())
     });
     frames
@@ -236,10 +239,10 @@ fn frames_cross(one: CaptureMode, two: CaptureMode) {
     let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
     for (mark, length) in [(1, 60), (2, 590), (3, 1464), (4, 1464), (5, 61)] {
         let there = frame(MAC_A, if mark == 1 { MacAddr::BROADCAST } else { MAC_B }, length, mark);
-        bridge_a.inject(&there, None).unwrap();
+        bridge_a.send(&there, PLAIN).unwrap();
         assert_eq!(read(&mut bridge_b, 1, is_test), [there]);
         let back = frame(MAC_B, MAC_A, length, mark);
-        bridge_b.inject(&back, None).unwrap();
+        bridge_b.send(&back, PLAIN).unwrap();
         assert_eq!(read(&mut bridge_a, 1, is_test), [back]);
     }
     let (from_a, from_b) = (one.counters(&mut two), two.counters(&mut one));
@@ -291,9 +294,9 @@ fn is_tcp(frame: &[u8]) -> bool {
 fn a_super_frame_arrives_whole_at_a_packet_socket() {
     in_namespace(|| {
         let (_one, _two) = pair(CaptureMode::Vnet, CaptureMode::Vnet);
-        let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
+        let (bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
         let (sent, vnet) = super_frame();
-        bridge_a.inject(&sent, Some(vnet)).unwrap();
+        bridge_a.send(&sent, vnet).unwrap();
         assert_eq!(read(&mut bridge_b, 1, is_tcp)[0][54..], sent[54..]);
     });
 }
@@ -302,9 +305,9 @@ fn a_super_frame_arrives_whole_at_a_packet_socket() {
 fn a_super_frame_arrives_in_segments_behind_pcap() {
     in_namespace(|| {
         let (_one, _two) = pair(CaptureMode::Vnet, CaptureMode::Pcap);
-        let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
+        let (bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
         let (sent, vnet) = super_frame();
-        bridge_a.inject(&sent, Some(vnet)).unwrap();
+        bridge_a.send(&sent, vnet).unwrap();
         let segments = read(&mut bridge_b, 40, is_tcp);
         assert!(segments.iter().all(|segment| segment.len() == 1054));
         assert_eq!(segments.len(), 40);
@@ -320,7 +323,7 @@ fn a_tagged_frame_keeps_its_tag() {
         sent.splice(12..12, [0x81, 0, 0, 9]);
         for (from, to) in [(0, 1), (1, 0)] {
             let bridges = [&mut bridge_a, &mut bridge_b];
-            bridges[from].inject(&sent, None).unwrap();
+            bridges[from].send(&sent, PLAIN).unwrap();
             let is_tagged = |frame: &[u8]| frame[12..18] == [0x81, 0, 0, 9, 0x88, 0xb5];
             assert_eq!(read(bridges[to], 1, is_tagged), [sent.clone()]);
         }
@@ -336,12 +339,12 @@ fn an_interface_that_is_deleted_and_made_again_is_captured_again() {
             until(|| one.counters(&mut two).io.capture.is_empty().then_some(()));
             port("a");
             until(|| (!one.counters(&mut two).io.capture.is_empty()).then_some(()));
-            let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
+            let (bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
             let sent = frame(MAC_A, MacAddr::BROADCAST, 100, 3);
             until(|| {
-                bridge_a.inject(&sent, None).unwrap();
+                bridge_a.send(&sent, PLAIN).unwrap();
                 let mut arrived = false;
-                receive(&mut bridge_b, &mut |frame, _| arrived |= frame == sent).unwrap();
+                receive(&mut bridge_b, &mut |frame| arrived |= frame == sent).unwrap();
                 arrived.then_some(())
             });
             assert!(one.counters(&mut two).io.capture_opened >= 2);
@@ -364,11 +367,11 @@ fn when_any_thread_loses_its_capture_all_get_new_ones() {
         one.handle.shared.notify(Notice::CaptureLost(io::Error::from_raw_os_error(libc::ENETDOWN)));
         until(|| (one.counters(&mut two).io.capture_opened == 2).then_some(()));
 
-        let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
-        (0..64).for_each(|flow| bridge_a.inject(&packet(flow, 1), None).unwrap());
+        let (bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
+        (0..64).for_each(|flow| bridge_a.send(&packet(flow, 1), PLAIN).unwrap());
         let mut flows = BTreeMap::new();
         until(|| {
-            receive(&mut bridge_b, &mut |frame, _| flows.extend(marks(frame))).unwrap();
+            receive(&mut bridge_b, &mut |frame| flows.extend(marks(frame))).unwrap();
             (flows.len() == 64).then_some(())
         });
     });
@@ -397,13 +400,13 @@ fn while_no_peer_is_on_sleeve_not_a_single_frame_is_captured() {
     in_namespace(|| {
         for mode in [CaptureMode::Pcap, CaptureMode::Vnet] {
             let (mut one, mut two) = pair(mode, mode);
-            let mut bridge = probe("ca");
+            let bridge = probe("ca");
             let sent = frame(MAC_A, MacAddr::BROADCAST, 100, 3);
             let peer = two.identity.name();
             for (path, captured) in [(Some(Path::DIRECT), 10), (None, 10), (Some(Path::DIRECT), 20)] {
                 one.send(Command::Use { peer, path });
                 one.counters(&mut two);
-                (0..10).for_each(|_| bridge.inject(&sent, None).unwrap());
+                (0..10).for_each(|_| bridge.send(&sent, PLAIN).unwrap());
                 until(|| {
                     poll(&mut [], 20_u8).unwrap();
                     (one.counters(&mut two).captured.frames >= captured).then_some(())
@@ -448,11 +451,11 @@ fn the_packets_of_each_flow_keep_their_order_whichever_thread_carries_them() {
         let mut two = Host::with_threads(2, "sb", CaptureMode::Vnet, 3);
         connect(&mut one, &mut two);
         until(|| one.counters(&mut two).sessions.values().all(|session| session.lanes == 4).then_some(()));
-        let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
+        let (bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
         let mut next = [0; FLOWS as usize];
         for number in 0..PACKETS {
             for flow in 0..FLOWS {
-                bridge_a.inject(&packet(flow, number), None).unwrap();
+                bridge_a.send(&packet(flow, number), PLAIN).unwrap();
             }
         }
         until(|| {
@@ -461,7 +464,7 @@ fn the_packets_of_each_flow_keep_their_order_whichever_thread_carries_them() {
                 assert_eq!(number, next[usize::from(flow)], "flow {flow}");
                 next[usize::from(flow)] += 1;
             };
-            receive(&mut bridge_b, &mut |frame, _| take(frame)).unwrap();
+            receive(&mut bridge_b, &mut take).unwrap();
             (next == [PACKETS; FLOWS as usize]).then_some(())
         });
         assert_eq!(one.counters(&mut two).captured.frames, u64::from(FLOWS) * u64::from(PACKETS));
@@ -474,50 +477,17 @@ fn captures_share_the_frames_of_an_interface_by_flow() {
         port("a");
         let mut captures = CaptureKind::Vnet.open("sa", 1450, 4).unwrap();
         captures.iter().for_each(|capture| filter(capture.fd(), true).unwrap());
-        let mut bridge = probe("ca");
-        (0..640).for_each(|number| bridge.inject(&packet((number % 64) as u8, number), None).unwrap());
+        let bridge = probe("ca");
+        (0..640).for_each(|number| bridge.send(&packet((number % 64) as u8, number), PLAIN).unwrap());
         let mut total = 0;
         for capture in &mut captures {
             let mut flows = BTreeMap::<u8, usize>::new();
             let mut take = |frame: &[u8]| *flows.entry(marks(frame).unwrap().0).or_default() += 1;
-            receive(capture.as_mut(), &mut |frame, _| take(frame)).unwrap();
+            receive(capture.as_mut(), &mut take).unwrap();
             assert!(flows.values().all(|packets| *packets == 10), "each flow comes to one capture");
             assert!(flows.len() < 64, "they share the work");
             total += flows.len();
         }
         assert_eq!(total, 64);
     });
-}
-
-/// Fills a receive queue of one host while its worker is blocked. Every hundredth frame is from a light sender.
-fn only_the_heavy_hitter_loses_frames(mode: CaptureMode, held_up: usize, frames: u64) {
-    const LIGHT_SENDER: MacAddr = MacAddr::new([2, 0, 0, 0, 0, 3]);
-    let (mut one, mut two) = pair(mode, CaptureMode::Vnet);
-    let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
-    let shared = Arc::clone(&[&one, &two][held_up].handle.shared);
-    let lock = shared.machine();
-    for number in 1..=frames {
-        let sender = if number % 100 == 0 { LIGHT_SENDER } else { MAC_A };
-        bridge_a.inject(&frame(sender, MAC_B, 1400, 1), None).unwrap();
-        if held_up == 1 && number % 1000 == 0 {
-            until(|| (one.handle.shared.machine().data.counters().captured.frames == number).then_some(()));
-        }
-    }
-    drop(lock);
-    read(&mut bridge_b, usize::try_from(frames / 100).unwrap(), |frame| {
-        frame[6..12] == LIGHT_SENDER.octets()
-    });
-    let drops = &[one.counters(&mut two).drops, two.counters(&mut one).drops][held_up];
-    assert!(drops.contains_key(&DropReason::HeavyHitter), "{drops:?}");
-}
-
-#[test]
-fn a_congested_capture_drops_only_the_heavy_hitter() {
-    in_namespace(|| only_the_heavy_hitter_loses_frames(CaptureMode::Vnet, 0, 11_000));
-    in_namespace(|| only_the_heavy_hitter_loses_frames(CaptureMode::Pcap, 0, 2400));
-}
-
-#[test]
-fn a_congested_socket_drops_only_the_heavy_hitter() {
-    in_namespace(|| only_the_heavy_hitter_loses_frames(CaptureMode::Vnet, 1, 14_000));
 }

@@ -1,33 +1,32 @@
 //! A worker thread, which forwards its share of the traffic.
 //!
-//! It sleeps until its capture or one of its sockets is readable, reads once, passes the input to the data plane as one
-//! batch ([`Driver::run_batch`]), and performs the resulting I/O. All state that the threads share is in [`Shared`].
+//! It alternates between two steps: it drains its capture and sockets into its [`FlowQueue`], and it forwards one batch
+//! from that queue. Reading comes first, so that a backlog builds where it can be scheduled, and not in the kernel's
+//! socket buffers, which are FIFOs.
 
-use super::{coordinator::Notice, now};
+use super::{Driver, Shared, coordinator::Notice, now, random_seed};
 use crate::{
-    dataplane::{BatchOrigin, Dataplane, Outputs},
+    drop_reason::DropReason,
     io::{
         capture::{Capture, filter, filter_without},
         sys::RecvBuffers,
-        udp::{Socket, Sockets},
+        udp::Socket,
     },
-    packet::{Run, Transmit},
+    overload::Overload,
+    packet::Opened,
+    pool::FramePool,
+    queue::{BATCH_COST, Dequeued, FlowQueue, Origin, Packet, cost},
+    session::OwnedFrame,
 };
 use nix::sys::{
     epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout},
-    eventfd::{EfdFlags, EventFd},
     socket::{getsockopt, sockopt::SocketError},
 };
 use std::{
     io,
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-        mpsc::{Receiver, Sender},
-    },
+    sync::{Arc, atomic::Ordering, mpsc::Receiver},
     time::Instant,
 };
-use weft_mac::MacAddr;
 
 /// The epoll tokens. The worker's two UDP sockets use the tokens 0 and 1.
 const CAPTURE: u64 = 10;
@@ -36,8 +35,8 @@ const COORDINATOR: u64 = 12;
 
 /// The maximum number of datagrams per batch, small enough that they stay in the CPU cache after decryption.
 const DATAGRAMS: usize = 64;
-/// The maximum number of source MACs (heavy hitters) that a capture filter drops.
-const MAX_EXCLUDED: usize = 16;
+/// The maximum cost that is read from one socket between two batches, so that a flood cannot stop all forwarding.
+const READ_COST: usize = 4 * BATCH_COST;
 
 /// The state of one worker thread.
 pub(super) struct Worker {
@@ -49,10 +48,14 @@ pub(super) struct Worker {
     capture: Option<Box<dyn Capture>>,
     /// Receives newly opened captures from the coordinator.
     captures: Receiver<Box<dyn Capture>>,
-    /// Whether the capture's queue was more than half full after the last read.
-    capture_is_congested: bool,
-    /// The senders whose frames the capture filter currently drops.
-    excluded: Vec<MacAddr>,
+    overload: Overload,
+    queue: FlowQueue,
+    /// The batch that is being forwarded.
+    batch: Dequeued,
+    /// The frames of that batch that go to the bridge.
+    for_bridge: Vec<OwnedFrame>,
+    /// The buffers of captured frames and transit datagrams. Those of received frames belong to the data plane.
+    pool: FramePool,
 }
 
 impl Worker {
@@ -75,11 +78,14 @@ impl Worker {
             thread,
             epoll,
             driver,
-            buffers: RecvBuffers::new(),
+            buffers: RecvBuffers::for_datagrams(),
             capture: None,
             captures,
-            capture_is_congested: false,
-            excluded: Vec::new(),
+            overload: Overload::default(),
+            queue: FlowQueue::new(random_seed()),
+            batch: Dequeued::default(),
+            for_bridge: Vec::new(),
+            pool: FramePool::default(),
         })
     }
 
@@ -89,12 +95,14 @@ impl Worker {
         let sockets = shared.sockets.of(self.thread);
         let (mut events, mut last_source) = ([EpollEvent::empty(); 5], COORDINATOR);
         while !shared.stop.load(Ordering::Acquire) {
+            let is_idle = self.queue.is_empty();
+            let timeout = if is_idle { EpollTimeout::NONE } else { EpollTimeout::ZERO };
             // `epoll_wait` fails only when it is interrupted by a signal.
-            let count = self.epoll.wait(&mut events, EpollTimeout::NONE).unwrap_or(0);
+            let count = self.epoll.wait(&mut events, timeout).unwrap_or(0);
             for event in &events[..count] {
                 // When input alternates between the capture and a socket (as with ping), a second packet is rarely
                 // queued. In that case, read only one packet to keep latency low.
-                let only_one = count == 1 && event.data() != last_source;
+                let only_one = is_idle && count == 1 && event.data() != last_source;
                 last_source = event.data();
                 match event.data() {
                     CAPTURE if event.events().contains(EpollFlags::EPOLLERR) => self.take_error(),
@@ -104,44 +112,67 @@ impl Worker {
                     token => self.read_socket(&sockets[usize::from(token == 1)], only_one),
                 }
             }
+            self.forward();
         }
     }
 
-    /// Forwards frames from the bridge to the network.
+    /// Queues frames from the bridge.
     fn read_capture(&mut self, only_one: bool) {
         let Some(capture) = &mut self.capture else { return };
-        let read = capture.read(only_one);
-        let origin = BatchOrigin { thread: self.thread, is_congested: self.capture_is_congested };
-        self.driver.run_batch(origin, |data, now| {
-            capture.hand_over(&mut |frame, vnet| data.handle_captured(frame, vnet, now));
-        });
+        let (now, mut total, mut read) = (now(), 0, Ok(true));
+        while total < READ_COST && matches!(read, Ok(true)) {
+            read = capture.read(only_one, &mut self.pool, &mut |bytes, vnet| {
+                total += cost(bytes.len());
+                self.overload.observe(&bytes);
+                self.queue.push(Packet { origin: Origin::Captured(vnet), bytes }, now);
+            });
+        }
+        let has_backlog = matches!(read, Ok(true));
+        let new_floods = self.overload.update(has_backlog && capture.is_congested(), now);
+        if has_backlog {
+            let dropped = capture.dropped();
+            let data = &mut self.driver.shared.machine().data;
+            data.io_counters().capture_dropped += dropped;
+            data.io_counters().floods_filtered += new_floods as u64;
+        }
         match read {
-            Ok(may_have_more) if may_have_more || self.capture_is_congested => self.shed_load(may_have_more),
+            Ok(_) if new_floods > 0 => self.filter_floods(),
             Ok(_) => {}
             Err(error) => self.capture_failed(error),
         }
     }
 
-    /// Forwards datagrams from the network to the bridge.
-    fn read_socket(&mut self, socket: &Socket, only_one: bool) {
-        let may_have_more = match self.buffers.read(socket, only_one) {
-            Ok(may_have_more) => may_have_more,
-            Err(error) => return self.socket_failed(&error),
+    /// Replaces the capture filter by one that drops the current floods.
+    fn filter_floods(&mut self) {
+        let Some(capture) = &self.capture else { return };
+        let machine = self.driver.shared.machine();
+        let filtered = if machine.data.wants_frames() {
+            filter_without(capture.fd(), self.overload.floods())
+        } else {
+            filter(capture.fd(), false)
         };
-        let origin =
-            BatchOrigin { thread: self.thread, is_congested: may_have_more && socket.is_congested() };
-        let opener = self.driver.shared.machine().data.opener();
-        let (mut datagrams, mut opened) = (socket.datagrams(&mut self.buffers), Vec::new());
-        loop {
-            opened.extend(datagrams.by_ref().take(DATAGRAMS).map(|(from, bytes)| opener.open(from, bytes)));
-            if opened.is_empty() {
+        drop(machine);
+        if let Err(error) = filtered {
+            self.capture_failed(error);
+        }
+    }
+
+    /// Reads datagrams from the network.
+    fn read_socket(&mut self, socket: &Socket, only_one: bool) {
+        let mut total = 0;
+        while total < READ_COST {
+            let may_have_more = match self.buffers.read(socket, only_one) {
+                Ok(may_have_more) => may_have_more,
+                Err(error) => return self.socket_failed(&error),
+            };
+            total += self.buffers.messages().map(|(run, _)| cost(run.len())).sum::<usize>();
+            self.receive(socket);
+            if !may_have_more {
                 return;
             }
-            self.driver.run_batch(origin, |data, now| {
-                opened.drain(..).for_each(|datagram| data.handle_datagram(&datagram, now));
-            });
-            self.driver.inject(&mut self.capture);
         }
+        let dropped = socket.dropped();
+        self.driver.shared.machine().data.io_counters().socket_dropped += dropped;
     }
 
     /// Reads a gateway's spare ports.
@@ -150,32 +181,88 @@ impl Worker {
         shared.sockets.readable_spares().for_each(|spare| self.read_socket(&spare, false));
     }
 
-    /// Sheds load while the capture is congested: counts the kernel's drops and adds the heavy hitters to the kernel
-    /// filter. Dropping in user space is not enough, because with segmentation offload a container can send frames
-    /// faster than this thread reads them.
-    fn shed_load(&mut self, may_have_more: bool) {
-        let Some(capture) = &mut self.capture else { return };
-        self.capture_is_congested = may_have_more && capture.is_congested();
-        if !self.capture_is_congested && self.excluded.is_empty() {
+    /// Decrypts the datagrams of the last read. Queues their frames and the transit datagrams, and handles the rest.
+    fn receive(&mut self, socket: &Socket) {
+        let opener = self.driver.shared.machine().data.opener();
+        let (mut datagrams, mut opened) = (socket.datagrams(&mut self.buffers), Vec::new());
+        loop {
+            opened.extend(datagrams.by_ref().take(DATAGRAMS).map(|(from, bytes)| opener.open(from, bytes)));
+            if opened.is_empty() {
+                return;
+            }
+            self.driver.run_batch(self.thread, |data, now| {
+                for datagram in opened.drain(..) {
+                    match datagram {
+                        Ok(Opened::ForOthers(from, header, bytes)) if data.is_transit(from, &header) => {
+                            let bytes = self.pool.copy(bytes);
+                            self.queue.push(Packet { origin: Origin::Transit(from), bytes }, now);
+                        }
+                        _ => data.handle_datagram(&datagram, now),
+                    }
+                }
+            });
+            let now = now();
+            for (bytes, vnet) in self.driver.outputs.frames.drain(..) {
+                self.queue.push(Packet { origin: Origin::Received(vnet), bytes }, now);
+            }
+        }
+    }
+
+    /// Forwards the next batch from the queue.
+    fn forward(&mut self) {
+        let now = now();
+        self.queue.pop_batch(now, &mut self.batch);
+        self.inject();
+        self.send();
+        self.count_congestion(now);
+        if self.overload.expire(self.queue.is_empty(), now) {
+            self.filter_floods();
+        }
+    }
+
+    /// Injects the received frames of the batch into the bridge.
+    fn inject(&mut self) {
+        self.batch.packets.retain_mut(|packet| {
+            let Origin::Received(vnet) = packet.origin else { return true };
+            self.for_bridge.push((std::mem::take(&mut packet.bytes), vnet));
+            false
+        });
+        let frames = &mut self.for_bridge;
+        let failed = self.capture.as_mut().map_or(frames.len(), |capture| capture.inject(frames));
+        (0..failed).for_each(|_| self.driver.shared.machine().data.handle_dropped(DropReason::InjectFailed));
+        self.driver.outputs.frames.append(frames);
+    }
+
+    /// Sends the rest of the batch to the network.
+    fn send(&mut self) {
+        if self.batch.packets.is_empty() {
             return;
         }
-        let dropped = capture.dropped();
-        let mut machine = self.driver.shared.machine();
-        machine.data.io_counters().capture_dropped += dropped;
-        let most = if self.capture_is_congested { MAX_EXCLUDED } else { 0 };
-        let heavy_hitters: Vec<MacAddr> = machine.data.heavy_hitters().take(most).collect();
-        if heavy_hitters == self.excluded {
+        self.driver.run_batch(self.thread, |data, now| {
+            for Packet { origin, mut bytes } in self.batch.packets.drain(..) {
+                match origin {
+                    Origin::Captured(vnet) => data.handle_captured(&bytes, vnet, now),
+                    Origin::Transit(from) => data.handle_datagram(&data.opener().open(from, &mut bytes), now),
+                    Origin::Received(_) => {}
+                }
+                self.pool.recycle(bytes);
+            }
+        });
+    }
+
+    /// Counts the drops and ECN marks of the batch.
+    fn count_congestion(&mut self, now: Instant) {
+        if self.batch.dropped.is_empty() && self.batch.marked == 0 {
             return;
         }
-        self.excluded = heavy_hitters;
-        let filtered = if machine.data.wants_frames() {
-            filter_without(capture.fd(), &self.excluded)
-        } else {
-            filter(capture.fd(), false)
-        };
-        drop(machine);
-        if let Err(error) = filtered {
-            self.capture_failed(error);
+        let data = &mut self.driver.shared.machine().data;
+        data.io_counters().marked += std::mem::take(&mut self.batch.marked);
+        for (packet, reason) in self.batch.dropped.drain(..) {
+            data.handle_queue_drop(&packet, reason, now);
+            match packet.origin {
+                Origin::Received(vnet) => self.driver.outputs.frames.push((packet.bytes, vnet)),
+                Origin::Captured(_) | Origin::Transit(_) => self.pool.recycle(packet.bytes),
+            }
         }
     }
 
@@ -199,11 +286,8 @@ impl Worker {
             return;
         }
         if error.raw_os_error() == Some(libc::EINVAL) {
-            // The kernel dropped a frame that a virtio-net header cannot describe. Submit an empty frame, which the
-            // data plane counts as a drop.
-            return self
-                .driver
-                .run_batch(BatchOrigin::default(), |data, now| data.handle_captured(&[], None, now));
+            // The kernel dropped a frame that a virtio-net header cannot describe.
+            return self.driver.shared.machine().data.handle_dropped(DropReason::Malformed);
         }
         self.close_capture();
         // Reopen all captures. Otherwise the kernel would keep steering flows to this worker's failed capture.
@@ -225,151 +309,9 @@ impl Worker {
             // Remove the capture from epoll explicitly. Closing is not enough: the coordinator holds a duplicate fd.
             let _ = self.epoll.delete(capture.fd());
         }
-        self.capture_is_congested = false;
-        self.excluded.clear();
     }
 }
 
 fn readable(source: u64) -> EpollEvent {
     EpollEvent::new(EpollFlags::EPOLLIN, source)
-}
-
-/// Runs batches on the data plane for one thread. Each worker and the coordinator has one.
-pub(super) struct Driver {
-    pub(super) shared: Arc<Shared>,
-    /// The outputs of the last batch. The next batch recycles their buffers.
-    outputs: Outputs,
-}
-
-impl Driver {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, outputs: Outputs::default() }
-    }
-
-    /// Locks the data plane, runs `work` as one batch, unlocks it, and sends the resulting datagrams.
-    pub(super) fn run_batch(&mut self, origin: BatchOrigin, work: impl FnOnce(&mut Dataplane, Instant)) {
-        let mut machine = self.shared.machine();
-        let now = now(); // Read under the lock, so that the data plane's time is monotonic.
-        machine.data.begin_batch(origin, &mut self.outputs);
-        work(&mut machine.data, now);
-        let has_changes = machine.data.end_batch(&mut self.outputs);
-        let is_due_earlier = has_changes && machine.plan_wake(now);
-        drop(machine);
-        self.outputs.transmits.iter_mut().for_each(|transmit| seal_and_send(&self.shared, transmit));
-        if is_due_earlier {
-            self.shared.notify(Notice::Wake);
-        }
-    }
-
-    /// Injects the frames received in the last batch into the bridge.
-    fn inject(&self, capture: &mut Option<Box<dyn Capture>>) {
-        for (frame, vnet) in &self.outputs.frames {
-            if capture.as_mut().is_none_or(|capture| capture.inject(frame, *vnet).is_err()) {
-                self.shared.machine().data.handle_inject_failed();
-            }
-        }
-    }
-}
-
-/// Encrypts and sends the datagrams for one next hop.
-fn seal_and_send(shared: &Shared, transmit: &mut Transmit) {
-    transmit.seal();
-    for run in transmit.runs() {
-        if let Err(error) = shared.sockets.send(transmit.source, run) {
-            send_failed(shared, &error, run);
-        }
-    }
-}
-
-/// Counts a failed send. The datagrams are dropped whatever the error; retransmission is left to the upper layers.
-fn send_failed(shared: &Shared, error: &io::Error, run: Run<'_>) {
-    let mut machine = shared.machine();
-    match error.raw_os_error() {
-        Some(libc::EMSGSIZE) => {
-            machine.data.io_counters().send_too_large += 1;
-            machine.data.handle_too_large(run.to, run.segment, now());
-            shared.notify(Notice::Wake);
-        }
-        Some(libc::ENOBUFS | libc::EAGAIN) => machine.data.io_counters().send_full += 1,
-        _ => machine.data.io_counters().send_failed += 1,
-    }
-}
-
-impl Drop for Driver {
-    /// Stops all data plane threads when one exits, because the flows steered to that thread would be black-holed.
-    fn drop(&mut self) {
-        self.shared.end();
-    }
-}
-
-/// The state shared by all data plane threads.
-pub(super) struct Shared {
-    machine: Mutex<Machine>,
-    sockets: Sockets,
-    /// The channel to the coordinator.
-    pub(super) notices: Sender<Notice>,
-    /// The number of commands queued in `notices`.
-    pub(super) waiting: AtomicUsize,
-    /// One eventfd per worker, to wake it.
-    wakes: Vec<EventFd>,
-    pub(super) stop: AtomicBool,
-}
-
-impl Shared {
-    pub(super) fn new(
-        data: Dataplane,
-        sockets: Sockets,
-        notices: Sender<Notice>,
-        workers: u8,
-    ) -> io::Result<Self> {
-        let eventfd = |_| EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC);
-        Ok(Self {
-            machine: Mutex::new(Machine { data, wakes_at: now() }),
-            sockets,
-            notices,
-            waiting: AtomicUsize::new(0),
-            wakes: (0..workers).map(eventfd).collect::<nix::Result<_>>()?,
-            stop: AtomicBool::new(false),
-        })
-    }
-
-    pub(super) fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock().expect("the data plane stops when one of its threads panics")
-    }
-
-    pub(super) fn notify(&self, notice: Notice) {
-        // If the coordinator has exited, all threads are stopping anyway.
-        let _ = self.notices.send(notice);
-    }
-
-    pub(super) fn wake_workers(&self) {
-        for wake in &self.wakes {
-            // The write only fails if the counter is full, and then the worker is already awake.
-            let _ = wake.write(1);
-        }
-    }
-
-    pub(super) fn end(&self) {
-        self.stop.store(true, Ordering::Release);
-        self.notify(Notice::Wake);
-        self.wake_workers();
-    }
-}
-
-/// The state behind the data plane lock.
-pub(super) struct Machine {
-    pub(super) data: Dataplane,
-    /// When the coordinator's current sleep times out.
-    pub(super) wakes_at: Instant,
-}
-
-impl Machine {
-    /// Lowers `wakes_at` if an event or timer is due earlier. Returns `true` if the caller must wake the
-    /// coordinator.
-    pub(super) fn plan_wake(&mut self, now: Instant) -> bool {
-        let due = if self.data.has_events() { Some(now) } else { self.data.poll_timeout() };
-        let earlier = due.filter(|due| *due < self.wakes_at);
-        self.wakes_at = earlier.unwrap_or(self.wakes_at);
-        earlier.is_some()
-    }
 }

@@ -1,0 +1,73 @@
+//! Pools of reusable buffers, which avoid an allocation per frame.
+
+use crate::chunk::MAX_FRAME;
+
+/// The maximum total capacity of the spare buffers in a [`BufferPool`], in bytes.
+const SPARE: usize = 2 << 20;
+/// The largest capacity in a [`FramePool`]: any frame or GRO run, plus one byte to detect an oversized frame.
+pub(crate) const LARGEST: usize = MAX_FRAME + 1;
+/// The size classes of a [`FramePool`], in bytes: for ACKs, MTU-sized frames, jumbo frames and GSO frames.
+const CLASSES: [usize; 4] = [256, 2 << 10, 16 << 10, LARGEST];
+
+/// A pool of buffers that grow as needed.
+#[derive(Default)]
+pub struct BufferPool {
+    spare: Vec<Vec<u8>>,
+    spare_bytes: usize,
+}
+
+impl BufferPool {
+    /// Returns an empty buffer.
+    pub fn take(&mut self) -> Vec<u8> {
+        let buffer = self.spare.pop().unwrap_or_default();
+        self.spare_bytes -= buffer.capacity();
+        buffer
+    }
+
+    /// Returns a buffer to the pool, or frees it if the pool is full.
+    pub fn recycle(&mut self, mut buffer: Vec<u8>) {
+        if self.spare_bytes + buffer.capacity() <= SPARE {
+            buffer.clear();
+            self.spare_bytes += buffer.capacity();
+            self.spare.push(buffer);
+        }
+    }
+}
+
+/// A pool with size classes, so that a small frame in a queue does not hold a large buffer.
+#[derive(Default)]
+pub struct FramePool([BufferPool; CLASSES.len()]);
+
+impl FramePool {
+    /// Returns an empty buffer with room for a frame of `length` bytes.
+    pub fn take(&mut self, length: usize) -> Vec<u8> {
+        let class = class(length);
+        let mut buffer = self.0[class].take();
+        buffer.reserve_exact(CLASSES[class]);
+        buffer
+    }
+
+    /// Returns a buffer with a copy of `bytes`.
+    pub fn copy(&mut self, bytes: &[u8]) -> Vec<u8> {
+        let mut buffer = self.take(bytes.len());
+        buffer.extend_from_slice(bytes);
+        buffer
+    }
+
+    /// Returns the contents of `buffer`, which keeps its capacity. Only contents of a smaller size class are copied.
+    pub(crate) fn detach(&mut self, buffer: &mut Vec<u8>) -> Vec<u8> {
+        if class(buffer.len()) < class(buffer.capacity()) {
+            return self.copy(buffer);
+        }
+        std::mem::replace(buffer, self.take(buffer.capacity()))
+    }
+
+    /// Returns a buffer to the pool, or frees it if the pool is full.
+    pub fn recycle(&mut self, buffer: Vec<u8>) {
+        self.0[class(buffer.capacity())].recycle(buffer);
+    }
+}
+
+fn class(length: usize) -> usize {
+    CLASSES.iter().position(|capacity| length <= *capacity).unwrap_or(CLASSES.len() - 1)
+}

@@ -1,0 +1,158 @@
+//! Flow queueing: decides which packets a worker forwards next, when they arrive faster than it can forward them.
+//!
+//! ```text
+//!                                  by source      by flow
+//!  captured or received frames ──▶ container ─┬─▶ CoDel ████████ ─╮
+//!                                             ╰─▶ CoDel █ ────────┼─▶ one batch at a time
+//!  datagrams to relay ───────────▶ peer ────────▶ CoDel █████ ────╯
+//! ```
+//!
+//! This is FQ-CoDel (RFC 8290) with two levels, as in CAKE's host isolation: a container gains nothing by opening more
+//! flows. A sparse flow is served first (`fair.rs`), and a flow with a standing queue gets ECN marks or drops
+//! (`codel.rs`). Each flow is a FIFO, so its packets are never reordered.
+//!
+//! Heartbeats, probes and handshakes are not queued: the worker handles them as it reads them.
+
+mod codel;
+mod fair;
+#[cfg(test)]
+mod tests;
+
+use crate::{chunk::VnetHeader, drop_reason::DropReason, flow::FlowHasher, ip, relay::RelayHeader};
+use codel::Codel;
+use fair::Fair;
+use std::{net::SocketAddr, time::Instant};
+
+/// The fixed cost of a packet, in bytes. A short packet takes nearly as much work as an MTU-sized one.
+const PACKET_COST: usize = 900;
+/// The cost at which a batch is complete. It bounds how long a sparse flow waits: 1 ms at 3 Gbit/s. A third of it
+/// halves the RTT under load, but costs 7 % of the throughput.
+pub(crate) const BATCH_COST: usize = 384 << 10;
+/// The maximum memory of the queued packets, in bytes. Only bursts and flows that ignore CoDel reach it.
+const MEMORY: usize = 8 << 20;
+/// The number of flow queues per source (RFC 8290, section 5.2.5).
+const FLOWS: u64 = 1024;
+
+/// A frame or datagram that waits to be forwarded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Packet {
+    pub origin: Origin,
+    pub bytes: Vec<u8>,
+}
+
+/// Where a packet comes from, which decides how it is forwarded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A frame from the bridge, to be sent to peers.
+    Captured(Option<VnetHeader>),
+    /// A frame from a peer, to be injected into the bridge.
+    Received(Option<VnetHeader>),
+    /// An encrypted datagram from this address, to be relayed.
+    Transit(SocketAddr),
+}
+
+/// The packets that have left the queue.
+#[derive(Default)]
+pub(crate) struct Dequeued {
+    /// The packets to forward, in this order.
+    pub packets: Vec<Packet>,
+    /// The packets to count as dropped.
+    pub dropped: Vec<(Packet, DropReason)>,
+    /// How many of `packets` have got an ECN mark.
+    pub marked: u64,
+}
+
+/// The queue of one worker.
+pub(crate) struct FlowQueue {
+    hasher: FlowHasher,
+    sources: Fair<Fair<Codel>>,
+    /// The whole backlog, as long as it fits into one batch and so needs no scheduling.
+    bypass: Vec<(FlowKey, Packet)>,
+    bypass_cost: usize,
+}
+
+/// A source, and a flow of that source.
+type FlowKey = <Fair<Fair<Codel>> as Discipline>::Key;
+
+/// A queueing discipline. Disciplines nest, like those of `tc`.
+trait Discipline: Default {
+    /// Selects a queue within the discipline.
+    type Key;
+
+    fn push(&mut self, key: Self::Key, packet: Packet, now: Instant);
+
+    /// Moves the next packet to `out`, and returns its cost. Returns `None` if the queue is empty.
+    fn pop(&mut self, now: Instant, out: &mut Dequeued) -> Option<usize>;
+
+    /// Returns the memory of the queued packets, in bytes.
+    fn memory(&self) -> usize;
+
+    /// Drops packets until their memory is at most `limit` bytes.
+    fn shrink_to(&mut self, limit: usize, out: &mut Dequeued);
+}
+
+/// Returns the approximate work of forwarding `length` bytes in one packet, in bytes.
+pub(crate) fn cost(length: usize) -> usize {
+    length + PACKET_COST
+}
+
+impl FlowQueue {
+    /// Creates an empty queue. `seed` perturbs the flow hash.
+    pub(crate) fn new(seed: u64) -> Self {
+        Self { hasher: FlowHasher::new(seed), sources: Fair::default(), bypass: Vec::new(), bypass_cost: 0 }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.bypass.is_empty() && self.sources.memory() == 0
+    }
+
+    /// Queues a packet. The memory limit takes effect at the next [`FlowQueue::pop_batch`].
+    pub(crate) fn push(&mut self, packet: Packet, now: Instant) {
+        let (source, flow) = self.classify(&packet);
+        self.bypass_cost += cost(packet.bytes.len());
+        self.bypass.push(((source, (flow % FLOWS, ())), packet));
+        if self.bypass_cost > BATCH_COST || self.sources.memory() > 0 {
+            self.bypass.drain(..).for_each(|(key, packet)| self.sources.push(key, packet, now));
+        }
+    }
+
+    /// Appends the next batch to `out`. It has at least one packet, unless the queue is empty.
+    pub(crate) fn pop_batch(&mut self, now: Instant, out: &mut Dequeued) {
+        self.bypass_cost = 0;
+        out.packets.extend(self.bypass.drain(..).map(|(_, packet)| packet));
+        self.sources.shrink_to(MEMORY, out);
+        let mut total = 0;
+        while total < BATCH_COST
+            && let Some(cost) = self.sources.pop(now, out)
+        {
+            total += cost;
+        }
+    }
+
+    /// Returns the source of a packet (a MAC address or a peer), and the hash of its flow.
+    fn classify(&mut self, Packet { origin, bytes }: &Packet) -> (u64, u64) {
+        match origin {
+            Origin::Captured(_) | Origin::Received(_) => {
+                let mac = bytes.get(6..12).unwrap_or_default();
+                (
+                    mac.iter().fold(0, |source, byte| source << 8 | u64::from(*byte)),
+                    self.hasher.hash_frame(bytes),
+                )
+            }
+            Origin::Transit(_) => RelayHeader::parse(bytes).map_or((0, 0), |header| {
+                (header.sender.as_u64(), self.hasher.hash(header.receiver.as_u64()) ^ u64::from(header.flow))
+            }),
+        }
+    }
+}
+
+impl Packet {
+    fn memory(&self) -> usize {
+        size_of::<Self>() + self.bytes.capacity()
+    }
+
+    /// Signals congestion by ECN. Returns `false` if that is not possible.
+    fn mark(&mut self) -> bool {
+        !matches!(self.origin, Origin::Transit(_)) && ip::mark_congestion(&mut self.bytes).is_some()
+    }
+}

@@ -1,0 +1,78 @@
+//! The scheduler of FQ-CoDel: deficit round robin, with priority for queues that were idle (RFC 8290, section 4.2).
+
+use super::{Dequeued, Discipline, Packet};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Instant,
+};
+
+/// The cost that a queue may send per round: one GSO frame, or as many small packets as can be coalesced into one.
+const QUANTUM: usize = 64 << 10;
+
+/// Shares the worker equally among queues of type `Q`. Only active queues take memory.
+#[derive(Default)]
+pub(super) struct Fair<Q> {
+    queues: BTreeMap<u64, Active<Q>>,
+    /// The queues in their first round, which are served first.
+    new: VecDeque<u64>,
+    /// All other queues.
+    old: VecDeque<u64>,
+    memory: usize,
+}
+
+#[derive(Default)]
+struct Active<Q> {
+    queue: Q,
+    /// The cost sent in this round, including the excess of the last one.
+    spent: usize,
+}
+
+impl<Q: Discipline> Discipline for Fair<Q> {
+    type Key = (u64, Q::Key);
+
+    fn push(&mut self, (key, inner): Self::Key, packet: Packet, now: Instant) {
+        self.memory += packet.memory();
+        let active = self.queues.entry(key).or_insert_with(|| {
+            self.new.push_back(key);
+            Active::default()
+        });
+        active.queue.push(inner, packet, now);
+    }
+
+    fn pop(&mut self, now: Instant, out: &mut Dequeued) -> Option<usize> {
+        loop {
+            let is_new = !self.new.is_empty();
+            let list = if is_new { &mut self.new } else { &mut self.old };
+            let key = *list.front()?;
+            let Active { queue, spent } = self.queues.get_mut(&key).expect("a listed queue is active");
+            let before = queue.memory();
+            if *spent >= QUANTUM {
+                *spent -= QUANTUM;
+            } else if let Some(cost) = queue.pop(now, out) {
+                *spent += cost;
+                self.memory -= before - queue.memory();
+                return Some(cost);
+            } else if !is_new {
+                list.pop_front();
+                self.queues.remove(&key);
+                continue;
+            }
+            // A new queue becomes old even if it is empty. Otherwise it could stay new and starve the others.
+            list.pop_front();
+            self.old.push_back(key);
+        }
+    }
+
+    fn memory(&self) -> usize {
+        self.memory
+    }
+
+    /// Drops from the longest queues, an eighth at a time, so that the search is shared by many drops.
+    fn shrink_to(&mut self, limit: usize, out: &mut Dequeued) {
+        while self.memory > limit {
+            let longest = self.queues.values().map(|active| active.queue.memory()).max().unwrap_or(0);
+            self.queues.values_mut().for_each(|active| active.queue.shrink_to(longest / 8 * 7, out));
+            self.memory = self.queues.values().map(|active| active.queue.memory()).sum();
+        }
+    }
+}
