@@ -168,7 +168,12 @@ fn damage(state: &mut TableState, how: u8) {
         3 => table.chains.values_mut().for_each(|chain| chain.rules.reverse()),
         4 => table.sets.values_mut().for_each(|set| drop(set.elements.pop_first())),
         5 => drop(table.chains.insert("foreign".into(), Chain::default())),
-        _ => table.sets.values_mut().for_each(|set| set.elements.extend([Element::Port(9)])),
+        // The elements of dynamic sets belong to the kernel, and are never read for a plan.
+        _ => table
+            .sets
+            .values_mut()
+            .filter(|set| !set.is_dynamic())
+            .for_each(|set| set.elements.extend([Element::Port(9)])),
     }
 }
 
