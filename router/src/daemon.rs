@@ -226,7 +226,7 @@ impl Daemon {
             if self.must_stop {
                 return StopReason::Stop;
             }
-            let name_server = or_never(self.name_server.as_mut().map(NameServer::changed));
+            let name_server = or_never(self.name_server.as_mut().map(NameServer::next_event));
             // `select!` polls its branches in random order, so no event source can starve the others.
             tokio::select! {
                 signal = self.signals.next() => return StopReason::Signal(signal),
@@ -242,7 +242,7 @@ impl Daemon {
                 Some(call) = self.calls.recv() => self.handle_calls(call),
                 probe = self.prober.recv() => self.node.handle_probe(probe, clock::now()),
                 () = self.lan.readable() => self.node.handle_address_claims(self.lan.read(), clock::now()),
-                state = name_server => self.node.handle_name_server(state),
+                event = name_server => self.node.handle_name_server(event, clock::now()),
                 () = &mut port_freed, if !self.leaving => return StopReason::PortFreed,
                 _ = self.directory_timer.tick() => self.store.write_directory(self.node.directory()),
                 () = clock::sleep_until(self.node.poll_timeout()) => {}

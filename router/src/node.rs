@@ -46,7 +46,7 @@ use crate::peers::{Peers, PeersConfig};
 use crate::reconcile::{DesiredHost, Inspection, KernelReport, KernelStatus, Pending, UpdateTracker};
 use crate::status::Overview;
 use crate::status::counters::{Document, Observations};
-use crate::status::drops::subjects;
+use crate::status::drops::refused_queries;
 use crate::store::{Durability, State};
 use calls::{Attempt, Calls, Success};
 pub use config::NodeConfig;
@@ -265,14 +265,7 @@ impl Node {
         match report {
             KernelReport::Applied(status) => self.handle_kernel_status(status, now),
             KernelReport::Attached(call, result) => self.finish_attach(call, result, now),
-            KernelReport::Dropped(more) => {
-                let LocalHost { containers, policies, settings, .. } = &self.local;
-                self.observed.drops.add(
-                    more,
-                    &subjects(containers, policies.other_interfaces(), settings),
-                    now,
-                );
-            }
+            KernelReport::Dropped(more) => self.observed.drops.add(more, &self.local.drop_subjects(), now),
             KernelReport::Denied { time, connections } => self.local.record_denials(&time, connections),
             KernelReport::Learned { macs, is_complete } => {
                 self.peers.network.learned(&macs, is_complete, now)
@@ -332,12 +325,22 @@ impl Node {
         }
     }
 
-    /// Records that the DNS server has started or failed.
-    pub fn handle_name_server(&mut self, result: Result<(), String>) {
-        if let Err(error) = &result {
-            tracing::warn!(error, "the DNS server is not running, so containers cannot resolve names");
+    /// Handles a report of the DNS server.
+    pub fn handle_name_server(&mut self, event: weft_dns::Event, now: Instant) {
+        match event {
+            weft_dns::Event::State(result) => {
+                if let Err(error) = &result {
+                    tracing::warn!(
+                        error,
+                        "the DNS server is not running, so containers cannot resolve names"
+                    );
+                }
+                self.observed.name_server = Some(result);
+            }
+            weft_dns::Event::Refused(queries) => {
+                self.observed.drops.add(refused_queries(queries), &self.local.drop_subjects(), now);
+            }
         }
-        self.observed.name_server = Some(result);
     }
 
     /// Handles the result of writing the state.

@@ -9,7 +9,7 @@ mod upstream;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
-use std::net::SocketAddrV4;
+use std::net::{IpAddr, SocketAddrV4};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
@@ -57,11 +57,20 @@ impl Shared {
     }
 }
 
+/// A report of the DNS server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    /// The server has started to listen, or cannot bind its sockets for this reason.
+    State(Result<(), String>),
+    /// How many queries or connections have found no free slot, by container. `None` stands for unknown senders.
+    Refused(Vec<(Option<IpAddr>, u64)>),
+}
+
 /// A handle to the DNS server. Dropping it ends the server's thread.
 #[derive(Debug)]
 pub struct NameServer {
     shared: Arc<Shared>,
-    changes: mpsc::Receiver<Result<(), String>>,
+    events: mpsc::Receiver<Event>,
     _running: oneshot::Sender<Infallible>,
 }
 
@@ -73,7 +82,7 @@ impl NameServer {
     /// Fails if the thread cannot be spawned.
     pub fn spawn(bridge: String, zone: Zone, slots: usize) -> io::Result<Self> {
         let shared = Arc::new(Shared { slots, zone: RwLock::new(zone), ..Shared::default() });
-        let (report, changes) = mpsc::channel(1);
+        let (report, events) = mpsc::channel(1);
         let (_running, ended) = oneshot::channel::<Infallible>();
         let for_thread = Arc::clone(&shared);
         let serve = async move {
@@ -88,7 +97,7 @@ impl NameServer {
                 Err(error) => tracing::error!(%error, "cannot start the DNS server"),
             }
         })?;
-        Ok(Self { shared, changes, _running })
+        Ok(Self { shared, events, _running })
     }
 
     /// Replaces the named containers of a peer, which may be this host.
@@ -103,34 +112,31 @@ impl NameServer {
         self.shared.clients_set.notify_one();
     }
 
-    /// Waits for the next change of the server's state. Returns `Ok` when the server starts listening.
-    ///
-    /// # Errors
-    /// Returns the reason when the server cannot bind its sockets.
-    pub async fn changed(&mut self) -> Result<(), String> {
-        match self.changes.recv().await {
-            Some(change) => change,
+    /// Waits for the next event. Cancel safe.
+    pub async fn next_event(&mut self) -> Event {
+        match self.events.recv().await {
+            Some(event) => event,
             None => std::future::pending().await,
         }
     }
 }
 
 /// Serves queries until the router stops. Reports whenever the server starts listening or fails to bind.
-async fn run(bridge: &str, shared: &Arc<Shared>, report: &mpsc::Sender<Result<(), String>>) {
+async fn run(bridge: &str, shared: &Arc<Shared>, report: &mpsc::Sender<Event>) {
     shared.clients_set.notified().await;
     let mut last = None;
     loop {
         let sockets = Sockets::bind(bridge)
             .map_err(|error| format!("cannot listen on port {PORT} of {DNS_ADDRESS}: {error}"));
         let state = sockets.as_ref().map(drop).map_err(Clone::clone);
-        if last.as_ref() != Some(&state) && report.send(state.clone()).await.is_err() {
+        if last.as_ref() != Some(&state) && report.send(Event::State(state.clone())).await.is_err() {
             return;
         }
         last = Some(state);
         if let Ok(sockets) = sockets {
             // The sockets are bound to an ifindex, so they must be reopened when the bridge is recreated.
             let index = sockets.index;
-            serve::serve(sockets, shared, || if_nametoindex(bridge) == Ok(index)).await;
+            serve::serve(sockets, shared, report, || if_nametoindex(bridge) == Ok(index)).await;
         }
         tokio::time::sleep(PAUSE).await;
     }

@@ -41,7 +41,7 @@ mod zone;
 use answer::refusal;
 pub use answer::{Reply, Transport, failure, reply};
 pub use clients::{Client, Clients};
-pub use io::{NameServer, container_resolv_conf};
+pub use io::{Event, NameServer, container_resolv_conf};
 use resolvers::resolvers;
 use slots::Slots;
 pub use zone::{Named, Zone};

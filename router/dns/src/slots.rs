@@ -11,12 +11,14 @@ pub(crate) struct Slots<S, T> {
     limit: usize,
     /// The occupied slots, oldest first.
     taken: Vec<(S, T)>,
+    /// How often each sender was refused or evicted.
+    losses: BTreeMap<S, u64>,
 }
 
 impl<S: Ord, T> Slots<S, T> {
     /// Creates `limit` free slots.
     pub(crate) fn new(limit: usize) -> Self {
-        Self { limit, taken: Vec::new() }
+        Self { limit, taken: Vec::new(), losses: BTreeMap::new() }
     }
 
     /// Frees every slot whose value satisfies `is_done`.
@@ -28,11 +30,19 @@ impl<S: Ord, T> Slots<S, T> {
     /// slot.
     pub(crate) fn take(&mut self, sender: S, make: impl FnOnce() -> T) -> bool {
         if self.taken.len() >= self.limit {
-            let Some(victim) = self.victim(&sender) else { return false };
-            self.taken.remove(victim);
+            let Some(victim) = self.victim(&sender) else {
+                *self.losses.entry(sender).or_default() += 1;
+                return false;
+            };
+            *self.losses.entry(self.taken.remove(victim).0).or_default() += 1;
         }
         self.taken.push((sender, make()));
         true
+    }
+
+    /// Returns how often each sender was refused or evicted since the last call.
+    pub(crate) fn take_losses(&mut self) -> BTreeMap<S, u64> {
+        std::mem::take(&mut self.losses)
     }
 
     /// Returns the index of the busiest sender's oldest slot, if that sender has more slots than `newcomer`.
@@ -60,6 +70,7 @@ mod tests {
         assert_eq!((1..100).filter(|number| slots.take("greedy", || *number)).count(), 3);
         assert!(slots.take("late", || 100) && !slots.take("greedy", || 101));
         assert_eq!(slots.taken, [("quiet", 0), ("greedy", 2), ("greedy", 3), ("late", 100)]);
+        assert_eq!(slots.take_losses(), [("greedy", 98)].into());
         slots.release(|number| *number == 0);
         assert!(slots.take("greedy", || 102));
     }

@@ -1,6 +1,6 @@
 //! The features that concern this host: containers, names, policies and VIPs, and the glue between them.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use weft_api::ApiError;
 use weft_dns::Clients;
+use weft_fastpath::drops::Subject;
 use weft_fastpath::{ContainerLink, Desired};
 use weft_gossip::PeerName;
 
 use super::Output;
 use crate::api::{Call, Failure};
 use crate::config::Settings;
-use crate::containers::attachments::Attachment;
+use crate::containers::attachments::{Attachment, LinkKey};
 use crate::containers::docker::DockerPlugin;
 use crate::containers::reservations::Reservations;
 use crate::containers::{AttachRequest, Containers, names};
@@ -23,8 +24,8 @@ use crate::peers::addresses::Addresses;
 use crate::peers::network::{ClusterChanges, Network};
 use crate::policy::{Denials, DnsClients, PolicyEngine, PolicyStart, Workloads};
 use crate::reconcile::{DesiredHost, UpdateTracker};
-use crate::status::Overview;
 use crate::status::counters::Observations;
+use crate::status::{Overview, drops};
 use crate::store::State;
 use crate::vip::{PlanContext, VipController};
 
@@ -209,6 +210,11 @@ impl LocalHost {
             !self.containers.host().is_gateway() && self.vips.needs_gateway(&self.containers);
         // If no address is free locally, the allocator requests space from a peer, and a later pass tries again.
         must_be_gateway && self.become_gateway(&mut peers.addresses, outputs, now).is_ok() || has_changed
+    }
+
+    /// Returns the link of each port and address for which drops are counted.
+    pub(super) fn drop_subjects(&self) -> BTreeMap<Subject, &LinkKey> {
+        drops::subjects(&self.containers, self.policies.other_interfaces(), &self.settings)
     }
 
     /// Records the connections that policies denied at `time`, with the policy that denied each.

@@ -10,7 +10,7 @@ use std::time::Instant;
 use weft_api::{Counter, DoctorLine, Settlement};
 use weft_sleeve::dataplane;
 
-use super::drops::KernelDrops;
+use super::drops::ReportedDrops;
 use crate::api::CallId;
 use crate::containers::duplicates::Duplicates;
 
@@ -21,8 +21,8 @@ pub(crate) struct Observations {
     pub(crate) handshakes_rejected: u64,
     /// Failed kernel changes, by the kind of change.
     pub(crate) kernel_failures: BTreeMap<&'static str, u64>,
-    /// What the kernel's rules have dropped.
-    pub(crate) drops: KernelDrops,
+    /// What the kernel's rules and the DNS server have dropped.
+    pub(crate) drops: ReportedDrops,
     /// When any peer was last heard from.
     pub(crate) last_contact: Option<Instant>,
     /// The latest counters of the data plane. `counting` holds the API calls that are waiting for fresh counters.

@@ -1,6 +1,7 @@
 //! Dropped frames by reason and by container, and the advice of `weft doctor` about them.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weft_api::{ContainerDrops, Counter, DoctorLine};
@@ -18,6 +19,7 @@ use crate::containers::attachments::LinkKey;
 const RECENT: Duration = Duration::from_secs(300);
 /// The maximum number of containers that one warning names.
 const NAMED: usize = 3;
+const PENDING_QUERIES: &str = "too many pending DNS queries";
 
 /// Numbers of dropped frames, each with the time of the last drop.
 type Tallies<K> = BTreeMap<K, (u64, Instant)>;
@@ -27,15 +29,15 @@ fn tally<K: Ord>(tallies: &mut Tallies<K>, key: K, (more, at): (u64, Instant)) {
     (*frames, *last) = (frames.saturating_add(more), at.max(*last));
 }
 
-/// What the kernel's rules have dropped, by reason.
+/// What the kernel's rules and the DNS server have dropped, by reason.
 #[derive(Debug, Default)]
-pub(crate) struct KernelDrops {
+pub(crate) struct ReportedDrops {
     totals: BTreeMap<String, u64>,
     by_link: BTreeMap<LinkKey, Tallies<String>>,
 }
 
-impl KernelDrops {
-    /// Adds a report of the reconciler. Drops that concern none of the [`subjects`] count only in the totals.
+impl ReportedDrops {
+    /// Adds a report. Drops that concern none of the [`subjects`] count only in the totals.
     pub(crate) fn add(&mut self, more: Dropped, subjects: &BTreeMap<Subject, &LinkKey>, now: Instant) {
         for (reason, frames) in more.totals {
             *self.totals.entry(reason).or_default() += frames;
@@ -51,6 +53,19 @@ impl KernelDrops {
     pub(crate) fn forget(&mut self, link: &LinkKey) {
         self.by_link.remove(link);
     }
+}
+
+/// Converts the DNS server's counts of refused queries, by container address.
+pub(crate) fn refused_queries(queries: Vec<(Option<IpAddr>, u64)>) -> Dropped {
+    let mut dropped = Dropped::default();
+    for (sender, count) in queries {
+        *dropped.totals.entry(PENDING_QUERIES.to_owned()).or_default() += count;
+        if let Some(sender) = sender {
+            *dropped.by_subject.entry((Subject::Address(sender), PENDING_QUERIES.to_owned())).or_default() +=
+                count;
+        }
+    }
+    dropped
 }
 
 /// Maps the ports and addresses of the local containers, also those on other bridges, to their links.
@@ -86,15 +101,14 @@ fn name_of(reason: DropReason) -> String {
 }
 
 fn remedy(reason: &str) -> Option<Remedy> {
-    let of_sleeve = [
-        (DropReason::SiteLimit, "raise --site-flood-limit"),
-        (
-            DropReason::QueueFull,
-            "sleeve cannot keep up; slow the sender down, or give the router more CPU and --threads",
-        ),
-    ];
-    let found = of_sleeve.into_iter().find(|(known, _)| name_of(*known) == reason);
-    found.map(|(_, advice)| Remedy::Limit(advice)).or_else(|| reason::remedy(reason))
+    Some(Remedy::Limit(match reason {
+        PENDING_QUERIES => "check the host's resolvers, or raise --dns-pending-limit",
+        _ if reason == name_of(DropReason::SiteLimit) => "raise --site-flood-limit",
+        _ if reason == name_of(DropReason::QueueFull) => {
+            "sleeve cannot keep up; slow the sender down, or give the router more CPU and --threads"
+        }
+        _ => return reason::remedy(reason),
+    }))
 }
 
 /// The drops of the local containers, by container name and reason.

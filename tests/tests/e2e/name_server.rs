@@ -56,6 +56,14 @@ impl Stage {
         Ok(())
     }
 
+    fn wait_for_limit_warning(&self) -> Result<()> {
+        let words = ["frames of evil were dropped: too many pending DNS queries", "--dns-pending-limit"];
+        self.hosts[0].wait_status("status names the container and the setting", SOON, |status| {
+            words.iter().all(|words| status.to_string().contains(words))
+        })?;
+        Ok(())
+    }
+
     fn has_dropped(&self, reason: &str) -> Result<bool> {
         Ok(port_drops(self.hosts[0].netns())?.get(reason).is_some_and(|count| *count > 0))
     }
@@ -73,6 +81,7 @@ fn queries_that_no_resolver_answers_cost_only_their_sender() -> Result<()> {
         stage.send("silent.example", 500, |_| stage.evil.address())?;
         stage.user_is_served()?;
         ensure!(stage.resolver.heard("silent") > 100, "the places were not taken");
+        stage.wait_for_limit_warning()?;
         stage.send("silent.example", 500, invented)?;
         stage.user_is_served()
     })
@@ -83,7 +92,8 @@ fn silent_connections_cost_only_their_sender() -> Result<()> {
     scenario(|fabric| {
         let stage = Stage::new(fabric, 1)?;
         let _held = (0..100).map(|_| dns::connect(stage.evil.netns())).collect::<Result<Vec<_>>>()?;
-        stage.user_is_served()
+        stage.user_is_served()?;
+        stage.wait_for_limit_warning()
     })
 }
 

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
+use tokio::sync::mpsc::Sender;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{Shared, Sockets, upstream};
+use super::{Event, Shared, Sockets, upstream};
 use crate::{Reply, Slots, Transport};
 
 /// The read and write timeout of a TCP connection.
@@ -18,7 +19,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum time that a new container's query waits for the container's names and group to become known. It is
 /// shorter than the 4 s timeout of Docker's resolver.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the server checks that the bridge to which its sockets are bound still exists.
+/// How often the server reports refused queries, and checks that the bridge of its sockets still exists.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum size of a UDP query, in bytes. Longer datagrams are truncated.
 const MAX_QUERY_SIZE: usize = 4096;
@@ -39,7 +40,12 @@ impl Drop for Task {
 }
 
 /// Serves queries until `is_good` reports that the sockets are no longer valid.
-pub(super) async fn serve(sockets: Sockets, shared: &Arc<Shared>, is_good: impl Fn() -> bool) {
+pub(super) async fn serve(
+    sockets: Sockets,
+    shared: &Arc<Shared>,
+    events: &Sender<Event>,
+    is_good: impl Fn() -> bool,
+) {
     let udp = Arc::new(sockets.udp);
     let (mut waiting, mut connections) = (Slots::new(shared.slots), Slots::new(shared.slots.div_ceil(2)));
     let mut check = tokio::time::interval(INTERVAL);
@@ -70,7 +76,17 @@ pub(super) async fn serve(sockets: Sockets, shared: &Arc<Shared>, is_good: impl 
                 connections.release(Task::is_done);
                 connections.take(shared.clients().account(from.ip()), || Task(tokio::spawn(connection)));
             }
-            _ = check.tick() => if !is_good() { return },
+            _ = check.tick() => {
+                if !is_good() {
+                    return;
+                }
+                // While the control plane is busy, the losses add up for a later report.
+                let Ok(permit) = events.try_reserve() else { continue };
+                let losses: Vec<_> = waiting.take_losses().into_iter().chain(connections.take_losses()).collect();
+                if !losses.is_empty() {
+                    permit.send(Event::Refused(losses));
+                }
+            }
         }
     }
 }
