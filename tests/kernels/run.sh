@@ -22,8 +22,9 @@ fail() {
 [ $# -ge 2 ] || fail "usage: run.sh 12|13 COMMAND..."
 [ "$(uname -m)" = x86_64 ] || fail "the guest runs the binaries of this machine, which must be x86-64"
 case ${CLOCK:-instructions} in
-  instructions) cpus=(-accel tcg -icount shift=0 -rtc clock=vm -smp 1) ;;
-  real) cpus=(-accel 'tcg,thread=multi' -smp 2) ;;
+  instructions) cpus=(-accel tcg -icount shift=0 -rtc clock=vm -smp 1) clock= ;;
+  # The kernel distrusts the TSC of several emulated CPUs. With the HPET instead, reading the clock takes most of their time.
+  real) cpus=(-accel 'tcg,thread=multi' -smp 2) clock=tsc=reliable ;;
   *) fail "CLOCK is \`instructions\` or \`real\`" ;;
 esac
 shortcuts='mitigations=off init_on_alloc=0'
@@ -50,7 +51,7 @@ echo "$kernel/lib/modules" >"$work/tree/modules/dir"
 timeout --foreground "${LIMIT:-3600}" qemu-system-x86_64 "${cpus[@]}" -cpu max,-la57 \
   ${TAP:+-nic "tap,ifname=$TAP,script=no,downscript=no,model=virtio-net-pci"} \
   -m 3072 -nodefaults -display none -no-reboot -kernel "$kernel/vmlinuz" -initrd "$work/initrd" \
-  -append "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests norandmaps $shortcuts" \
+  -append "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests norandmaps $clock $shortcuts" \
   -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
   -serial "file:$work/console" -serial stdio -serial "file:$work/code" </dev/null | cat || true
 code=$(tr -dc 0-9 <"$work/code")

@@ -265,6 +265,8 @@ guest() { # NODE: runs in the virtual machine. Its NIC is connected to the switc
   ip -n k8s-outside link set eth0 master switch up
   sed -i 's/^mode: .*/mode: ipvs/' "$C/proxy.yaml"
   SLOW=5 start "$1"
+  # The kubelet runs in the root cgroup, where each of its threads would weigh as much as all pods together.
+  echo 1000 >"/sys/fs/cgroup/k8s-$1/cpu.weight"
   tail -n +1 -f "$S/log/$1"-*
 }
 
