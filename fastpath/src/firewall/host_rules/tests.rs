@@ -96,6 +96,7 @@ fn from_nothing_all_is_made_and_to_nothing_all_is_removed() {
         [
             "create the masquerade: traffic leaving 10.32.0.0/12",
             "create the IPv6 masquerade: traffic leaving fd00:32::a20:0/108",
+            "create the invalid packet filter: for translated connections",
             "create the port rules: 1 ports with a spoof check",
             "FORWARD chain of iptables-legacy: accept traffic from the bridge",
             "FORWARD chain of iptables-legacy: accept replies to the bridge",
@@ -109,6 +110,7 @@ fn from_nothing_all_is_made_and_to_nothing_all_is_removed() {
         [
             "delete the masquerade",
             "delete the IPv6 masquerade",
+            "delete the invalid packet filter",
             "delete the port rules",
             "FORWARD chain of iptables-legacy: remove a Weft rule",
             "FORWARD chain of iptables-legacy: remove a Weft rule",
@@ -199,11 +201,17 @@ fn another_range_or_bridge_is_another_masquerade() {
     run(&mut actual, &plan_policy(&BridgeName::default(), &desired_state(), &PolicyState::default()));
     let mut other = desired_state();
     other.masquerade = Some(Masquerade::new("10.64.0.0/12".parse().unwrap()));
-    assert_eq!(lines(&other, &actual), ["replace the masquerade: chain postrouting differs"]);
+    assert_eq!(
+        lines(&other, &actual),
+        [
+            "replace the masquerade: chain postrouting differs",
+            "replace the invalid packet filter: chain postrouting differs"
+        ]
+    );
     let other: BridgeName = "other".parse().unwrap();
     assert_eq!(
         plan_policy(&other, &desired_state(), &actual).len(),
-        3,
+        4,
         "the port rules name the bridge's uplinks"
     );
     // The same range, written with host bits set.

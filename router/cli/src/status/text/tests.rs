@@ -293,8 +293,8 @@ fn the_document_has_the_keys_of_the_contract() {
     // `serde_json::Value` sorts its keys; the text of the document keeps the order of the structs.
     assert_eq!(
         keys(&document),
-        "attachments bad_links bridge cluster_id connections dns drops egress encryption exposed ipam peer peers policies \
-         problems published ready targets version warnings"
+        "attachments bad_links bridge cluster_id connections container_drops dns drops egress encryption exposed ipam \
+         peer peers policies problems published ready targets version warnings"
     );
     assert_eq!(keys(&document["peer"]), "gateway incarnation name nickname site");
     assert_eq!(
