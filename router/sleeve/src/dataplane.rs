@@ -446,6 +446,11 @@ impl Dataplane {
         self.sessions.values().any(|session| session.paths.used().is_some())
     }
 
+    /// Returns the number of peers in the flood set.
+    pub fn flood_copies(&self) -> usize {
+        self.switch.flood.len()
+    }
+
     /// Returns the socket counters, which the I/O threads update.
     pub fn io_counters(&mut self) -> &mut IoCounters {
         &mut self.counters.io

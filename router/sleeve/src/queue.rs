@@ -64,11 +64,20 @@ pub(crate) struct Dequeued {
 
 /// The queue of one worker.
 pub(crate) struct FlowQueue {
+    /// The number of peers that get a copy of a captured broadcast or multicast frame. Each copy adds to its cost.
+    pub flood_copies: usize,
     hasher: FlowHasher,
     sources: Fair<Fair<Codel>>,
     /// The whole backlog, as long as it fits into one batch and so needs no scheduling.
-    bypass: Vec<(FlowKey, Packet)>,
+    bypass: Vec<(FlowKey, Queued)>,
     bypass_cost: usize,
+}
+
+/// A packet in a queue.
+struct Queued {
+    packet: Packet,
+    cost: usize,
+    since: Instant,
 }
 
 /// A source, and a flow of that source.
@@ -79,7 +88,7 @@ trait Discipline: Default {
     /// Selects a queue within the discipline.
     type Key;
 
-    fn push(&mut self, key: Self::Key, packet: Packet, now: Instant);
+    fn push(&mut self, key: Self::Key, queued: Queued);
 
     /// Moves the next packet to `out`, and returns its cost. Returns `None` if the queue is empty.
     fn pop(&mut self, now: Instant, out: &mut Dequeued) -> Option<usize>;
@@ -99,7 +108,13 @@ pub(crate) fn cost(length: usize) -> usize {
 impl FlowQueue {
     /// Creates an empty queue. `seed` perturbs the flow hash.
     pub(crate) fn new(seed: u64) -> Self {
-        Self { hasher: FlowHasher::new(seed), sources: Fair::default(), bypass: Vec::new(), bypass_cost: 0 }
+        Self {
+            flood_copies: 1,
+            hasher: FlowHasher::new(seed),
+            sources: Fair::default(),
+            bypass: Vec::new(),
+            bypass_cost: 0,
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -109,17 +124,19 @@ impl FlowQueue {
     /// Queues a packet. The memory limit takes effect at the next [`FlowQueue::pop_batch`].
     pub(crate) fn push(&mut self, packet: Packet, now: Instant) {
         let (source, flow) = self.classify(&packet);
-        self.bypass_cost += cost(packet.bytes.len());
-        self.bypass.push(((source, (flow % FLOWS, ())), packet));
+        let copies = if packet.is_flooded() { self.flood_copies.max(1) } else { 1 };
+        let cost = cost(packet.bytes.len()) * copies;
+        self.bypass_cost += cost;
+        self.bypass.push(((source, (flow % FLOWS, ())), Queued { packet, cost, since: now }));
         if self.bypass_cost > BATCH_COST || self.sources.memory() > 0 {
-            self.bypass.drain(..).for_each(|(key, packet)| self.sources.push(key, packet, now));
+            self.bypass.drain(..).for_each(|(key, queued)| self.sources.push(key, queued));
         }
     }
 
     /// Appends the next batch to `out`. It has at least one packet, unless the queue is empty.
     pub(crate) fn pop_batch(&mut self, now: Instant, out: &mut Dequeued) {
         self.bypass_cost = 0;
-        out.packets.extend(self.bypass.drain(..).map(|(_, packet)| packet));
+        out.packets.extend(self.bypass.drain(..).map(|(_, queued)| queued.packet));
         self.sources.shrink_to(MEMORY, out);
         let mut total = 0;
         while total < BATCH_COST
@@ -148,7 +165,11 @@ impl FlowQueue {
 
 impl Packet {
     fn memory(&self) -> usize {
-        size_of::<Self>() + self.bytes.capacity()
+        size_of::<Queued>() + self.bytes.capacity()
+    }
+
+    fn is_flooded(&self) -> bool {
+        matches!(self.origin, Origin::Captured(_)) && self.bytes.first().is_some_and(|octet| octet & 1 != 0)
     }
 
     /// Signals congestion by ECN. Returns `false` if that is not possible.

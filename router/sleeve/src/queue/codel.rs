@@ -1,6 +1,6 @@
 //! CoDel (RFC 8289): a FIFO that absorbs bursts, and signals congestion at a rising rate while its delay stays high.
 
-use super::{Dequeued, Discipline, Packet, cost};
+use super::{Dequeued, Discipline, Queued};
 use crate::drop_reason::DropReason;
 use std::{
     collections::VecDeque,
@@ -15,7 +15,7 @@ pub(super) const INTERVAL: Duration = Duration::from_millis(100);
 /// The queue of one flow.
 #[derive(Default)]
 pub(super) struct Codel {
-    packets: VecDeque<(Instant, Packet)>,
+    packets: VecDeque<Queued>,
     memory: usize,
     state: State,
     /// Sets the rate of signals: they are `INTERVAL / √count` apart.
@@ -38,8 +38,8 @@ enum State {
 }
 
 impl Codel {
-    fn pop_front(&mut self) -> Option<(Instant, Packet)> {
-        self.packets.pop_front().inspect(|(_, packet)| self.memory -= packet.memory())
+    fn pop_front(&mut self) -> Option<Queued> {
+        self.packets.pop_front().inspect(|queued| self.memory -= queued.packet.memory())
     }
 
     /// Decides whether to mark or drop the packet that has just left the queue after `delay`.
@@ -75,14 +75,14 @@ impl Codel {
 impl Discipline for Codel {
     type Key = ();
 
-    fn push(&mut self, (): (), packet: Packet, now: Instant) {
-        self.memory += packet.memory();
-        self.packets.push_back((now, packet));
+    fn push(&mut self, (): (), queued: Queued) {
+        self.memory += queued.packet.memory();
+        self.packets.push_back(queued);
     }
 
     fn pop(&mut self, now: Instant, out: &mut Dequeued) -> Option<usize> {
         loop {
-            let (since, mut packet) = self.pop_front()?;
+            let Queued { mut packet, cost, since } = self.pop_front()?;
             if self.should_signal(now.saturating_duration_since(since), now) {
                 if !packet.mark() {
                     out.dropped.push((packet, DropReason::Congestion));
@@ -90,7 +90,6 @@ impl Discipline for Codel {
                 }
                 out.marked += 1;
             }
-            let cost = cost(packet.bytes.len());
             out.packets.push(packet);
             return Some(cost);
         }
@@ -103,7 +102,7 @@ impl Discipline for Codel {
     /// Drops the oldest packets, so that the sender notices the loss sooner.
     fn shrink_to(&mut self, limit: usize, out: &mut Dequeued) {
         while self.memory > limit
-            && let Some((_, packet)) = self.pop_front()
+            && let Some(Queued { packet, .. }) = self.pop_front()
         {
             out.dropped.push((packet, DropReason::QueueFull));
         }

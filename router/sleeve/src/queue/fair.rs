@@ -1,6 +1,6 @@
 //! The scheduler of FQ-CoDel: deficit round robin, with priority for queues that were idle (RFC 8290, section 4.2).
 
-use super::{Dequeued, Discipline, Packet};
+use super::{Dequeued, Discipline, Queued};
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Instant,
@@ -30,13 +30,13 @@ struct Active<Q> {
 impl<Q: Discipline> Discipline for Fair<Q> {
     type Key = (u64, Q::Key);
 
-    fn push(&mut self, (key, inner): Self::Key, packet: Packet, now: Instant) {
-        self.memory += packet.memory();
+    fn push(&mut self, (key, inner): Self::Key, queued: Queued) {
+        self.memory += queued.packet.memory();
         let active = self.queues.entry(key).or_insert_with(|| {
             self.new.push_back(key);
             Active::default()
         });
-        active.queue.push(inner, packet, now);
+        active.queue.push(inner, queued);
     }
 
     fn pop(&mut self, now: Instant, out: &mut Dequeued) -> Option<usize> {

@@ -67,13 +67,24 @@ fn a_container_gains_nothing_by_opening_more_flows() {
     assert!(out.dropped.iter().all(|(packet, reason)| *packet != modest && *reason == DropReason::QueueFull));
 }
 
+#[test]
+fn a_multicast_sender_pays_for_every_copy() {
+    let (mut queue, now) = (FlowQueue { flood_copies: 10, ..FlowQueue::new(1) }, now());
+    let (mut multicast, unicast) = (packet(1, 1, 1400), packet(2, 1, 1400));
+    multicast.bytes[0] = 1;
+    [multicast, unicast].iter().cycle().take(4000).for_each(|packet| queue.push(packet.clone(), now));
+    let sent = pop(&mut queue, 10, now).packets;
+    let flooded = sent.iter().filter(|packet| packet.is_flooded()).count();
+    assert!((9..=10).contains(&((sent.len() - flooded) / flooded)), "{flooded} of {}", sent.len());
+}
+
 /// Keeps a standing queue of `delay` ms for 400 ms. Returns when a packet was dropped, and when one was marked, in ms.
 fn signals(packet: &Packet, delay: u32) -> [Vec<u32>; 2] {
     let (mut queue, start) = (Codel::default(), now());
     let (mut drops, mut marks) = (Vec::new(), Vec::new());
     for tick in 0..400 {
         let (mut out, now) = (Dequeued::default(), start + MILLI * tick);
-        queue.push((), packet.clone(), now);
+        queue.push((), Queued { packet: packet.clone(), cost: 1, since: now });
         if tick >= delay {
             queue.pop(now, &mut out);
         }

@@ -239,6 +239,7 @@ impl Worker {
             return;
         }
         self.driver.run_batch(self.thread, |data, now| {
+            self.queue.flood_copies = data.flood_copies();
             for Packet { origin, mut bytes } in self.batch.packets.drain(..) {
                 match origin {
                     Origin::Captured(vnet) => data.handle_captured(&bytes, vnet, now),
