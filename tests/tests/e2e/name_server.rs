@@ -57,7 +57,7 @@ impl Stage {
     }
 
     fn wait_for_limit_warning(&self) -> Result<()> {
-        let words = ["frames of evil were dropped: too many pending DNS queries", "--dns-pending-limit"];
+        let words = ["evil were dropped: too many pending DNS queries", "--dns-pending-limit"];
         self.hosts[0].wait_status("status names the container and the setting", SOON, |status| {
             words.iter().all(|words| status.to_string().contains(words))
         })?;
