@@ -3,7 +3,7 @@
 use crate::chunk::MAX_FRAME;
 
 /// The maximum total capacity of the spare buffers in a [`BufferPool`], in bytes.
-const SPARE: usize = 2 << 20;
+const SPARE: usize = 4 << 20;
 /// The largest capacity in a [`FramePool`]: any frame or GRO run, plus one byte to detect an oversized frame.
 pub(crate) const LARGEST: usize = MAX_FRAME + 1;
 /// The size classes of a [`FramePool`], in bytes: for ACKs, MTU-sized frames, jumbo frames and GSO frames.

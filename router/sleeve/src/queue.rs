@@ -25,9 +25,9 @@ use std::{net::SocketAddr, time::Instant};
 
 /// The fixed cost of a packet, in bytes. A short packet takes nearly as much work as an MTU-sized one.
 const PACKET_COST: usize = 900;
-/// The cost at which a batch is complete. It bounds how long a sparse flow waits: 1 ms at 3 Gbit/s. A third of it
-/// halves the RTT under load, but costs 7 % of the throughput.
-pub(crate) const BATCH_COST: usize = 384 << 10;
+/// The cost at which a batch is complete. It bounds how long a sparse flow waits: 1.4 ms at 3 Gbit/s. A quarter of it
+/// halves the RTT under load, but costs about 7 % of the throughput.
+pub(crate) const BATCH_COST: usize = 512 << 10;
 /// The maximum memory of the queued packets, in bytes. Only bursts and flows that ignore CoDel reach it.
 const MEMORY: usize = 8 << 20;
 /// The number of flow queues per source (RFC 8290, section 5.2.5).
@@ -150,11 +150,8 @@ impl FlowQueue {
     fn classify(&mut self, Packet { origin, bytes }: &Packet) -> (u64, u64) {
         match origin {
             Origin::Captured(_) | Origin::Received(_) => {
-                let mac = bytes.get(6..12).unwrap_or_default();
-                (
-                    mac.iter().fold(0, |source, byte| source << 8 | u64::from(*byte)),
-                    self.hasher.hash_frame(bytes),
-                )
+                let macs = bytes.get(4..).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
+                (u64::from_be_bytes(macs) & 0xffff_ffff_ffff, self.hasher.hash_frame(bytes))
             }
             Origin::Transit(_) => RelayHeader::parse(bytes).map_or((0, 0), |header| {
                 (header.sender.as_u64(), self.hasher.hash(header.receiver.as_u64()) ^ u64::from(header.flow))

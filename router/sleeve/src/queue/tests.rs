@@ -47,7 +47,7 @@ fn a_sparse_flow_is_first_in_the_next_batch() {
         let (mut queue, now) = (FlowQueue::new(1), now());
         bulk.iter().cycle().take(4000).for_each(|packet| queue.push(packet.clone(), now));
         for _ in 0..3 {
-            pop(&mut queue, 5, now);
+            pop(&mut queue, 4, now);
             queue.push(sparse.clone(), now);
             assert_eq!(pop(&mut queue, 1, now).packets[0], sparse);
         }
@@ -60,7 +60,7 @@ fn a_container_gains_nothing_by_opening_more_flows() {
     let modest = packet(2, 1, 1400);
     (0..20_000).for_each(|port| queue.push(packet(1, port, 1400), now));
     (0..1000).for_each(|_| queue.push(modest.clone(), now));
-    let out = pop(&mut queue, 10, now);
+    let out = pop(&mut queue, 8, now);
     let share = out.packets.iter().filter(|packet| **packet == modest).count() * 100 / out.packets.len();
     assert!((48..=52).contains(&share), "{share} %");
     assert!(out.dropped.len() > 10_000 && queue.sources.memory() <= MEMORY);

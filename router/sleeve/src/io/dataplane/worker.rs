@@ -99,6 +99,7 @@ impl Worker {
             let timeout = if is_idle { EpollTimeout::NONE } else { EpollTimeout::ZERO };
             // `epoll_wait` fails only when it is interrupted by a signal.
             let count = self.epoll.wait(&mut events, timeout).unwrap_or(0);
+            let now = now();
             for event in &events[..count] {
                 // When input alternates between the capture and a socket (as with ping), a second packet is rarely
                 // queued. In that case, read only one packet to keep latency low.
@@ -106,20 +107,20 @@ impl Worker {
                 last_source = event.data();
                 match event.data() {
                     CAPTURE if event.events().contains(EpollFlags::EPOLLERR) => self.take_error(),
-                    CAPTURE => self.read_capture(only_one),
-                    SPARE_PORTS => self.read_spare_ports(),
+                    CAPTURE => self.read_capture(only_one, now),
+                    SPARE_PORTS => self.read_spare_ports(now),
                     COORDINATOR => self.replace_capture(),
-                    token => self.read_socket(&sockets[usize::from(token == 1)], only_one),
+                    token => self.read_socket(&sockets[usize::from(token == 1)], only_one, now),
                 }
             }
-            self.forward();
+            self.forward(now);
         }
     }
 
     /// Queues frames from the bridge.
-    fn read_capture(&mut self, only_one: bool) {
+    fn read_capture(&mut self, only_one: bool, now: Instant) {
         let Some(capture) = &mut self.capture else { return };
-        let (now, mut total, mut read) = (now(), 0, Ok(true));
+        let (mut total, mut read) = (0, Ok(true));
         while total < READ_COST && matches!(read, Ok(true)) {
             read = capture.read(only_one, &mut self.pool, &mut |bytes, vnet| {
                 total += cost(bytes.len());
@@ -158,7 +159,7 @@ impl Worker {
     }
 
     /// Reads datagrams from the network.
-    fn read_socket(&mut self, socket: &Socket, only_one: bool) {
+    fn read_socket(&mut self, socket: &Socket, only_one: bool, now: Instant) {
         let mut total = 0;
         while total < READ_COST {
             let may_have_more = match self.buffers.read(socket, only_one) {
@@ -166,7 +167,7 @@ impl Worker {
                 Err(error) => return self.socket_failed(&error),
             };
             total += self.buffers.messages().map(|(run, _)| cost(run.len())).sum::<usize>();
-            self.receive(socket);
+            self.receive(socket, now);
             if !may_have_more {
                 return;
             }
@@ -176,13 +177,13 @@ impl Worker {
     }
 
     /// Reads a gateway's spare ports.
-    fn read_spare_ports(&mut self) {
+    fn read_spare_ports(&mut self, now: Instant) {
         let shared = Arc::clone(&self.driver.shared);
-        shared.sockets.readable_spares().for_each(|spare| self.read_socket(&spare, false));
+        shared.sockets.readable_spares().for_each(|spare| self.read_socket(&spare, false, now));
     }
 
     /// Decrypts the datagrams of the last read. Queues their frames and the transit datagrams, and handles the rest.
-    fn receive(&mut self, socket: &Socket) {
+    fn receive(&mut self, socket: &Socket, now: Instant) {
         let opener = self.driver.shared.machine().data.opener();
         let (mut datagrams, mut opened) = (socket.datagrams(&mut self.buffers), Vec::new());
         loop {
@@ -201,7 +202,6 @@ impl Worker {
                     }
                 }
             });
-            let now = now();
             for (bytes, vnet) in self.driver.outputs.frames.drain(..) {
                 self.queue.push(Packet { origin: Origin::Received(vnet), bytes }, now);
             }
@@ -209,8 +209,7 @@ impl Worker {
     }
 
     /// Forwards the next batch from the queue.
-    fn forward(&mut self) {
-        let now = now();
+    fn forward(&mut self, now: Instant) {
         self.queue.pop_batch(now, &mut self.batch);
         self.inject();
         self.send();
@@ -228,6 +227,9 @@ impl Worker {
             false
         });
         let frames = &mut self.for_bridge;
+        if frames.is_empty() {
+            return;
+        }
         let failed = self.capture.as_mut().map_or(frames.len(), |capture| capture.inject(frames));
         (0..failed).for_each(|_| self.driver.shared.machine().data.handle_dropped(DropReason::InjectFailed));
         self.driver.outputs.frames.append(frames);

@@ -8,11 +8,10 @@ fn counters(host: &Host) -> Counters {
 }
 
 /// Sends a bulk flow while `blocked` does not read. Every hundredth frame is a sparse flow of the same container.
-fn sparse_flows_overtake(sender: &Host, blocked: &Host) {
-    const FRAMES: u16 = 2400;
+fn sparse_flows_overtake(sender: &Host, blocked: &Host, frames: u16) {
     let (bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
     let lock = blocked.handle.shared.machine();
-    for number in 1..=FRAMES {
+    for number in 1..=frames {
         let flow = if number % 100 == 0 { u8::try_from(number / 100).unwrap() } else { 0 };
         bridge_a.send(&packet(flow, number), PLAIN).unwrap();
         if flow != 0 && !std::ptr::eq(sender, blocked) {
@@ -23,11 +22,11 @@ fn sparse_flows_overtake(sender: &Host, blocked: &Host) {
     let mut arrived = Vec::new();
     until(|| {
         receive(&mut bridge_b, &mut |frame| arrived.extend(marks(frame))).unwrap();
-        arrived.contains(&(0, FRAMES - 1)).then_some(())
+        arrived.contains(&(0, frames - 1)).then_some(())
     });
-    // A FIFO would have 12 of the 24. A few may share their hash with the bulk flow.
+    // A FIFO would have half of them. A few may share their hash with the bulk flow.
     let early = arrived[..arrived.len() / 2].iter().filter(|(flow, _)| *flow != 0).count();
-    assert!(early >= 19, "{early} sparse frames in the first half");
+    assert!(early >= usize::from(frames / 100) * 3 / 4, "{early} sparse frames in the first half");
     assert!(arrived.iter().filter(|(flow, _)| *flow == 0).is_sorted());
 }
 
@@ -35,7 +34,7 @@ fn sparse_flows_overtake(sender: &Host, blocked: &Host) {
 fn sparse_flows_overtake_the_backlog_of_the_sender() {
     fn with(mode: CaptureMode) {
         let (one, _two) = pair(mode, CaptureMode::Vnet);
-        sparse_flows_overtake(&one, &one);
+        sparse_flows_overtake(&one, &one, 2400);
     }
     in_namespace(|| with(CaptureMode::Vnet));
     in_namespace(|| with(CaptureMode::Pcap));
@@ -45,7 +44,7 @@ fn sparse_flows_overtake_the_backlog_of_the_sender() {
 fn sparse_flows_overtake_the_backlog_of_the_receiver() {
     in_namespace(|| {
         let (one, two) = pair(CaptureMode::Vnet, CaptureMode::Vnet);
-        sparse_flows_overtake(&one, &two);
+        sparse_flows_overtake(&one, &two, 4800);
     });
 }
 
@@ -65,7 +64,7 @@ fn sparse_flows_overtake_the_backlog_of_a_relay() {
             one.seen.retain(|event| matches!(event, Event::Path { path, .. } if *path == relayed));
             one.is_up().then_some(())
         });
-        sparse_flows_overtake(&one, &relay);
+        sparse_flows_overtake(&one, &relay, 4800);
     });
 }
 
