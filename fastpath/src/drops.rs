@@ -1,7 +1,7 @@
 //! Counts the packets that our rules drop, by reason and by container.
 //!
 //! Every rule with a counter, in any of our tables, is a drop, and its comment is the reason that users see. A rule
-//! from [`Blame::drop`] also counts by container. It marks the doomed packet with a hash of the reason:
+//! from `Blame::drop` also counts by container. It marks the doomed packet with a hash of the reason:
 //!
 //! ```text
 //! set dropped-ports { type ifname . mark; flags dynamic,timeout }        (and two sets for addresses)
