@@ -83,10 +83,12 @@ fn a_container_is_closed_until_it_has_its_names_and_loses_no_packet() -> Result<
         for (name, arrives) in [("web", false), ("free", true)] {
             let id = format!("docker-{name}");
             let container = start_in_docker(fabric, &host, &id)?;
-            ensure!(doctor(&host)?.contains("weft-docker has not sent the names"));
             // The container asks only once, so the datagram arrives only if the router answers that request.
             container.netns().ip("ntable change name arp_cache dev eth0 retrans 600000")?;
             udp(&container, 0)?.send_to(b"first", (other.address(), 9000))?;
+            ensure!(doctor(&host)?.contains("weft-docker has not sent the names"));
+            // The datagram must also survive the second gratuitous ARP of the attachment.
+            deadline::pause(Duration::from_millis(1500));
             ensure!(!hears(&server));
             send_name(&host, &id, name)?;
             if arrives {

@@ -46,7 +46,7 @@ use super::apply::{self, ARP_NOTIFY, apply};
 use super::observe::{self, Observed, mac_of, marked};
 use crate::error::Error;
 use crate::io::batch::{Batches, Step};
-use crate::io::netlink::{Kernel, ask, named};
+use crate::io::netlink::{Kernel, all, ask, named};
 use crate::io::settings::devconf;
 use crate::io::{routes, sys};
 use crate::link::change::Change;
@@ -395,10 +395,24 @@ async fn exempt_next_hops(inside: &Kernel, link: &ContainerLink) -> Result<(), E
     Ok(())
 }
 
+/// Waits until no packet of the container is queued for ARP or NDP, because [`announce`] would discard it. Returns
+/// `false` if that takes longer than the kernel needs to give up on a neighbour.
+async fn wait_for_resolution(inside: &Kernel) -> bool {
+    const ATTEMPTS: usize = 5;
+    for _ in 0..ATTEMPTS {
+        tokio::time::sleep(REPEAT_AFTER).await;
+        let entries = all(&inner("neighbours"), "list", || inside.handle.neighbours().get().execute()).await;
+        if entries.iter().flatten().all(|entry| entry.header.state != NeighbourState::Incomplete) {
+            return true;
+        }
+    }
+    false
+}
+
 /// Repeats the gratuitous ARP after a delay, unless the container has exited or changed its MAC address by then.
 async fn announce_again(inside: Kernel, link: ContainerLink) {
-    tokio::time::sleep(REPEAT_AFTER).await;
-    if matches!(inside.link(&link.ifname).await, Ok(Some(found)) if mac_of(&found) == Some(link.mac))
+    if wait_for_resolution(&inside).await
+        && matches!(inside.link(&link.ifname).await, Ok(Some(found)) if mac_of(&found) == Some(link.mac))
         && let Err(error) = announce(&inside, &link).await
     {
         tracing::debug!(id = link.id, %error, "cannot repeat the gratuitous ARP");
