@@ -68,6 +68,33 @@ unharmed() {
   tail -3 /tmp/pings
   grep -q ' 0% packet loss' /tmp/pings
 }
+by_sleeve() { weft status | grep -q 'here.*sleeve'; }
+encrypted() { sed -i '/^trusted-subnets/d' /etc/weft/weft.toml && systemctl restart weft && within 30 by_sleeve && within 30 reached; }
+longest_gap() { # COMMAND...: the longest time without a reply to a ping after the command, in milliseconds
+  ip netns exec c1 ping -D -i 0.01 "$other" >/tmp/pings &
+  local pings=$!
+  sleep 1
+  "$@" >&2 && within 30 reached >&2 && sleep 1 && kill -INT "$pings" || { kill "$pings"; return 1; }
+  wait "$pings"
+  awk -F'[][]' '/bytes from/ { if (last && $2 - last > gap) gap = $2 - last; last = $2 } END { printf "%d\n", gap * 1000 }' /tmp/pings
+}
+killed() { kill -9 "$(systemctl show -P MainPID weft)"; }
+recovers() { # An emulated CPU starts the router slowly, so the 0.5 s are on top of an orderly restart.
+  local restart crash
+  restart=$(longest_gap systemctl restart weft) && crash=$(longest_gap killed) || return
+  echo "gap after a restart: $restart ms, after kill -9: $crash ms" | tee /tmp/gaps
+  [ "$crash" -lt $((restart + 500)) ]
+}
+refuses() { # a wrong cluster ID ends the service with code 2, without a restart
+  cp /etc/weft/weft.toml /tmp/weft.toml
+  echo 'cluster-id = "6e6e6e6e6e6e6e6e6e6e6e6e6e6e6e6e"' >>/etc/weft/weft.toml
+  not systemctl restart weft && within 10 systemctl is-failed weft && [ "$(systemctl show -P ExecMainStatus weft)" = 2 ] &&
+    cp /tmp/weft.toml /etc/weft/weft.toml && systemctl start weft && within 30 reached
+}
+trusted() {
+  echo 'trusted-subnets = ["192.0.2.0/24"]' >>/etc/weft/weft.toml
+  systemctl restart weft && within 30 by_kernel && within 30 reached
+}
 removed() {
   apt remove weft
   not systemctl is-active weft && reached
@@ -100,6 +127,11 @@ traffic
 holds "the package is upgraded, and the router restarts" upgrade new.deb
 holds "no ping and no stream has suffered" unharmed
 sed -n '/transmitted/s/^/        /p' /tmp/pings
+holds "without a trusted subnet, frames are encrypted" encrypted
+holds "kill -9 costs encrypted traffic less than 0.5 s more than a restart" recovers
+sed 's/^/        /' /tmp/gaps
+holds "a refused configuration is not retried, and costs no state" refuses
+holds "with the trusted subnet, frames go by the kernel again" trusted
 holds "after a removal the router is gone, and containers still reach each other" removed
 holds "a purge leaves nothing behind" purged
 summary
