@@ -4,15 +4,17 @@
 //! reconciler its own task.
 //!
 //! ```text
-//!  start:  acquire sockets and bridge → lock and read the state → set up the kernel → start the data plane
+//!  start:  refuse or go on → lock and read the state → acquire sockets and bridge → set up the kernel → start the data plane
 //!  loop:   expired timers, then one event (peer, data plane, kernel, call) → Node → execute its outputs in order
 //!  stop:   close the sockets; bridge, containers and state stay for the next start
 //! ```
 
 mod catalogue;
+mod refusal;
 mod reload;
 mod resources;
 mod saved;
+mod service;
 mod settings;
 
 use std::path::Path;
@@ -47,9 +49,11 @@ use crate::status::io::journal;
 use crate::store::io as store;
 use crate::store::io::{Loaded, Store, Writer, protection};
 pub use catalogue::idle_metrics;
+pub use refusal::check;
 use reload::Reloader;
 pub use reload::{ConfigSource, Reloaded};
 use resources::HostResources;
+use service::{Watchdog, notify_service_manager};
 use settings::{capture_mode, name_server, native};
 use weft_dns::NameServer;
 use weft_sleeve::dataplane::{Command, Event};
@@ -69,12 +73,14 @@ const DIRECTORY_INTERVAL: Duration = Duration::from_secs(30);
 /// Runs the router until a signal or `weft reset` ends it. SIGHUP reloads the configuration from `source`.
 ///
 /// # Errors
-/// If the router cannot start. The message gives the reason, and the host is left unchanged.
+/// If the router cannot start, which leaves the host unchanged, or if one of its threads dies. A refusal is a
+/// [`ConfigError`](crate::config::ConfigError); see [`check`].
 pub fn run(config: Config, source: ConfigSource) -> anyhow::Result<()> {
     // Capabilities are per thread, so this precedes the first thread.
     let paths = [&config.state_dir, &config.socket].into_iter().chain(&source.files);
     capabilities::restrict(&paths.map(|path| path.as_path()).collect::<Vec<_>>())
         .context("cannot drop unused capabilities")?;
+    check(&config)?;
     let mut reloader = Reloader { config, source, problem: None };
     while matches!(run_once(&mut reloader)?, StopReason::PortFreed) {}
     Ok(())
@@ -99,7 +105,7 @@ fn run_once(reloader: &mut Reloader) -> anyhow::Result<StopReason> {
         let mut daemon = Daemon::start(reloader.config.clone()).await?;
         daemon.node.show_config(&reloader.config, reloader.problem.clone());
         notify_service_manager(NotifyState::Ready);
-        let reason = daemon.serve(&mut hangups, reloader).await;
+        let reason = daemon.serve(&mut hangups, reloader).await?;
         log_stop(&reason);
         daemon.end(&reason, &bridge).await;
         Ok(reason)
@@ -122,11 +128,9 @@ fn log_stop(reason: &StopReason) {
     }
 }
 
-/// Notifies systemd, if it started the router. `Ready` means that the API is up; IPAM may still wait for peers.
-fn notify_service_manager(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "cannot notify the service manager (NOTIFY_SOCKET)");
-    }
+/// Returns the error that ends the process when a component has died, so that the service manager starts a new one.
+fn died(component: &str) -> anyhow::Error {
+    anyhow::anyhow!("{component} has stopped unexpectedly; the router exits, and must be started again")
 }
 
 struct Daemon {
@@ -162,12 +166,11 @@ impl Daemon {
     /// back if a later step fails.
     async fn start(config: Config) -> anyhow::Result<Self> {
         let signals = signals::Signals::new()?;
-        let mut resources = HostResources::acquire(&config).await?;
+        // The state lock comes first, so that of two routers that start at once only one touches the sockets.
         let (store, loaded) = Store::open(&config.state_dir)?;
-        let parts = match Parts::new(&config, &mut resources, &store, &loaded).await {
-            Ok(parts) => parts,
+        let (resources, parts) = match Parts::start(&config, &store, &loaded).await {
+            Ok(started) => started,
             Err(error) => {
-                resources.undo().await;
                 if let Err(undone) = store.abandon(&loaded) {
                     tracing::warn!(error = %undone, "cannot restore the state directory after the failed launch");
                 }
@@ -218,32 +221,41 @@ impl Daemon {
         })
     }
 
-    async fn serve(&mut self, hangups: &mut Signal, reloader: &mut Reloader) -> StopReason {
+    async fn serve(&mut self, hangups: &mut Signal, reloader: &mut Reloader) -> anyhow::Result<StopReason> {
+        let mut watchdog = Watchdog::new();
         let mut port_freed = std::pin::pin!(self.taken.freed());
         loop {
             self.handle_timers();
             self.execute();
             if self.must_stop {
-                return StopReason::Stop;
+                return Ok(StopReason::Stop);
             }
             let name_server = or_never(self.name_server.as_mut().map(NameServer::next_event));
             // `select!` polls its branches in random order, so no event source can starve the others.
             tokio::select! {
-                signal = self.signals.next() => return StopReason::Signal(signal),
+                signal = self.signals.next() => return Ok(StopReason::Signal(signal)),
                 Some(()) = hangups.recv(), if !self.leaving => reloader.reload(&mut self.node),
-                event = self.events.recv(), if self.data.is_some() => self.handle_data_event(event),
-                saved = self.store.written() => self.node.handle_persisted(saved, clock::now()),
-                Some(answer) = self.answers.recv() => match answer {
+                event = self.events.recv(), if self.data.is_some() => {
+                    self.node.handle_data(event.ok_or_else(|| died("the data plane"))?, clock::now());
+                }
+                saved = self.store.written() => {
+                    self.node.handle_persisted(saved.ok_or_else(|| died("the state writer"))?, clock::now());
+                }
+                answer = self.answers.recv() => match answer.ok_or_else(|| died("the reconciler"))? {
                     Answer::Report(report) => self.handle_kernel(report),
                     Answer::Inspected(call, result) => self.answer(call, result),
-                    Answer::TornDown(call, errors) => return StopReason::TornDown(call, errors),
+                    Answer::TornDown(call, errors) => return Ok(StopReason::TornDown(call, errors)),
                 },
                 event = self.transport.next() => self.handle_transport_event(event),
                 Some(call) = self.calls.recv() => self.handle_calls(call),
                 probe = self.prober.recv() => self.node.handle_probe(probe, clock::now()),
                 () = self.lan.readable() => self.node.handle_address_claims(self.lan.read(), clock::now()),
-                event = name_server => self.node.handle_name_server(event, clock::now()),
-                () = &mut port_freed, if !self.leaving => return StopReason::PortFreed,
+                event = name_server => {
+                    self.node.handle_name_server(event.ok_or_else(|| died("the DNS server"))?, clock::now());
+                }
+                Some(_) = self.servers.join_next() => return Err(died("a server of the API or the metrics")),
+                () = watchdog.feed() => {}
+                () = &mut port_freed, if !self.leaving => return Ok(StopReason::PortFreed),
                 _ = self.directory_timer.tick() => self.store.write_directory(self.node.directory()),
                 () = clock::sleep_until(self.node.poll_timeout()) => {}
             }
@@ -420,15 +432,6 @@ impl Daemon {
         self.send_job(Job::Teardown(call));
     }
 
-    /// Handles a data plane event. `None` means that the data plane's threads have exited, which is a bug.
-    fn handle_data_event(&mut self, event: Option<Event>) {
-        if let Some(event) = event {
-            return self.node.handle_data(event, clock::now());
-        }
-        tracing::error!("the data plane has stopped: sleeve does not work until the router is restarted");
-        self.data = None;
-    }
-
     fn handle_transport_event(&mut self, event: TransportEvent) {
         match event {
             TransportEvent::Input(input) => self.node.handle_transport(input, clock::now()),
@@ -471,13 +474,22 @@ struct Parts {
 }
 
 impl Parts {
+    /// Acquires the host's resources and starts the components. A failure removes the kernel objects that it created.
+    async fn start(config: &Config, store: &Store, loaded: &Loaded) -> anyhow::Result<(HostResources, Self)> {
+        let mut resources = HostResources::acquire(config, store.was_used()).await?;
+        let parts = Self::new(config, &mut resources, store, loaded).await;
+        if parts.is_err() {
+            resources.undo().await;
+        }
+        Ok((resources, parts?))
+    }
+
     async fn new(
         config: &Config,
         resources: &mut HostResources,
         store: &Store,
         loaded: &Loaded,
     ) -> anyhow::Result<Self> {
-        protection::check(config)?;
         let capture = capture_mode(config).resolve();
         let kernel = KernelConfig {
             bridge: resources.fastpath.bridge().clone(),
@@ -489,7 +501,7 @@ impl Parts {
             limits: config.limits,
             host_boot: host::boot_id(),
         };
-        let (mut node, identity, policies) = saved::restore(config, kernel, resources, store, loaded).await?;
+        let (mut node, identity) = saved::restore(config, kernel, resources, store, loaded).await?;
         let (me, noise_key) = (identity.name(), *identity.noise_key());
         let (local, remotes) = node.start(clock::now());
         let mut desired = DesiredKernel {
@@ -508,7 +520,6 @@ impl Parts {
         }
         let mut status = KernelStatus::default();
         reconciler::apply(&mut resources.fastpath, &desired, &Changed::everything(), &mut status).await;
-        policies.succeeded()?;
         if !resources.has_containers {
             status.problems.check(Component::Bridge).map_err(anyhow::Error::msg)?;
         }
@@ -538,7 +549,9 @@ impl Parts {
         if let Some(data) = &data {
             data.send(Command::SiteFloodLimit { per_second: config.site_flood_limit })?;
         }
-        protection::record(config)?;
+        if let Err(error) = protection::record(config) {
+            tracing::error!(%error, "cannot record whether the next launch needs a secret or a CA");
+        }
         node.handle_kernel(KernelReport::Applied(status), clock::now());
         Ok(Self { node, desired, prober, data, events })
     }

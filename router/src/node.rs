@@ -77,7 +77,7 @@ impl Node {
     #[must_use]
     pub fn new(config: NodeConfig, mut state: State, now: Instant) -> Self {
         let settings = Arc::new(config.settings());
-        let observed = Observations::new(state.launch.incarnation, config.left_out.clone());
+        let observed = Observations::new(state.launch.incarnation);
         let peers = PeersConfig {
             mesh: MeshConfig { cluster_entries: std::mem::take(&mut state.cluster_entries), ..config.mesh },
             mesh_entropy: config.mesh_entropy,

@@ -89,13 +89,11 @@ impl Overview<'_> {
         }
     }
 
-    /// Whether the bridge is set up and addresses can be allocated.
+    /// Whether the bridge is set up and addresses can be allocated. A router of another cluster hinders neither.
     pub(crate) fn is_ready(&self) -> bool {
         matches!(self.updates.check(Component::Bridge), Some(Ok(())))
             && !self.network.mesh.is_refused_as_clone()
-            && self.allocator.is_none_or(|allocator| {
-                allocator.state() == weft_ipam::IpamState::Ready && self.split().is_none()
-            })
+            && self.allocator.is_none_or(|allocator| allocator.state() == weft_ipam::IpamState::Ready)
     }
 
     /// Checks whether pods can be attached now, and returns the reason if not. Unreachable peers and a split cluster

@@ -30,7 +30,7 @@ pub(super) fn store(directory: &Path, operation: &PendingOperation) -> io::Resul
     options.write(true).create(true).truncate(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
     fault::reached("noting");
     let mut file = options.open(&temporary)?;
-    file.lock()?;
+    file.try_lock()?;
     // The router may run as another user. The directory is private.
     file.set_permissions(fs::Permissions::from_mode(0o644))?;
     file.write_all(crate::result::json(operation).as_bytes())?;

@@ -31,8 +31,7 @@ impl ConfigFile {
             }),
             Err(error) if given.is_none() && error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => {
-                let context = format!("cannot read the config file {}", path.display());
-                Err(anyhow::Error::from(error).context(context).into())
+                Err(CliError::Usage(format!("cannot read the config file {}: {error}", path.display())))
             }
         }
     }

@@ -19,7 +19,6 @@ use weft_router::config::{
     CaSetting, Config, ConfigError, Ipv6Addresses, Ipv6Prefix, Nickname, Ports, Range, Secret,
 };
 use weft_router::daemon::{self, ConfigSource};
-use weft_router::store::io::protection;
 
 pub(super) use reload::{Invocation, RELOADABLE};
 
@@ -37,11 +36,17 @@ fn environment_secret() -> Result<Option<String>, CliError> {
     secret.transpose().map_err(|_| CliError::Usage("WEFT_SECRET is not valid UTF-8".to_owned()))
 }
 
-/// Validates the settings without touching the host.
+/// Validates the settings, and checks them against the state and the host. It changes nothing.
 pub(super) fn check(context: &mut super::Context<'_>, arguments: Launch) -> Result<ExitCode, CliError> {
     let (config, _) = config(arguments, context.socket.clone(), environment_secret()?)?;
-    protection::check(&config)?;
-    context.show(weft_api::Response::Done(vec!["the configuration is valid".to_owned()]))
+    let mut lines = vec!["the configuration is valid".to_owned()];
+    if let Err(error) = daemon::check(&config) {
+        match error.downcast::<ConfigError>() {
+            Ok(refusal) => return Err(refusal.into()),
+            Err(error) => lines.push(format!("it was not checked against the state and the host: {error:#}")),
+        }
+    }
+    context.show(weft_api::Response::Done(lines))
 }
 
 /// Runs the router until it exits.
@@ -66,7 +71,7 @@ pub(super) fn run(
         tracing::warn!(file = %file.display(), "the secret file is world-readable; run `chmod 600` on it");
     }
     let read = move || invocation.reload(secret.clone(), &log).map_err(|error| error.to_string());
-    // A configuration error has its own exit code, after which systemd does not restart the router.
+    // A refusal has its own exit code, after which systemd does not restart the router.
     daemon::run(config, ConfigSource { files, read: Box::new(read) })
         .map_err(|error| error.downcast::<ConfigError>().map_or_else(CliError::from, CliError::from))?;
     Ok(ExitCode::Done)
@@ -204,16 +209,17 @@ fn read_secret(path: &Path) -> Result<Secret, CliError> {
         } else {
             ""
         };
-        anyhow::anyhow!("cannot read the secret file {shown}: {error}{advice}")
+        ConfigError(format!("cannot read the secret file {shown}: {error}{advice}"))
     })?;
     let read = file.take(SECRET_FILE_LIMIT + 1).read_to_string(&mut text);
-    let length = read.with_context(|| format!("cannot read the secret file {shown}"))?;
+    let length =
+        read.map_err(|error| ConfigError(format!("cannot read the secret file {shown}: {error}")))?;
     if length as u64 > SECRET_FILE_LIMIT {
-        return Err(
-            anyhow::anyhow!("the secret file {shown} is longer than {SECRET_FILE_LIMIT} bytes").into()
-        );
+        return Err(CliError::Usage(format!(
+            "the secret file {shown} is longer than {SECRET_FILE_LIMIT} bytes"
+        )));
     }
-    Secret::new(&text).map_err(|error| anyhow::anyhow!("invalid secret file {shown}: {error}").into())
+    Secret::new(&text).map_err(|error| CliError::Usage(format!("invalid secret file {shown}: {error}")))
 }
 
 #[cfg(test)]
@@ -224,6 +230,7 @@ mod tests {
     use crate::args::{Args, Command};
     use weft_api::Token;
     use weft_router::config::{CaPublicKey, Capture, Cipher, Init, LogFormat};
+    use weft_router::store::io::protection;
 
     fn parse(flags: &[&str], secret: Option<&str>) -> Result<Config, CliError> {
         let arguments = ["weft", "launch"].into_iter().chain(flags.iter().copied());
@@ -352,7 +359,7 @@ mod tests {
         for content in [&b"\n"[..], b"", b"thought up", b"\xff\xfe", &[b'x'; 5000]] {
             fs::write(&path, content).unwrap();
             let error = parse(&flag, None).unwrap_err();
-            assert_eq!(error.exit_code(), ExitCode::Failed);
+            assert_eq!(error.exit_code(), ExitCode::Usage);
             assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
         }
         fs::remove_file(&path).unwrap();

@@ -168,7 +168,7 @@ fn the_config_file_applies_to_every_command_and_its_errors_are_usage_errors() {
     let file = dir.path().join("weft.toml");
     let given = format!("--config {}", file.display());
     let (code, text) = weft(&format!("{given} status"));
-    assert!(code == ExitCode::Failed && text.contains("No such file"), "{text}");
+    assert!(code == ExitCode::Usage && text.contains("No such file"), "{text}");
     std::fs::write(&file, "socket = \"/no/such/dir/other.sock\"\npeers = [\"quic://far\"]\n").unwrap();
     let (code, text) = weft(&format!("{given} status"));
     assert!(code == ExitCode::NoRouter && text.contains("/no/such/dir/other.sock"), "{text}");

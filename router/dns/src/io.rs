@@ -112,12 +112,9 @@ impl NameServer {
         self.shared.clients_set.notify_one();
     }
 
-    /// Waits for the next event. Cancel safe.
-    pub async fn next_event(&mut self) -> Event {
-        match self.events.recv().await {
-            Some(event) => event,
-            None => std::future::pending().await,
-        }
+    /// Waits for the next event. Returns `None` if the server's thread has died. Cancel safe.
+    pub async fn next_event(&mut self) -> Option<Event> {
+        self.events.recv().await
     }
 }
 

@@ -7,22 +7,20 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use anyhow::{Context as _, bail, ensure};
-use ipnet::Ipv4Net;
+use anyhow::Context as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use weft_fastpath::link::Owner;
-use weft_fastpath::{BridgeName, Fastpath, Needs};
+use weft_fastpath::{BridgeName, Fastpath};
 use weft_gossip::io::Transport;
 
+use super::refusal::check_mtu;
 use crate::api::io::server::{Api, IncomingCall};
-use crate::config::{Config, Ipv6Addresses};
+use crate::config::Config;
 use crate::containers::io::attach::AttachSocket;
 use crate::reconcile::io::bridge::BridgeClaim;
 use crate::reconcile::io::taken_ports::TakenPorts;
 use crate::status::io::http::MetricsServer;
-use crate::store::io as store;
-use crate::store::io::{Condition, StoreError};
 use weft_sleeve::io::udp::Sockets;
 
 /// The capacity of the API call queue. The queue rarely fills, because the servers limit their connections.
@@ -51,14 +49,8 @@ pub(super) struct HostResources {
 
 impl HostResources {
     /// Acquires all host resources. The error says why the router cannot run on this host.
-    pub(super) async fn acquire(config: &Config) -> anyhow::Result<Self> {
-        let taken = match store::inspect(&config.state_dir)? {
-            Condition::InUse(pid) => {
-                return Err(StoreError::InUse { dir: config.state_dir.clone(), pid }.into());
-            }
-            Condition::Empty => TakenPorts::default(),
-            Condition::Intact | Condition::Damaged(_) => TakenPorts::find(config),
-        };
+    pub(super) async fn acquire(config: &Config, has_run_before: bool) -> anyhow::Result<Self> {
+        let taken = if has_run_before { TakenPorts::find(config) } else { TakenPorts::default() };
         let servers = LocalServers::bind(config, taken).await?;
         let claim = BridgeClaim::take(config.bridge.as_str())?;
         let bridge: BridgeName = config.bridge.as_str().parse()?;
@@ -103,20 +95,6 @@ impl HostResources {
             has_leftovers,
             has_containers,
         })
-    }
-
-    /// Rejects a new IPAM range that overlaps a route of the host, because packets would go to the wrong network.
-    /// `saved` is the range of the previous run.
-    pub(super) async fn check_range(&self, config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<()> {
-        let is_in_use = if saved.is_some() { saved == config.range } else { self.has_containers };
-        if is_in_use {
-            return Ok(());
-        }
-        let needs = Needs::before_launch(self.fastpath.bridge().clone(), config.ranges().collect());
-        if let Some(problem) = self.fastpath.prerequisites.overlapping_routes(&needs).await?.first() {
-            bail!("{}: {}", problem.what, problem.advice);
-        }
-        Ok(())
     }
 
     /// Removes the kernel objects that a failed launch created. Does nothing if Weft objects existed before the launch.
@@ -181,10 +159,7 @@ async fn container_mtu(fastpath: &Fastpath, config: &Config, in_use: Option<u32>
             fastpath.inspector().container_mtu(&peers.collect::<Vec<_>>()).await?.max(in_use.unwrap_or(576))
         }
     };
-    let smallest = Ipv6Addresses::SMALLEST_MTU;
-    ensure!(
-        config.ipv6.is_none() || mtu >= smallest,
-        "--ipv6-prefix needs an MTU of {smallest} bytes or more, but the container MTU is {mtu}"
-    );
+    // The underlay may change, so a derived MTU that is too small is no refusal.
+    check_mtu(config, mtu).map_err(anyhow::Error::msg)?;
     Ok(mtu)
 }

@@ -1,6 +1,5 @@
-//! Restores the control plane from the saved state, skipping any part that has caused two failed starts in a row.
+//! Restores the control plane from the saved state and from what an earlier run has left in the kernel.
 
-use anyhow::Context as _;
 use ipnet::IpNet;
 use weft_api::DNS_ADDRESS;
 use weft_fastpath::{Fastpath, PROBE_ADDRESS};
@@ -14,49 +13,33 @@ use crate::io::clock;
 use crate::node::Node;
 use crate::policy::PolicyStart;
 use crate::reconcile::io::host;
-use crate::store::io::{Attempt, Loaded, Part, Store};
+use crate::store::io::{Loaded, Store};
 
-/// Restores the control plane. Also returns the router's identity and the crash-loop guard for the saved network
-/// policies. The caller must mark the guard as succeeded once the policies are applied to the kernel.
+/// Restores the control plane. Also returns the router's identity.
 pub(super) async fn restore(
     config: &Config,
     kernel: KernelConfig,
     resources: &mut HostResources,
     store: &Store,
     loaded: &Loaded,
-) -> anyhow::Result<(Node, Identity, Attempt)> {
-    let mut left_out = Vec::new();
-
-    let attempt = Attempt::begin(store, Part::Identity)?;
-    let identity = identity(store)?;
-    left_out.extend(attempt.succeeded()?);
-
-    let attempt = Attempt::begin(store, Part::State)?;
-    let nothing = Loaded { bytes: None, note: None };
-    let is_without_state = attempt.left_out.is_some();
-    let loaded = if is_without_state { &nothing } else { loaded };
-    let mut state = next_state(config, loaded)?;
-    state.launch.has_lost_state |= loaded.bytes.is_none() && (store.was_used() || resources.has_leftovers);
-    left_out.extend(attempt.succeeded()?);
-    resources.check_range(config, state.ipam.as_ref().map(|saved| saved.range)).await?;
-    let mut node_config = node_config(config, identity.clone(), &state, kernel)?;
-    // Save the new incarnation before contacting any peer, so that it is never reused. If the save fails but containers
-    // are attached, start anyway: a reused incarnation is raised through gossip, as after restoring a snapshot.
-    let saved = store.save(&state.encode());
-    if !resources.has_containers {
-        saved.context("cannot write to the state directory")?;
+) -> anyhow::Result<(Node, Identity)> {
+    if let Some(note) = &loaded.note {
+        tracing::warn!(note, "the saved state is damaged");
     }
+    let mut state = next_state(config, loaded)?;
+    let identity = identity(config, store)?;
+    state.launch.has_lost_state |= loaded.bytes.is_none() && (store.was_used() || resources.has_leftovers);
+    let mut node_config = node_config(config, identity.clone(), &state, kernel)?;
+    // Save the new incarnation before contacting any peer, so that it is never reused. If the save fails, start
+    // anyway: a reused incarnation is raised through gossip, as after restoring a snapshot.
+    let is_saved = store.save(&state.encode()).is_ok();
     log_start(config, &node_config, &state);
 
     let found = kernel_findings(&resources.fastpath).await?;
-    let policies = Attempt::begin(store, Part::Policies)?;
-    let attempt = Attempt::begin(store, Part::Directory)?;
-    left_out.extend(attempt.left_out.clone());
     node_config.datapaths.sleeve = config.sleeve.then_some(resources.listen.port());
     node_config.mesh.directory = store.directory();
-    node_config.left_out = left_out;
     node_config.policies = PolicyStart {
-        skips_saved: policies.is_given_up,
+        skips_saved: false,
         awaits_kubernetes: config.await_policies,
         stamp: resources.fastpath.firewall.stamp(),
     };
@@ -64,11 +47,13 @@ pub(super) async fn restore(
     node.set_clock(clock::unix_time(), clock::now());
     node.adopt_kernel(&found, clock::now());
     node.find_own_addresses(|peer| host::address_towards(peer, resources.listen.ip()), clock::now());
-    attempt.succeeded()?;
+    if !is_saved {
+        node.handle_unsaved_start();
+    }
 
     node.handle_other_interfaces(&resources.fastpath.discovery.scan(true).await?);
     node.handle_nics(resources.fastpath.vips.nics().await?);
-    Ok((node, identity, policies))
+    Ok((node, identity))
 }
 
 /// Reads the container links and the bridge addresses that an earlier run has left in the kernel.

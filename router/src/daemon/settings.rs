@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZero;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use rand::TryRng as _;
 use weft_dns::{NameServer, Zone};
 use weft_fastpath::nat::{HostPort, Protocol, Reserved};
@@ -14,34 +14,28 @@ use weft_sleeve::io::capture::CaptureMode;
 use weft_sleeve::io::dataplane;
 use weft_sleeve::suite::{Suite, Suites};
 
-use crate::config::{Capture, Cipher, Config, KernelConfig, Secret};
+use crate::config::{Capture, Cipher, Config, ConfigError, KernelConfig, Secret};
 use crate::node::NodeConfig;
 use crate::peers::datapath::{DatapathConfig, Plaintext};
 use crate::status::without_secret;
 use crate::store::State;
-use crate::store::io::{Loaded, Store};
+use crate::store::io::{self as store, Loaded, Store};
 
 /// Decodes the saved state, increments the incarnation, and merges in the dial targets from the command line.
-pub(super) fn next_state(config: &Config, loaded: &Loaded) -> anyhow::Result<State> {
-    if let Some(note) = &loaded.note {
-        tracing::warn!(note, "the saved state is damaged");
-    }
+pub(super) fn next_state(config: &Config, loaded: &Loaded) -> Result<State, ConfigError> {
+    let dir = config.state_dir.display();
     let mut state = match &loaded.bytes {
-        Some(bytes) => State::decode(bytes).with_context(|| {
-            let dir = config.state_dir.display();
-            format!(
-                "the state in {dir} cannot be used: run `weft reset --force`, or choose another --state-dir"
-            )
+        Some(bytes) => State::decode(bytes).map_err(|error| {
+            ConfigError(format!("cannot use {dir}: {error}; install the version of Weft that wrote it"))
         })?,
         None => State::default(),
     };
-    if let Some((given, saved)) = config.cluster_id.zip(state.launch.cluster_id) {
-        ensure!(
-            given == saved,
-            "the state in {} belongs to the cluster {saved}, not to {given}: correct --cluster-id, or leave the old \
-             cluster with `weft reset --force`",
-            config.state_dir.display()
-        );
+    if let Some((given, saved)) = config.cluster_id.zip(state.launch.cluster_id)
+        && given != saved
+    {
+        return Err(ConfigError(format!(
+            "the state in {dir} belongs to the cluster {saved}, not to {given}: set `cluster-id` to {saved}"
+        )));
     }
     state.launch.cluster_id = state.launch.cluster_id.or(config.cluster_id);
     state.launch.incarnation += 1;
@@ -121,8 +115,8 @@ fn random() -> [u8; 32] {
 }
 
 /// Reads the identity from the state directory, or generates one at the first start.
-pub(super) fn identity(store: &Store) -> anyhow::Result<Identity> {
-    if let Some(key) = store.identity()? {
+pub(super) fn identity(config: &Config, store: &Store) -> anyhow::Result<Identity> {
+    if let Some(key) = store::identity(&config.state_dir)? {
         return Ok(Identity::from_secret(key));
     }
     let key = random();
@@ -196,7 +190,6 @@ pub(super) fn node_config(
         kernel,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         seed: u64::from_le_bytes(first(random())),
-        left_out: Vec::new(),
         policies: crate::policy::PolicyStart::default(),
         mesh_entropy: entropy(),
         sleeve_entropy: entropy(),

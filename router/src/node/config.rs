@@ -1,6 +1,5 @@
 //! The startup configuration of the control plane.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use weft_gossip::{Entropy, MeshConfig};
@@ -29,8 +28,6 @@ pub struct NodeConfig {
     pub version: String,
     /// The seed for the allocator's random choices and for the initial version of the policy marks.
     pub seed: u64,
-    /// The state files to ignore in this run, because two earlier starts failed with them loaded.
-    pub left_out: Vec<PathBuf>,
     /// The circumstances of this start that affect network policies.
     pub policies: PolicyStart,
     /// The source of random bytes for the sessions of the mesh.

@@ -32,6 +32,11 @@ impl Node {
         self.local.containers.adopt_kernel(found, &mut self.peers.addresses, now);
     }
 
+    /// Notes that the state of this start is not on disk. The write is retried, and reported while it fails.
+    pub fn handle_unsaved_start(&mut self) {
+        self.durability.change();
+    }
+
     /// Sets the host's NICs before [`Self::start`], so that VIPs left on them by the previous run are kept.
     pub fn handle_nics(&mut self, nics: Nics) {
         self.local.vips.set_nics(Some(nics), None);

@@ -120,7 +120,6 @@ impl Bench {
             },
             version: "test".into(),
             seed: 1,
-            left_out: Vec::new(),
             policies: crate::policy::PolicyStart::default(),
             mesh_entropy: Entropy::seeded(1),
             sleeve_entropy: Entropy::seeded(2),

@@ -4,7 +4,6 @@
 //! router restarts. The gauges are in `io/http/metrics.rs`.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Instant;
 
 use weft_api::{Counter, DoctorLine, Settlement};
@@ -32,8 +31,6 @@ pub(crate) struct Observations {
     pub(crate) incarnation: u64,
     /// Whether the DNS server is listening, or why not; `None` before its first attempt and with `--no-dns`.
     pub(crate) name_server: Option<Result<(), String>>,
-    /// The state files that were skipped at startup because they caused two failed starts in a row.
-    pub(crate) left_out: Vec<PathBuf>,
     /// The problems that `weft-kube` has found.
     pub(crate) kube_problems: Vec<DoctorLine>,
     /// Error messages for the Kubernetes annotations that `weft-kube` cannot parse.
@@ -54,15 +51,10 @@ pub(crate) enum Document {
 }
 
 impl Observations {
-    pub(crate) fn new(incarnation: u64, left_out: Vec<PathBuf>) -> Self {
+    pub(crate) fn new(incarnation: u64) -> Self {
         // Every series starts at zero, so that Prometheus sees the first failure as an increase.
         let changes = ["attach", "bridge", "detach", "fastpath", "firewall", "native", "policies"];
-        Self {
-            kernel_failures: changes.map(|change| (change, 0)).into(),
-            incarnation,
-            left_out,
-            ..Self::default()
-        }
+        Self { kernel_failures: changes.map(|change| (change, 0)).into(), incarnation, ..Self::default() }
     }
 
     /// Counts a failed kernel change.

@@ -59,18 +59,9 @@ impl Overview<'_> {
             lines.push(DoctorLine::error(
                 "state",
                 text,
-                "free up disk space for the state directory; the log has the error",
+                "free up disk space for the state directory, or make it writable; the log has the error",
             ));
         }
-        lines.extend(self.observed.left_out.iter().map(|file| {
-            let text =
-                format!("{} was skipped, because the router failed to start with it twice", file.display());
-            DoctorLine::warning(
-                "state",
-                text,
-                "check with `weft status` that no container or peer is missing",
-            )
-        }));
         lines.extend(self.observed.kube_problems.iter().cloned());
         lines.extend(self.observed.kube_errors.iter().map(|text| {
             DoctorLine::error("lan", text.clone(), "use this format: 192.0.2.52 for app=billing; 192.0.2.51")

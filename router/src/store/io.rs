@@ -7,20 +7,19 @@
 //! state.previous  the state before it
 //! state.new       a write that was not finished; never read
 //! directory       the records of the other peers, with the same header; peers send them again if it is lost
-//! state.damaged   a `state` that was found damaged, kept for inspection
+//! *.damaged       a generation that was found damaged, kept for inspection
 //! needs-*         the router has run with a secret or a CA (see `io/protection.rs`)
-//! *.tried         counts the starts that have failed with a part (see `io/part.rs`)
-//! *.left-out      a file that has made two starts fail, kept for inspection
 //! ```
 //!
 //! The state is a file that is rewritten whole, not a database: it is far below a megabyte, a write takes a
 //! millisecond, and it is easy to back up. [`Store::save`] writes and syncs `state.new`, renames `state` to
 //! `state.previous` and `state.new` to `state`, and syncs the directory. One complete generation always exists.
+//! Opening and reading need no write, so a router starts on a read-only or full disk.
 
-mod part;
 pub mod protection;
 mod seal;
 
+use std::cell::RefCell;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -31,7 +30,7 @@ use std::thread::{self, JoinHandle};
 use tokio::sync::oneshot;
 
 use crate::io::directory::CreatedDirectories;
-pub use part::{Attempt, Part};
+use crate::io::or_never;
 pub use seal::Corruption;
 use seal::{seal, unseal};
 
@@ -44,9 +43,11 @@ const CURRENT: &str = "state";
 const PREVIOUS: &str = "state.previous";
 const NEW: &str = "state.new";
 const DAMAGED: &str = "state.damaged";
-/// All files that may be in the directory, except the lock.
-const FILES: [&str; 8] =
-    [IDENTITY, "identity.new", CURRENT, PREVIOUS, NEW, DAMAGED, "directory", "directory.new"];
+const PREVIOUS_DAMAGED: &str = "state.previous.damaged";
+const DIRECTORY: &str = "directory";
+/// All files that may be in the directory, except the lock and the marks of `protection.rs`.
+const FILES: [&str; 9] =
+    [IDENTITY, "identity.new", CURRENT, PREVIOUS, NEW, DAMAGED, PREVIOUS_DAMAGED, DIRECTORY, "directory.new"];
 
 /// Why the state directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -60,12 +61,23 @@ pub enum StoreError {
         pid: String,
     },
     /// The identity key is damaged. Without it, this host would join as a new peer.
-    #[error("{} is damaged ({corruption}): restore it, or remove it to start as a new peer", path.display())]
+    #[error("{} is damaged ({corruption}): restore it from a backup; without one, move it away, and this host joins as a new peer", path.display())]
     Identity {
         /// The path of the identity file.
         path: PathBuf,
         /// How the file is damaged.
         corruption: Corruption,
+    },
+    /// A file has the header of another version of Weft.
+    #[error(
+        "{} has format version {version}, which this version of Weft cannot read: install the version that wrote it",
+        path.display()
+    )]
+    Version {
+        /// The path of the file.
+        path: PathBuf,
+        /// The version in its header.
+        version: u32,
     },
     /// A system call failed.
     #[error("cannot {verb} {}: {reason}", path.display())]
@@ -93,7 +105,7 @@ pub struct Loaded {
 pub enum Condition {
     /// The directory contains no state.
     Empty,
-    /// The latest state can be read.
+    /// The latest state is not damaged.
     Intact,
     /// The latest state is damaged or missing.
     Damaged(String),
@@ -105,7 +117,10 @@ pub enum Condition {
 #[derive(Debug)]
 pub struct Store {
     dir: PathBuf,
-    _lock: Lock,
+    /// `None` if the lock file is missing and the disk has no room for it, or is read-only.
+    _lock: Option<Lock>,
+    /// The damaged generations, each with the name under which the next save keeps it.
+    damaged: RefCell<Vec<(&'static str, &'static str)>>,
     /// The files that existed before this process opened the directory.
     found: Vec<&'static str>,
     _made: CreatedDirectories,
@@ -116,14 +131,15 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns `InUse` if another router has locked the directory, or `System` if a file operation fails. Damaged state
-    /// is not an error; [`Loaded::note`] reports it.
+    /// Returns `InUse` if another router has locked the directory, `Version` if another version of Weft wrote the
+    /// state, or `System` if a file operation fails. Damaged state is not an error; [`Loaded::note`] reports it.
     pub fn open(dir: &Path) -> Result<(Self, Loaded), StoreError> {
         let _made = CreatedDirectories::ensure(dir, 0o700).map_err(system("create", dir))?;
         let found = found(dir);
-        let store = Self { dir: dir.to_owned(), _lock: lock(dir)?, found, _made };
-        let loaded = store.load()?;
-        Ok((store, loaded))
+        let _lock = lock(dir)?;
+        let mut damaged = Vec::new();
+        let loaded = load_generations(dir, &mut damaged)?;
+        Ok((Self { dir: dir.to_owned(), _lock, damaged: RefCell::new(damaged), found, _made }, loaded))
     }
 
     /// Writes the state durably. After a successful return, the state survives a crash of the host.
@@ -134,6 +150,7 @@ impl Store {
     pub fn save(&self, bytes: &[u8]) -> Result<(), StoreError> {
         let [current, previous, new] = [CURRENT, PREVIOUS, NEW].map(|name| self.dir.join(name));
         write(&new, &seal(bytes), true)?;
+        self.keep_damaged()?;
         match fs::rename(&current, &previous) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             other => other.map_err(system("rename", &current))?,
@@ -142,17 +159,27 @@ impl Store {
         sync_directory(&self.dir)
     }
 
-    /// Replaces the identity key file or the peer records file. Unlike the state file, these have no backup copy.
-    fn save_part(&self, part: Part, bytes: &[u8]) -> Result<(), StoreError> {
-        let [path, new] = ["", ".new"].map(|ending| self.path(part, ending));
-        let is_synced = part == Part::Identity; // Peers send their records again.
-        write(&new, &seal(bytes), is_synced)?;
-        fs::rename(&new, &path).map_err(system("rename", &new))?;
-        if is_synced { sync_directory(&self.dir) } else { Ok(()) }
+    /// Moves the damaged generations aside, so that a save neither overwrites them nor rotates one over an intact one.
+    fn keep_damaged(&self) -> Result<(), StoreError> {
+        let mut damaged = self.damaged.borrow_mut();
+        while let Some((name, aside)) = damaged.last() {
+            let path = self.dir.join(name);
+            match fs::rename(&path, self.dir.join(aside)) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                other => other.map_err(system("rename", &path))?,
+            }
+            damaged.pop();
+        }
+        Ok(())
     }
 
-    fn path(&self, part: Part, ending: &str) -> PathBuf {
-        self.dir.join(format!("{}{ending}", part.name()))
+    /// Replaces the identity key file or the peer records file. Unlike the state file, these have no backup copy.
+    fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
+        let new = self.dir.join(format!("{name}.new"));
+        let is_synced = name == IDENTITY; // Peers send their records again.
+        write(&new, &seal(bytes), is_synced)?;
+        fs::rename(&new, self.dir.join(name)).map_err(system("rename", &new))?;
+        if is_synced { sync_directory(&self.dir) } else { Ok(()) }
     }
 
     /// Whether a router had left any file in the directory before this process opened it.
@@ -162,20 +189,8 @@ impl Store {
 
     /// Returns the records of the other peers; empty if they cannot be read.
     pub fn directory(&self) -> Vec<u8> {
-        let Ok(Some(Ok(records))) = read_sealed(&self.path(Part::Directory, "")) else { return Vec::new() };
+        let Ok(Some(Ok(records))) = read_sealed(&self.dir.join(DIRECTORY)) else { return Vec::new() };
         records
-    }
-
-    /// Reads the identity key, if there is one.
-    ///
-    /// # Errors
-    ///
-    /// Returns `Identity` if the key file is damaged, or `System` if it cannot be read.
-    pub fn identity(&self) -> Result<Option<[u8; 32]>, StoreError> {
-        let path = self.dir.join(IDENTITY);
-        let broken = |corruption| StoreError::Identity { path: path.clone(), corruption };
-        let Some(key) = read_sealed(&path)? else { return Ok(None) };
-        key.map_err(broken)?.try_into().map(Some).map_err(|_| broken(Corruption::Length))
     }
 
     /// Writes the identity key, mode 0600.
@@ -184,7 +199,7 @@ impl Store {
     ///
     /// Returns `System` if the key file cannot be written.
     pub fn save_identity(&self, key: &[u8; 32]) -> Result<(), StoreError> {
-        self.save_part(Part::Identity, key)
+        self.replace(IDENTITY, key)
     }
 
     /// Undoes the changes of a launch that has failed: restores the state and removes new files.
@@ -201,8 +216,8 @@ impl Store {
         }
         let kept = |name: &&str| self.found.contains(name) || (*name == PREVIOUS && before.bytes.is_some());
         for name in FILES.into_iter().chain([LOCK]).filter(|name| !kept(name)) {
-            // Keep `state.damaged`: the failed launch did not create it, but only renamed it from `state`.
-            if name != DAMAGED {
+            // The failed launch did not create the damaged files, but only renamed them.
+            if ![DAMAGED, PREVIOUS_DAMAGED].contains(&name) {
                 remove(&self.dir.join(name))?;
             }
         }
@@ -218,50 +233,60 @@ impl Store {
         for name in FILES.into_iter().chain([protection::SECRET, protection::CA, LOCK]) {
             remove(&self.dir.join(name))?;
         }
-        for part in Part::ALL {
-            remove(&self.path(part, part::TRIED))?;
-            remove(&self.path(part, part::LEFT_OUT))?;
-        }
         // This may fail: the directory may be a mount point or contain other files.
         let _ = fs::remove_dir(&self.dir);
         Ok(())
     }
-
-    /// Reads the latest intact state. A damaged `state` file is moved aside, so that the next save does not rotate it
-    /// over the intact `state.previous`.
-    fn load(&self) -> Result<Loaded, StoreError> {
-        let [current, previous] = [CURRENT, PREVIOUS].map(|name| self.dir.join(name));
-        let damage = match read_sealed(&current)? {
-            Some(Ok(bytes)) => return Ok(Loaded { bytes: Some(bytes), note: None }),
-            Some(Err(corruption)) => {
-                let aside = self.dir.join(DAMAGED);
-                fs::rename(&current, &aside).map_err(system("rename", &current))?;
-                Some(format!(
-                    "{} was damaged ({corruption}) and is kept as {}",
-                    current.display(),
-                    aside.display()
-                ))
-            }
-            None => None,
-        };
-        let (bytes, consequence) = match read_sealed(&previous)? {
-            Some(Ok(bytes)) => (Some(bytes), "using the previous state".to_owned()),
-            Some(Err(corruption)) => (
-                None,
-                format!("{} is damaged too ({corruption}); starting without state", previous.display()),
-            ),
-            None if damage.is_some() => {
-                (None, "there is no previous state; starting without state".to_owned())
-            }
-            None => return Ok(Loaded { bytes: None, note: None }),
-        };
-        let why = damage.unwrap_or_else(|| format!("{} was missing", current.display()));
-        Ok(Loaded { bytes, note: Some(format!("{why}; {consequence}")) })
-    }
 }
 
-/// The error message for a writer thread that has panicked, after which no state can be written.
-const GONE: &str = "the state writer thread has exited";
+/// Reads the identity key, if there is one.
+///
+/// # Errors
+///
+/// Returns `Identity` if the key file is damaged, `Version` if another version of Weft wrote it, or `System` if it
+/// cannot be read.
+pub fn identity(dir: &Path) -> Result<Option<[u8; 32]>, StoreError> {
+    let path = dir.join(IDENTITY);
+    let broken = |corruption| StoreError::Identity { path: path.clone(), corruption };
+    let Some(key) = read_sealed(&path)? else { return Ok(None) };
+    key.map_err(broken)?.try_into().map(Some).map_err(|_| broken(Corruption::Length))
+}
+
+/// Reads the latest intact state, without changing or locking the directory.
+///
+/// # Errors
+///
+/// Returns `Version` if another version of Weft wrote the state, or `System` if it cannot be read.
+pub fn load(dir: &Path) -> Result<Loaded, StoreError> {
+    load_generations(dir, &mut Vec::new())
+}
+
+/// Reads the latest intact generation. Adds the damaged ones before it to `damaged`, as in [`Store`].
+fn load_generations(
+    dir: &Path,
+    damaged: &mut Vec<(&'static str, &'static str)>,
+) -> Result<Loaded, StoreError> {
+    let mut notes = Vec::new();
+    for (name, aside) in [(CURRENT, DAMAGED), (PREVIOUS, PREVIOUS_DAMAGED)] {
+        let path = dir.join(name);
+        match read_sealed(&path)? {
+            Some(Ok(bytes)) => {
+                let note = notes.first().map(|note| format!("{note}; using the previous state"));
+                return Ok(Loaded { bytes: Some(bytes), note });
+            }
+            Some(Err(corruption)) => {
+                notes.push(format!("{} is damaged ({corruption}) and is kept as {aside}", path.display()));
+                damaged.push((name, aside));
+            }
+            None => notes.push(format!("{} was missing", path.display())),
+        }
+    }
+    let note = (!damaged.is_empty()).then(|| format!("{}; starting without state", notes.join("; ")));
+    Ok(Loaded { bytes: None, note })
+}
+
+/// The error message for a writer thread that takes no more requests.
+const GONE: &str = "the state writer thread is stuck or has exited";
 
 /// A request to the writer thread.
 #[derive(Debug)]
@@ -283,6 +308,8 @@ pub struct Writer {
     /// The result of the write in progress.
     result: Option<oneshot::Receiver<Result<(), StoreError>>>,
     thread: Option<JoinHandle<Store>>,
+    /// Closes when the thread ends.
+    running: oneshot::Receiver<()>,
 }
 
 impl Writer {
@@ -293,9 +320,12 @@ impl Writer {
     pub fn spawn(store: Store) -> io::Result<Self> {
         // A small queue suffices, because only one state write is pending at a time.
         let (requests, inbox) = sync_channel::<WriteRequest>(4);
-        let thread =
-            thread::Builder::new().name("weft-store".to_owned()).spawn(|| run_writer(inbox, store))?;
-        Ok(Self { requests: Some(requests), result: None, thread: Some(thread) })
+        let (alive, running) = oneshot::channel();
+        let thread = thread::Builder::new().name("weft-store".to_owned()).spawn(move || {
+            let _alive = alive;
+            run_writer(inbox, store)
+        })?;
+        Ok(Self { requests: Some(requests), result: None, thread: Some(thread), running })
     }
 
     /// Starts to write the state. [`Self::written`] returns the result.
@@ -303,8 +333,8 @@ impl Writer {
         let (reply, result) = oneshot::channel();
         self.result = Some(result);
         if let Some(requests) = &self.requests {
-            // If the thread has ended, `written` returns an error.
-            let _ = requests.send(WriteRequest::State(snapshot, reply));
+            // A hung disk must not block the control loop. If the request is not queued, `written` returns an error.
+            let _ = requests.try_send(WriteRequest::State(snapshot, reply));
         }
     }
 
@@ -315,15 +345,17 @@ impl Writer {
         }
     }
 
-    /// Waits for the result of the write in progress, or forever if there is none. This is cancel-safe.
+    /// Waits for the result of the write in progress. This is cancel-safe.
     ///
-    /// # Errors
-    /// Returns the error message if the write failed. The previous state remains on disk.
-    pub async fn written(&mut self) -> Result<(), String> {
-        let Some(result) = &mut self.result else { return std::future::pending().await };
-        let result = result.await;
+    /// An error holds the message of a failed write; the previous state remains on disk. `None` means that the thread
+    /// has died, and this method must not be called again.
+    pub async fn written(&mut self) -> Option<Result<(), String>> {
+        let result = tokio::select! {
+            result = or_never(self.result.as_mut()) => result,
+            _ = &mut self.running => return None,
+        };
         self.result = None;
-        result.map_err(|_| GONE)?.map_err(|error| error.to_string())
+        Some(result.map_or(Err(GONE.to_owned()), |saved| saved.map_err(|error| error.to_string())))
     }
 
     /// Waits for the write in progress, then removes all files; see [`Store::erase`].
@@ -355,7 +387,7 @@ fn run_writer(requests: Receiver<WriteRequest>, store: Store) -> Store {
     for request in requests {
         match request {
             WriteRequest::State(state, reply) => drop(reply.send(store.save(&state))),
-            WriteRequest::Directory(records) => drop(store.save_part(Part::Directory, &records)),
+            WriteRequest::Directory(records) => drop(store.replace(DIRECTORY, &records)),
         }
     }
     store
@@ -377,8 +409,8 @@ pub fn inspect(dir: &Path) -> Result<Condition, StoreError> {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(system("open", &lock)(error)),
     }
-    Ok(match read_sealed(&dir.join(CURRENT))? {
-        Some(Ok(_)) => Condition::Intact,
+    Ok(match read(&dir.join(CURRENT))?.as_deref().map(unseal) {
+        Some(Ok(_) | Err(Corruption::Version(_))) => Condition::Intact,
         Some(Err(corruption)) => Condition::Damaged(format!("the latest state is damaged: {corruption}")),
         None if read(&dir.join(PREVIOUS))?.is_some() => {
             Condition::Damaged("the latest state is missing, but the previous state exists".to_owned())
@@ -398,9 +430,13 @@ pub fn erase(dir: &Path) -> Result<bool, StoreError> {
         Err(error) => Err(system("stat", dir)(error)),
         Ok(_) => {
             let existed = FILES.iter().any(|name| dir.join(name).exists());
-            let _lock = lock(dir)?;
-            let store =
-                Store { dir: dir.to_owned(), _lock, found: Vec::new(), _made: CreatedDirectories::default() };
+            let store = Store {
+                dir: dir.to_owned(),
+                _lock: lock(dir)?,
+                damaged: RefCell::default(),
+                found: Vec::new(),
+                _made: CreatedDirectories::default(),
+            };
             store.erase().map(|()| existed)
         }
     }
@@ -431,12 +467,24 @@ impl Drop for Lock {
     }
 }
 
-/// Locks the directory and writes our pid into the lock file.
-fn lock(dir: &Path) -> Result<Lock, StoreError> {
+/// Locks the directory and writes our pid into the lock file. Returns `None` if the disk cannot take a new lock file.
+///
+/// The lock is on a file with mode 0600, because any user who can read the directory could lock the directory itself.
+fn lock(dir: &Path) -> Result<Option<Lock>, StoreError> {
+    use ErrorKind::{NotFound, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     let path = dir.join(LOCK);
     let opened =
         OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
-    let mut file = opened.map_err(system("open", &path))?;
+    let mut file = match opened {
+        Ok(file) => file,
+        Err(error) => match (error.kind(), File::open(&path)) {
+            (_, Ok(file)) => file,
+            (ReadOnlyFilesystem | StorageFull | QuotaExceeded, Err(other)) if other.kind() == NotFound => {
+                return Ok(None);
+            }
+            (_, Err(_)) => return Err(system("open", &path)(error)),
+        },
+    };
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
@@ -446,7 +494,7 @@ fn lock(dir: &Path) -> Result<Lock, StoreError> {
     }
     // Ignore write errors such as a full disk: the pid is only used in the "in use by another router" message.
     let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
-    Ok(Lock(file))
+    Ok(Some(Lock(file)))
 }
 
 /// Returns the pid in a lock file, or `?`.
@@ -471,7 +519,12 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
 
 /// Reads a file and verifies its header. Returns the payload or how the file is damaged; `None` if it does not exist.
 fn read_sealed(path: &Path) -> Result<Option<Result<Vec<u8>, Corruption>>, StoreError> {
-    Ok(read(path)?.map(|file| unseal(&file).map(<[u8]>::to_vec)))
+    match read(path)?.map(|file| unseal(&file).map(<[u8]>::to_vec)) {
+        Some(Err(Corruption::Version(version))) => {
+            Err(StoreError::Version { path: path.to_owned(), version })
+        }
+        other => Ok(other),
+    }
 }
 
 /// Writes a file with mode 0600, and fsyncs it if `sync` is set.

@@ -10,7 +10,7 @@ use weft_gossip::{codec, fuzz as gossip};
 use weft_router::peers::Launch;
 use weft_router::peers::datapath::Offer;
 use weft_router::store::State;
-use weft_router::store::io::Store;
+use weft_router::store::io::{Store, StoreError};
 use weft_sleeve::suite::Suites;
 
 /// The datapath offer in a router's record.
@@ -82,7 +82,10 @@ pub(super) fn store(bytes: &[u8]) {
     let dir = directory();
     fs::write(dir.join("state"), current).expect("a directory of ours");
     fs::write(dir.join("state.previous"), previous).expect("a directory of ours");
-    let (store, loaded) = Store::open(&dir).expect("damage is no error");
+    let (store, loaded) = match Store::open(&dir) {
+        Err(StoreError::Version { .. }) => return drop(fs::remove_dir_all(&dir)),
+        opened => opened.expect("damage is no error"),
+    };
     if let Some(bytes) = &loaded.bytes {
         assert!(current.ends_with(bytes) || previous.ends_with(bytes), "bytes that were never written");
         state(bytes);

@@ -90,7 +90,6 @@ fn config() -> NodeConfig {
         },
         version: "fuzzed".into(),
         seed: 7,
-        left_out: Vec::new(),
         policies: weft_router::policy::PolicyStart::default(),
         mesh_entropy: Entropy::seeded(8),
         sleeve_entropy: Entropy::seeded(6),

@@ -218,7 +218,6 @@ fn node_config(
         },
         version: "simulated".to_owned(),
         seed,
-        left_out: Vec::new(),
         policies: weft_router::policy::PolicyStart::default(),
         mesh_entropy: launch.entropy.map_or_else(|| Entropy::seeded(seed), |drawn| drawn()),
         sleeve_entropy: launch.entropy.map_or_else(|| Entropy::seeded(!seed), |drawn| drawn()),

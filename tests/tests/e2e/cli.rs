@@ -137,14 +137,14 @@ fn the_state_of_an_older_version_is_refused_with_what_to_do_and_stays_as_it_is()
         std::fs::write(&file, OLD_STATE)?;
         let state = state.to_string_lossy();
         let outcome = host.launch_refused(&["--state-dir", &state])?;
-        one_clear_line(&outcome, 1, "incompatible version of Weft")?;
+        one_clear_line(&outcome, 2, "incompatible version of Weft")?;
         ensure!(
-            outcome.stderr.contains(&*state) && outcome.stderr.contains("weft reset --force"),
+            outcome.stderr.contains(&*state) && outcome.stderr.contains("install the version"),
             "{outcome:?}"
         );
         ensure!(std::fs::read(&file)? == OLD_STATE, "the refused state was changed");
         ensure!(host.netns().snapshot()? == before, "a refused launch changed the host");
-        // Following the advice fixes the problem.
+        // The state can be discarded on purpose.
         host.expect(&["reset", "--force", "--state-dir", &state])?;
         host.launch(&[])?;
         host.wait_ready().map(drop)
@@ -159,7 +159,7 @@ fn a_range_that_overlaps_a_route_of_the_host_is_refused() -> Result<()> {
         let state = host.state_dir();
         let state = state.to_string_lossy();
         let outcome = host.launch_refused(&["--state-dir", &state, "--range", "10.99.0.0/16"])?;
-        ensure!(outcome.code == 1, "{outcome:?}");
+        ensure!(outcome.code == 2, "{outcome:?}");
         ensure!(
             outcome.stderr.contains("10.99.0.0/16") && outcome.stderr.contains("10.99.0.0/24"),
             "{outcome:?}"

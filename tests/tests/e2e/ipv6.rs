@@ -159,9 +159,9 @@ fn a_prefix_that_is_in_use_or_does_not_fit_is_refused() -> Result<()> {
         let host = fabric.host("host1")?;
         host.netns().ip("addr add fd00:32::1/64 dev eth0 nodad")?;
         let refused = host.launch_refused(&["--ipv6-prefix", PREFIX])?;
-        ensure!(refused.code == 1 && refused.stderr.contains("overlaps the host's route"), "{refused:?}");
+        ensure!(refused.code == 2 && refused.stderr.contains("overlaps the host's route"), "{refused:?}");
         let refused = host.launch_refused(&["--ipv6-prefix", "fd00:64::/96", "--mtu", "1200"])?;
-        ensure!(refused.code == 1 && refused.stderr.contains("MTU of 1280"), "{refused:?}");
+        ensure!(refused.code == 2 && refused.stderr.contains("MTU of 1280"), "{refused:?}");
         Ok(())
     })
 }

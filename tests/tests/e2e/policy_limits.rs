@@ -152,39 +152,3 @@ fn a_policy_that_was_confirmed_after_a_full_disk_outlives_its_router() -> Result
         host.kill()
     })
 }
-
-/// What the doctor says while the policies of the last run are not used.
-const LEFT_OUT: &str = "policies were left out";
-
-#[test]
-fn after_two_failed_starts_the_file_is_left_out_and_containers_stay_isolated() -> Result<()> {
-    scenario(|fabric| {
-        let mut host = fabric.host("host1")?;
-        let [web, _front, other] = launch(fabric, &mut host)?;
-        apply(fabric, &host, WEB)?;
-        // This has a good checksum, but not the content of the state.
-        let strange = std::fs::read(host.state_dir().join("identity"))?;
-        host.kill()?;
-        // Two starts that ran out of memory with the policies have left this count.
-        std::fs::write(host.state_dir().join("policies.tried"), [0; 2])?;
-        host.launch(&[])?;
-        host.wait_ready()?;
-        ensure!(doctor(&host)?.contains(LEFT_OUT) && !reaches(other.netns(), web.address())?);
-        for part in ["state", "identity"] {
-            host.kill()?;
-            std::fs::write(host.state_dir().join(part), if part == "identity" { &[] } else { &strange[..] })?;
-            for _ in 0..2 {
-                ensure!(host.launch(&[]).and_then(|()| host.wait_ready()).is_err(), "{part}");
-            }
-            host.launch(&[])?;
-            host.found()?;
-            let said = doctor(&host)?;
-            ensure!(said.contains(&format!("{part}.left-out")) && said.contains("is dropped"), "{said}");
-            ensure!(!reaches(other.netns(), web.address())?, "without the {part}");
-        }
-        apply(fabric, &host, "")?;
-        wait_reaches(other.netns(), web.address(), LIMIT)?;
-        ensure!(!doctor(&host)?.contains("is dropped") && !host.netns().filters()?.contains("weftpolicy"));
-        Ok(())
-    })
-}

@@ -109,7 +109,7 @@ fn a_reload_applies_peers_reports_other_changes_and_rejects_a_bad_file() -> Resu
         ensure!(status["targets"] == serde_json::json!(["10.99.0.99:6783"]) && status["encryption"] == true);
         let check =
             || host.weft(&["launch", "--check", "--secret-file", &file(&host, "secret").to_string_lossy()]);
-        ensure!(check()?.code == 1);
+        ensure!(check()?.code == 2);
         fs::write(file(&host, "secret"), &secret)?;
         ensure!(check()?.code == 0);
         reload(&mut host, "secret", &secret)?;

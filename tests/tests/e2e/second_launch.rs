@@ -4,6 +4,9 @@
 //!   c1 ── host1 ═══════ host2 ── c2      encrypted, so the containers need both routers
 //! ```
 
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -76,6 +79,83 @@ fn a_router_starts_without_its_address_and_uses_it_when_it_returns() -> Result<(
         pair.hosts[0].attach(&mut fabric.container("late")?)?;
         pair.hosts[0].netns().ip(&format!("address add {address}/24 dev eth0"))?;
         pair.talks()
+    })
+}
+
+fn files(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let paths = fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    paths.into_iter().map(|path| Ok((path.clone(), fs::read(path)?))).collect()
+}
+
+#[test]
+fn a_refusal_exits_with_2_and_changes_nothing_however_often_it_is_repeated() -> Result<()> {
+    type Change = fn(&mut Vec<u8>);
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        host.launch(&[])?;
+        host.wait_ready()?;
+        let mut container = fabric.container("c1")?;
+        let address = host.attach(&mut container)?;
+        host.allocated("both-generations-have-the-cluster-id")?;
+        host.kill()?;
+        let directory = host.state_dir();
+        let state = directory.display().to_string();
+        let other_cluster = "6e".repeat(16);
+        let cases: [(&[&str], &str, Change, &str); 6] = [
+            (&["--cluster-id", &other_cluster], "state", |_| {}, "belongs to the cluster"),
+            (&["--cluster-id", &other_cluster], "state", |file| file.truncate(20), "belongs to the cluster"),
+            (&["--range", "10.99.0.0/16"], "state", |_| {}, "overlaps"),
+            (&["--secret-file", "/nonexistent"], "state", |_| {}, "cannot read the secret file"),
+            (&[], "state", |file| file[8] = 2, "install the version that wrote it"),
+            (&[], "identity", |file| file.truncate(20), "restore it"),
+        ];
+        for (flags, name, change, words) in cases {
+            let sound = fs::read(directory.join(name))?;
+            let mut changed = sound.clone();
+            change(&mut changed);
+            fs::write(directory.join(name), changed)?;
+            let before = (files(&directory)?, host.netns().snapshot()?);
+            for check in [&["--check"][..], &[], &[], &[]] {
+                let refused = host.launch_refused(&[&["--state-dir", &state], flags, check].concat())?;
+                ensure!(refused.code == 2 && refused.stderr.contains(words), "{words}: {refused:?}");
+            }
+            ensure!((files(&directory)?, host.netns().snapshot()?) == before, "{words}: something changed");
+            fs::write(directory.join(name), sound)?;
+        }
+        host.launch(&[])?;
+        host.wait_ready()?;
+        ensure!(host.attach(&mut container)? == address);
+        Ok(())
+    })
+}
+
+#[test]
+fn a_router_without_containers_starts_on_a_read_only_disk_whatever_other_users_lock() -> Result<()> {
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        let directory = host.state_dir();
+        let disk = Disk::mount(&directory, 64)?;
+        host.launch(&[])?;
+        host.wait_ready()?;
+        host.allocated("first")?;
+        host.kill()?;
+        let mut locks = Vec::new();
+        for readable in [directory.clone(), host.socket().with_file_name("")] {
+            let lock = fs::File::open(readable)?;
+            lock.lock_shared()?;
+            locks.push(lock);
+        }
+        fs::remove_file(directory.join("lock"))?;
+        fs::write(directory.join("state"), "damaged")?;
+        disk.read_only(true)?;
+        host.launch(&[])?;
+        host.wait_status("it reports the disk", LIMIT, |status| {
+            status["problems"].to_string().contains("the state cannot be written")
+        })?;
+        disk.read_only(false)?;
+        deadline::until_true("an address", LIMIT, || Ok(host.allocate("second")?.code == 0))?;
+        ensure!(fs::read(directory.join("state.damaged"))? == b"damaged");
+        host.kill()
     })
 }
 

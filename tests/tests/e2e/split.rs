@@ -21,7 +21,9 @@ fn in_use(fabric: &Fabric, host: &mut Host, container: &str) -> Result<Container
 /// Waits until a router reports a split, as a problem that names the cure. Returns its status.
 fn reports_split(host: &Host) -> Result<Value> {
     host.wait_status("it reports the split", Duration::from_secs(20), |status| {
-        status["ipam"]["state"] == "split" && status["problems"].to_string().contains("`weft reset`")
+        status["ipam"]["state"] == "split"
+            && status["ready"] == true
+            && status["problems"].to_string().contains("`weft reset`")
     })
 }
 

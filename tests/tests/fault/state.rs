@@ -100,7 +100,6 @@ type Damage = fn(&mut Vec<u8>);
 fn damages() -> Vec<(&'static str, Damage, &'static str)> {
     vec![
         ("empty", |state| state.clear(), "empty"),
-        ("of a version to come", |state| state[8] = 0xfe, "version"),
         ("with a bit flipped in its head", |state| state[21] ^= 0x10, "damaged"),
         (
             "with a bit flipped in its middle",

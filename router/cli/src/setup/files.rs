@@ -5,13 +5,15 @@
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
 /// The name of the list, which has one path per line.
 const LIST: &str = "installed";
+/// The name of the lock file, which exists while a command runs. Any user could lock the directory itself.
+const LOCK: &str = "installed.lock";
 
 /// The files and directories that Weft has created. Holding it locks the config directory.
 pub(super) struct Installed {
@@ -25,19 +27,16 @@ pub(super) struct Installed {
 impl Installed {
     /// Creates and locks the config directory, and reads the list.
     pub(super) fn open(directory: &Path) -> Result<Self> {
-        let shown = directory.display();
         let is_own_directory = !directory.exists();
         if is_own_directory {
             create_directory(directory)?;
         }
-        let lock = File::open(directory).with_context(|| format!("cannot open {shown}"))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => bail!("another `weft init`, `join` or `uninstall` is running"),
-            Err(TryLockError::Error(error)) => bail!("cannot lock {shown}: {error}"),
-        }
-        let paths = read(&directory.join(LIST))?.unwrap_or_default().lines().map(PathBuf::from).collect();
-        Ok(Self { directory: directory.to_owned(), is_own_directory, paths, lock })
+        let lock = lock(&directory.join(LOCK))?;
+        let mut installed =
+            Self { directory: directory.to_owned(), is_own_directory, paths: Vec::new(), lock };
+        installed.paths =
+            read(&directory.join(LIST))?.unwrap_or_default().lines().map(PathBuf::from).collect();
+        Ok(installed)
     }
 
     pub(super) fn contains(&self, path: &Path) -> bool {
@@ -79,12 +78,30 @@ impl Installed {
 
 impl Drop for Installed {
     fn drop(&mut self) {
+        let _ = fs::remove_file(self.directory.join(LOCK));
         if self.is_own_directory {
             let _ = fs::remove_dir(&self.directory);
         }
         // Closing the file would not release the lock while a forked child shares the descriptor.
         let _ = self.lock.unlock();
     }
+}
+
+/// Locks a file that only its owner can open, without waiting.
+fn lock(path: &Path) -> Result<File> {
+    const BUSY: &str = "another `weft init`, `join` or `uninstall` is running";
+    let shown = path.display();
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(false).mode(0o600).custom_flags(libc::O_NOFOLLOW);
+    let file = options.open(path).with_context(|| format!("cannot open {shown}"))?;
+    match file.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => bail!(BUSY),
+        Err(TryLockError::Error(error)) => bail!("cannot lock {shown}: {error}"),
+    }
+    // The previous holder removes the file before it unlocks it.
+    ensure!(file.metadata()?.nlink() > 0, BUSY);
+    Ok(file)
 }
 
 /// Creates a directory that the user of the service can read, whatever the umask is.
@@ -132,6 +149,15 @@ pub(super) fn remove(path: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_users_can_open_nothing_whose_lock_blocks_a_command() {
+        let root = weft_testbed::Directory::new();
+        let directory = File::open(root.path()).unwrap();
+        directory.lock().unwrap();
+        let installed = Installed::open(root.path()).unwrap();
+        assert_eq!(installed.lock.metadata().unwrap().mode() & 0o777, 0o600);
+    }
 
     #[test]
     fn a_later_command_removes_what_was_created_and_nothing_else() {

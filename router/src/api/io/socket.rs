@@ -1,7 +1,7 @@
 //! Listens on a unix socket in the file system. Only one router can use a path. The file has mode 0600 from the start
 //! and is removed when the router ends; a file left by a router that was killed is replaced.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -60,6 +60,8 @@ impl Drop for SocketFile {
 
 /// Creates a non-blocking unix listener at `path`, with file mode 0600.
 ///
+/// The caller holds the lock of the state directory, so a second start of the same router cannot race with this one.
+///
 /// `kind` may also be `SOCK_SEQPACKET`: `UnixListener` only calls `accept`, which works for both socket types.
 pub(crate) fn bind_private(path: &Path, kind: SockType) -> Result<(UnixListener, SocketFile), SocketError> {
     let refused = |reason: io::Error| SocketError::Refused { path: path.to_owned(), reason };
@@ -68,9 +70,6 @@ pub(crate) fn bind_private(path: &Path, kind: SockType) -> Result<(UnixListener,
         _ => Path::new("."),
     };
     let made = CreatedDirectories::ensure(directory, 0o755).map_err(refused)?;
-    // Lock the directory, so that two routers starting at once do not both replace a stale socket file.
-    let lock = File::open(directory).map_err(refused)?;
-    lock.lock().map_err(refused)?;
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(refused(error)),

@@ -1,6 +1,6 @@
 //! Remembers that a router has run with a secret or a CA, so that a launch which omits the setting does not open it.
 //!
-//! Each mark is an empty file. Unlike an entry in the state, it outlasts a damaged or skipped state file.
+//! Each mark is an empty file. Unlike an entry in the state, it outlasts a damaged state file.
 
 use std::path::Path;
 

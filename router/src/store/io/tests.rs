@@ -80,13 +80,15 @@ fn a_file_with_something_after_its_end_is_refused() {
 }
 
 #[test]
-fn a_future_version_is_named() {
+fn a_future_version_is_refused_and_not_treated_as_damage() {
     let mut file = seal(b"second");
     file[8] = 9;
     let dir = two_generations();
-    fs::write(dir.path().join(CURRENT), file).unwrap();
-    let note = load(&dir).note.unwrap();
-    assert!(note.contains("format version 9, expected 1"), "{note}");
+    fs::write(dir.path().join(CURRENT), &file).unwrap();
+    assert!(matches!(super::load(dir.path()), Err(StoreError::Version { version: 9, .. })));
+    fs::write(dir.path().join(CURRENT), b"rubbish").unwrap();
+    fs::write(dir.path().join(PREVIOUS), &file).unwrap();
+    assert!(matches!(super::load(dir.path()), Err(StoreError::Version { version: 9, .. })));
 }
 
 #[test]
@@ -95,8 +97,9 @@ fn a_damaged_file_is_kept_aside_and_never_replaces_the_sound_one() {
     fs::write(dir.path().join(CURRENT), b"rubbish").unwrap();
     let (store, loaded) = open(&dir);
     assert_eq!(loaded.bytes.as_deref(), Some(&b"first"[..]));
-    assert_eq!(fs::read(dir.path().join(DAMAGED)).unwrap(), b"rubbish");
+    assert_eq!(fs::read(dir.path().join(CURRENT)).unwrap(), b"rubbish", "reading changes nothing");
     store.save(b"third").unwrap();
+    assert_eq!(fs::read(dir.path().join(DAMAGED)).unwrap(), b"rubbish");
     drop(store);
     assert_eq!(unseal(&fs::read(dir.path().join(PREVIOUS)).unwrap()), Ok(&b"first"[..]));
     assert_eq!(load(&dir), Loaded { bytes: Some(b"third".to_vec()), note: None });
@@ -115,15 +118,18 @@ fn a_crash_between_the_two_renames_loses_nothing() {
 #[test]
 fn with_both_generations_damaged_the_router_starts_empty_with_a_warning() {
     let dir = two_generations();
-    fs::write(dir.path().join(CURRENT), b"").unwrap();
-    fs::write(dir.path().join(PREVIOUS), b"").unwrap();
-    let loaded = load(&dir);
+    fs::write(dir.path().join(CURRENT), b"one").unwrap();
+    fs::write(dir.path().join(PREVIOUS), b"two").unwrap();
+    let (store, loaded) = open(&dir);
     assert_eq!(loaded.bytes, None);
-    assert!(loaded.note.unwrap().ends_with("is damaged too (empty); starting without state"));
+    assert!(loaded.note.unwrap().ends_with("starting without state"));
+    (0..3).for_each(|_| store.save(b"new").unwrap());
+    assert_eq!(fs::read(dir.path().join(DAMAGED)).unwrap(), b"one");
+    assert_eq!(fs::read(dir.path().join(PREVIOUS_DAMAGED)).unwrap(), b"two");
     let dir = two_generations();
     fs::remove_file(dir.path().join(PREVIOUS)).unwrap();
     fs::write(dir.path().join(CURRENT), b"weft").unwrap();
-    assert!(load(&dir).note.unwrap().ends_with("there is no previous state; starting without state"));
+    assert!(load(&dir).note.unwrap().ends_with("state.previous was missing; starting without state"));
 }
 
 #[test]
@@ -159,24 +165,24 @@ fn a_full_disk_is_an_error_and_the_old_state_is_kept() {
 fn the_identity_is_private_and_a_damaged_one_is_never_replaced_silently() {
     let dir = Directory::new();
     let (store, _) = open(&dir);
-    assert_eq!(store.identity().unwrap(), None);
+    assert_eq!(identity(dir.path()).unwrap(), None);
     store.save_identity(&[7; 32]).unwrap();
-    assert_eq!(store.identity().unwrap(), Some([7; 32]));
+    assert_eq!(identity(dir.path()).unwrap(), Some([7; 32]));
     let path = dir.path().join(IDENTITY);
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     let whole = fs::read(&path).unwrap();
     for length in 0..whole.len() {
         fs::write(&path, &whole[..length]).unwrap();
-        assert!(matches!(store.identity(), Err(StoreError::Identity { .. })), "cut at {length}");
+        assert!(matches!(identity(dir.path()), Err(StoreError::Identity { .. })), "cut at {length}");
     }
     fs::write(&path, seal(&[7; 31])).unwrap();
-    assert!(matches!(store.identity(), Err(StoreError::Identity { corruption: Corruption::Length, .. })));
+    assert!(matches!(identity(dir.path()), Err(StoreError::Identity { corruption: Corruption::Length, .. })));
 }
 
 #[test]
 fn a_copy_of_its_descriptor_does_not_keep_the_directory_locked() {
     let dir = two_generations();
-    let lock = lock(dir.path()).unwrap();
+    let lock = lock(dir.path()).unwrap().unwrap();
     let _copy = lock.0.try_clone().unwrap();
     drop(lock);
     assert_eq!(inspect(dir.path()).unwrap(), Condition::Intact);
@@ -232,7 +238,7 @@ async fn a_write_is_reported_once_and_is_on_disk_then() {
     let mut writer = Writer::spawn(store).unwrap();
     for snapshot in [b"one".to_vec(), b"two".to_vec()] {
         writer.write(snapshot.clone());
-        writer.written().await.unwrap();
+        writer.written().await.unwrap().unwrap();
         assert!(fs::read(dir.path().join("state")).unwrap().ends_with(&snapshot));
     }
     let nothing = tokio::time::timeout(std::time::Duration::from_millis(1), writer.written()).await;
@@ -249,10 +255,10 @@ async fn a_write_that_fails_says_why_and_the_next_is_tried() {
     // A directory where the new file should be makes the write fail.
     fs::create_dir(dir.path().join("state.new")).unwrap();
     writer.write(b"lost".to_vec());
-    assert!(writer.written().await.unwrap_err().contains("state.new"));
+    assert!(writer.written().await.unwrap().unwrap_err().contains("state.new"));
     fs::remove_dir(dir.path().join("state.new")).unwrap();
     writer.write(b"kept".to_vec());
-    writer.written().await.unwrap();
+    writer.written().await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "current_thread")]
@@ -263,4 +269,12 @@ async fn a_write_in_progress_is_finished_when_the_writer_is_dropped() {
     writer.write(b"last".to_vec());
     drop(writer);
     assert_eq!(Store::open(dir.path()).unwrap().1.bytes, Some(b"last".to_vec()));
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn the_end_of_the_writer_thread_is_reported_without_a_write() {
+    let dir = Directory::new();
+    let mut writer = Writer::spawn(open(&dir).0).unwrap();
+    writer.requests = None;
+    assert_eq!(writer.written().await, None);
 }

@@ -1,0 +1,67 @@
+//! Finds the configurations and states that the router must refuse, before anything on the host is changed.
+//!
+//! A refusal is a [`ConfigError`]: only an administrator can end it, so the service manager does not try again. Any
+//! other error, such as a port in use or a failed system call, may pass by itself.
+
+use std::os::unix::fs::FileTypeExt as _;
+
+use ipnet::Ipv4Net;
+use weft_fastpath::{Fastpath, Needs};
+
+use super::settings::next_state;
+use crate::config::{Config, ConfigError, Ipv6Addresses};
+use crate::store::io::{self as store, StoreError, protection};
+
+/// Checks the configuration against the state and the host. It only reads, so a router may be running.
+///
+/// # Errors
+/// A [`ConfigError`] if the router must refuse to start. Any other error means that the check is incomplete.
+pub fn check(config: &Config) -> anyhow::Result<()> {
+    protection::check(config)?;
+    if let Some(mtu) = config.mtu {
+        check_mtu(config, mtu.get().into()).map_err(ConfigError)?;
+    }
+    if config.socket.symlink_metadata().is_ok_and(|file| !file.file_type().is_socket()) {
+        let socket = config.socket.display();
+        return Err(ConfigError(format!("{socket} exists and is not a socket: correct `socket`")).into());
+    }
+    store::identity(&config.state_dir).map_err(classify)?;
+    let state = next_state(config, &store::load(&config.state_dir).map_err(classify)?)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(check_range(config, state.ipam.map(|saved| saved.range)))
+}
+
+fn classify(error: StoreError) -> anyhow::Error {
+    match error {
+        StoreError::Identity { .. } | StoreError::Version { .. } => ConfigError(error.to_string()).into(),
+        StoreError::InUse { .. } | StoreError::System { .. } => error.into(),
+    }
+}
+
+/// Checks that a container MTU, in bytes, is large enough for the configured address families.
+pub(super) fn check_mtu(config: &Config, mtu: u32) -> Result<(), String> {
+    let smallest = Ipv6Addresses::SMALLEST_MTU;
+    if config.ipv6.is_some() && mtu < smallest {
+        return Err(format!(
+            "--ipv6-prefix needs an MTU of {smallest} bytes or more, but the container MTU is {mtu}"
+        ));
+    }
+    Ok(())
+}
+
+/// Rejects a new IPAM range that overlaps a route of the host, because packets would go to the wrong network. `saved`
+/// is the range of the previous run. A range that is in use is accepted, and `weft status` reports the overlap.
+async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<()> {
+    if saved == config.range {
+        return Ok(());
+    }
+    let fastpath = Fastpath::new(config.bridge.as_str().parse()?)?;
+    if saved.is_none() && !fastpath.attached_links().await?.is_empty() {
+        return Ok(());
+    }
+    let needs = Needs::before_launch(fastpath.bridge().clone(), config.ranges().collect());
+    match fastpath.prerequisites.overlapping_routes(&needs).await?.first() {
+        Some(problem) => Err(ConfigError(format!("{}: {}", problem.what, problem.advice)).into()),
+        None => Ok(()),
+    }
+}
