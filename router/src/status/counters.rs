@@ -350,7 +350,7 @@ mod tests {
 
     #[test]
     fn every_help_text_is_a_description_of_its_own() {
-        let observed = Observations::new(1, Vec::new());
+        let observed = Observations::new(1);
         let mut counters = all(&weft_gossip::Counters::default(), &observed);
         counters.extend(sleeve_traffic(&observed.data));
         let mut names = BTreeMap::new();
