@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use crate::cluster_entries::ClusterEntries;
 use crate::connections::{Connections, SessionHandle};
 use crate::directory::Directory;
-use crate::event::{ConnectionId, Output};
+use crate::event::ConnectionId;
 use crate::identity::Entropy;
 use crate::peer::PeerName;
 use crate::wire::{Gossip, Hashes, Message};
@@ -66,7 +66,8 @@ pub(crate) struct AntiEntropy {
     preferred: VecDeque<PeerName>,
     exchange: Option<Exchange>,
     ended: Option<Instant>,
-    has_completed: bool,
+    /// The number of exchanges that have completed.
+    pub(crate) completed: u64,
     /// The sender and hashes of the last `Compare` message that did not match the local state.
     differed: Option<(PeerName, Hashes)>,
 }
@@ -78,9 +79,8 @@ enum Progress {
     Wait,
     /// Request these records.
     Fetch(Vec<PeerName>),
-    /// The exchange is complete. `changed` is true if it updated the local state, and `is_first` if it is the first
-    /// exchange to complete since startup.
-    Done { changed: bool, is_first: bool },
+    /// The exchange is complete. `changed` is true if it updated the local state.
+    Done { changed: bool },
 }
 
 impl AntiEntropy {
@@ -90,7 +90,7 @@ impl AntiEntropy {
             preferred: VecDeque::new(),
             exchange: None,
             ended: None,
-            has_completed: false,
+            completed: 0,
             differed: None,
         }
     }
@@ -203,11 +203,6 @@ impl AntiEntropy {
         Some(session)
     }
 
-    /// Whether an exchange has completed since startup.
-    pub(crate) fn has_completed(&self) -> bool {
-        self.has_completed
-    }
-
     /// Notes that the exchange in progress has delivered new cluster entries.
     pub(crate) fn note_change(&mut self) {
         if let Some(exchange) = &mut self.exchange {
@@ -254,7 +249,8 @@ impl AntiEntropy {
         if exchange.outdated.is_empty() {
             let changed = exchange.changed;
             self.end(entropy, now);
-            return Progress::Done { changed, is_first: !std::mem::replace(&mut self.has_completed, true) };
+            self.completed += 1;
+            return Progress::Done { changed };
         }
         let rest = exchange.outdated.len().saturating_sub(BATCH);
         exchange.expected = exchange.outdated.split_off(rest);
@@ -277,14 +273,11 @@ impl AntiEntropy {
 /// Performs the next step of an exchange: requests more records, or completes the exchange. If a completed exchange
 /// changed the local state, a few peers are notified, so that they need not wait for their own next exchange.
 fn act_on(progress: Progress, with: SessionHandle, ours: Hashes, connections: &mut Connections) {
-    let (changed, is_first) = match progress {
+    let changed = match progress {
         Progress::Wait => return,
         Progress::Fetch(names) => return connections.send(with.connection, &Message::Want(names)),
-        Progress::Done { changed, is_first } => (changed, is_first),
+        Progress::Done { changed } => changed,
     };
-    if is_first {
-        connections.reports.output(Output::CaughtUp);
-    }
     if changed {
         let mut peers: Vec<_> = connections.sessions().map(|session| session.connection).collect();
         for _ in 0..FANOUT {

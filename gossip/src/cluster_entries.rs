@@ -33,6 +33,7 @@ use crate::directory::Merge;
 use crate::identity::{Psk, Scheme};
 use crate::peer::PeerName;
 use crate::record_entries::{EntryKey, RecordEntry};
+use crate::startup::{Evidence, Stage};
 use entry::{Checkpoint, PublicKey, Signer};
 use epoch::Epoch;
 
@@ -52,12 +53,17 @@ pub struct EntryBatch {
     epoch: Epoch,
     /// Whether these are all of the sender's entries, or only a change.
     is_complete: bool,
-    /// The sender's [`ClusterEntries::is_settled`].
-    is_settled: bool,
+    /// The stage of the router that has sent or saved the entries.
+    stage: Stage,
     entries: Vec<ClusterEntry>,
 }
 
 impl EntryBatch {
+    /// Returns the state of a router that has lost its entries. Such a router founds no cluster by itself.
+    pub fn lost() -> Self {
+        Self { stage: Stage::Joining, ..Self::default() }
+    }
+
     /// Returns the entries, including tombstones.
     pub fn iter(&self) -> impl Iterator<Item = &ClusterEntry> {
         self.entries.iter()
@@ -73,7 +79,7 @@ pub struct ClusterEntries {
     ca: Option<PublicKey>,
     cluster: Option<ClusterId>,
     epoch: Epoch,
-    is_settled: bool,
+    stage: Stage,
     /// The entry in force for each key, revocations included.
     in_force: BTreeMap<EntryKey, ClusterEntry>,
     /// The authorizations of each router, by any key.
@@ -103,7 +109,7 @@ impl ClusterEntries {
             ca,
             cluster,
             epoch: saved.epoch,
-            is_settled: saved.is_settled,
+            stage: saved.stage,
             in_force: BTreeMap::new(),
             authorizations: BTreeMap::new(),
             checkpoint: None,
@@ -124,6 +130,7 @@ impl ClusterEntries {
     /// Sets the cluster for which entries must be signed. Until then, the replica accepts no signed entry.
     pub(crate) fn join(&mut self, cluster: ClusterId) {
         self.cluster = Some(cluster);
+        self.note(Evidence::ClusterId);
     }
 
     /// The public key of the configured CA.
@@ -136,16 +143,18 @@ impl ClusterEntries {
         self.ca.is_some()
     }
 
-    /// Whether this replica is known to descend from the cluster's: the router has founded the cluster, has changed an
-    /// entry after a sync, or has received all entries of a settled peer.
-    ///
-    /// A settled router with a CA inherits nothing more.
-    pub fn is_settled(&self) -> bool {
-        self.is_settled
+    /// Whether this replica descends from the cluster's. A member with a CA inherits nothing more.
+    pub fn stage(&self) -> Stage {
+        self.stage
     }
 
-    pub(crate) fn settle(&mut self) {
-        self.is_settled = true;
+    pub(crate) fn note(&mut self, evidence: Evidence) {
+        self.stage = self.stage.after(evidence);
+    }
+
+    /// Whether a router in this stage has the entries of a cluster with an ID.
+    fn is_founded(&self, stage: Stage) -> bool {
+        stage == Stage::Member && self.cluster.is_some()
     }
 
     /// Returns the ID and current value of every cluster entry of kind `F`, excluding deleted entries.
@@ -181,7 +190,7 @@ impl ClusterEntries {
 
     /// Wraps changed entries for sending.
     pub(crate) fn batch(&self, entries: Vec<ClusterEntry>) -> EntryBatch {
-        EntryBatch { epoch: self.epoch, is_complete: false, is_settled: self.is_settled, entries }
+        EntryBatch { epoch: self.epoch, is_complete: false, stage: self.stage, entries }
     }
 
     /// Whether the map currently holds this entry's value under its key.
@@ -203,7 +212,8 @@ impl ClusterEntries {
     pub(crate) fn hash(&self) -> u128 {
         // A router with a CA keeps its epoch for ever, so a difference would never be repaired.
         let epoch = self.ca.is_none().then_some(self.epoch);
-        self.hash ^ entry::hash(&codec::encode(&(epoch, self.is_settled)))
+        self.hash
+            ^ entry::hash(&codec::encode(&(epoch, self.stage.has_entries(), self.is_founded(self.stage))))
     }
 
     fn trusted_signer(&self) -> Option<Signer> {
@@ -257,8 +267,8 @@ impl ClusterEntries {
 
     /// Merges a peer's entries. Returns what to pass on if anything has changed, and whether an entry was refused.
     pub(crate) fn merge_batch(&mut self, batch: EntryBatch) -> (Option<EntryBatch>, bool) {
-        let before = (self.epoch, self.is_settled);
-        let is_open = !self.has_ca() || !self.is_settled;
+        let before = (self.epoch, self.stage);
+        let is_open = !self.has_ca() || self.stage != Stage::Member;
         // Without a cluster ID, the signed part of the batch would be missing from the result.
         let is_whole = batch.is_complete
             && (self.cluster.is_some() || batch.entries.iter().all(|entry| entry.signer().is_none()));
@@ -283,8 +293,12 @@ impl ClusterEntries {
                 }
             }
         }
-        self.is_settled |= is_whole && batch.is_settled && takes_untrusted;
-        let change = match (self.epoch, self.is_settled) == before {
+        // A router with a CA inherits only once, so it waits for a member.
+        let is_founded = self.is_founded(batch.stage);
+        if is_whole && takes_untrusted && (is_founded || batch.stage.has_entries() && !self.has_ca()) {
+            self.note(Evidence::PeerEntries { is_founded });
+        }
+        let change = match (self.epoch, self.stage) == before {
             true => (!new.is_empty()).then(|| self.batch(new)),
             false => Some(self.snapshot()),
         };
@@ -309,7 +323,7 @@ impl ClusterEntries {
         }
         self.keep(entry.clone());
         if entry.is_checkpoint() {
-            self.settle();
+            self.note(Evidence::Founded);
             self.discard(Self::is_void);
         }
         Ok(Merge::Newer)

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use crate::cluster_id::ClusterId;
 use crate::peer::PeerName;
 use crate::target::{Target, TransportKind};
 
@@ -69,10 +70,10 @@ pub enum Output {
     Established { peer: PeerName, connected: Connected, outbound: bool },
     /// The last session with a peer ended. `is_orderly` says that the peer closed it or was removed.
     Lost { peer: PeerName, reason: String, is_orderly: bool },
-    /// Cluster entries have changed.
+    /// The cluster entries have changed, or the [`Stage`](crate::Stage) that is saved with them.
     ClusterEntriesChanged,
-    /// The first anti-entropy exchange since startup has completed.
-    CaughtUp,
+    /// The router has founded or joined a cluster. The caller persists the ID.
+    Joined { cluster: ClusterId },
     /// There is a new or changed record of this peer.
     RecordChanged { peer: PeerName },
     /// The peer has left the mesh or was removed: its record and its targets are dropped. Also reported for peers

@@ -58,6 +58,7 @@ mod script;
 mod session;
 #[cfg(feature = "sim")]
 mod simulated;
+mod startup;
 mod target;
 mod timers;
 mod wire;
@@ -79,5 +80,6 @@ pub use record::Record;
 pub use record_entries::{RecordEntries, RecordEntry};
 #[cfg(feature = "sim")]
 pub use script::{SampleEntry, ScriptedPeer};
+pub use startup::{CatchUp, Stage, Startup};
 pub use target::{DEFAULT_PORT, Target, TargetError, TransportKind};
 pub use timers::Timers;

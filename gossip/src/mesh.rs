@@ -11,6 +11,7 @@
 //! | `OwnRecord` | our own record entries, and when to publish them |
 //! | `Reachability` | which peers are reachable, and through which relays |
 //! | `AntiEntropy` | the anti-entropy schedule, and the records still to be fetched |
+//! | `CatchUp` | whether the peers have answered since the start |
 //!
 //! The owner of a record sends each change to every peer of its site: directly if there is a session, otherwise over
 //! two relay paths. Gateways forward it to other sites. So each change costs each peer one message. A record arrives
@@ -45,6 +46,7 @@ use crate::reachability::Reachability;
 use crate::record::Record;
 use crate::record_entries::{RecordEntries, RecordEntry};
 use crate::session::Credentials;
+use crate::startup::CatchUp;
 use crate::target::Target;
 use crate::wire::{Content, Gossip, Hashes, Message, Relayed, Update};
 
@@ -62,6 +64,7 @@ pub struct Mesh {
     own: OwnRecord,
     reachability: Reachability,
     anti_entropy: AntiEntropy,
+    catch_up: CatchUp,
     load: Load,
     outputs: VecDeque<Output>,
 }
@@ -95,11 +98,15 @@ impl Mesh {
             reachability: Reachability::new(&own.record),
             own,
             anti_entropy: AntiEntropy::new(now),
+            catch_up: CatchUp::Isolated,
             load: Load::default(),
             outputs: VecDeque::new(),
         };
         if let Some(id) = config.cluster_id {
-            mesh.join_cluster(id, now);
+            mesh.set_cluster_id(id, now);
+        }
+        if mesh.records().next().is_some() || !config.targets.is_empty() {
+            mesh.expect_peers(now);
         }
         mesh.publish_proofs(now);
         mesh.obey_ca(now);
@@ -136,7 +143,7 @@ impl Mesh {
     pub fn poll_timeout(&self) -> Option<Instant> {
         let anti_entropy = self.connections.sessions().next().map(|_| self.anti_entropy.due());
         let due = [self.connections.due(), self.own.due(), self.reachability.relayed.due(), anti_entropy];
-        due.into_iter().flatten().min().filter(|_| !self.has_left())
+        due.into_iter().chain([self.catch_up.deadline()]).flatten().min().filter(|_| !self.has_left())
     }
 
     /// Returns the next network command or application event.
@@ -151,6 +158,7 @@ impl Mesh {
             return;
         }
         self.reachability.update(&self.directory, &mut self.outputs, now);
+        self.advance_startup(now);
         self.publish_record(now);
         self.connections.dial(now);
         self.handle_events(now); // Converts the sends and dials above into outputs.
@@ -262,6 +270,7 @@ impl Mesh {
         self.foreign.remove(&peer);
         if from.peer == peer {
             self.join_cluster_of(peer, now);
+            self.follow_stage_of(peer, now);
         }
         if self.is_gateway() {
             self.pass_on(peer, from.is_cross_site, gossip, now);

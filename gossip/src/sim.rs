@@ -363,7 +363,7 @@ impl Sim {
                 report @ (Output::Established { .. }
                 | Output::Lost { .. }
                 | Output::ClusterEntriesChanged
-                | Output::CaughtUp
+                | Output::Joined { .. }
                 | Output::RecordChanged { .. }
                 | Output::Removed { .. }
                 | Output::ReachabilityChanged { .. }

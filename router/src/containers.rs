@@ -89,9 +89,6 @@ pub(crate) struct Containers {
     retry_replacement_at: Option<Instant>,
     /// The listed addresses for which the state file is the only evidence.
     unconfirmed: BTreeSet<Ipv4Addr>,
-    /// Whether a state file was found at startup. If not, an unknown link that is down may belong to a running
-    /// container and must not be removed.
-    has_state: bool,
     /// Whether the links that existed at the start have been compared with the attachments.
     has_seen_links: bool,
     /// Whether the cluster requires a secret.
@@ -105,7 +102,6 @@ impl Containers {
     pub(crate) fn new(
         settings: Arc<Settings>,
         (attachments, mut host): (Vec<Attachment>, HostState),
-        has_state: bool,
         is_encrypted: bool,
         addresses: &mut Addresses,
         now: Instant,
@@ -130,7 +126,6 @@ impl Containers {
             duplicates: Duplicates::default(),
             retired: BTreeMap::new(),
             retry_replacement_at: None,
-            has_state,
             has_seen_links: false,
             changes: Changes { any: true, ..Changes::default() },
         }
@@ -452,14 +447,10 @@ fn assign(
 ) -> Result<Vec<Ipv4Net>, Failure> {
     if wanted.is_empty() {
         addresses.allocator.as_ref().ok_or_else(|| ApiError::failed(NO_RANGE))?;
-        return Ok(settings.with_length(&[addresses.synced_allocator(now)?.allocate(id, within, now)?]));
+        return Ok(settings.with_length(&[addresses.allocator()?.allocate(id, within, now)?]));
     }
     if addresses.allocator.is_some() {
-        addresses.synced_allocator(now)?.claim(
-            id,
-            &wanted.iter().map(Ipv4Net::addr).collect::<Vec<_>>(),
-            now,
-        )?;
+        addresses.allocator()?.claim(id, &wanted.iter().map(Ipv4Net::addr).collect::<Vec<_>>(), now)?;
     }
     Ok(wanted.to_vec())
 }

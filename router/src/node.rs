@@ -69,7 +69,7 @@ pub struct Node {
     durability: Durability<Deferred>,
     observed: Observations,
     outputs: VecDeque<Output>,
-    is_settled: bool,
+    has_converged: bool,
 }
 
 impl Node {
@@ -85,7 +85,6 @@ impl Node {
             sleeve_entropy: config.sleeve_entropy,
             ipam: config.ipam,
             saved_ipam: state.ipam.take(),
-            has_lost_state: state.launch.has_lost_state,
             remove_after: config.remove_after,
             launched_with: std::mem::take(&mut state.launch.launched_with),
             seed: config.seed,
@@ -100,7 +99,7 @@ impl Node {
             durability: Durability::new(),
             observed,
             outputs: VecDeque::new(),
-            is_settled: true,
+            has_converged: true,
         }
     }
 
@@ -312,7 +311,12 @@ impl Node {
             self.reply(call, answer, now);
         }
         if let Some(links) = links {
-            self.local.containers.handle_links(&links, &mut self.peers.addresses, now);
+            self.local.containers.handle_links(
+                &links,
+                self.peers.network.mesh.startup().stage,
+                &mut self.peers.addresses,
+                now,
+            );
         }
         self.log_ready(now);
     }
@@ -387,8 +391,8 @@ impl Node {
 
     /// Propagates changes between the features, then queues the outputs for the data plane, DNS, kernel and disk.
     fn reconcile(&mut self, now: Instant) {
-        self.is_settled = (0..MAX_PASSES).any(|_| !self.pass(now));
-        if !self.is_settled {
+        self.has_converged = (0..MAX_PASSES).any(|_| !self.pass(now));
+        if !self.has_converged {
             tracing::error!(
                 "the control plane did not settle and will resume at the next event; please report this bug"
             );
@@ -427,8 +431,8 @@ impl Node {
 
     /// Whether the reconcile passes converged after the last event. `false` indicates a bug; the simulator checks it.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
-        self.is_settled
+    pub fn has_converged(&self) -> bool {
+        self.has_converged
     }
 
     fn take_peer_outputs(&mut self) {
@@ -437,18 +441,18 @@ impl Node {
 
     /// Passes changes of membership and of cluster entries to IPAM, VIPs, policies and peer removal.
     fn propagate_cluster_changes(&mut self, changes: &ClusterChanges, now: Instant) {
+        if !changes.peers.is_empty() || changes.targets {
+            self.peers.addresses.peers_changed(&changes.peers, &self.peers.network.mesh, now);
+        }
         self.local.follow_leases(changes, &mut self.peers, now);
         let mesh = &self.peers.network.mesh;
-        if !changes.peers.is_empty() || changes.targets || changes.caught_up {
-            self.peers.addresses.peers_changed(&changes.peers, changes.caught_up, mesh, now);
-        }
         self.local.vips.peers_changed(changes.peers.iter().copied(), mesh);
         if changes.cluster_entries {
             self.local.reload_cluster_entries(&mut self.peers, now);
         }
         // Persist our incarnation when it changes. Peers may force it up after we lost our state or were removed.
         let incarnation = self.peers.network.mesh.own_record().incarnation.0;
-        let knows_more = self.local.policies.follow_peers(&self.peers.network.mesh, changes.caught_up);
+        let knows_more = self.local.policies.follow_startup(&self.peers.network.mesh);
         if self.observed.incarnation != incarnation || changes.cluster_entries || changes.joined || knows_more
         {
             self.observed.incarnation = incarnation;

@@ -62,8 +62,6 @@ pub(crate) struct PeersConfig {
     /// The IPAM configuration; `None` with `--range none`.
     pub(crate) ipam: Option<AllocatorConfig>,
     pub(crate) saved_ipam: Option<Snapshot>,
-    /// See [`Launch::has_lost_state`].
-    pub(crate) has_lost_state: bool,
     /// How long this router may be unreachable before its peers may remove it (`--remove-after`).
     pub(crate) remove_after: Option<Duration>,
     /// The targets that were given on the command line.
@@ -82,8 +80,6 @@ pub(crate) struct Peers {
     /// Majority votes on removing unreachable peers.
     pub(crate) removals: Removals,
     pub(crate) pings: Pings,
-    /// See [`Launch::has_lost_state`].
-    has_lost_state: bool,
 }
 
 impl Peers {
@@ -104,24 +100,19 @@ impl Peers {
             .ipam
             .map(|ipam| Allocator::new(ipam, settings.me, settings.nickname.clone(), config.seed, now));
         if let Some(Err(reason)) =
-            allocator.as_mut().zip(config.saved_ipam).map(|(allocator, saved)| allocator.restore(saved, now))
+            allocator.as_mut().zip(config.saved_ipam).map(|(allocator, saved)| allocator.restore(saved))
         {
             tracing::warn!(reason, "ignoring part of the saved IPAM state");
         }
-        if let Some(allocator) = allocator.as_mut().filter(|_| config.has_lost_state) {
-            allocator.set_state_lost();
+        // The cache of peer records may be missing, but the ring also shows that there are peers.
+        let mut owners = allocator.iter().flat_map(|allocator| allocator.owners().into_keys());
+        if owners.any(|owner| owner != settings.me) {
+            mesh.expect_peers(now);
         }
         let mut network =
             Network::new(Arc::clone(&settings), mesh, datapaths, handshakes, config.launched_with, now);
         let addresses = Addresses::new(allocator, &mut network, now);
-        Self {
-            settings,
-            network,
-            addresses,
-            removals: Removals::default(),
-            pings: Pings::default(),
-            has_lost_state: config.has_lost_state,
-        }
+        Self { settings, network, addresses, removals: Removals::default(), pings: Pings::default() }
     }
 
     /// Returns the cluster ID, the incarnation and the dial targets, to be saved for the next start.
@@ -129,7 +120,6 @@ impl Peers {
         let targets = self.network.mesh.targets().iter().map(ToString::to_string).collect();
         Launch {
             cluster_id: self.network.mesh.cluster_id(),
-            has_lost_state: self.has_lost_state,
             incarnation,
             launched_with: self.network.joining.launched_with.clone(),
             targets,
@@ -154,7 +144,7 @@ impl Peers {
         replaced.retain(|target| replace && !targets.contains(target));
         self.network.mesh.forget_targets(&replaced, now);
         self.network.mesh.add_targets(targets, now);
-        self.addresses.peers_changed(&BTreeSet::new(), false, &self.network.mesh, now);
+        self.addresses.peers_changed(&BTreeSet::new(), &self.network.mesh, now);
         Ok(())
     }
 
@@ -164,7 +154,7 @@ impl Peers {
             return Err(ApiError::failed(format!("{unknown} is not a dial target of this router")));
         }
         self.network.mesh.forget_targets(&targets, now);
-        self.addresses.peers_changed(&BTreeSet::new(), false, &self.network.mesh, now);
+        self.addresses.peers_changed(&BTreeSet::new(), &self.network.mesh, now);
         Ok(())
     }
 

@@ -9,14 +9,13 @@
 //! A change to any input only sets a flag. `PolicyEngine::update` then recomputes the rules once, before the next
 //! kernel update.
 //!
-//! Enforcement fails closed: a container has no network until `permits` has admitted it. `knowledge` tracks whether the
-//! policy sets are those of the cluster, and `lagging` whether the other hosts enforce them.
+//! A router enforces the last policies that it had, however stale, and `lagging` names the hosts on which they are. Only
+//! what it knows nothing about stays closed: a container has no network until `permits` has admitted it.
 
 mod denials;
 mod dns_clients;
 pub mod entries;
 mod exemptions;
-mod knowledge;
 mod kubernetes;
 mod lagging;
 mod others;
@@ -36,7 +35,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::{ApiError, ContainerLabels, PodName};
 use weft_fastpath::{BridgeName, Enforcement, Marks, Member, Permits, SecondaryInterfaces};
 use weft_gossip::codec::Blob;
-use weft_gossip::{ClusterEntries, Mesh};
+use weft_gossip::{CatchUp, ClusterEntries, Mesh};
 use weft_policy::{Policies, fit_into_kernel};
 
 use crate::config::Settings;
@@ -46,12 +45,11 @@ use crate::containers::names::{Listed, NameIndex};
 use crate::peers::network::Network;
 pub(crate) use denials::Denials;
 pub(crate) use dns_clients::DnsClients;
-use entries::{PolicyHash, PolicyState};
+use entries::{PolicyHash, PolicySet, PolicyState};
 pub(crate) use exemptions::{Exemption, Exemptions};
-use knowledge::{ClusterView, Knowledge, Trust};
 use kubernetes::Kubernetes;
 pub(crate) use lagging::Lagging;
-use permits::{Admission, Endpoints, Identity};
+use permits::{Admission, Endpoints, Identity, Wait};
 use resolved::{Closed, Resolved};
 use sets::PolicySets;
 
@@ -62,19 +60,16 @@ pub(crate) struct PolicyEngine {
     sets: PolicySets,
     /// The hash of `sets`.
     hash: PolicyHash,
-    knowledge: Knowledge,
+    /// What the router waits for if it lacks the policy sets.
+    missing_sets: Option<Wait>,
+    /// Whether the cluster has ever had a policy. From then on, every container needs a permit.
+    had_policy: bool,
     exemptions: Exemptions,
     /// The containers' non-Weft interfaces.
     others: SecondaryInterfaces,
-    /// Whether this router has completed an anti-entropy exchange since it started.
-    has_synced: bool,
-    /// Whether the administrator has founded the cluster on this router, in this run.
-    is_founder: bool,
     /// Whether the kernel has the rules for the saved sets, and gossip has yet to deliver the remote containers that
     /// they name. Rules computed without those would interrupt allowed connections.
     may_inherit: bool,
-    /// The host veths that have a permit.
-    permitted: BTreeSet<String>,
     /// The entry in our record.
     published: PolicyState,
     /// Whether something has changed since the last [`Self::update`].
@@ -93,15 +88,12 @@ pub(crate) struct PolicyEngine {
 pub struct SavedPolicies {
     /// The policies of Kubernetes, as JSON.
     kubernetes: Option<Blob>,
-    knowledge: Knowledge,
-    permitted: BTreeSet<String>,
+    had_policy: bool,
 }
 
 /// The circumstances of a router's start that affect network policies.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PolicyStart {
-    /// Whether to ignore the saved policies, because two earlier starts failed with them loaded.
-    pub skips_saved: bool,
     /// Whether pods wait until `weft-kube` has confirmed their policies.
     pub awaits_kubernetes: bool,
     /// The stamp of the permits that the previous run left in the kernel.
@@ -159,27 +151,16 @@ struct LocalContainer {
 
 impl PolicyEngine {
     /// Restores the saved policies. `version` is a random initial version for the conntrack marks.
-    pub(crate) fn new(
-        saved: Option<SavedPolicies>,
-        mesh: &Mesh,
-        start: PolicyStart,
-        has_lost_state: bool,
-        version: u64,
-    ) -> Self {
-        let joins = has_lost_state || mesh.cluster_id().is_some();
-        let nothing = || SavedPolicies { knowledge: Knowledge::new(joins), ..SavedPolicies::default() };
-        let SavedPolicies { kubernetes, mut knowledge, permitted } = saved.unwrap_or_else(nothing);
-        let kubernetes = kubernetes.filter(|_| !start.skips_saved);
-        let policies = kubernetes.map(|json| serde_json::from_slice(&json.0)).transpose();
+    pub(crate) fn new(saved: Option<SavedPolicies>, mesh: &Mesh, start: PolicyStart, version: u64) -> Self {
+        let SavedPolicies { kubernetes, had_policy } = saved.unwrap_or_default();
+        let policies = kubernetes.and_then(|json| serde_json::from_slice(&json.0).ok());
         let mut sets = PolicySets::default();
         sets.read(mesh.cluster_entries());
-        knowledge.had_policy |= start.stamp.is_some() || !sets.is_empty();
         let mut engine = Self {
-            knowledge: knowledge.restored(start.skips_saved || policies.is_err()),
-            kubernetes: Kubernetes { policies: policies.unwrap_or_default(), confirmed: None },
+            had_policy: had_policy || start.stamp.is_some(),
+            kubernetes: Kubernetes { policies, confirmed: None },
             hash: sets.hash(),
             sets,
-            permitted,
             marks: Marks::new(version),
             changed: true,
             ..Self::default()
@@ -187,7 +168,8 @@ impl PolicyEngine {
         if start.awaits_kubernetes {
             engine.wait_for_confirmation();
         }
-        engine.may_inherit = engine.knowledge.trust == Trust::Saved
+        engine.follow_startup(mesh);
+        engine.may_inherit = engine.missing_sets.is_none()
             && start.stamp == Some(engine.stamp())
             && !engine.sets.is_empty()
             && !engine.kubernetes.is_in_use();
@@ -210,36 +192,33 @@ impl PolicyEngine {
         let kubernetes = self.kubernetes.policies.as_ref();
         SavedPolicies {
             kubernetes: kubernetes.map(|policies| self.encoded.get_or_init(|| encode(policies)).clone()),
-            knowledge: self.knowledge,
-            permitted: self.permitted.clone(),
+            had_policy: self.had_policy,
         }
     }
 
-    /// Checks whether the peers confirm the policy sets. `caught_up` says that the first anti-entropy exchange has just
-    /// completed. Returns whether the state file must be rewritten.
-    pub(crate) fn follow_peers(&mut self, mesh: &Mesh, caught_up: bool) -> bool {
-        self.has_synced |= caught_up;
-        let before = self.knowledge;
-        self.knowledge.follow(self.hash, self.view(mesh));
-        self.changed |= self.knowledge != before;
-        self.knowledge != before
+    /// Decides whether this router has the cluster's policy sets. Returns whether the state file must be rewritten.
+    pub(crate) fn follow_startup(&mut self, mesh: &Mesh) -> bool {
+        let startup = mesh.startup();
+        let had_sets = mesh.cluster_entries().has_had::<PolicySet>();
+        // A deleted policy leaves a tombstone, so the entries of a cluster that has had policies show that. If they do
+        // not, they are older than the kernel's rules, unless a peer that has lost nothing has the same.
+        let are_lost = self.had_policy && !had_sets && !self.kubernetes.is_in_use();
+        let is_refuted = are_lost && startup.catch_up == CatchUp::Done && self.is_confirmed(mesh);
+        let had_policy = had_sets || self.had_policy && !is_refuted;
+        let missing_sets = match startup.stage.has_entries() {
+            true => (are_lost && !is_refuted).then_some(Wait::LostPolicies),
+            false => Some(Wait::Peer),
+        };
+        let must_save = std::mem::replace(&mut self.had_policy, had_policy) != had_policy;
+        self.changed |= std::mem::replace(&mut self.missing_sets, missing_sets) != missing_sets;
+        self.changed |= must_save;
+        must_save
     }
 
-    fn view<'a>(&self, mesh: &'a Mesh) -> ClusterView<'a> {
-        let Self { has_synced, is_founder, .. } = *self;
-        ClusterView { mesh, has_synced, is_founder, is_kubernetes: self.kubernetes.is_in_use() }
-    }
-
-    /// Notes that the administrator has founded the cluster on this router.
-    pub(crate) fn founded_here(&mut self) {
-        self.is_founder = true;
-    }
-
-    /// Notes that the administrator has changed a policy set on this host.
-    pub(crate) fn applied_here(&mut self, mesh: &Mesh) {
-        self.cluster_entries_changed(mesh.cluster_entries());
-        self.knowledge.applied_here(self.view(mesh));
-        self.changed = true;
+    /// Whether a connected peer knows the cluster's sets, and has the same ones.
+    fn is_confirmed(&self, mesh: &Mesh) -> bool {
+        mesh.records()
+            .any(|peer| mesh.has_session(peer.name) && PolicyState::of(peer).known == Some(self.hash))
     }
 
     /// Updates our record. `in_kernel` is the hash that the reconciler has reported. It is published only once the sets
@@ -255,8 +234,6 @@ impl PolicyEngine {
         let state = PolicyState {
             known: self.known_hash(),
             enforced: if is_final { in_kernel } else { self.published.enforced },
-            had_policy: self.knowledge.had_policy,
-            misses_sets: self.knowledge.misses_sets(),
         };
         if std::mem::replace(&mut self.published, state) != state {
             mesh.set(&(), Some(&state), now);
@@ -265,22 +242,12 @@ impl PolicyEngine {
 
     /// Returns the hash of the policy sets; `None` if they may never have been those of the cluster.
     pub(crate) fn known_hash(&self) -> Option<PolicyHash> {
-        self.knowledge.has_sets().then_some(self.hash)
+        self.missing_sets.is_none().then_some(self.hash)
     }
 
-    /// Whether the policy sets are unknown, and a peer may still send them.
-    pub(crate) fn awaits_sets(&self, mesh: &Mesh) -> bool {
-        self.knowledge.awaits_sets(self.view(mesh))
-    }
-
-    /// Whether the policy sets have been confirmed in this run.
-    pub(crate) fn is_current(&self) -> bool {
-        self.knowledge.trust == Trust::Current && !self.may_inherit
-    }
-
-    /// Whether a new container that policy sets may select would get no permit.
-    pub(crate) fn closes_new_containers(&self) -> bool {
-        !self.is_current() && self.uses_permits()
+    /// Returns what the router waits for if it lacks the policy sets.
+    pub(crate) fn missing_sets(&self) -> Option<Wait> {
+        self.missing_sets
     }
 
     /// Whether pods get their policies from `weft-kube`, and not from policy sets.
@@ -288,14 +255,9 @@ impl PolicyEngine {
         self.kubernetes.is_in_use()
     }
 
-    /// Whether any container could lack a permit. Otherwise the cluster is known never to have had a policy.
-    fn uses_permits(&self) -> bool {
-        self.knowledge.had_policy || !self.knowledge.has_sets()
-    }
-
     /// Returns the hosts that do not enforce this router's policy sets.
     pub(crate) fn lagging(&self, network: &Network) -> Lagging {
-        if self.knowledge.had_policy { Lagging::behind(self.hash, network) } else { Lagging::default() }
+        if self.had_policy { Lagging::behind(self.hash, network) } else { Lagging::default() }
     }
 
     /// Whether all policies that apply to a pod are known.
@@ -325,7 +287,7 @@ impl PolicyEngine {
 
     /// Notes that containers were added or removed, or that their addresses have changed.
     pub(crate) fn containers_changed(&mut self) {
-        self.changed |= self.uses_permits();
+        self.changed |= self.had_policy;
     }
 
     /// Sets the containers' non-Weft interfaces. Returns whether they have changed.
@@ -388,8 +350,7 @@ impl PolicyEngine {
     }
 
     fn policies_changed(&mut self) {
-        self.knowledge.policies_arrived();
-        self.knowledge.had_policy |= !self.is_empty();
+        self.had_policy |= !self.is_empty();
         self.may_inherit = false;
         self.changed = true;
     }
@@ -414,7 +375,7 @@ impl PolicyEngine {
     pub(crate) fn update(&mut self, bridge: &BridgeName, workloads: &Workloads<'_>) {
         // Collect all policies, and the containers for which this host enforces them.
         let (mut policies, pods) = self.kubernetes.with_containers(&workloads.here);
-        let first = (!self.sets.is_empty() && self.knowledge.trust != Trust::Skipped)
+        let first = (!self.sets.is_empty())
             .then(|| self.sets.add_to(&mut policies, workloads, self.kubernetes.is_in_use()));
         let endpoints = (0..).zip(pods).map(|(at, kubernetes)| Endpoints {
             kubernetes,
@@ -433,8 +394,8 @@ impl PolicyEngine {
 
         // Store the results that the CLI and `weft doctor` report.
         let gaps = others::gaps(&workloads.here, &enforcement, &self.others);
-        self.permitted = if self.uses_permits() { members.into_keys().collect() } else { BTreeSet::new() };
-        self.enforcement = Arc::new(enforcement.with_permits(self.permits(&closed)));
+        let permits = self.had_policy.then(|| self.permits(members.into_keys().collect(), &closed));
+        self.enforcement = Arc::new(enforcement.with_permits(permits));
         self.resolved = Resolved::new(policies, gaps, closed);
         self.changed = false;
     }
@@ -445,10 +406,10 @@ impl PolicyEngine {
         containers: impl Iterator<Item = (&'a LocalContainer, Endpoints)>,
     ) -> (BTreeMap<String, Member>, Vec<Closed>) {
         let admission = Admission {
-            knowledge: self.knowledge,
+            missing_sets: self.missing_sets,
+            had_policy: self.had_policy,
             kubernetes: &self.kubernetes,
             has_policies: !self.is_empty(),
-            permitted_before: &self.permitted,
         };
         let (mut members, mut closed) = (BTreeMap::new(), Vec::new());
         for (one, endpoints) in containers {
@@ -466,16 +427,9 @@ impl PolicyEngine {
         (members, closed)
     }
 
-    /// Returns the permits for the kernel. A cluster that has never had a policy needs none unless a container waits.
-    fn permits(&self, closed: &[Closed]) -> Option<Permits> {
-        let had_policy = self.knowledge.had_policy;
-        (had_policy || !closed.is_empty()).then(|| Permits {
-            ports: self.permitted.clone(),
-            closed_elsewhere: closed
-                .iter()
-                .flat_map(|one| others::ports(&self.others, &one.host_veth))
-                .collect(),
-            stamp: had_policy.then(|| self.stamp()),
-        })
+    /// Returns the permits for the kernel. A cluster that has never had a policy needs none.
+    fn permits(&self, ports: BTreeSet<String>, closed: &[Closed]) -> Permits {
+        let closed_elsewhere = closed.iter().flat_map(|one| others::ports(&self.others, &one.host_veth));
+        Permits { ports, closed_elsewhere: closed_elsewhere.collect(), stamp: Some(self.stamp()) }
     }
 }

@@ -305,7 +305,7 @@ impl World {
             Mesh::Established { .. }
             | Mesh::Lost { .. }
             | Mesh::ClusterEntriesChanged
-            | Mesh::CaughtUp
+            | Mesh::Joined { .. }
             | Mesh::RecordChanged { .. }
             | Mesh::Removed { .. }
             | Mesh::ReachabilityChanged { .. }

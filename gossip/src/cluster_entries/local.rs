@@ -141,7 +141,6 @@ impl ClusterEntries {
             for entry in values {
                 renewed.merge(&ClusterEntry { version, ..entry.clone() })?;
             }
-            renewed.settle();
         }
         *self = renewed;
         Ok(())

@@ -25,7 +25,7 @@ fn fresh(ca: Option<u8>) -> ClusterEntries {
 
 fn founder(ca: Option<u8>) -> ClusterEntries {
     let mut entries = fresh(ca);
-    entries.settle();
+    entries.note(Evidence::Founded);
     entries
 }
 

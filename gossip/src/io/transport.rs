@@ -207,7 +207,7 @@ impl Transport {
             report @ (Output::Established { .. }
             | Output::Lost { .. }
             | Output::ClusterEntriesChanged
-            | Output::CaughtUp
+            | Output::Joined { .. }
             | Output::RecordChanged { .. }
             | Output::Removed { .. }
             | Output::ReachabilityChanged { .. }

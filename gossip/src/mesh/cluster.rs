@@ -1,4 +1,4 @@
-//! The cluster that this router belongs to.
+//! The cluster that this router belongs to, and how far the router has started.
 //!
 //! A router without a cluster ID joins the cluster of the first member that it meets, and never changes the ID
 //! afterwards. Routers with different IDs refuse each other. If two routers get different IDs while they already have
@@ -9,11 +9,60 @@ use std::time::Instant;
 
 use super::Mesh;
 use crate::cluster_id::ClusterId;
+use crate::connections::ConnectionState;
 use crate::event::Output;
 use crate::hello::Introduction;
 use crate::peer::PeerName;
+use crate::record::Record;
+use crate::startup::{CatchUp, Evidence, Stage, Startup};
 
 impl Mesh {
+    /// How far this router has started.
+    pub fn startup(&self) -> Startup {
+        Startup { stage: self.cluster_entries.stage(), catch_up: self.catch_up }
+    }
+
+    /// Makes a starting router wait for its peers. It does so by itself if it has a record or a target.
+    pub fn expect_peers(&mut self, now: Instant) {
+        self.catch_up = CatchUp::begin(now);
+    }
+
+    /// Advances the start-up state machine, and publishes the stage.
+    pub(super) fn advance_startup(&mut self, now: Instant) {
+        let stage = self.cluster_entries.stage();
+        // With a CA, one peer cannot prove that this router was removed while it was down.
+        let needs_all_peers = self.cluster_entries.has_ca() && stage == Stage::Member;
+        self.catch_up = self.catch_up.advance(self.anti_entropy.completed > 0, needs_all_peers, now);
+        if stage == Stage::New && self.finds_no_cluster() {
+            self.note(Evidence::NoCluster);
+        }
+        self.set(&(), Some(&self.cluster_entries.stage()), now);
+    }
+
+    fn finds_no_cluster(&self) -> bool {
+        if self.records().next().is_some() {
+            return self.catch_up == CatchUp::Done && self.records().all(|peer| stage_of(peer) == Stage::New);
+        }
+        // A target fails for good only if it is this router itself.
+        self.connections().all(|view| !view.target || view.state == ConnectionState::Failed)
+    }
+
+    fn note(&mut self, evidence: Evidence) {
+        let before = self.cluster_entries.stage();
+        self.cluster_entries.note(evidence);
+        if self.cluster_entries.stage() != before {
+            self.outputs.push_back(Output::ClusterEntriesChanged);
+        }
+    }
+
+    /// Fetches the cluster entries from a peer whose record shows that it has got them.
+    pub(super) fn follow_stage_of(&mut self, peer: PeerName, now: Instant) {
+        let has_entries = |peer: &Record| stage_of(peer).has_entries();
+        if !self.cluster_entries.stage().has_entries() && self.record(peer).is_some_and(has_entries) {
+            self.anti_entropy.prefer(peer, now);
+        }
+    }
+
     /// The ID of this router's cluster; `None` until the router has founded or joined one. The caller persists it.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.connections.connector.introduction().cluster_id
@@ -22,17 +71,22 @@ impl Mesh {
     /// Makes this router a member of the cluster `id`. Does nothing if it already belongs to a cluster.
     pub fn join_cluster(&mut self, id: ClusterId, now: Instant) {
         if self.cluster_id().is_none() {
-            self.connections.connector.introduction_mut().cluster_id = Some(id);
-            self.cluster_entries.join(id);
-            self.set(&(), Some(&id), now);
+            self.set_cluster_id(id, now);
+            self.outputs.push_back(Output::Joined { cluster: id });
         }
+    }
+
+    pub(super) fn set_cluster_id(&mut self, id: ClusterId, now: Instant) {
+        self.connections.connector.introduction_mut().cluster_id = Some(id);
+        self.cluster_entries.join(id);
+        self.set(&(), Some(&id), now);
     }
 
     /// Founds a cluster with a random ID, unless this router already belongs to one. Returns the router's cluster ID.
     pub fn found_cluster(&mut self, now: Instant) -> ClusterId {
         let id = self.cluster_id();
         let id = id.unwrap_or_else(|| ClusterId::from_bytes(self.connections.connector.entropy.bytes()));
-        self.cluster_entries.settle();
+        self.note(Evidence::Founded);
         self.join_cluster(id, now);
         id
     }
@@ -40,7 +94,7 @@ impl Mesh {
     /// Founds the cluster `id`, which this router has elected with others. Does nothing if it already belongs to one.
     pub fn found_cluster_as(&mut self, id: ClusterId, now: Instant) {
         if self.cluster_id().is_none() {
-            self.cluster_entries.settle();
+            self.note(Evidence::Founded);
             self.join_cluster(id, now);
         }
     }
@@ -79,4 +133,8 @@ impl Mesh {
             self.join_cluster(id, now);
         }
     }
+}
+
+fn stage_of(record: &Record) -> Stage {
+    record.entries.get(&()).unwrap_or_default()
 }

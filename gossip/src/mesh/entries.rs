@@ -26,14 +26,7 @@ impl Mesh {
             self.join_cluster(id, now);
         }
         let entry = self.cluster_entries.set(entry)?;
-        // A router that has lost its state must still inherit, even if it is given an entry before it meets a peer.
-        let change = if self.anti_entropy.has_completed() && !self.cluster_entries.is_settled() {
-            self.cluster_entries.settle();
-            self.cluster_entries.snapshot()
-        } else {
-            self.cluster_entries.batch(vec![entry])
-        };
-        self.pass_on_cluster_entries(change, true, now);
+        self.pass_on_cluster_entries(self.cluster_entries.batch(vec![entry]), true, now);
         self.advance(now);
         Ok(())
     }

@@ -177,7 +177,9 @@ fn a_cluster_entry_outlives_its_author_and_its_deletion_reaches_a_host_that_was_
     sim.run_for(SECOND);
     let newcomer = sim.add(towards(&[0]));
     let until = sim.now() + SECOND;
-    while !matches!(sim.step(until).expect("it catches up"), (node, Output::CaughtUp) if node == newcomer) {}
+    while sim.mesh(newcomer).startup().catch_up != crate::CatchUp::Done {
+        sim.step(until).expect("it catches up");
+    }
     assert_eq!(value_at(&sim, newcomer), Some(1));
     sim.kill(2);
     set_value(&mut sim, 0, None);

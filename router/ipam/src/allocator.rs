@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
-use weft_gossip::PeerName;
+use weft_gossip::{PeerName, Startup};
 
 use super::{
     address::Span,
@@ -34,8 +34,6 @@ use super::{
 /// otherwise.
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 const LONG_INTERVAL: Duration = Duration::from_secs(30);
-/// How long allocation pauses after a restart, while the peers' records arrive.
-const START_PAUSE: Duration = Duration::from_secs(2);
 /// The maximum length of a container ID, in bytes.
 const ID_LIMIT: usize = 1024;
 /// The maximum number of leases on one host, all of which must fit into its record. A bridge has at most 1,023 ports.
@@ -68,10 +66,7 @@ pub struct Allocator {
     answers: Answers,
     sharing: Sharing,
     heirs: Heirs,
-    /// The end of the pause after a restart. This router may have been removed while it was down.
-    syncing_until: Option<Instant>,
-    /// Whether this router has restarted or lost its state, and has not yet received the records of all peers.
-    awaits_records: bool,
+    startup: Startup,
     next_check: Instant,
     /// When `advance` next has work to do.
     due: Instant,
@@ -93,8 +88,7 @@ impl Allocator {
             answers: Answers::default(),
             sharing: Sharing::new(config.range.into()),
             heirs: Heirs::default(),
-            syncing_until: None,
-            awaits_records: false,
+            startup: Startup::default(),
             next_check: now,
             due: now,
             changes: Changes::default(),
@@ -107,7 +101,7 @@ impl Allocator {
     /// # Errors
     /// Returns why all or part of the snapshot was discarded. A snapshot of another peer is ignored entirely. If the
     /// ring is corrupt or belongs to another range, the leases are kept.
-    pub fn restore(&mut self, saved: Snapshot, now: Instant) -> Result<(), String> {
+    pub fn restore(&mut self, saved: Snapshot) -> Result<(), String> {
         if saved.me != self.me {
             return Err(format!("the saved IPAM state belongs to peer {}", saved.me));
         }
@@ -116,9 +110,9 @@ impl Allocator {
         saved.abandoned.iter().for_each(|address| self.pool.abandon((*address).into()));
         if saved.range != self.config.range {
             self.election.range_changed |= saved.cluster.is_some();
-            let (before, now) = (saved.range, self.config.range);
             return Err(format!(
-                "the saved ring is for the range {before}, not {now}; addresses in use were kept"
+                "the saved ring is for the range {}, not {}; addresses in use were kept",
+                saved.range, self.config.range
             ));
         }
         if !saved.ring.iter().chain(&saved.declaration).all(|segment| segment.is_valid(self.range())) {
@@ -127,9 +121,6 @@ impl Allocator {
         (self.election.vote, self.election.voters) = (saved.vote, saved.voters);
         self.ownership =
             saved.cluster.map(|cluster| Ownership::new(self.me, cluster, &saved.ring, &saved.declaration));
-        if self.owners().keys().any(|owner| *owner != self.me) {
-            (self.syncing_until, self.awaits_records) = (Some(now + START_PAUSE), true);
-        }
         self.refresh_pool();
         Ok(())
     }
@@ -157,7 +148,7 @@ impl Allocator {
             range: self.config.range,
             cluster: self.cluster(),
             free: self.pool.free_count(),
-            vote: self.election.is_voter().then(|| self.election.vote.clone()),
+            vote: self.is_voter().then(|| self.election.vote.clone()),
             awaited: self.election.awaited.clone(),
         };
         let segments = self.ownership.as_ref().map(Ownership::published).unwrap_or_default();
@@ -185,9 +176,12 @@ impl Allocator {
         }
     }
 
-    /// Notes that this router has completed an anti-entropy exchange with a peer, so its copies of records are current.
-    pub fn caught_up(&mut self, now: Instant) {
-        (self.awaits_records, self.due) = (false, now);
+    /// Sets how far the router has started. While it waits for its peers, it gives out no address: it may have been
+    /// removed while it was down, and may lack records that list addresses.
+    pub fn set_startup(&mut self, startup: Startup, now: Instant) {
+        if std::mem::replace(&mut self.startup, startup) != startup {
+            self.due = now;
+        }
     }
 
     /// Allocates an address in the subnet `within`, by default the whole range. Returns the address that `id` already
@@ -212,9 +206,7 @@ impl Allocator {
         }
         self.check_room()?;
         self.prime(now)?;
-        if self.is_paused(now) {
-            return Err(IpamError::Waiting("IPAM to synchronise with its peers".to_owned()));
-        }
+        self.check_caught_up()?;
         let address = self.choose(subnet, now)?;
         self.adopt(id, address.into(), now);
         Ok(address.into())
@@ -243,6 +235,7 @@ impl Allocator {
             }
             if range.contains(&address) {
                 self.prime(now)?;
+                self.check_caught_up()?;
                 self.obtain(address, now)?;
             }
         }
@@ -257,8 +250,6 @@ impl Allocator {
             return;
         }
         self.pool.lease(id, address);
-        // Without a ring, an address of the range can only have come from an earlier cluster.
-        self.election.has_trace |= self.config.range.contains(&address);
         self.changed(now);
     }
 
@@ -295,9 +286,11 @@ impl Allocator {
         Ok(())
     }
 
-    /// Whether allocation is paused. Claims for specific addresses are still served during a pause.
-    fn is_paused(&self, now: Instant) -> bool {
-        self.syncing_until.is_some_and(|until| now < until)
+    fn check_caught_up(&self) -> Result<(), IpamError> {
+        if self.startup.catch_up.is_waiting() {
+            return Err(IpamError::Waiting("IPAM to synchronise with its peers".to_owned()));
+        }
+        Ok(())
     }
 
     /// Requests addresses from the routers that own them. Returns an error that describes the progress of the query.
@@ -368,8 +361,6 @@ impl Allocator {
         self.follow_records();
         self.follow_tombstones();
         let has_gained = self.pool.set_owned(&self.owned());
-        // With a CA, one peer cannot prove that this router was removed, so one exchange must not end the pause.
-        self.syncing_until.take_if(|_| !self.awaits_records && !self.config.has_ca);
         self.claim_unowned(now);
         self.request_block(now);
         self.queries.close(&self.pool, now);
@@ -378,10 +369,10 @@ impl Allocator {
         if has_gained {
             self.answers.denied.clear();
         } else {
-            self.give(!self.is_paused(now), now);
+            self.give(!self.startup.catch_up.is_waiting(), now);
         }
         self.changes.must_save |= promises(self) != before;
-        let timers = [self.needed_until, self.syncing_until].into_iter();
+        let timers = [self.needed_until].into_iter();
         let timers = timers.chain(self.election.timers()).chain(self.queries.timers());
         let next = timers.flatten().filter(|at| *at > now).fold(self.next_check, Instant::min);
         self.due = if has_gained { now } else { next };

@@ -41,8 +41,6 @@ pub(super) struct Election {
     given_voters: Option<usize>,
     /// The ID of the cluster that this router belongs to, whether or not it has the ring.
     pub(super) cluster: Option<ClusterId>,
-    /// Whether the host shows signs of an earlier cluster, whose ID may be lost.
-    pub(super) has_trace: bool,
     /// Whether this router had a ring for another address range, and has none for the configured range yet.
     pub(super) range_changed: bool,
     listens_until: Instant,
@@ -69,7 +67,6 @@ impl Election {
             range: config.range,
             given_voters: config.voters,
             cluster: None,
-            has_trace: false,
             range_changed: false,
             listens_until: now + LISTEN_TIME,
             vote,
@@ -93,11 +90,6 @@ impl Election {
         [self.stuck_at, self.gathering_until, Some(self.listens_until)]
     }
 
-    /// Whether this router takes part in the ring bootstrap. Otherwise it has a ring, or only joins one.
-    pub(super) fn is_voter(&self) -> bool {
-        self.range_changed || self.cluster.is_none() && !self.has_trace
-    }
-
     /// The members that have the ring that this router needs, each with its cluster.
     pub(super) fn with_ring<'a>(
         &self,
@@ -117,9 +109,8 @@ impl Election {
         rng: &mut Xoshiro256PlusPlus,
         now: Instant,
     ) -> Option<(ClusterId, Ring)> {
-        self.update_voters(members);
         let is_listening = self.given_voters.is_none() && self.expected == 0 && now < self.listens_until;
-        if !self.is_voter() || is_listening || self.pending_join(members).is_some() {
+        if is_listening || self.pending_join(members).is_some() {
             return None;
         }
         let before = self.vote.clone();
@@ -147,7 +138,7 @@ impl Election {
             .then_some((self.cluster.unwrap_or(decree.cluster_id), ring))
     }
 
-    fn update_voters(&mut self, members: &Members) {
+    pub(super) fn update_voters(&mut self, members: &Members) {
         for (name, _) in members.iter() {
             if self.voters.len() < VOTER_LIMIT {
                 self.voters.insert(name);
@@ -179,14 +170,15 @@ impl Election {
         self.given_voters.map_or(1 + self.voters.len().max(self.expected), |given| given.max(1))
     }
 
-    /// The state of a router that has no ring: whether it can bootstrap one, or what it waits for.
+    /// The state of a router that has no ring and does not vote.
+    pub(super) fn joining(&self, members: &Members) -> IpamState {
+        let reason = "this host has joined a cluster before, and no reachable peer has that cluster's ring";
+        IpamState::Joining(format!("{reason}{}", self.other_ranges(members)))
+    }
+
+    /// The state of a voter: whether it can bootstrap a ring, or what it waits for.
     pub(super) fn state(&self, members: &Members) -> IpamState {
         let other_ranges = self.other_ranges(members);
-        if !self.is_voter() {
-            let reason =
-                "this host has joined a cluster before, and no reachable peer has that cluster's ring";
-            return IpamState::Joining(format!("{reason}{other_ranges}"));
-        }
         if let Some(reason) = self.pending_join(members) {
             return IpamState::Waiting(reason);
         }

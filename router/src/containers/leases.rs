@@ -137,7 +137,7 @@ impl Containers {
         if self.retry_replacement_at.is_some_and(|at| now < at) {
             return false;
         }
-        let Ok(allocator) = addresses.synced_allocator(now) else { return false };
+        let Ok(allocator) = addresses.allocator() else { return false };
         let within = self.settings.range.filter(|range| range.contains(&lost.trunc())).map(|_| lost.trunc());
         let address = match allocator.allocate(EXPOSE_ID, within, now) {
             Ok(address) => address,

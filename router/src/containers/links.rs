@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use ipnet::Ipv4Net;
 use weft_fastpath::{AttachedLink, MacAddr};
+use weft_gossip::Stage;
 use weft_ipam::arbiter::Timestamp;
 
 use super::Containers;
@@ -51,13 +52,21 @@ impl Containers {
     /// Handles the reconciler's list of container links.
     ///
     /// Removes attachments whose namespace is gone, and those left incomplete by a crash. An incomplete link has no
-    /// carrier, because the interface in the container is brought up last.
-    pub(crate) fn handle_links(&mut self, links: &[AttachedLink], addresses: &mut Addresses, now: Instant) {
+    /// carrier, because the interface in the container is brought up last. After a loss of state, such a link may
+    /// belong to a running container, so it stays.
+    pub(crate) fn handle_links(
+        &mut self,
+        links: &[AttachedLink],
+        stage: Stage,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) {
         // Adopt unknown links only at startup. An unknown link seen later was just detached and is awaiting removal.
         if !std::mem::replace(&mut self.has_seen_links, true) {
             self.adopt_links(links, addresses, now);
             let is_unknown = |link: &&AttachedLink| !self.attachments.contains_key(&(&link.port).into());
-            let incomplete = links.iter().filter(is_unknown).filter(|link| self.has_state && !link.carrier);
+            let incomplete =
+                links.iter().filter(is_unknown).filter(|link| stage.has_entries() && !link.carrier);
             self.changes.gone_links.extend(incomplete.map(|link| link.port.clone()).collect::<Vec<_>>());
         }
         let standing: BTreeMap<LinkKey, &AttachedLink> =

@@ -113,7 +113,7 @@ impl Reservations {
         let error = match wait.refused.clone().filter(|(at, _)| now < *at + CLAIM_RETRY_DELAY) {
             Some((_, error)) => error,
             None => {
-                let Err(error) = addresses.synced_allocator(now)?.claim(id, &[address], now) else {
+                let Err(error) = addresses.allocator()?.claim(id, &[address], now) else {
                     return Ok(Some(address));
                 };
                 wait.refused = matches!(error, IpamError::Refused(_)).then(|| (now, error.clone()));

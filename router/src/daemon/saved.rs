@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 use weft_api::DNS_ADDRESS;
 use weft_fastpath::{Fastpath, PROBE_ADDRESS};
-use weft_gossip::Identity;
+use weft_gossip::{EntryBatch, Identity};
 
 use super::resources::HostResources;
 use super::settings::{identity, log_start, next_state, node_config};
@@ -28,7 +28,9 @@ pub(super) async fn restore(
     }
     let mut state = next_state(config, loaded)?;
     let identity = identity(config, store)?;
-    state.launch.has_lost_state |= loaded.bytes.is_none() && (store.was_used() || resources.has_leftovers);
+    if loaded.bytes.is_none() && (store.was_used() || resources.has_leftovers) {
+        state.cluster_entries = EntryBatch::lost();
+    }
     let mut node_config = node_config(config, identity.clone(), &state, kernel)?;
     // Save the new incarnation before contacting any peer, so that it is never reused. If the save fails, start
     // anyway: a reused incarnation is raised through gossip, as after restoring a snapshot.
@@ -38,11 +40,8 @@ pub(super) async fn restore(
     let found = kernel_findings(&resources.fastpath).await?;
     node_config.datapaths.sleeve = config.sleeve.then_some(resources.listen.port());
     node_config.mesh.directory = store.directory();
-    node_config.policies = PolicyStart {
-        skips_saved: false,
-        awaits_kubernetes: config.await_policies,
-        stamp: resources.fastpath.firewall.stamp(),
-    };
+    node_config.policies =
+        PolicyStart { awaits_kubernetes: config.await_policies, stamp: resources.fastpath.firewall.stamp() };
     let mut node = Node::new(node_config, state, clock::now());
     node.set_clock(clock::unix_time(), clock::now());
     node.adopt_kernel(&found, clock::now());

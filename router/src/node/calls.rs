@@ -147,7 +147,6 @@ impl Calls<'_> {
 
     fn found(&mut self, force: bool) -> Attempt {
         let founded = self.peers.found_on_request(force, self.now)?;
-        self.local.policies.founded_here();
         Ok(self.save(founded))
     }
 
@@ -275,12 +274,12 @@ impl Calls<'_> {
 
     fn allocate(&mut self, id: &str, within: Option<Ipv4Net>) -> Attempt {
         let within = within.map(|net| net.trunc());
-        let address = self.peers.addresses.synced_allocator(self.now)?.allocate(id, within, self.now)?;
+        let address = self.peers.addresses.allocator()?.allocate(id, within, self.now)?;
         Ok(self.addresses(&[address]))
     }
 
     fn claim(&mut self, id: &str, address: Ipv4Addr) -> Attempt {
-        self.peers.addresses.synced_allocator(self.now)?.claim(id, &[address], self.now)?;
+        self.peers.addresses.allocator()?.claim(id, &[address], self.now)?;
         Ok(self.addresses(&[address]))
     }
 
@@ -357,7 +356,7 @@ impl Calls<'_> {
     /// Returns a policy set. The client builds the next version on it, so an outdated one would lose policies.
     fn policy_set(&self, name: &str) -> Attempt {
         // The caller edits this set and writes it back, which must not erase policies that this router has not seen.
-        if self.peers.network.is_catching_up() || self.local.policies.awaits_sets(&self.peers.network.mesh) {
+        if self.peers.network.is_catching_up() || !self.peers.network.mesh.startup().stage.has_entries() {
             return Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()));
         }
         Ok(Success::Now(Response::PolicySet(self.local.policies.sets().applied(name))))

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_api::{ApiError, EntryState, ListedEntry, Response, Token, parse_full_name};
-use weft_gossip::{ClusterEntry, ClusterId, EntryError};
+use weft_gossip::{ClusterEntry, ClusterId, EntryError, Stage};
 
 use super::calls::{Attempt, Calls, Success};
 use crate::api::{Failure, done};
@@ -37,10 +37,6 @@ impl Calls<'_> {
             return Err(unreadable().into());
         };
         self.peers.network.mesh.set_cluster_entry(entry, self.now).map_err(refused)?;
-        if matches!(answer, Success::Applied(Pending::Policies(_))) {
-            self.local.policies.applied_here(&self.peers.network.mesh);
-            self.durability.change();
-        }
         Ok(answer)
     }
 
@@ -78,11 +74,10 @@ impl Calls<'_> {
 
     /// Founds a cluster, after giving the dial targets time to show that there is one already.
     fn found_for_signature(&mut self) -> Result<ClusterId, Failure> {
-        self.peers.check_has_no_trace()?;
+        self.peers.check_may_found()?;
         let mesh = &mut self.peers.network.mesh;
         let targets = mesh.targets();
         if targets.is_empty() || self.now >= self.call.since + SEARCH_TIME {
-            self.local.policies.founded_here();
             return Ok(self.peers.found(self.now).0);
         }
         if self.now == self.call.since {
@@ -109,7 +104,7 @@ impl Calls<'_> {
             cluster_id: cluster.map(|id| id.to_string()),
             ca: replica.ca().map(|key| Token::CaPublicKey.write(key)),
             next_version: replica.next_version(),
-            is_new: replica.is_settled()
+            is_new: replica.stage() == Stage::Member
                 && replica.iter().next().is_none()
                 && mesh.records().next().is_none(),
             entries,
@@ -121,7 +116,7 @@ impl Calls<'_> {
         let mesh = &mut self.peers.network.mesh;
         let lost =
             mesh.records().find(|record| !mesh.reaches(record.name)).map(|record| record.nickname.clone());
-        let unsynced = || joining::first_silent(mesh).filter(|_| !mesh.cluster_entries().is_settled());
+        let unsynced = || joining::first_silent(mesh).filter(|_| !mesh.startup().stage.has_entries());
         if let Some(silent) = lost.or_else(unsynced).filter(|_| !force) {
             return Err(Failure::NotYet(format!(
                 "{silent} does not answer, and changes made there would be lost: start its router, remove the peer, or \

@@ -29,7 +29,7 @@ use crate::status::{Overview, drops};
 use crate::store::State;
 use crate::vip::{PlanContext, VipController};
 
-/// The longest time that a new container waits for its policies. Usually they are known before it is attached.
+/// The longest time that a new pod waits for `weft-kube`. Usually its policies are known before it is attached.
 const POLICIES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The part of the control plane that manages this host.
@@ -65,9 +65,8 @@ impl LocalHost {
     ) -> Self {
         let (mesh, addresses) = (&peers.network.mesh, &mut peers.addresses);
         let shared = || Arc::clone(&settings);
-        let has_state = state.launch.incarnation > 1;
         Self {
-            policies: PolicyEngine::new(state.policies, mesh, policies, state.launch.has_lost_state, seed),
+            policies: PolicyEngine::new(state.policies, mesh, policies, seed),
             dns_clients: DnsClients::default(),
             denials: Denials::default(),
             docker: DockerPlugin::new(now),
@@ -76,7 +75,6 @@ impl LocalHost {
             containers: Containers::new(
                 shared(),
                 (state.attachments, state.host),
-                has_state,
                 !mesh.psk().is_open(),
                 addresses,
                 now,
@@ -95,7 +93,7 @@ impl LocalHost {
         outputs: &mut VecDeque<Output>,
         now: Instant,
     ) -> Result<ContainerLink, Failure> {
-        self.check_policies_known(&request, now - call.since, &peers.network)?;
+        self.check_policies_known(&request, now - call.since, peers, now)?;
         if self.vips.has_egress_for(&request.attachment) {
             self.become_gateway(&mut peers.addresses, outputs, now)?;
         }
@@ -105,13 +103,14 @@ impl LocalHost {
         }
     }
 
-    /// Checks that the container's policies are known. If not, the router retries the call internally. After
-    /// `POLICIES_TIMEOUT`, a pod's runtime gets the error, and any other container is attached without a permit.
+    /// Checks that the container's policies are known, so that it can talk once it is attached. If not, the router
+    /// retries the call until its timeout. A pod's runtime gets the error after `POLICIES_TIMEOUT`.
     fn check_policies_known(
         &self,
         request: &AttachRequest,
         waited: Duration,
-        net: &Network,
+        peers: &mut Peers,
+        now: Instant,
     ) -> Result<(), Failure> {
         let may_wait = waited < POLICIES_TIMEOUT;
         if let Some(pod) = request.attachment.pod_name()
@@ -124,10 +123,19 @@ impl LocalHost {
         }
         // Pods get their policies from `weft-kube`; other containers get them by gossip.
         let is_pod = request.attachment.pod_name().is_some() && self.policies.has_kubernetes();
-        // Even a cluster that had no policy may have got its first one while this router was stopped.
-        let is_syncing = net.is_catching_up() && !self.policies.is_current();
-        if !is_pod && (is_syncing || may_wait && self.policies.closes_new_containers()) {
-            return Err(Failure::NotYet("the policies of the cluster are not known yet".to_owned()));
+        if is_pod {
+            return Ok(());
+        }
+        if let Some(wait) = self.policies.missing_sets() {
+            // A router without a ring names the peers that it waits for, and may have to start an election.
+            if let Some(allocator) = &mut peers.addresses.allocator {
+                allocator.prime(now)?;
+            }
+            return Err(Failure::NotYet(format!("{}; {}", wait.reason(), wait.advice())));
+        }
+        // The policies may have changed while this router was stopped.
+        if peers.network.is_catching_up() {
+            return Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()));
         }
         Ok(())
     }

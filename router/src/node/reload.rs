@@ -26,7 +26,7 @@ impl Node {
         dropped.retain(|target| !resume && before.contains(&target.to_string()) && !peers.contains(target));
         network.mesh.forget_targets(&dropped, now);
         network.mesh.add_targets(peers, now);
-        self.peers.addresses.peers_changed(&[].into(), false, &network.mesh, now);
+        self.peers.addresses.peers_changed(&[].into(), &network.mesh, now);
         self.durability.change();
         self.reconcile(now);
     }

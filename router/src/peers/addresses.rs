@@ -39,11 +39,8 @@ pub(crate) struct Addresses {
     update_at: Option<Instant>,
     /// The cluster ID that the allocator was last given.
     cluster: Option<ClusterId>,
-    caught_up: bool,
     /// Whether the peers refuse this router as a clone. Its addresses then belong to the original.
     is_clone: bool,
-    /// Whether the router has just started, and may lack records that list addresses.
-    is_catching_up: bool,
     published: AllocatorEntries,
     /// Whether the allocator's current record entries may differ from `published`.
     has_unpublished: bool,
@@ -60,9 +57,7 @@ impl Addresses {
             changed_peers: known.chain(network.mesh.departed().map(|(peer, _)| peer)).collect(),
             update_at: None,
             cluster: None,
-            caught_up: false,
             is_clone: false,
-            is_catching_up: network.is_catching_up(),
             published: AllocatorEntries::default(),
             has_unpublished: true,
             being_saved: None,
@@ -80,24 +75,18 @@ impl Addresses {
         self.allocator.as_mut().ok_or_else(|| ApiError::failed("address allocation is off (--range none)"))
     }
 
-    /// Returns the allocator for a new lease. After a start, that waits until the peers' records have arrived.
-    pub(crate) fn synced_allocator(&mut self, now: Instant) -> Result<&mut Allocator, Failure> {
-        let is_catching_up = self.is_catching_up;
-        let allocator = self.allocator()?;
-        if is_catching_up && allocator.prime(now).is_ok() {
-            return Err(IpamError::Waiting("IPAM to synchronise with its peers".to_owned()).into());
-        }
-        Ok(allocator)
-    }
-
     /// Returns the allocator's leases, with their ids.
     pub(crate) fn leases(&self) -> impl Iterator<Item = (&str, Ipv4Addr)> {
         self.allocator.iter().flat_map(Allocator::leases)
     }
 
-    /// Passes the changed leases of all routers to the allocator. Unlike membership changes, they are never delayed.
+    /// Passes the start-up state and the changed leases of all routers to the allocator. Unlike membership changes, they
+    /// are never delayed.
     pub(crate) fn follow_leases(&mut self, network: &mut Network, now: Instant) {
-        self.is_catching_up = network.is_catching_up();
+        let startup = network.mesh.startup();
+        if self.allocator.as_ref().is_some_and(|allocator| allocator.startup() != startup) {
+            self.update_members(network, now);
+        }
         let changed = network.take_changed_leases();
         if let Some(allocator) = &mut self.allocator {
             allocator.follow_leases(network.arbiter(), changed, now);
@@ -136,15 +125,8 @@ impl Addresses {
     }
 
     /// Notes that peers or dial targets have changed, and schedules a batched update of the allocator.
-    pub(crate) fn peers_changed(
-        &mut self,
-        peers: &BTreeSet<PeerName>,
-        caught_up: bool,
-        mesh: &Mesh,
-        now: Instant,
-    ) {
+    pub(crate) fn peers_changed(&mut self, peers: &BTreeSet<PeerName>, mesh: &Mesh, now: Instant) {
         self.changed_peers.extend(peers);
-        self.caught_up |= caught_up;
         let count = || u32::try_from(mesh.records().count()).unwrap_or(u32::MAX);
         self.update_at.get_or_insert_with(|| now + DELAY_PER_PEER.saturating_mul(count()));
     }
@@ -169,9 +151,7 @@ impl Addresses {
                 now,
             );
         }
-        if std::mem::take(&mut self.caught_up) {
-            allocator.caught_up(now);
-        }
+        allocator.set_startup(network.mesh.startup(), now);
     }
 
     /// Advances the allocator. Returns whether it made progress.

@@ -32,8 +32,8 @@ impl Peers {
     }
 
     /// Checks that this router may found a cluster without `weft found`. One that has lost its state only joins.
-    pub(crate) fn check_has_no_trace(&self) -> Result<(), Failure> {
-        if self.has_lost_state {
+    pub(crate) fn check_may_found(&self) -> Result<(), Failure> {
+        if !self.network.mesh.startup().stage.may_vote() {
             return Err(Failure::NotYet(format!("this host has lost its state: {FOUND_ADVICE}")));
         }
         Ok(())

@@ -8,9 +8,6 @@ use weft_gossip::ClusterId;
 pub struct Launch {
     /// The cluster that this router belongs to; `None` until it has founded or joined one.
     pub cluster_id: Option<ClusterId>,
-    /// Whether a start has found signs of an earlier router on this host, but not its state. That router may have
-    /// belonged to a cluster, so this one founds none by itself.
-    pub has_lost_state: bool,
     /// The number of times this router has started. Each new value is saved before it is gossiped.
     pub incarnation: u64,
     /// The peers on the command line of the last launch. A launch with the same list leaves `targets` unchanged.

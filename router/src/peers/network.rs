@@ -19,10 +19,10 @@ pub(crate) mod status;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use weft_fastpath::{MacAddr, Remote, Uplink};
-use weft_gossip::{ClusterId, Connected, Input, Mesh, PeerName, Record};
+use weft_gossip::{CatchUp, ClusterId, Connected, Input, Mesh, PeerName, Record};
 use weft_ipam::arbiter::{Arbiter, Lease, LeaseList, Lessee};
 use weft_ipam::published::AllocatorSummary;
 use weft_sleeve::dataplane::Command;
@@ -39,9 +39,6 @@ use endpoints::Endpoints;
 use joining::Joining;
 use locations::{Locations, claims};
 
-/// The longest time that a starting router delays attaching containers while it syncs with its peers.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// What has changed since [`Network::advance`] was last called.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterChanges {
@@ -54,8 +51,6 @@ pub(crate) struct ClusterChanges {
     pub(crate) joined: bool,
     /// Whether the cluster entries have changed.
     pub(crate) cluster_entries: bool,
-    /// Whether this router has completed its first full sync with a peer since it started.
-    pub(crate) caught_up: bool,
     /// The leases of a run of this router that its state file does not know.
     pub(crate) former_leases: Option<LeaseList>,
     /// The addresses that were in use on the hosts that have just been removed.
@@ -67,8 +62,6 @@ pub(crate) struct Network {
     settings: Arc<Settings>,
     pub(crate) mesh: Mesh,
     pub(crate) joining: Joining,
-    /// The cluster ID of the mesh when [`Network::advance`] last ran.
-    cluster_id: Option<ClusterId>,
     profiles: Profiles,
     pub(crate) datapaths: Datapaths,
     site_links: SiteLinks,
@@ -78,9 +71,6 @@ pub(crate) struct Network {
     settled: BTreeMap<Ipv4Addr, MacAddr>,
     locations: Locations,
     endpoints: Endpoints,
-    /// The deadline for the initial sync with the peers after startup; `None` once the router has stopped waiting.
-    catches_up_until: Option<Instant>,
-    has_caught_up: bool,
     cluster_changes: ClusterChanges,
     /// The peers that may have changed since [`Network::distribute`] was last called.
     changed: BTreeSet<PeerName>,
@@ -97,10 +87,7 @@ impl Network {
         launched_with: Vec<String>,
         now: Instant,
     ) -> Self {
-        let is_alone = mesh.records().next().is_none() && mesh.targets().is_empty();
         let mut network = Self {
-            catches_up_until: (!is_alone).then_some(now + CATCH_UP_TIMEOUT),
-            cluster_id: mesh.cluster_id(),
             joining: Joining { launched_with },
             profiles: Profiles::new(settings.site.clone(), settings.gateway),
             site_links: SiteLinks::new(settings.site.clone()),
@@ -108,7 +95,6 @@ impl Network {
             mesh,
             datapaths,
             handshakes,
-            has_caught_up: false,
             arbiter: Arbiter::default(),
             settled: BTreeMap::new(),
             locations: Locations::default(),
@@ -220,17 +206,14 @@ impl Network {
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let parts = [self.mesh.poll_timeout(), self.datapaths.poll_timeout(), self.handshakes.poll_timeout()];
-        parts.into_iter().chain([self.catches_up_until]).flatten().min()
+        parts.into_iter().flatten().min()
     }
 
     /// Routes pending outputs between the mesh, the datapath selector and the handshakes. Returns what has changed.
     pub(crate) fn advance(&mut self, now: Instant) -> ClusterChanges {
-        self.catches_up_until.take_if(|until| *until <= now);
-        if let Some(id) = self.mesh.cluster_id().filter(|_| self.cluster_id.is_none()) {
-            self.joined(id, now);
-        }
         // After the first sync, another record under our name can only come from a clone.
-        let former = self.mesh.take_former_entries().filter(|_| !self.has_caught_up);
+        let former =
+            self.mesh.take_former_entries().filter(|_| self.mesh.startup().catch_up != CatchUp::Done);
         self.cluster_changes.former_leases = former.map(|entries| entries.all().collect());
         loop {
             while let Some(output) = self.mesh.poll_output() {
@@ -251,7 +234,7 @@ impl Network {
     /// Handles the router's new cluster ID, which may put known peers into another cluster.
     fn joined(&mut self, id: ClusterId, now: Instant) {
         tracing::info!(%id, "the router is now a member of a cluster");
-        (self.cluster_id, self.cluster_changes.joined) = (Some(id), true);
+        self.cluster_changes.joined = true;
         for peer in self.mesh.records().map(|record| record.name).collect::<Vec<_>>() {
             self.record_changed(peer, now);
         }
@@ -277,10 +260,7 @@ impl Network {
             Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, now),
             Mesh::Removed { peer, nickname } => self.removed(peer, nickname.as_deref(), now),
             Mesh::ClusterEntriesChanged => self.cluster_changes.cluster_entries = true,
-            Mesh::CaughtUp => {
-                self.cluster_changes.caught_up = true;
-                (self.catches_up_until, self.has_caught_up) = (None, true);
-            }
+            Mesh::Joined { cluster } => self.joined(cluster, now),
             Mesh::Refused { remote, reason } => {
                 tracing::warn!(%remote, reason, "connection refused");
                 if self.mesh.is_refused_as_clone() {
@@ -551,7 +531,7 @@ impl Network {
 
     /// Whether this router has just started and may not have caught up with its peers yet.
     pub(crate) fn is_catching_up(&self) -> bool {
-        self.catches_up_until.is_some()
+        self.mesh.startup().catch_up.is_waiting()
     }
 
     /// Whether the peer is reached over a kernel datapath, which works without a running router.

@@ -27,10 +27,6 @@ pub struct PolicyState {
     pub known: Option<PolicyHash>,
     /// The sets that are both in the kernel and on disk; `None` if the kernel rejected the rules, or has none yet.
     pub enforced: Option<PolicyHash>,
-    /// Whether the cluster has ever had a policy.
-    pub had_policy: bool,
-    /// Whether the router does not know the sets, but has a sign that the cluster is not new.
-    pub misses_sets: bool,
 }
 
 impl PolicyState {

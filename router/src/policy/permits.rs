@@ -3,13 +3,10 @@
 //! [`permit`] is the only function that makes one. Its two arguments are proofs that only this module can construct:
 //! that the container's identity is final, and that the policies for it are known.
 
-use std::collections::BTreeSet;
-
 use weft_api::DoctorLine;
 use weft_fastpath::Member;
 
 use super::LocalContainer;
-use super::knowledge::{Knowledge, Trust};
 use super::kubernetes::Kubernetes;
 
 /// The most containers that one line of `weft doctor` names.
@@ -30,13 +27,11 @@ pub(super) enum Identity {
 
 /// What a container without a permit waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Wait {
+pub(crate) enum Wait {
     /// The policy sets, from a peer.
     Peer,
-    /// A peer's confirmation of the saved sets.
-    Confirmation,
-    /// Policies that replace the skipped ones.
-    NewPolicies,
+    /// The policy sets that the kernel enforced, and that no router has any more.
+    LostPolicies,
     /// The policies of a pod, from `weft-kube`.
     Kubernetes,
     /// Its names, from `weft-docker`.
@@ -46,27 +41,25 @@ pub(super) enum Wait {
 }
 
 impl Wait {
-    pub(super) fn reason(self) -> &'static str {
+    pub(crate) fn reason(self) -> &'static str {
         match self {
             Self::Peer => "no peer has sent the network policies yet",
-            Self::Confirmation => "no peer has confirmed the saved network policies yet",
-            Self::NewPolicies => "the saved policies were left out",
+            Self::LostPolicies => {
+                "the network policies that this host enforced were lost with its saved state"
+            }
             Self::Kubernetes => "weft-kube has not sent the policies yet",
             Self::Docker => "weft-docker has not sent the names that policies select by",
             Self::Attach => "the names that policies select by were lost with the saved state",
         }
     }
 
-    pub(super) fn advice(self) -> &'static str {
+    pub(crate) fn advice(self) -> &'static str {
         match self {
             Self::Peer => {
-                "connect a peer that has them; if there is none, run `weft found --force`, and then `weft policy apply` or `weft policy remove`"
+                "connect this host to a member of the cluster; only if every host has lost its state, run `weft found` on one of them"
             }
-            Self::Confirmation => {
-                "restore the connection to a peer; to go on without one, run `weft policy apply` or `weft policy remove` here"
-            }
-            Self::NewPolicies => {
-                "run `weft policy apply` again; in Kubernetes, the policies are restored within a minute"
+            Self::LostPolicies => {
+                "connect this host to a peer that has them, or run `weft policy apply` again"
             }
             Self::Kubernetes => "check that weft-kube is running on this node, and read its log",
             Self::Docker => "check that weft-docker is running on this host, and read its log",
@@ -104,12 +97,13 @@ pub(super) struct Endpoints {
 
 /// Everything that the decision depends on.
 pub(super) struct Admission<'a> {
-    pub(super) knowledge: Knowledge,
+    /// What the router waits for if it lacks the policy sets.
+    pub(super) missing_sets: Option<Wait>,
+    /// Whether the cluster has ever had a policy.
+    pub(super) had_policy: bool,
     pub(super) kubernetes: &'a Kubernetes,
     /// Whether any source has a policy at the moment.
     pub(super) has_policies: bool,
-    /// The host veths that had a permit under the saved sets.
-    pub(super) permitted_before: &'a BTreeSet<String>,
 }
 
 impl Admission<'_> {
@@ -137,28 +131,16 @@ impl Admission<'_> {
         is_pod: bool,
         endpoints: Endpoints,
     ) -> Result<KnownPolicies, Wait> {
-        let Knowledge { trust, had_policy, .. } = self.knowledge;
         let is_lost = matches!(container.identity, Identity::Lost { .. });
-        if trust == Trust::Skipped {
-            return Err(Wait::NewPolicies);
-        }
-        let lacks_all = had_policy && self.kubernetes.is_awaited() && (is_pod || is_lost);
+        let lacks_all = self.had_policy && self.kubernetes.is_awaited() && (is_pod || is_lost);
         let lacks_pod = endpoints.kubernetes.is_none()
             && container.pod.as_ref().is_some_and(|pod| !self.kubernetes.knows(pod));
         if lacks_all || lacks_pod {
             return Err(Wait::Kubernetes);
         }
-        let had_permit =
-            container.host_veth.as_ref().is_some_and(|port| self.permitted_before.contains(port));
-        let has_sets = match trust {
-            Trust::Current => true,
-            Trust::Saved => had_permit || !had_policy,
-            // A running container that the kernel did not restrict stays as it is.
-            Trust::Unknown | Trust::Skipped => is_lost && !had_policy,
-        };
-        // Policy sets do not select pods.
-        if !is_pod && !has_sets {
-            return Err(if trust == Trust::Saved { Wait::Confirmation } else { Wait::Peer });
+        // Policy sets do not select pods. A running container that the kernel never restricted stays as it is.
+        if let Some(wait) = self.missing_sets.filter(|_| self.had_policy && !is_pod) {
+            return Err(wait);
         }
         Ok(KnownPolicies(endpoints.kubernetes.into_iter().chain(endpoints.sets).collect()))
     }

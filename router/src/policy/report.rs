@@ -3,8 +3,6 @@
 use weft_api::{DoctorLine, PolicyStatus};
 
 use super::PolicyEngine;
-use super::knowledge::Trust;
-use super::permits::Wait;
 use crate::peers::network::Network;
 
 impl PolicyEngine {
@@ -27,11 +25,11 @@ impl PolicyEngine {
     ) -> Vec<DoctorLine> {
         let mut lines = Vec::from_iter(self.kernel_line(result));
         // A router that cannot attach containers yet already reports the peers that it waits for.
-        if is_ready || self.knowledge.had_policy {
+        if is_ready || self.had_policy {
             lines.extend(self.knowledge_line(network));
         }
         lines.extend(self.resolved.warnings());
-        lines.extend(self.lagging(network).doctor().filter(|_| self.knowledge.has_sets()));
+        lines.extend(self.lagging(network).doctor().filter(|_| self.missing_sets.is_none()));
         lines
     }
 
@@ -58,32 +56,22 @@ impl PolicyEngine {
 
     /// Reports policy sets that are unknown or may be out of date.
     fn knowledge_line(&self, network: &Network) -> Option<DoctorLine> {
-        let is_cut_off = network.mesh.records().next().is_some() && network.reachable().next().is_none();
-        let has_sets = self.knowledge.had_policy && !(self.kubernetes.is_in_use() && self.sets.is_empty());
-        let (error, warning) = (DoctorLine::error, DoctorLine::warning);
-        Some(match self.knowledge.trust {
-            Trust::Skipped => error(
-                "policies",
-                "the saved policies were left out, because the router failed to start with them twice",
-                Wait::NewPolicies.advice(),
-            ),
-            Trust::Unknown | Trust::Saved if network.is_catching_up() => return None,
-            Trust::Unknown => error(
-                "policies",
-                "waiting for a peer to send the network policies; until then, new containers have no network",
-                Wait::Peer.advice(),
-            ),
-            Trust::Saved if has_sets => error(
-                "policies",
-                "using the last saved network policies; until a peer confirms them, new containers have no network",
-                Wait::Confirmation.advice(),
-            ),
-            Trust::Current if has_sets && is_cut_off => warning(
+        if network.is_catching_up() {
+            return None;
+        }
+        if let Some(wait) = self.missing_sets {
+            let text = format!("containers cannot be attached: {}", wait.reason());
+            return Some(DoctorLine::error("policies", text, wait.advice()));
+        }
+        let has_peers = network.mesh.records().next().is_some();
+        let is_cut_off = has_peers && network.reachable().next().is_none();
+        let has_sets = self.had_policy && !(self.kubernetes.is_in_use() && self.sets.is_empty());
+        (has_sets && is_cut_off).then(|| {
+            DoctorLine::warning(
                 "policies",
                 "using the last saved network policies, because no peer is reachable",
                 "restore the connection to a peer; changes made elsewhere do not apply here until then",
-            ),
-            Trust::Saved | Trust::Current => return None,
+            )
         })
     }
 }

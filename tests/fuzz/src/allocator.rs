@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use weft_gossip::{PeerName, RecordEntries, codec};
+use weft_gossip::{CatchUp, PeerName, RecordEntries, Startup, codec};
 use weft_ipam::published::{AllocatorSummary, Query, QueryId};
 use weft_ipam::ring::Segment;
 use weft_ipam::{Allocator, AllocatorConfig, AllocatorEntries, Member};
@@ -99,7 +99,7 @@ impl Harness {
     fn restart(&mut self, has_ca: bool) {
         let saved = self.allocator.snapshot();
         self.allocator = make(0, has_ca, self.now);
-        self.allocator.restore(saved, self.now).expect("what it has saved can be used again");
+        self.allocator.restore(saved).expect("what it has saved can be used again");
     }
 }
 
@@ -111,7 +111,9 @@ pub(super) fn drive(bytes: &[u8]) {
         let Some((kind, rest)) = part.split_first() else { continue };
         match kind & 7 {
             0..=2 => harness.heard.extend(decode(rest).map(|said| (1 + (kind >> 6) % 3, said))),
-            3 => harness.allocator.caught_up(harness.now),
+            3 => harness
+                .allocator
+                .set_startup(Startup { catch_up: CatchUp::Done, ..Startup::default() }, harness.now),
             4 => harness.order(rest),
             5 => harness.reachable = rest.first().copied().unwrap_or(0),
             6 => harness.restart(!rest.is_empty()),

@@ -227,7 +227,7 @@ impl World {
             Wants::Established { .. }
             | Wants::Lost { .. }
             | Wants::ClusterEntriesChanged
-            | Wants::CaughtUp
+            | Wants::Joined { .. }
             | Wants::RecordChanged { .. }
             | Wants::ReachabilityChanged { .. }
             | Wants::Removed { .. }

@@ -218,7 +218,7 @@ impl Host {
     }
 
     fn drain_control(&mut self) {
-        if self.router.as_ref().is_some_and(|router| !router.node.is_settled()) {
+        if self.router.as_ref().is_some_and(|router| !router.node.has_converged()) {
             self.effects.push_back(Effect::Broken("the control plane did not settle".to_owned()));
         }
         while let Some(output) = self.router.as_mut().and_then(|router| router.node.poll_output()) {

@@ -1,4 +1,4 @@
-//! What a router does not know, it leaves closed and reports: late names, lost state, and peers that it cannot hear.
+//! A router enforces the last policies that it had. What it knows nothing about, it leaves closed and reports.
 
 use std::time::Duration;
 
@@ -128,7 +128,7 @@ fn containers_whose_names_were_lost_stay_closed_until_they_are_attached_again() 
 }
 
 #[test]
-fn a_cut_off_router_is_named_keeps_its_saved_policies_and_opens_no_new_container() -> Result<()> {
+fn a_cut_off_router_is_named_and_enforces_its_saved_policies_on_new_containers_too() -> Result<()> {
     scenario(|fabric| {
         let (mut hosts, [web, front, other]) = two_hosts(fabric)?;
         let peer = hosts[0].address().to_string();
@@ -147,13 +147,15 @@ fn a_cut_off_router_is_named_keeps_its_saved_policies_and_opens_no_new_container
         hosts[1].wait_ready()?;
         let mut new = fabric.container("new")?;
         hosts[1].attach_with(&mut new, &["--name", "new"])?;
-        // Another restart must not turn the new container into an old one.
+        let mut jailed = fabric.container("jailed")?;
+        hosts[1].attach_with(&mut jailed, &["--name", "web"])?;
         for _ in 0..2 {
-            wait_closed(&hosts[1], 1)?;
+            wait_reaches(front.netns(), new.address(), LIMIT)?;
             wait_reaches(front.netns(), other.address(), LIMIT)?;
-            ensure!(!reaches(front.netns(), new.address())?);
+            ensure!(!reaches(front.netns(), jailed.address())?);
+            wait_closed(&hosts[1], 0)?;
             let says_so = || Ok(doctor(&hosts[1])?.contains("using the last saved network policies"));
-            deadline::until_true("doctor says what it waits for", LIMIT, says_so)?;
+            deadline::until_true("doctor warns of stale policies", LIMIT, says_so)?;
             hosts[1].kill()?;
             hosts[1].launch(&[&peer])?;
         }
@@ -169,24 +171,47 @@ fn a_cut_off_router_is_named_keeps_its_saved_policies_and_opens_no_new_container
 }
 
 #[test]
-fn a_new_host_opens_no_container_until_a_peer_has_answered() -> Result<()> {
+fn a_new_host_attaches_no_container_until_a_peer_has_answered() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         let peer = hosts[1].address().to_string();
         hosts[0].launch(&["--range", "none", &peer])?;
         hosts[0].wait_answers()?;
         let mut containers = [fabric.container("one")?, fabric.container("two")?];
-        for (container, address) in containers.iter_mut().zip(["10.32.0.1/24", "10.32.0.2/24"]) {
-            hosts[0].attach_with(container, &["--address", address])?;
-        }
-        let [one, two] = &containers;
-        ensure!(!reaches(one.netns(), two.address())?);
-        ensure!(doctor(&hosts[0])?.contains("waiting for a peer to send the network policies"));
+        let netns = containers[0].netns().name();
+        let refused = hosts[0].weft(&["attach", "--timeout", "3s", "--address", "10.32.0.1/24", netns])?;
+        ensure!(refused.code == 4 && refused.stderr.contains("no peer has sent"), "{refused:?}");
+        ensure!(doctor(&hosts[0])?.contains("no peer has sent the network policies"));
 
         let first = hosts[0].address().to_string();
         hosts[1].launch(&["--range", "none", &first])?;
-        wait_reaches(one.netns(), two.address(), LIMIT)?;
-        deadline::until_true("no rule is left", LIMIT, || Ok(!hosts[0].netns().filters()?.contains(TABLE)))
-            .map(drop)
+        for (container, address) in containers.iter_mut().zip(["10.32.0.1/24", "10.32.0.2/24"]) {
+            hosts[0].attach_with(container, &["--address", address, "--timeout", "30s"])?;
+        }
+        ensure!(!hosts[0].netns().filters()?.contains(TABLE));
+        wait_reaches(containers[0].netns(), containers[1].address(), LIMIT).map(drop)
+    })
+}
+
+#[test]
+fn policies_that_every_host_has_lost_keep_the_containers_closed_until_they_are_applied_again() -> Result<()> {
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        let [mut web, _front, mut other] = launch(fabric, &mut host)?;
+        apply(fabric, &host, WEB)?;
+        lose_state(&mut host)?;
+        host.launch(&[])?;
+        host.wait_answers()?;
+        host.expect(&["found", "--force"])?;
+        wait_closed(&host, 3)?;
+        let refused = host.weft(&["attach", "--timeout", "1s", "--name", "web", web.netns().name()])?;
+        ensure!(refused.code == 4 && refused.stderr.contains("weft policy apply"), "{refused:?}");
+
+        apply(fabric, &host, WEB)?;
+        host.attach_with(&mut web, &["--name", "web"])?;
+        host.attach_with(&mut other, &["--name", "other"])?;
+        wait_reaches(web.netns(), other.address(), LIMIT)?;
+        ensure!(!reaches(other.netns(), web.address())?);
+        Ok(())
     })
 }

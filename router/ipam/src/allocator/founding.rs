@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use weft_gossip::ClusterId;
+use weft_gossip::{CatchUp, ClusterId};
 
 use super::Allocator;
 use crate::ownership::Ownership;
@@ -11,9 +11,20 @@ use crate::ring::Segment;
 use crate::{IpamError, IpamState};
 
 impl Allocator {
-    /// Notes that the host has lost the state of an earlier router. The allocator then only joins an existing ring.
-    pub fn set_state_lost(&mut self) {
-        (self.election.has_trace, self.awaits_records) = (true, true);
+    /// Whether this router takes part in the ring bootstrap. Otherwise it has a ring, or only joins one.
+    pub(super) fn is_voter(&self) -> bool {
+        // Without a ring, a lease in the range can only have come from an earlier cluster.
+        let is_new = self.election.cluster.is_none() && self.startup.stage.may_vote() && !self.pool.is_used();
+        is_new || self.election.range_changed
+    }
+
+    /// The state of a router that has no ring: whether it can bootstrap one, or what it waits for.
+    pub(super) fn bootstrap_state(&self) -> IpamState {
+        if self.is_voter() {
+            self.election.state(&self.members)
+        } else {
+            self.election.joining(&self.members)
+        }
     }
 
     /// Sets the cluster that this router belongs to. The allocator then only joins the ring of that cluster.
@@ -61,7 +72,7 @@ impl Allocator {
         if self.needed_until.replace(now + DEMAND_TIMEOUT).is_none() {
             self.due = now;
         }
-        IpamError::NotReady(match self.election.state(&self.members) {
+        IpamError::NotReady(match self.bootstrap_state() {
             IpamState::Joining(reason) | IpamState::Waiting(reason) => reason,
             IpamState::Ready => "the ring bootstrap has not reached consensus yet".to_owned(),
         })
@@ -76,10 +87,12 @@ impl Allocator {
         let existing = self.election.with_ring(&self.members).find(|(member, _)| member.is_reachable());
         let is_needed = self.needed_until.is_some() || self.pool.is_used();
         // One record alone may assign addresses to this router that it granted to a third before it lost its state.
-        if let Some((_, cluster)) = existing.filter(|_| !self.awaits_records) {
-            self.join(cluster, &[]);
-        } else if let Some((cluster, ring)) =
-            self.election.advance(&self.members, is_needed, &mut self.rng, now)
+        if let Some((_, cluster)) = existing.filter(|_| self.startup.catch_up == CatchUp::Done) {
+            return self.join(cluster, &[]);
+        }
+        self.election.update_voters(&self.members);
+        if self.is_voter()
+            && let Some((cluster, ring)) = self.election.advance(&self.members, is_needed, &mut self.rng, now)
         {
             self.join(cluster, &ring.segments());
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use weft_gossip::{ClusterId, PeerName};
+use weft_gossip::{ClusterId, PeerName, Startup};
 
 use super::Allocator;
 use crate::{IpamState, IpamStatus};
@@ -13,6 +13,11 @@ impl Allocator {
     /// The cluster whose ring this router has; `None` while it has no ring.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.ownership.as_ref().map(|ownership| ownership.cluster)
+    }
+
+    /// The state that [`Self::set_startup`] has set.
+    pub fn startup(&self) -> Startup {
+        self.startup
     }
 
     /// The number of addresses that each router owns.
@@ -42,7 +47,7 @@ impl Allocator {
 
     /// Whether addresses can be allocated.
     pub fn state(&self) -> IpamState {
-        if self.ownership.is_none() { self.election.state(&self.members) } else { IpamState::Ready }
+        if self.ownership.is_none() { self.bootstrap_state() } else { IpamState::Ready }
     }
 
     /// The current address counts.

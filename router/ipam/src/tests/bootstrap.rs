@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use weft_gossip::ClusterId;
+use weft_gossip::{ClusterId, Stage};
 
 use super::world::{Reply, World, name};
 use crate::{IpamError, IpamState};
@@ -124,7 +124,9 @@ fn lose_state(world: &mut World, at: usize) {
     world.forget_records(at);
     world.start(at);
     let now = world.now;
-    world.allocator(at).set_state_lost();
+    world.hosts[at].startup.stage = Stage::Joining;
+    let startup = world.hosts[at].startup;
+    world.allocator(at).set_startup(startup, now);
     running.iter().for_each(|(address, id)| world.allocator(at).adopt(id, *address, now));
 }
 

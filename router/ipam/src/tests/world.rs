@@ -16,7 +16,7 @@ use std::{
 
 use ipnet::Ipv4Net;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use weft_gossip::{ClusterId, PeerName};
+use weft_gossip::{CatchUp, ClusterId, PeerName, Startup};
 
 use crate::{
     Allocator, AllocatorConfig, AllocatorEntries, IpamError, IpamState, Member, Snapshot,
@@ -60,6 +60,7 @@ pub(super) struct Host {
     /// The cluster ID, which a router saves apart from the ring, so that it outlives a change of the range.
     cluster: Option<ClusterId>,
     pub(super) config: AllocatorConfig,
+    pub(super) startup: Startup,
     peers_given: usize,
     group: usize,
     directory: Directory,
@@ -72,6 +73,8 @@ pub(super) struct Host {
     pub(super) conflicts: Vec<(String, Ipv4Addr)>,
     /// Why a part of the saved state was not used.
     pub(super) discarded: Option<String>,
+    /// Whether an anti-entropy exchange has completed since the start.
+    has_exchanged: bool,
     /// Whether the host publishes forged entries in place of its allocator's.
     lies: bool,
 }
@@ -152,6 +155,7 @@ impl World {
             disk: None,
             cluster: None,
             config: AllocatorConfig { range: range.parse().unwrap(), voters, has_ca },
+            startup: Startup::default(),
             peers_given,
             group,
             directory: Directory::new(),
@@ -161,6 +165,7 @@ impl World {
             acknowledged: BTreeSet::new(),
             conflicts: Vec::new(),
             discarded: None,
+            has_exchanged: false,
             lies: false,
         });
         self.start(self.hosts.len() - 1);
@@ -171,7 +176,11 @@ impl World {
         let (seed, now) = (self.rng.random(), self.now);
         let host = &mut self.hosts[at];
         let mut allocator = Allocator::new(host.config.clone(), name(at), format!("host{at}"), seed, now);
-        host.discarded = host.disk.clone().and_then(|saved| allocator.restore(saved, now).err());
+        host.discarded = host.disk.clone().and_then(|saved| allocator.restore(saved).err());
+        let has_peers = allocator.owners().keys().any(|owner| *owner != name(at));
+        host.startup.catch_up = if has_peers { CatchUp::begin(now) } else { CatchUp::Isolated };
+        host.has_exchanged = false;
+        allocator.set_startup(host.startup, now);
         let own = host.disk.as_ref().filter(|saved| saved.me == name(at));
         host.cluster = own.and_then(|saved| saved.cluster.or(host.cluster));
         host.cluster.into_iter().for_each(|cluster| allocator.set_cluster(cluster, now));
@@ -339,7 +348,8 @@ impl World {
 
     fn due(host: &Host) -> Option<Instant> {
         let deadlines = host.waiting.iter().map(|(.., deadline)| *deadline);
-        deadlines.chain(host.allocator.as_ref().map(Allocator::poll_timeout)).min()
+        let catch_up = host.allocator.as_ref().and(host.startup.catch_up.deadline());
+        deadlines.chain(catch_up).chain(host.allocator.as_ref().map(Allocator::poll_timeout)).min()
     }
 
     fn next(&self) -> Option<Instant> {
@@ -395,10 +405,7 @@ impl World {
                 self.broadcast(at, owner);
             }
         }
-        let now = self.now;
-        if is_anti_entropy {
-            self.allocator(at).caught_up(now);
-        }
+        self.hosts[at].has_exchanged |= is_anti_entropy;
         self.step(at);
     }
 
@@ -458,6 +465,9 @@ impl World {
     /// One pass of a router: runs the calls and the allocator, saves, then replies and publishes. The router may
     /// crash just before or after saving.
     fn step(&mut self, at: usize) {
+        let Host { startup, has_exchanged, config, allocator, .. } = &mut self.hosts[at];
+        startup.catch_up = startup.catch_up.advance(*has_exchanged, config.has_ca, self.now);
+        allocator.iter_mut().for_each(|allocator| allocator.set_startup(*startup, self.now));
         let (host, now) = (&mut self.hosts[at], self.now);
         let Some(allocator) = &mut host.allocator else { return };
         let mut answers = Vec::new();

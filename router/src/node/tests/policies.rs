@@ -239,8 +239,7 @@ fn a_policy_that_is_not_understood_is_refused_and_changes_nothing() {
 impl Bench {
     /// A router that has lost its state, and finds one running container.
     fn after_lost_state(running: Ipv4Addr) -> Self {
-        let mut state = State::default();
-        state.launch.has_lost_state = true;
+        let state = State { cluster_entries: weft_gossip::EntryBatch::lost(), ..State::default() };
         let mut bench = Self::with(state);
         bench.links(&[standing("old", true, Some(running))]);
         bench.quiet();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
-use weft_gossip::{ClusterId, PeerName};
+use weft_gossip::{CatchUp, ClusterId, PeerName, Stage, Startup};
 
 use crate::arbiter::{Arbiter, Lease, LeaseList, Lessee, Timestamp};
 use crate::ring::Ring;
@@ -212,7 +212,7 @@ impl Host {
             self.allocator.abandon(&Vec::from_iter(last.leases.keys().copied()), self.now);
         }
         if self.directory.len() == HOSTS {
-            self.allocator.caught_up(self.now);
+            self.allocator.set_startup(Startup { stage: Stage::Member, catch_up: CatchUp::Done }, self.now);
         }
     }
 
@@ -222,10 +222,10 @@ impl Host {
         let is_changed = self.disk.range != range;
         match disk {
             Disk::Intact => {
-                assert_eq!(self.allocator.restore(self.disk.clone(), self.now).is_err(), is_changed)
+                assert_eq!(self.allocator.restore(self.disk.clone()).is_err(), is_changed)
             }
-            Disk::Backup => self.allocator.restore(Snapshot::clone(&self.backup), self.now).unwrap(),
-            Disk::Lost => self.allocator.set_state_lost(),
+            Disk::Backup => self.allocator.restore(Snapshot::clone(&self.backup)).unwrap(),
+            Disk::Lost => {}
         }
         self.allocator.set_cluster(CLUSTER, self.now);
         for address in self.leases.keys() {
