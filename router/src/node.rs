@@ -41,7 +41,7 @@ use weft_sleeve::dataplane::{Counters, Event};
 use crate::api::{CALL_LIMIT, Call, CallId, Failure, RETRY_INTERVAL, Reply, done};
 use crate::containers::attachments::LinkKey;
 use crate::containers::{AttachReply, AttachRequest, names};
-use crate::peers::network::ClusterChanges;
+use crate::peers::network::{ClusterChanges, Network};
 use crate::peers::{Peers, PeersConfig};
 use crate::reconcile::{DesiredHost, Inspection, KernelReport, KernelStatus, Pending, UpdateTracker};
 use crate::status::Overview;
@@ -135,13 +135,14 @@ impl Node {
 
     /// Handles an event from the data plane.
     pub fn handle_data(&mut self, event: Event, now: Instant) {
+        let Network { forwarding, mesh, .. } = &mut self.peers.network;
         match event {
             Event::Handshake { reply_to, bytes } => {
-                let accepted = self.peers.network.handle_handshake(reply_to, &bytes, now);
+                let accepted = forwarding.handle_handshake(reply_to, &bytes, mesh, now);
                 self.observed.handshakes_rejected += u64::from(!accepted);
             }
-            Event::KeysWanted { peer } => self.peers.network.keys_wanted(peer, now),
-            Event::Path { peer, path, state } => self.peers.network.handle_path(peer, path, state, now),
+            Event::KeysWanted { peer } => forwarding.keys_wanted(peer, mesh, now),
+            Event::Path { peer, path, state } => forwarding.handle_path(peer, path, state, mesh, now),
             Event::Pong { peer, round_trip } => {
                 let answers = self.peers.pings.heartbeat_answered(peer, round_trip, &self.peers.network);
                 self.reply_all(answers);
@@ -165,7 +166,7 @@ impl Node {
 
     /// Handles a probe reply, or a probe from a peer.
     pub fn handle_probe(&mut self, probe: ProbeEvent, now: Instant) {
-        self.peers.network.datapaths.handle_probe(probe, now);
+        self.peers.network.forwarding.datapaths.handle_probe(probe, now);
         let answers = self.peers.pings.handle_probe(probe, &self.peers.network, now);
         self.reply_all(answers);
         self.reconcile(now);
@@ -299,10 +300,10 @@ impl Node {
             }
         }
         if let Some(ready) = status.fastpath() {
-            self.peers.network.datapaths.handle_kernel(ready, now);
+            self.peers.network.forwarding.datapaths.handle_kernel(ready, now);
         }
         if let Some(nic) = status.native() {
-            self.peers.network.datapaths.handle_native(nic, now);
+            self.peers.network.forwarding.datapaths.handle_native(nic, now);
         }
         self.handle_other_interfaces(&status.others);
         self.local.vips.set_nics(status.nics.take(), status.problems.check(Component::VipRules).err());

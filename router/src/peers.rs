@@ -28,7 +28,7 @@ use addresses::Addresses;
 use datapath::{Datapaths, Size};
 use entries::RemoveAfter;
 pub use launch::Launch;
-use network::{Network, naming};
+use network::{Forwarding, Network, naming};
 use ping::Pings;
 pub(crate) use removals::Electorate;
 use removals::Removals;
@@ -109,8 +109,8 @@ impl Peers {
         if owners.any(|owner| owner != settings.me) {
             mesh.expect_peers(now);
         }
-        let mut network =
-            Network::new(Arc::clone(&settings), mesh, datapaths, handshakes, config.launched_with, now);
+        let forwarding = Forwarding::new(&mesh, datapaths, handshakes);
+        let mut network = Network::new(Arc::clone(&settings), mesh, forwarding, config.launched_with, now);
         let addresses = Addresses::new(allocator, &mut network, now);
         Self { settings, network, addresses, removals: Removals::default(), pings: Pings::default() }
     }

@@ -297,11 +297,10 @@ impl Overview<'_> {
 
     /// Returns the internal state of the components, for `weft report`.
     fn views(&self) -> BTreeMap<String, serde_json::Value> {
-        let known = self
-            .network
-            .mesh
-            .records()
-            .filter_map(|record| Some((record.name, self.network.datapaths.peer(record.name)?)));
+        let known =
+            self.network.mesh.records().filter_map(|record| {
+                Some((record.name, self.network.forwarding.datapaths.peer(record.name)?))
+            });
         let datapaths: BTreeMap<String, serde_json::Value> =
             known.map(|(name, peer)| (name.to_string(), peer.report())).collect();
         let mut views = BTreeMap::new();

@@ -177,7 +177,8 @@ fn listed(peer: PeerName, network: &Network) -> Vec<Listed> {
     };
     // Reachability depends on the datapath, not on the gossip session, because a host's kernel keeps forwarding while
     // its router is stopped.
-    let unreachable = network.datapaths.peer(peer).is_some_and(|peer| peer.choice().datapath.is_none());
+    let unreachable =
+        network.forwarding.datapaths.peer(peer).is_some_and(|peer| peer.choice().datapath.is_none());
     // The entries of another router are untrusted input.
     let mut all: BTreeMap<MacAddr, (Option<ContainerDetails>, Names)> = BTreeMap::new();
     for (mac, details) in entries.all::<ContainerDetails>() {

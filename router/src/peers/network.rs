@@ -1,17 +1,18 @@
 //! The overlay as seen from this router: its peers, the endpoints behind each, and the datapath to each.
 //!
 //! ```text
-//!  record ─┬─► Profiles ──► datapath selection ─────────────┬─► distribute ──► data plane, then kernel
-//!          └─► Arbiter ──► Locations: each MAC's owner ─────┘
-//!  local containers ──► Endpoints ──► our own record
+//!  record ─┬─► Forwarding: the datapath to each peer ───┬─► distribute ──► data plane, then kernel
+//!          └─► Locator: the owner of each MAC address ──┘
 //! ```
 //!
 //! [`Network`] routes events between these parts. `network/status.rs` and `network/doctor.rs` present them to users.
 
 pub(crate) mod doctor;
 mod endpoints;
+mod forwarding;
 pub(crate) mod joining;
 mod locations;
+mod locator;
 pub(crate) mod naming;
 mod secrets;
 pub(crate) mod status;
@@ -26,18 +27,15 @@ use weft_gossip::{CatchUp, ClusterId, Connected, Input, Mesh, PeerName, Record};
 use weft_ipam::arbiter::{Arbiter, Lease, LeaseList, Lessee};
 use weft_ipam::published::AllocatorSummary;
 use weft_sleeve::dataplane::Command;
-use weft_sleeve::handshake::{Handshakes, KnownPeer};
-use weft_sleeve::packet::Destination;
-use weft_sleeve::path::{Path, PathState};
 
 use super::Output;
-use super::datapath::{self, DatapathOutput, Datapaths, Peer, Profiles, SiteLinks};
-use super::entries::{Endpoint, RelayedPeer, VxlanSource};
+use super::datapath::{self, Peer};
+use super::entries::Endpoint;
 use crate::config::Settings;
 use crate::reconcile::UpdateTracker;
-use endpoints::Endpoints;
+pub(crate) use forwarding::Forwarding;
 use joining::Joining;
-use locations::{Locations, claims};
+use locator::Locator;
 
 /// What has changed since [`Network::advance`] was last called.
 #[derive(Debug, Default)]
@@ -62,15 +60,8 @@ pub(crate) struct Network {
     settings: Arc<Settings>,
     pub(crate) mesh: Mesh,
     pub(crate) joining: Joining,
-    profiles: Profiles,
-    pub(crate) datapaths: Datapaths,
-    site_links: SiteLinks,
-    handshakes: Handshakes,
-    arbiter: Arbiter,
-    /// The duplicate addresses whose winners the local containers have been told of.
-    settled: BTreeMap<Ipv4Addr, MacAddr>,
-    locations: Locations,
-    endpoints: Endpoints,
+    pub(crate) forwarding: Forwarding,
+    locator: Locator,
     cluster_changes: ClusterChanges,
     /// The peers that may have changed since [`Network::distribute`] was last called.
     changed: BTreeSet<PeerName>,
@@ -82,23 +73,16 @@ impl Network {
     pub(crate) fn new(
         settings: Arc<Settings>,
         mesh: Mesh,
-        datapaths: Datapaths,
-        handshakes: Handshakes,
+        forwarding: Forwarding,
         launched_with: Vec<String>,
         now: Instant,
     ) -> Self {
         let mut network = Self {
             joining: Joining { launched_with },
-            profiles: Profiles::new(settings.site.clone(), settings.gateway),
-            site_links: SiteLinks::new(settings.site.clone()),
             settings,
             mesh,
-            datapaths,
-            handshakes,
-            arbiter: Arbiter::default(),
-            settled: BTreeMap::new(),
-            locations: Locations::default(),
-            endpoints: Endpoints::default(),
+            forwarding,
+            locator: Locator::default(),
             cluster_changes: ClusterChanges::default(),
             changed: BTreeSet::new(),
             outputs: VecDeque::new(),
@@ -112,45 +96,19 @@ impl Network {
     /// Looks up this host's source address for reaching each peer, before there are sessions.
     pub(crate) fn find_own_addresses(&mut self, towards: impl Fn(IpAddr) -> Option<IpAddr>, now: Instant) {
         let peers = self.mesh.records().map(|record| record.name);
-        let sources = peers.filter_map(|peer| Some((peer, towards(self.address(peer)?)?)));
+        let sources = peers.filter_map(|peer| Some((peer, towards(self.forwarding.address(peer)?)?)));
         for (peer, source) in sources.collect::<Vec<_>>() {
             self.handle_route(peer, source, now);
         }
     }
 
-    fn address(&self, peer: PeerName) -> Option<IpAddr> {
-        self.datapaths.peer(peer)?.profile().address
-    }
-
-    /// Requests the route to a peer of this site. Between sites, QUIC decides on the source address.
-    fn find_route(&mut self, peer: PeerName) {
-        let address = self.address(peer).filter(|_| !self.is_in_other_site(peer));
-        self.outputs.extend(address.map(|address| Output::FindRoute { peer, address }));
-    }
-
-    /// Handles the source address of the route to a peer, which may know this host by another address. Sleeve then
-    /// sends from that other address. VXLAN cannot, so the peer is told which source to accept. Returns whether the
-    /// source has changed.
+    /// Handles the source address of the route to a peer. Returns whether it has changed.
     pub(crate) fn handle_route(&mut self, peer: PeerName, source: IpAddr, now: Instant) -> bool {
-        let advertised = || Some(self.mesh.own_record().addresses().first()?.ip());
-        let differs =
-            self.profiles.session_address(peer).or_else(advertised).is_some_and(|known| known != source);
-        self.mesh.set(&peer, differs.then_some(&VxlanSource(source)), now);
-        if self.profiles.take_dialled(peer) && differs {
-            // The dialled address may be a VIP that moves to another host.
-            self.mesh.advertise(source, now);
-        }
-        let has_changed = self.profiles.note_route(peer, source);
+        let has_changed = self.forwarding.handle_route(peer, source, &mut self.mesh, now);
         if has_changed {
-            self.pin_sleeve_source(peer);
             self.record_changed(peer, now);
         }
         has_changed
-    }
-
-    fn pin_sleeve_source(&mut self, peer: PeerName) {
-        let source = self.profiles.sleeve_source(peer);
-        self.outputs.push_back(Output::Data(Command::Source { peer, source }));
     }
 
     /// Handles a transport event.
@@ -163,53 +121,17 @@ impl Network {
         self.cluster_changes.targets |= awaits_targets || self.mesh.counters().ourselves != before;
     }
 
-    /// Handles a sleeve handshake message, and returns false if it is rejected. Only known peers get a reply.
-    pub(crate) fn handle_handshake(&mut self, reply_to: Destination, bytes: &[u8], now: Instant) -> bool {
-        let mesh = &self.mesh;
-        let known = |key: &[u8; 32]| {
-            let record =
-                mesh.records().find(|record| record.noise_key == *key && !mesh.is_refused_as_clone())?;
-            Some(KnownPeer { name: record.name, boot: mesh.reaches(record.name).then_some(record.boot) })
-        };
-        let result = self.handshakes.handle_message(reply_to, bytes, &known, now);
-        if let Err(error) = &result {
-            tracing::debug!(%error, ?reply_to, "sleeve handshake rejected");
-        }
-        result.is_ok()
-    }
-
-    /// Starts a sleeve handshake with a peer whose session has no keys or is due for rekeying.
-    pub(crate) fn keys_wanted(&mut self, peer: PeerName, now: Instant) {
-        if let Some(record) = self.mesh.record(peer).filter(|_| !self.mesh.is_refused_as_clone()) {
-            self.handshakes.want(peer, record.noise_key, self.datapaths.paths(peer), now);
-        }
-    }
-
-    /// Handles a path measurement from the data plane. A gateway also publishes the quality of its inter-site links.
-    pub(crate) fn handle_path(&mut self, peer: PeerName, path: Path, state: PathState, now: Instant) {
-        self.datapaths.handle_path(peer, path, state, now);
-        let PathState::Up { rtt, loss, .. } = state else { return };
-        let is_site_link = path.is_direct() && self.is_in_other_site(peer);
-        if is_site_link && self.site_links.publish(peer, rtt, loss, &mut self.mesh, now) {
-            self.regrade_links(now);
-        }
-    }
-
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         self.mesh.note_delay(self.poll_timeout().unwrap_or(now), now);
         self.mesh.handle_timeout(now);
-        self.datapaths.handle_timeout(now);
-        self.handshakes.set_incarnation(self.mesh.own_record().incarnation);
-        self.handshakes.set_min_timeout(self.mesh.extra_timeout(now));
-        self.handshakes.handle_timeout(now);
+        self.forwarding.handle_timeout(&self.mesh, now);
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let parts = [self.mesh.poll_timeout(), self.datapaths.poll_timeout(), self.handshakes.poll_timeout()];
-        parts.into_iter().flatten().min()
+        [self.mesh.poll_timeout(), self.forwarding.poll_timeout()].into_iter().flatten().min()
     }
 
-    /// Routes pending outputs between the mesh, the datapath selector and the handshakes. Returns what has changed.
+    /// Routes pending outputs between the mesh and the datapath selector. Returns what has changed.
     pub(crate) fn advance(&mut self, now: Instant) -> ClusterChanges {
         // After the first sync, another record under our name can only come from a clone.
         let former =
@@ -219,10 +141,10 @@ impl Network {
             while let Some(output) = self.mesh.poll_output() {
                 self.follow_mesh(output, now);
             }
-            let Some(output) = self.datapaths.poll_output() else { break };
-            self.follow_datapaths(output, now);
+            let Some(output) = self.forwarding.datapaths.poll_output() else { break };
+            self.changed.extend(self.forwarding.follow_datapaths(output, &mut self.mesh, now));
         }
-        self.outputs.extend(std::iter::from_fn(|| self.handshakes.poll_output()).map(Output::Data));
+        self.outputs.extend(std::iter::from_fn(|| self.forwarding.poll_output()));
         std::mem::take(&mut self.cluster_changes)
     }
 
@@ -264,7 +186,7 @@ impl Network {
             Mesh::Refused { remote, reason } => {
                 tracing::warn!(%remote, reason, "connection refused");
                 if self.mesh.is_refused_as_clone() {
-                    self.mesh.records().for_each(|record| self.handshakes.forget(record.name));
+                    self.forwarding.cancel_handshakes(&self.mesh);
                 }
             }
             Mesh::TargetUnreachable { target, reason } => {
@@ -273,116 +195,44 @@ impl Network {
         }
     }
 
-    fn follow_datapaths(&mut self, output: DatapathOutput, now: Instant) {
-        match output {
-            DatapathOutput::Probe { mac, size, datapath } => {
-                self.outputs.push_back(Output::Probe { mac, size, datapath })
-            }
-            DatapathOutput::Data(command) => self.outputs.push_back(Output::Data(command)),
-            DatapathOutput::SleeveEnded { peer } => {
-                self.handshakes.forget(peer);
-                self.outputs.push_back(Output::Data(Command::EndSession { peer }));
-            }
-            DatapathOutput::Changed { peer } => self.datapath_changed(peer, now),
-            DatapathOutput::FindRelays { peer } => self.look_for_relays(peer, now),
-            DatapathOutput::FindRoute { peer } => self.find_route(peer),
-            DatapathOutput::OfferChanged => self.mesh.set(&(), Some(&self.datapaths.offer()), now),
-        }
-    }
-
-    /// Handles a change in the datapath choice for a peer, and updates the list of relayed peers in our record.
-    fn datapath_changed(&mut self, peer: PeerName, now: Instant) {
-        if self.datapaths.peer(peer).is_some_and(Peer::may_be_gone) {
-            self.mesh.verify(peer, now);
-        }
-        self.changed.insert(peer);
-        self.mesh.set_all(self.datapaths.relayed().into_iter().map(|peer| (peer, RelayedPeer)), now);
-    }
-
     /// Handles a new session.
     fn established(&mut self, peer: PeerName, connected: Connected, outbound: bool, now: Instant) {
         tracing::info!(%peer, nickname = self.nickname(peer), remote = %connected.remote, "session established");
-        self.profiles.note_session(peer, connected, outbound);
-        self.pin_sleeve_source(peer);
+        self.forwarding.note_session(peer, connected, outbound);
         self.record_changed(peer, now);
-        self.find_route(peer);
+        self.forwarding.find_route(peer, &self.mesh);
     }
 
     /// Handles a new record of a peer, or a new session with it.
     fn record_changed(&mut self, name: PeerName, now: Instant) {
-        let Some(record) = self.mesh.record(name) else { return };
-        let before = self.datapaths.peer(name).map(Peer::profile);
-        if let Some(profile) = self.profiles.of(record, &self.mesh, before) {
-            if profile.other_secret && before.is_some_and(|before| !before.other_secret) {
-                self.datapaths.remove_peer(name); // Discards the keys of the sleeve session at once.
-            }
-            self.datapaths.set_peer(name, profile, now);
+        if self.mesh.record(name).is_none() {
+            return;
         }
-        if record.gateway.is_some() {
-            self.regrade_links(now);
-        }
-        self.arbitrate(name, now);
+        self.forwarding.follow_record(name, &self.mesh, now);
+        self.locator.arbitrate(name, &mut self.mesh, now);
         self.changed.insert(name);
         self.cluster_changes.peers.insert(name);
-    }
-
-    /// Passes the leases in a router's record to the arbiter, and locates the endpoints that its verdicts concern.
-    fn arbitrate(&mut self, peer: PeerName, now: Instant) {
-        let entries = self.mesh.record_entries(peer).filter(|_| !self.is_other_cluster(peer));
-        let leases = entries.map(|entries| entries.all().collect()).unwrap_or_default();
-        for concerned in self.arbiter.set(peer, self.is_heard(peer), leases).into_iter().chain([peer]) {
-            self.locate(concerned, now);
-        }
-    }
-
-    fn is_heard(&self, peer: PeerName) -> bool {
-        peer == self.settings.me || self.mesh.reaches(peer)
-    }
-
-    /// Reads the MAC addresses that `peer` claims, and queues every peer that gains or loses an address for
-    /// [`Self::distribute`]. Also forgets locally learned MAC addresses that have moved to another peer.
-    fn locate(&mut self, peer: PeerName, now: Instant) {
-        let endpoints = self.mesh.record_entries(peer).into_iter().flat_map(|entries| entries.all());
-        let affected =
-            self.locations.replace(peer, claims(peer, self.is_heard(peer), endpoints, &self.arbiter));
-        if affected.contains(&self.settings.me) {
-            self.endpoints.drop_moved_away(&self.locations, self.settings.me);
-            self.update_endpoints(now);
-        }
-        self.changed.extend(affected);
     }
 
     /// Applies pending peer changes to the data plane and the desired kernel state. Returns the changed peers, possibly
     /// including this router. The data plane is updated first, so it is usually ready when the kernel sends it frames.
     pub(crate) fn distribute(&mut self, updates: &mut UpdateTracker) -> BTreeSet<PeerName> {
-        let (changed, me) = (std::mem::take(&mut self.changed), self.settings.me);
-        for peer in changed.iter().copied().filter(|peer| *peer != me) {
+        let mut changed = std::mem::take(&mut self.changed);
+        changed.append(&mut self.locator.take_changed());
+        for peer in changed.iter().copied().filter(|peer| *peer != self.settings.me) {
             let remote = self.remote(peer);
-            if self.datapaths.peer(peer).is_some_and(Peer::has_sleeve) {
+            if self.forwarding.datapaths.peer(peer).is_some_and(Peer::has_sleeve) {
                 self.outputs.push_back(Output::Data(endpoints_command(peer, remote.as_ref())));
             }
             updates.change_remote(peer, remote);
         }
         if !changed.is_empty() {
-            self.announce_winners(updates);
+            // The local containers may have cached the MAC address of the loser.
+            for (address, mac) in self.locator.take_new_winners(&self.mesh) {
+                updates.announce_neighbour(address, mac);
+            }
         }
         changed
-    }
-
-    /// Announces the MAC address that keeps a duplicate address, once the loser has yielded. The local containers may
-    /// have cached that of the loser.
-    fn announce_winners(&mut self, updates: &mut UpdateTracker) {
-        let winner = |address: Ipv4Addr| {
-            self.arbiter.claims(address).find(|claim| claim.lease.has_yielded)?;
-            let mut endpoints = self.mesh.record_entries(self.arbiter.winner(address)?)?.all::<Endpoint>();
-            let (mac, _) = endpoints.find(|(_, endpoint)| endpoint.addresses.contains(&address.into()))?;
-            Some((address, mac))
-        };
-        let settled: BTreeMap<_, _> = self.arbiter.contested().filter_map(winner).collect();
-        for (address, mac) in settled.iter().filter(|(address, mac)| self.settled.get(address) != Some(mac)) {
-            updates.announce_neighbour(*address, *mac);
-        }
-        self.settled = settled;
     }
 
     /// Returns the desired kernel state for a peer; `None` if the peer is gone or belongs to another cluster.
@@ -390,7 +240,10 @@ impl Network {
         let entries = &self.mesh.record(peer)?.entries;
         let pinned = |mac| entries.get::<Endpoint>(&mac).filter(|endpoint| endpoint.is_pinned);
         let addresses = |mac| (mac, pinned(mac).unwrap_or_default().addresses);
-        self.datapaths.peer(peer)?.remote(self.locations.behind(peer).map(addresses).collect())
+        self.forwarding
+            .datapaths
+            .peer(peer)?
+            .remote(self.locator.locations.behind(peer).map(addresses).collect())
     }
 
     /// Returns the desired kernel state for every peer.
@@ -398,72 +251,28 @@ impl Network {
         self.mesh.records().filter_map(|record| Some((record.name, self.remote(record.name)?))).collect()
     }
 
-    /// Searches for relays to a peer. Also starts a liveness check, because the gossip session is slow to detect a dead
-    /// host.
-    fn look_for_relays(&mut self, peer: PeerName, now: Instant) {
-        self.mesh.verify(peer, now);
-        self.find_route(peer);
-        let extra_timeout = self.mesh.extra_timeout(now);
-        if !self.datapaths.peer(peer).is_some_and(|known| known.may_be_late(extra_timeout, now)) {
-            self.find_paths(peer, now);
-        }
-    }
-
-    fn find_paths(&mut self, peer: PeerName, now: Instant) {
-        self.datapaths.find_relays(peer, |avoid| self.site_links.bad.paths(&self.mesh, peer, avoid), now);
-        self.handshakes.set_paths(peer, self.datapaths.paths(peer), now);
-    }
-
-    /// Re-grades the inter-site links. If the set of bad links changed, re-selects the paths to all other sites.
-    /// Otherwise it does so for the peers behind our own bad links, because a detour may have become possible.
-    fn regrade_links(&mut self, now: Instant) {
-        let has_changed = self.site_links.regrade(&self.mesh);
-        let elsewhere = self.mesh.records().filter(|record| record.site != self.settings.site);
-        let is_affected =
-            |peer: &PeerName| has_changed || self.site_links.bad.contains(self.settings.me, *peer);
-        for peer in elsewhere.map(|record| record.name).filter(is_affected).collect::<Vec<_>>() {
-            self.find_paths(peer, now);
-        }
-    }
-
-    /// Handles a peer becoming reachable or unreachable. A peer in another site is probed at once, because heartbeats
-    /// on inter-site paths are infrequent.
     fn reachability_changed(&mut self, peer: PeerName, now: Instant) {
-        if self.mesh.record(peer).is_some_and(|record| record.gateway.is_some()) {
-            self.regrade_links(now);
-        }
-        if self.is_in_other_site(peer) && self.mesh.reaches(peer) {
-            self.datapaths.handle_return(peer, now);
-            self.handshakes.reset_backoff(peer, now);
-        } else if self.is_in_other_site(peer) {
-            self.outputs.push_back(Output::Data(Command::Ping { peer }));
-        }
-        self.arbitrate(peer, now);
+        self.forwarding.follow_reachability(peer, &self.mesh, now);
+        self.locator.arbitrate(peer, &mut self.mesh, now);
         self.cluster_changes.peers.insert(peer);
     }
 
     /// Forgets a peer that was removed from the cluster.
     fn removed(&mut self, peer: PeerName, nickname: Option<&str>, now: Instant) {
         tracing::info!(%peer, nickname, "peer removed");
-        self.datapaths.remove_peer(peer);
-        self.site_links.forget(peer, &mut self.mesh, now);
-        self.regrade_links(now);
-        self.profiles.forget(peer);
-        self.mesh.set::<VxlanSource>(&peer, None, now);
+        self.forwarding.forget(peer, &mut self.mesh, now);
         // A router that leaves by itself disconnects its containers.
         if !self.mesh.has_left_by_itself(peer) {
-            self.cluster_changes.abandoned.extend(self.arbiter.listed_by(peer));
+            self.cluster_changes.abandoned.extend(self.locator.arbiter.listed_by(peer));
         }
-        self.arbitrate(peer, now);
+        self.locator.arbitrate(peer, &mut self.mesh, now);
         self.changed.insert(peer);
         self.cluster_changes.peers.insert(peer);
     }
 
     /// Announces the addresses of our containers and of the host itself, if they have changed.
     pub(crate) fn announce(&mut self, attached: BTreeMap<MacAddr, Endpoint>, now: Instant) {
-        self.endpoints.attached = attached;
-        self.changed.insert(self.settings.me);
-        self.update_endpoints(now);
+        self.locator.set_attached(attached, &mut self.mesh, now);
     }
 
     /// Lists the addresses in use on this host in our record.
@@ -475,50 +284,41 @@ impl Network {
             self.mesh.expedite_record(now);
         }
         self.mesh.set_all(leases, now);
-        self.arbitrate(self.settings.me, now);
+        self.locator.arbitrate(self.settings.me, &mut self.mesh, now);
     }
 
     /// Returns the leases of all routers, and the verdicts on them.
     pub(crate) fn arbiter(&self) -> &Arbiter {
-        &self.arbiter
+        &self.locator.arbiter
     }
 
     /// Returns the addresses whose leases have changed since the last call.
     pub(crate) fn take_changed_leases(&mut self) -> BTreeSet<Ipv4Addr> {
-        self.arbiter.take_changed()
+        self.locator.arbiter.take_changed()
     }
 
     /// Handles the MAC addresses that the bridge has learned on local ports (true) or has forgotten.
     pub(crate) fn learned(&mut self, macs: &BTreeMap<MacAddr, bool>, is_complete: bool, now: Instant) {
-        if self.endpoints.learn(macs, is_complete) {
-            self.update_endpoints(now);
-        }
-    }
-
-    fn update_endpoints(&mut self, now: Instant) {
-        let me = self.settings.me;
-        let all = self.endpoints.announce(&self.mesh.own_record().entries, me, &self.locations);
-        self.changed.extend(self.locations.replace(me, claims(me, true, all.clone(), &self.arbiter)));
-        self.mesh.set_all(all, now);
+        self.locator.learn(macs, is_complete, &mut self.mesh, now);
     }
 
     /// Returns the endpoint that a peer announces for a MAC address; `None` unless that peer owns the address.
     pub(crate) fn endpoint(&self, peer: PeerName, mac: MacAddr) -> Option<Endpoint> {
         let endpoint = self.mesh.record_entries(peer)?.get(&mac);
-        endpoint.filter(|_| self.locations.owner(mac) == Some(peer))
+        endpoint.filter(|_| self.locator.locations.owner(mac) == Some(peer))
     }
 
     /// Returns all endpoints in the network, starting with the local ones.
     pub(crate) fn all_endpoints(&self) -> impl Iterator<Item = (PeerName, MacAddr, Endpoint)> {
         [self.mesh.own_record()].into_iter().chain(self.mesh.records()).flat_map(|record| {
             let known = |mac: MacAddr| Some((record.name, mac, record.entries.get(&mac)?));
-            self.locations.behind(record.name).filter_map(known)
+            self.locator.locations.behind(record.name).filter_map(known)
         })
     }
 
     /// Describes each MAC address that a local container shares with a container on another host.
     pub(crate) fn shared_macs(&self) -> impl Iterator<Item = String> + '_ {
-        let shared = self.locations.shared(self.settings.me);
+        let shared = self.locator.locations.shared(self.settings.me);
         shared.map(|(mac, peer)| {
             format!("{mac} is used by containers on this host and on {}", self.nickname(peer))
         })
@@ -536,7 +336,7 @@ impl Network {
 
     /// Whether the peer is reached over a kernel datapath, which works without a running router.
     pub(crate) fn is_reached_by_kernel(&self, peer: PeerName) -> bool {
-        let datapath = self.datapaths.peer(peer).and_then(|peer| peer.choice().datapath.as_ref());
+        let datapath = self.forwarding.datapaths.peer(peer).and_then(|peer| peer.choice().datapath.as_ref());
         matches!(datapath, Some(datapath::Datapath::Native | datapath::Datapath::Fastpath))
     }
 
@@ -547,7 +347,7 @@ impl Network {
 
     /// Whether a peer is in another site.
     pub(crate) fn is_in_other_site(&self, peer: PeerName) -> bool {
-        self.mesh.record(peer).is_some_and(|record| record.site != self.settings.site)
+        forwarding::is_in_other_site(peer, &self.mesh)
     }
 
     /// Returns the other sites that have no reachable router, with their routers. The usual cause is a failed

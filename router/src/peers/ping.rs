@@ -39,7 +39,7 @@ impl Pings {
         timeout: Duration,
         now: Instant,
     ) -> Result<Output, ApiError> {
-        let choice = network.datapaths.peer(peer).map(|peer| peer.choice().clone());
+        let choice = network.forwarding.datapaths.peer(peer).map(|peer| peer.choice().clone());
         let probe =
             |datapath| Output::Probe { mac: MacAddr::vxlan_of(peer.as_u64()), size: Size::Full, datapath };
         let request = match choice.as_ref().and_then(|choice| choice.datapath.as_ref()) {
@@ -92,7 +92,7 @@ impl Pings {
 }
 
 fn pong(ping: &Ping, round_trip: Duration, network: &Network) -> Reply {
-    let reach = Reach::of(ping.peer, &network.datapaths);
+    let reach = Reach::of(ping.peer, &network.forwarding.datapaths);
     let answer = reach.datapath.map(|datapath| Pong {
         nickname: network.nickname(ping.peer),
         datapath,

@@ -271,11 +271,9 @@ impl Overview<'_> {
                 },
             );
         }
-        let trusted = self
-            .network
-            .mesh
-            .records()
-            .filter(|record| self.network.datapaths.peer(record.name).is_some_and(Peer::is_probed));
+        let trusted = self.network.mesh.records().filter(|record| {
+            self.network.forwarding.datapaths.peer(record.name).is_some_and(Peer::is_probed)
+        });
         let trusted: Vec<&str> = trusted.map(|record| record.nickname.as_str()).collect();
         if trusted.is_empty() {
             return DoctorLine::fine("encryption", "a secret is set: frames to all peers are encrypted");

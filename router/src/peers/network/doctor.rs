@@ -40,7 +40,7 @@ pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
     let connections = connections(network, now);
     let errors: BTreeMap<&str, &str> =
         connections.iter().filter_map(|one| Some((one.peer.as_deref()?, one.error.as_deref()?))).collect();
-    let relayed = network.datapaths.relayed();
+    let relayed = network.forwarding.datapaths.relayed();
     let mut lines = Vec::new();
     let mut problems: BTreeMap<Finding, (Vec<String>, Vec<PeerName>)> = BTreeMap::new();
     let cut_off = network.unreachable_sites();
@@ -49,7 +49,7 @@ pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
     peers.sort_by_key(|peer| &peer.nickname);
     for peer in peers {
         let (id, name) = (peer.name, peer.nickname.clone());
-        let known = network.datapaths.peer(id);
+        let known = network.forwarding.datapaths.peer(id);
         if network.is_other_cluster(id) {
             continue; // The `addresses` check reports a peer of another cluster; the path is not at fault.
         }
@@ -141,7 +141,7 @@ pub(crate) fn removal_arguments(network: &Network, peers: &[PeerName]) -> String
 
 /// Describes a working path: its datapath, its relays and its MTU.
 fn path_text(network: &Network, peer: PeerName) -> String {
-    let reach = Reach::of(peer, &network.datapaths);
+    let reach = Reach::of(peer, &network.forwarding.datapaths);
     let mut text = reach.datapath.map_or_else(String::new, |datapath| datapath.to_string());
     if !reach.path.is_empty() {
         let relays: Vec<String> = reach.path.iter().map(|relay| network.nickname(*relay)).collect();
@@ -227,7 +227,7 @@ fn datapath_problem(
     now: Instant,
 ) -> Option<Finding> {
     let datapath::Choice { datapath, reason } = peer.choice();
-    let advice = Advice { config: network.datapaths.config(), peer: peer.profile() };
+    let advice = Advice { config: network.forwarding.datapaths.config(), peer: peer.profile() };
     if datapath.is_none() && peer.is_cut_off(now) {
         let advice = advice.about(reason).unwrap_or_else(|| TRY_AGAIN.to_owned());
         return Some(finding(Severity::Error, format!("no working datapath: {reason}"), advice));

@@ -4,20 +4,16 @@ use std::time::Instant;
 
 use weft_api::DoctorLine;
 use weft_gossip::{PeerName, PeerSecret, Psk};
-use weft_sleeve::dataplane::Command;
 
+use super::Network;
 use super::doctor::list;
-use super::{Network, Output};
 use crate::peers::datapath::Plaintext;
 
 impl Network {
     /// Replaces the cluster secrets. Traffic continues with every peer that has one of them.
     pub(crate) fn set_psk(&mut self, psk: Psk, plaintext: Plaintext, now: Instant) {
-        let noise_key = self.mesh.own_record().noise_key;
-        self.outputs.push_back(Output::Data(Command::Secrets { noise_key, psk: psk.clone() }));
-        self.handshakes.set_psk(psk.clone(), now);
+        self.forwarding.set_psk(psk.clone(), plaintext, &self.mesh, now);
         self.mesh.set_psk(psk, now);
-        self.datapaths.set_plaintext(plaintext, now);
         for peer in self.mesh.records().map(|record| record.name).collect::<Vec<_>>() {
             self.record_changed(peer, now);
         }

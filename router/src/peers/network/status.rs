@@ -58,7 +58,7 @@ fn connection(network: &Network, view: ConnectionView, now: Instant) -> Connecti
     let peer = view.peer;
     let reached = peer
         .filter(|_| state == ConnectionState::Established)
-        .map(|name| Reach::of(name, &network.datapaths));
+        .map(|name| Reach::of(name, &network.forwarding.datapaths));
     let Reach { datapath, reason, mtu, round_trip, .. } = reached.unwrap_or_default();
     Connection {
         address: view.address,
@@ -88,7 +88,8 @@ pub(crate) fn peers(network: &Network, counters: &Counters, now: Instant) -> Vec
 }
 
 fn peer(network: &Network, record: &Record, counters: &Counters, now: Instant) -> Peer {
-    let Reach { datapath, path, reason, mtu, round_trip, loss } = Reach::of(record.name, &network.datapaths);
+    let Reach { datapath, path, reason, mtu, round_trip, loss } =
+        Reach::of(record.name, &network.forwarding.datapaths);
     let reachable = network.mesh.reaches(record.name);
     let links = network
         .reachable()
@@ -121,6 +122,7 @@ fn peer(network: &Network, record: &Record, counters: &Counters, now: Instant) -
         rtt_us: round_trip.map(microseconds),
         loss,
         cipher: network
+            .forwarding
             .datapaths
             .peer(record.name)
             .and_then(datapath::Peer::suite)
@@ -146,6 +148,7 @@ pub(crate) fn bad_links(network: &Network) -> Vec<BadLink> {
 /// Returns this site's lossy or slow inter-site links, each with its local and its remote gateway.
 pub(super) fn bad_links_here(network: &Network) -> impl Iterator<Item = (PeerName, &Record, LinkQuality)> {
     let both_ways = network
+        .forwarding
         .site_links
         .bad
         .iter()

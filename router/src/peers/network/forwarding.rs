@@ -1,0 +1,267 @@
+//! Decides how frames reach each peer: its address, its datapath, the relays and the keys of its sleeve session.
+//!
+//! ```text
+//!  record, session ──► Profiles ──► Datapaths ──► Handshakes ──► data plane
+//!  gateways' records ──► SiteLinks ──► relays ────────┘
+//! ```
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use weft_gossip::{Connected, Mesh, PeerName, Psk};
+use weft_sleeve::dataplane::Command;
+use weft_sleeve::handshake::{Handshakes, KnownPeer};
+use weft_sleeve::packet::Destination;
+use weft_sleeve::path::{Path, PathState};
+
+use crate::peers::Output;
+use crate::peers::datapath::{DatapathOutput, Datapaths, Peer, Plaintext, Profiles, SiteLinks};
+use crate::peers::entries::{RelayedPeer, VxlanSource};
+
+/// The forwarding state of all peers.
+pub(crate) struct Forwarding {
+    profiles: Profiles,
+    pub(crate) datapaths: Datapaths,
+    pub(super) site_links: SiteLinks,
+    handshakes: Handshakes,
+    outputs: VecDeque<Output>,
+}
+
+impl Forwarding {
+    pub(crate) fn new(mesh: &Mesh, datapaths: Datapaths, handshakes: Handshakes) -> Self {
+        let own = mesh.own_record();
+        Self {
+            profiles: Profiles::new(own.site.clone(), own.gateway.is_some()),
+            site_links: SiteLinks::new(own.site.clone()),
+            datapaths,
+            handshakes,
+            outputs: VecDeque::new(),
+        }
+    }
+
+    /// Returns the underlay address of a peer.
+    pub(super) fn address(&self, peer: PeerName) -> Option<IpAddr> {
+        self.datapaths.peer(peer)?.profile().address
+    }
+
+    /// Handles a new session. The caller then passes the peer's record again.
+    pub(super) fn note_session(&mut self, peer: PeerName, connected: Connected, outbound: bool) {
+        self.profiles.note_session(peer, connected, outbound);
+        self.pin_sleeve_source(peer);
+    }
+
+    /// Handles a new record of a peer.
+    pub(super) fn follow_record(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
+        let Some(record) = mesh.record(peer) else { return };
+        let before = self.datapaths.peer(peer).map(Peer::profile);
+        if let Some(profile) = self.profiles.of(record, mesh, before) {
+            if profile.other_secret && before.is_some_and(|before| !before.other_secret) {
+                self.datapaths.remove_peer(peer); // Discards the keys of the sleeve session at once.
+            }
+            self.datapaths.set_peer(peer, profile, now);
+        }
+        if record.gateway.is_some() {
+            self.regrade_links(mesh, now);
+        }
+    }
+
+    /// Handles a peer becoming reachable or unreachable. A peer in another site is probed at once, because heartbeats
+    /// on inter-site paths are infrequent.
+    pub(super) fn follow_reachability(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
+        if mesh.record(peer).is_some_and(|record| record.gateway.is_some()) {
+            self.regrade_links(mesh, now);
+        }
+        if is_in_other_site(peer, mesh) && mesh.reaches(peer) {
+            self.datapaths.handle_return(peer, now);
+            self.handshakes.reset_backoff(peer, now);
+        } else if is_in_other_site(peer, mesh) {
+            self.outputs.push_back(Output::Data(Command::Ping { peer }));
+        }
+    }
+
+    /// Forgets a peer that was removed from the cluster.
+    pub(super) fn forget(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
+        self.datapaths.remove_peer(peer);
+        self.site_links.forget(peer, mesh, now);
+        self.regrade_links(mesh, now);
+        self.profiles.forget(peer);
+        mesh.set::<VxlanSource>(&peer, None, now);
+    }
+
+    /// Requests the route to a peer of this site. Between sites, QUIC decides on the source address.
+    pub(super) fn find_route(&mut self, peer: PeerName, mesh: &Mesh) {
+        let address = self.address(peer).filter(|_| !is_in_other_site(peer, mesh));
+        self.outputs.extend(address.map(|address| Output::FindRoute { peer, address }));
+    }
+
+    /// Handles the source address of the route to a peer, which may know this host by another address. Sleeve then
+    /// sends from that other address. VXLAN cannot, so the peer is told which source to accept. Returns whether the
+    /// source has changed.
+    pub(super) fn handle_route(
+        &mut self,
+        peer: PeerName,
+        source: IpAddr,
+        mesh: &mut Mesh,
+        now: Instant,
+    ) -> bool {
+        let advertised = || Some(mesh.own_record().addresses().first()?.ip());
+        let differs =
+            self.profiles.session_address(peer).or_else(advertised).is_some_and(|known| known != source);
+        mesh.set(&peer, differs.then_some(&VxlanSource(source)), now);
+        if self.profiles.take_dialled(peer) && differs {
+            // The dialled address may be a VIP that moves to another host.
+            mesh.advertise(source, now);
+        }
+        let has_changed = self.profiles.note_route(peer, source);
+        if has_changed {
+            self.pin_sleeve_source(peer);
+        }
+        has_changed
+    }
+
+    fn pin_sleeve_source(&mut self, peer: PeerName) {
+        let source = self.profiles.sleeve_source(peer);
+        self.outputs.push_back(Output::Data(Command::Source { peer, source }));
+    }
+
+    /// Handles a sleeve handshake message, and returns false if it is rejected. Only known peers get a reply.
+    pub(crate) fn handle_handshake(
+        &mut self,
+        reply_to: Destination,
+        bytes: &[u8],
+        mesh: &Mesh,
+        now: Instant,
+    ) -> bool {
+        let known = |key: &[u8; 32]| {
+            let record =
+                mesh.records().find(|record| record.noise_key == *key && !mesh.is_refused_as_clone())?;
+            Some(KnownPeer { name: record.name, boot: mesh.reaches(record.name).then_some(record.boot) })
+        };
+        let result = self.handshakes.handle_message(reply_to, bytes, &known, now);
+        if let Err(error) = &result {
+            tracing::debug!(%error, ?reply_to, "sleeve handshake rejected");
+        }
+        result.is_ok()
+    }
+
+    /// Starts a sleeve handshake with a peer whose session has no keys or is due for rekeying.
+    pub(crate) fn keys_wanted(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
+        if let Some(record) = mesh.record(peer).filter(|_| !mesh.is_refused_as_clone()) {
+            self.handshakes.want(peer, record.noise_key, self.datapaths.paths(peer), now);
+        }
+    }
+
+    /// Cancels the handshakes with all peers.
+    pub(super) fn cancel_handshakes(&mut self, mesh: &Mesh) {
+        mesh.records().for_each(|record| self.handshakes.forget(record.name));
+    }
+
+    /// Passes new cluster secrets to sleeve.
+    pub(super) fn set_psk(&mut self, psk: Psk, plaintext: Plaintext, mesh: &Mesh, now: Instant) {
+        let noise_key = mesh.own_record().noise_key;
+        self.outputs.push_back(Output::Data(Command::Secrets { noise_key, psk: psk.clone() }));
+        self.handshakes.set_psk(psk, now);
+        self.datapaths.set_plaintext(plaintext, now);
+    }
+
+    /// Handles a path measurement from the data plane. A gateway also publishes the quality of its inter-site links.
+    pub(crate) fn handle_path(
+        &mut self,
+        peer: PeerName,
+        path: Path,
+        state: PathState,
+        mesh: &mut Mesh,
+        now: Instant,
+    ) {
+        self.datapaths.handle_path(peer, path, state, now);
+        let PathState::Up { rtt, loss, .. } = state else { return };
+        let is_site_link = path.is_direct() && is_in_other_site(peer, mesh);
+        if is_site_link && self.site_links.publish(peer, rtt, loss, mesh, now) {
+            self.regrade_links(mesh, now);
+        }
+    }
+
+    pub(super) fn handle_timeout(&mut self, mesh: &Mesh, now: Instant) {
+        self.datapaths.handle_timeout(now);
+        self.handshakes.set_incarnation(mesh.own_record().incarnation);
+        self.handshakes.set_min_timeout(mesh.extra_timeout(now));
+        self.handshakes.handle_timeout(now);
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        [self.datapaths.poll_timeout(), self.handshakes.poll_timeout()].into_iter().flatten().min()
+    }
+
+    /// Returns the next effect for the daemon.
+    pub(super) fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front().or_else(|| self.handshakes.poll_output().map(Output::Data))
+    }
+
+    /// Carries out an output of the datapath selector. Returns the peer whose datapath has changed, if any.
+    pub(super) fn follow_datapaths(
+        &mut self,
+        output: DatapathOutput,
+        mesh: &mut Mesh,
+        now: Instant,
+    ) -> Option<PeerName> {
+        match output {
+            DatapathOutput::Probe { mac, size, datapath } => {
+                self.outputs.push_back(Output::Probe { mac, size, datapath })
+            }
+            DatapathOutput::Data(command) => self.outputs.push_back(Output::Data(command)),
+            DatapathOutput::SleeveEnded { peer } => {
+                self.handshakes.forget(peer);
+                self.outputs.push_back(Output::Data(Command::EndSession { peer }));
+            }
+            DatapathOutput::Changed { peer } => {
+                self.datapath_changed(peer, mesh, now);
+                return Some(peer);
+            }
+            DatapathOutput::FindRelays { peer } => self.look_for_relays(peer, mesh, now),
+            DatapathOutput::FindRoute { peer } => self.find_route(peer, mesh),
+            DatapathOutput::OfferChanged => mesh.set(&(), Some(&self.datapaths.offer()), now),
+        }
+        None
+    }
+
+    /// Handles a change in the datapath choice for a peer, and updates the list of relayed peers in our record.
+    fn datapath_changed(&self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
+        if self.datapaths.peer(peer).is_some_and(Peer::may_be_gone) {
+            mesh.verify(peer, now);
+        }
+        mesh.set_all(self.datapaths.relayed().into_iter().map(|peer| (peer, RelayedPeer)), now);
+    }
+
+    /// Searches for relays to a peer. Also starts a liveness check, because the gossip session is slow to detect a dead
+    /// host.
+    fn look_for_relays(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
+        mesh.verify(peer, now);
+        self.find_route(peer, mesh);
+        let extra_timeout = mesh.extra_timeout(now);
+        if !self.datapaths.peer(peer).is_some_and(|known| known.may_be_late(extra_timeout, now)) {
+            self.find_paths(peer, mesh, now);
+        }
+    }
+
+    fn find_paths(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
+        self.datapaths.find_relays(peer, |avoid| self.site_links.bad.paths(mesh, peer, avoid), now);
+        self.handshakes.set_paths(peer, self.datapaths.paths(peer), now);
+    }
+
+    /// Re-grades the inter-site links. If the set of bad links changed, re-selects the paths to all other sites.
+    /// Otherwise it does so for the peers behind our own bad links, because a detour may have become possible.
+    fn regrade_links(&mut self, mesh: &Mesh, now: Instant) {
+        let has_changed = self.site_links.regrade(mesh);
+        let elsewhere = mesh.records().filter(|record| record.site != mesh.own_record().site);
+        let is_affected = |peer: &PeerName| has_changed || self.site_links.bad.contains(mesh.name(), *peer);
+        for peer in elsewhere.map(|record| record.name).filter(is_affected).collect::<Vec<_>>() {
+            self.find_paths(peer, mesh, now);
+        }
+    }
+}
+
+/// Whether a peer is in another site.
+pub(super) fn is_in_other_site(peer: PeerName, mesh: &Mesh) -> bool {
+    mesh.record(peer).is_some_and(|record| record.site != mesh.own_record().site)
+}

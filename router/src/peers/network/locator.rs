@@ -1,0 +1,107 @@
+//! Finds the peer behind each MAC address, from the leases and endpoints in all records.
+//!
+//! ```text
+//!  record ──► Arbiter: who keeps an IP address ──► Locations: each MAC address's owner
+//!  local containers ──► Endpoints ──► our own record
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::time::Instant;
+
+use weft_fastpath::MacAddr;
+use weft_gossip::{Mesh, PeerName};
+use weft_ipam::arbiter::Arbiter;
+
+use super::endpoints::Endpoints;
+use super::locations::{Locations, claims};
+use crate::peers::entries::Endpoint;
+
+/// The endpoints of all routers, including this one.
+#[derive(Debug, Default)]
+pub(super) struct Locator {
+    pub(super) arbiter: Arbiter,
+    pub(super) locations: Locations,
+    endpoints: Endpoints,
+    /// The duplicate addresses whose winners the local containers have been told of.
+    announced_winners: BTreeMap<Ipv4Addr, MacAddr>,
+    /// The routers that have gained or lost a MAC address since [`Self::take_changed`] was last called.
+    changed: BTreeSet<PeerName>,
+}
+
+impl Locator {
+    /// Passes the leases in a router's record to the arbiter, and locates the endpoints that its verdicts concern.
+    pub(super) fn arbitrate(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
+        let entries = mesh.record_entries(peer).filter(|_| !mesh.is_of_other_cluster(peer));
+        let leases = entries.map(|entries| entries.all().collect()).unwrap_or_default();
+        for concerned in self.arbiter.set(peer, is_heard(peer, mesh), leases).into_iter().chain([peer]) {
+            self.locate(concerned, mesh, now);
+        }
+    }
+
+    /// Reads the MAC addresses that `peer` claims. Also forgets learned MAC addresses that have moved to another peer.
+    fn locate(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
+        let endpoints = mesh.record_entries(peer).into_iter().flat_map(|entries| entries.all());
+        let affected =
+            self.locations.replace(peer, claims(peer, is_heard(peer, mesh), endpoints, &self.arbiter));
+        if affected.contains(&mesh.name()) {
+            self.endpoints.drop_moved_away(&self.locations, mesh.name());
+            self.publish(mesh, now);
+        }
+        self.changed.extend(affected);
+    }
+
+    /// Sets the endpoints of our containers and of the host itself.
+    pub(super) fn set_attached(
+        &mut self,
+        attached: BTreeMap<MacAddr, Endpoint>,
+        mesh: &mut Mesh,
+        now: Instant,
+    ) {
+        self.endpoints.attached = attached;
+        self.changed.insert(mesh.name());
+        self.publish(mesh, now);
+    }
+
+    /// Handles the MAC addresses that the bridge has learned on local ports (true) or has forgotten.
+    pub(super) fn learn(
+        &mut self,
+        macs: &BTreeMap<MacAddr, bool>,
+        is_complete: bool,
+        mesh: &mut Mesh,
+        now: Instant,
+    ) {
+        if self.endpoints.learn(macs, is_complete) {
+            self.publish(mesh, now);
+        }
+    }
+
+    fn publish(&mut self, mesh: &mut Mesh, now: Instant) {
+        let me = mesh.name();
+        let all = self.endpoints.announce(&mesh.own_record().entries, me, &self.locations);
+        self.changed.extend(self.locations.replace(me, claims(me, true, all.clone(), &self.arbiter)));
+        mesh.set_all(all, now);
+    }
+
+    /// Returns the routers that have gained or lost a MAC address since the last call.
+    pub(super) fn take_changed(&mut self) -> BTreeSet<PeerName> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// Returns the duplicate addresses whose loser has yielded since the last call, each with the winner's MAC address.
+    pub(super) fn take_new_winners(&mut self, mesh: &Mesh) -> Vec<(Ipv4Addr, MacAddr)> {
+        let winner = |address: Ipv4Addr| {
+            self.arbiter.claims(address).find(|claim| claim.lease.has_yielded)?;
+            let mut endpoints = mesh.record_entries(self.arbiter.winner(address)?)?.all::<Endpoint>();
+            let (mac, _) = endpoints.find(|(_, endpoint)| endpoint.addresses.contains(&address.into()))?;
+            Some((address, mac))
+        };
+        let winners: BTreeMap<_, _> = self.arbiter.contested().filter_map(winner).collect();
+        let before = std::mem::replace(&mut self.announced_winners, winners.clone());
+        winners.into_iter().filter(|(address, mac)| before.get(address) != Some(mac)).collect()
+    }
+}
+
+fn is_heard(peer: PeerName, mesh: &Mesh) -> bool {
+    peer == mesh.name() || mesh.reaches(peer)
+}
