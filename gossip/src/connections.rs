@@ -485,7 +485,7 @@ impl Connections {
         for connection in self.all_sessions(peer) {
             self.end(connection, REMOVED, now);
         }
-        for attempt in self.connector.dialer.forget_peer(peer, dial_targets) {
+        if let Some(attempt) = self.connector.dialer.forget_peer(peer, dial_targets, now) {
             self.end(attempt, REMOVED, now);
         }
     }

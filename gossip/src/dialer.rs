@@ -64,6 +64,9 @@ pub(crate) struct Candidate {
     pub(crate) peer: Option<PeerName>,
     address: Option<SocketAddr>,
     pub(crate) ourselves: bool,
+    /// Whether the peer at this target has left the mesh. The target is still dialled, because a successor may be
+    /// unable to dial this router, but nobody waits for it and its silence is not reported.
+    pub(crate) is_vacant: bool,
     /// The number of handshakes that failed on a cluster secret mismatch. It selects the next secret to try.
     wrong_secrets: usize,
 }
@@ -79,9 +82,9 @@ impl Candidate {
         let known = |address: SocketAddr| {
             dial_targets.iter().filter_map(Target::address).any(|dial_target| dial_target == address)
         };
-        self.peer == Some(peer)
-            || self.address.is_some_and(known)
-            || self.dial_targets.iter().filter_map(Target::address).any(known)
+        let mut addresses =
+            self.address.into_iter().chain(self.dial_targets.iter().filter_map(Target::address));
+        self.peer.map_or_else(|| addresses.any(known), |answered| answered == peer)
     }
 }
 
@@ -128,6 +131,7 @@ impl Dialer {
         candidate.dial_targets = vec![target];
         candidate.backoff.reset();
         candidate.ourselves = false;
+        candidate.is_vacant = false;
         let rests = candidate.peer.is_some_and(|peer| self.connected.contains(&peer));
         if candidate.attempt.is_none() && !rests {
             self.waiting.set(key, Some(now));
@@ -175,13 +179,39 @@ impl Dialer {
         }
     }
 
-    /// Forgets a peer that left the mesh, and all its targets. Returns the dials that the caller must cancel.
-    pub(crate) fn forget_peer(&mut self, peer: PeerName, dial_targets: &[Target]) -> Vec<ConnectionId> {
+    /// Forgets a peer that left the mesh. Its configured targets become vacant, unless another peer has answered there
+    /// since. Returns the dial that the caller must cancel.
+    pub(crate) fn forget_peer(
+        &mut self,
+        peer: PeerName,
+        dial_targets: &[Target],
+        now: Instant,
+    ) -> Option<ConnectionId> {
         self.connected.remove(&peer);
-        let targets = self.candidates.range(..Key::Peer(PeerName::from_u64(0)));
-        let gone = targets.filter(|(_, candidate)| candidate.refers_to(peer, dial_targets));
-        let gone: Vec<_> = gone.map(|(key, _)| key.clone()).chain([Key::Peer(peer)]).collect();
-        gone.iter().filter_map(|key| self.drop_key(key)).collect()
+        for (key, candidate) in self.candidates.range_mut(..Key::Peer(PeerName::from_u64(0))) {
+            if candidate.refers_to(peer, dial_targets) {
+                candidate.peer = None;
+                candidate.is_vacant = true;
+                if candidate.attempt.is_none() {
+                    self.waiting.set(key.clone(), Some(now + backoff::FIRST));
+                }
+            }
+        }
+        self.drop_key(&Key::Peer(peer))
+    }
+
+    /// The configured targets whose peer has left the mesh.
+    pub(crate) fn vacant_targets(&self) -> Vec<Target> {
+        let mut targets = self.targets();
+        targets.retain(|target| self.candidates[&Key::Target(target.clone())].is_vacant);
+        targets
+    }
+
+    /// Marks a configured target as vacant.
+    pub(crate) fn vacate(&mut self, target: Target) {
+        if let Some(candidate) = self.candidates.get_mut(&Key::Target(target)) {
+            candidate.is_vacant = true;
+        }
     }
 
     /// When the next dial is due; `None` while the dial window is full.
@@ -219,8 +249,8 @@ impl Dialer {
         let Some(candidate) = self.end_attempt(key) else { return false };
         let is_urgent = has_few_targets && matches!(key, Key::Target(_)) && candidate.peer.is_some();
         let lasts = candidate.tried_since.is_some_and(|since| now >= since + REPORT_AFTER);
-        let is_reportable =
-            lasts && matches!(key, Key::Target(_)) && candidate.reported.as_ref() != Some(&error);
+        let is_expected = matches!(key, Key::Target(_)) && !candidate.is_vacant;
+        let is_reportable = lasts && is_expected && candidate.reported.as_ref() != Some(&error);
         if is_reportable {
             candidate.reported = Some(error.clone());
         }
@@ -278,6 +308,7 @@ impl Dialer {
     pub(crate) fn succeeded(&mut self, key: &Key, peer: PeerName) {
         if let Some(candidate) = self.end_attempt(key) {
             candidate.ourselves = false;
+            candidate.is_vacant = false;
             candidate.peer = Some(peer);
         }
     }

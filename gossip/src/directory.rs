@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::identity::{Identity, Scheme};
-use crate::peer::{Incarnation, PeerName};
+use crate::peer::{BootId, Incarnation, PeerName};
 use crate::record::{NAME_LIMIT, Record, Signature};
 use crate::wire::Update;
 
@@ -167,6 +167,14 @@ impl Entry {
         }
     }
 
+    /// The run that a record belongs to; `None` for a removal.
+    pub(crate) fn boot(&self) -> Option<BootId> {
+        match self {
+            Self::Record(signed) => Some(signed.record.boot),
+            Self::Removed(_) => None,
+        }
+    }
+
     pub(crate) fn stamp(&self) -> Stamp {
         match self {
             Self::Record(Signed { record, .. }) => Stamp::of_record(record.incarnation, record.version),
@@ -195,6 +203,15 @@ pub(crate) enum Merge {
     Refused,
 }
 
+/// A change of who belongs to the mesh, or of where a member is. Later variants matter more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MemberChange {
+    /// A router is new, or advertises other addresses.
+    Address,
+    /// A router has left or was removed.
+    Departure,
+}
+
 /// The latest record or removal of every known peer, including this router.
 #[derive(Debug)]
 pub(crate) struct Directory {
@@ -207,12 +224,14 @@ pub(crate) struct Directory {
     /// XOR of the hashes of all names and stamps. Equal directories have equal hashes.
     hash: u128,
     size: usize,
+    /// The most important change that has not been reported yet.
+    pub(crate) member_change: Option<MemberChange>,
 }
 
 impl Directory {
     pub(crate) fn new(scheme: Scheme) -> Self {
         let (gateways, removals) = (BTreeSet::new(), BTreeSet::new());
-        Self { scheme, entries: BTreeMap::new(), gateways, removals, hash: 0, size: 0 }
+        Self { scheme, entries: BTreeMap::new(), gateways, removals, hash: 0, size: 0, member_change: None }
     }
 
     /// Whether the peer's entry is missing or older than `stamp`.
@@ -254,6 +273,7 @@ impl Directory {
             return Merge::Refused;
         }
         let was_known = self.entries.contains_key(&name);
+        self.member_change = self.member_change.max(self.member_change_by(&entry));
         self.forget(name);
         match &entry {
             Entry::Record(signed) => self.gateways.extend(signed.record.gateway.map(|_| name)),
@@ -264,6 +284,14 @@ impl Directory {
         self.entries.insert(name, entry);
         let is_forgotten = self.limit_removals() == Some(name);
         if is_forgotten && !was_known { Merge::Known } else { Merge::Newer }
+    }
+
+    fn member_change_by(&self, entry: &Entry) -> Option<MemberChange> {
+        let Entry::Record(Signed { record, .. }) = entry else { return Some(MemberChange::Departure) };
+        let is_known = self.record(record.name).is_some_and(|known| {
+            known.location() == record.location() && known.addresses() == record.addresses()
+        });
+        (!is_known).then_some(MemberChange::Address)
     }
 
     /// Whether an entry of this size fits when it replaces the peer's current one.

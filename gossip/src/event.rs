@@ -76,7 +76,7 @@ pub enum Output {
     Joined { cluster: ClusterId },
     /// There is a new or changed record of this peer.
     RecordChanged { peer: PeerName },
-    /// The peer has left the mesh or was removed: its record and its targets are dropped. Also reported for peers
+    /// The peer has left the mesh or was removed: its record is dropped, and its targets are vacant. Also reported for peers
     /// that this router never knew, which have no nickname.
     Removed { peer: PeerName, nickname: Option<String> },
     /// The result of [`Mesh::reaches`](crate::Mesh::reaches) has changed for this peer.

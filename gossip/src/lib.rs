@@ -71,6 +71,7 @@ pub mod sim;
 pub use cluster_entries::{ClusterEntries, ClusterEntry, EntryBatch, EntryError, Membership};
 pub use cluster_id::{ClusterId, ClusterIdError};
 pub use connections::{ConnectionState, ConnectionView};
+pub use directory::MemberChange;
 pub use event::{Connected, ConnectionId, Input, Output, WRITE_REPORT_BYTES};
 pub use identity::{Entropy, Identity, Psk};
 pub use mesh::{Counters, Mesh, MeshConfig, PeerSecret};

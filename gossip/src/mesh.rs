@@ -22,6 +22,7 @@
 mod cluster;
 mod config;
 mod entries;
+mod former;
 mod removal;
 mod secrets;
 
@@ -61,6 +62,7 @@ pub struct Mesh {
     cluster_entries: ClusterEntries,
     /// The peers that have introduced themselves as members of another cluster since their stored record arrived.
     foreign: BTreeSet<PeerName>,
+    superseded: former::Superseded,
     own: OwnRecord,
     reachability: Reachability,
     anti_entropy: AntiEntropy,
@@ -80,6 +82,7 @@ impl Mesh {
         let mut directory = Directory::new(config.identity.scheme());
         directory.load(&config.directory);
         let own = OwnRecord::new(&config, &mut directory);
+        directory.member_change = None;
         let introduction = Introduction::new(&config.identity, &own.record, config.listen_port);
         let cluster_entries = ClusterEntries::new(
             config.identity.scheme(),
@@ -95,6 +98,7 @@ impl Mesh {
             directory,
             cluster_entries,
             foreign: BTreeSet::new(),
+            superseded: former::Superseded::default(),
             reachability: Reachability::new(&own.record),
             own,
             anti_entropy: AntiEntropy::new(now),
@@ -210,10 +214,14 @@ impl Mesh {
         let names: Vec<_> = entries.iter().map(Entry::name).collect();
         let before = self.hashes();
         for entry in entries {
+            let senders_boot = entry.boot().filter(|_| entry.name() == from.peer);
             match entry {
                 _ if !self.is_new(entry.name(), entry.stamp()) => self.notice_lost_state(from, &entry, now),
                 Entry::Record(signed) => self.take_record(from, signed, now),
                 Entry::Removed(_) => self.take_removal(from, entry, now),
+            }
+            if let Some(boot) = senders_boot {
+                self.return_former_records(from, boot);
             }
         }
         self.anti_entropy.handle_entries(from, &names, [before, self.hashes()], &mut self.connections, now);
@@ -223,7 +231,11 @@ impl Mesh {
     fn take_record(&mut self, from: SessionHandle, signed: Signed, now: Instant) {
         let Record { name, incarnation, boot, .. } = signed.record;
         let restarted = self.directory.stamp(name).is_none_or(|known| known.incarnation < incarnation);
+        let superseded = self.superseded_by(&signed.record);
         if self.keep_entry(Entry::Record(signed.clone())) {
+            if let Some(former) = superseded {
+                self.superseded.keep(former);
+            }
             self.record_changed(from, name, Gossip::Entries(vec![Entry::Record(signed)]), now);
             self.connections.confirm(name, boot);
             self.seek_session(name, restarted, now);
@@ -238,7 +250,12 @@ impl Mesh {
             return;
         }
         match self.directory.apply(&update).map(|signed| self.merge(Entry::Record(signed))) {
-            Some(Merge::Newer) => self.record_changed(from, owner, Gossip::Update(update), now),
+            Some(Merge::Newer) => {
+                if from.peer == owner {
+                    self.drop_former_records(owner);
+                }
+                self.record_changed(from, owner, Gossip::Update(update), now);
+            }
             Some(_) | None => self.connections.send(from.connection, &Message::Want(vec![owner])),
         }
     }
@@ -316,6 +333,7 @@ impl Mesh {
     /// raises ours if needed. If it is an outdated entry of the sender, replies with the stored entry.
     fn notice_lost_state(&mut self, from: SessionHandle, entry: &Entry, now: Instant) {
         if entry.name() == self.me {
+            self.own.collect_earlier(entry, &self.directory);
             self.own.refute(entry, &self.directory, &mut self.connections.reports.counters, now);
         } else if entry.name() == from.peer && self.directory.entry(from.peer) != Some(entry) {
             send_records(&self.directory, &[from.peer], from.connection, &mut self.connections);

@@ -8,7 +8,7 @@ use crate::identity::Identity;
 use crate::mesh::{Counters, MeshConfig};
 use crate::peer::Incarnation;
 use crate::reachability::RelayedPeers;
-use crate::record::{ADDRESS_LIMIT, MeshAddresses, NAME_LIMIT, NoSession, Record};
+use crate::record::{ADDRESS_LIMIT, MeshAddresses, NAME_LIMIT, NoSession, Record, Signature};
 use crate::record_entries::RecordEntries;
 use crate::wire::{Gossip, Update};
 
@@ -18,6 +18,8 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 const LIST_DELAY: Duration = Duration::from_secs(1);
 /// Minimum interval between two increases of our incarnation, so that a cloned machine cannot cause a tight loop.
 const RAISE_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of records of earlier runs that wait for the application. A peer sends at most two at a time.
+const EARLIER_LIMIT: usize = 8;
 
 /// This router's own record, which may contain changes that are not yet published to the directory.
 pub(crate) struct OwnRecord {
@@ -30,6 +32,10 @@ pub(crate) struct OwnRecord {
     raised: Option<Instant>,
     /// The entries of the last record of a run that the saved state does not know.
     pub(crate) former: Option<RecordEntries>,
+    /// The entries of the records of earlier runs, until the application takes them.
+    pub(crate) earlier: Vec<RecordEntries>,
+    /// The signature of the last such record. Most peers return the same one.
+    last_earlier: Option<Signature>,
 }
 
 impl OwnRecord {
@@ -41,6 +47,7 @@ impl OwnRecord {
         let former =
             directory.record(identity.name()).filter(|former| former.incarnation >= config.incarnation);
         let former = former.map(|former| former.entries.clone());
+        let earlier = Vec::from_iter(directory.record(identity.name()).map(|saved| saved.entries.clone()));
         let mut record = Record {
             name: identity.name(),
             signing_key: *identity.signing_key(),
@@ -56,7 +63,17 @@ impl OwnRecord {
         record.entries.set(&(), Some(&MeshAddresses(config.addresses.clone())));
         directory.keep(Entry::Record(Signed::new(record.clone(), &identity)));
         let seen_port = Some(config.listen_port).filter(|port| *port != 0 && record.addresses().is_empty());
-        Self { record, identity, seen_port, due: None, published: None, raised: None, former }
+        Self {
+            record,
+            identity,
+            seen_port,
+            due: None,
+            published: None,
+            raised: None,
+            former,
+            earlier,
+            last_earlier: None,
+        }
     }
 
     /// Schedules the publication of the changed record, subject to the rate limit.
@@ -82,6 +99,16 @@ impl OwnRecord {
             addresses.push(address);
             self.record.entries.set(&(), Some(&MeshAddresses(addresses)));
             self.changed(now);
+        }
+    }
+
+    /// Keeps `entry`, received from a peer, for the application if it is a record of an earlier run of this router.
+    pub(crate) fn collect_earlier(&mut self, entry: &Entry, directory: &Directory) {
+        let Entry::Record(signed) = entry else { return };
+        let is_new = signed.record.boot != self.record.boot && self.last_earlier != Some(signed.signature);
+        if is_new && self.earlier.len() < EARLIER_LIMIT && directory.is_valid(entry) {
+            self.last_earlier = Some(signed.signature);
+            self.earlier.push(signed.record.entries.clone());
         }
     }
 

@@ -17,8 +17,10 @@ mod leases;
 mod links;
 pub(crate) mod names;
 mod published;
+mod recovery;
 mod request;
 pub(crate) mod reservations;
+mod serving;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -58,6 +60,8 @@ pub(crate) struct Changes {
     /// Whether any container state changed, so that the state file, the kernel, the policies and this router's gossip
     /// record must be updated.
     pub(crate) any: bool,
+    /// Whether a container has begun or ceased to serve, which concerns only this router's record and the VIPs.
+    pub(crate) serving: bool,
     /// Attachments that were connected and are now removed.
     pub(crate) ended: Vec<Attachment>,
     /// Container links that must be removed.
@@ -83,6 +87,8 @@ pub(crate) struct Containers {
     connecting: BTreeMap<CallId, (LinkKey, Response)>,
     clock: WallClock,
     duplicates: Duplicates,
+    /// The host veths of the containers that have no permit.
+    closed: BTreeSet<String>,
     /// The bridge addresses that were given up as duplicates, and until when each stays in our record.
     retired: BTreeMap<Ipv4Addr, (Lease, Instant)>,
     /// The earliest time to look for a new bridge address again, after the range was found to be full.
@@ -124,6 +130,7 @@ impl Containers {
             connecting: BTreeMap::new(),
             clock: WallClock { unix_time: Duration::ZERO, read_at: now },
             duplicates: Duplicates::default(),
+            closed: BTreeSet::new(),
             retired: BTreeMap::new(),
             retry_replacement_at: None,
             has_seen_links: false,
@@ -202,6 +209,7 @@ impl Containers {
         if needs_host_address {
             self.edit_host(|host| host.get_address_in_range(addresses, &settings, now))?;
         }
+        let has_identity = !request.attachment.names.is_empty() || !request.attachment.labels.is_empty();
         if let Some(known) = self.attachments.get(&key) {
             request.complete_from(known)?;
         } else {
@@ -212,6 +220,9 @@ impl Containers {
             if new.names.is_empty() {
                 new.names = request.default_names.clone();
             }
+        }
+        if has_identity || request.attachment.named_at.is_none() {
+            request.attachment.mark_named(self.clock.at(now));
         }
         let link = request.link(&self.host, &settings);
         let has_gateway = link.default_routes.iter().any(|(_, by)| by.is_some_and(|by| self.host.has(by)));
@@ -376,6 +387,7 @@ impl Containers {
         id: &str,
         names: &Names,
         labels: &ContainerLabels,
+        now: Instant,
     ) -> Result<(), ApiError> {
         let mut attached =
             self.attachments.values_mut().filter(|attachment| attachment.key.id == id).peekable();
@@ -383,6 +395,10 @@ impl Containers {
         for attachment in
             attached.filter(|attachment| attachment.names != *names || attachment.labels != *labels)
         {
+            // Names alone do not identify an adopted container, which may have addresses that the kernel does not show.
+            if !attachment.is_adopted() {
+                attachment.mark_named(self.clock.at(now));
+            }
             attachment.labels.clone_from(labels);
             attachment.names.clone_from(names);
             self.changes.any = true;

@@ -67,7 +67,7 @@ const EVENTS: usize = 1024;
 /// The timeout for each of two shutdown steps: flushing gossip messages and finishing API responses.
 const END_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How often the records of the other peers are written to disk.
+/// How often the records of the other peers are written to disk while the members and their addresses stay the same.
 const DIRECTORY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs the router until a signal or `weft reset` ends it. SIGHUP reloads the configuration from `source`.
@@ -326,7 +326,9 @@ impl Daemon {
                 Output::Listen(listeners) => self.lan.listen(listeners),
                 Output::Frame(listener, frame) => self.send_frame(listener, &frame),
                 Output::AttachAgain(attachment) => self.attach_again(&attachment),
-                Output::Persist => self.store.write(self.node.state().encode()),
+                Output::Persist => {
+                    self.store.write(self.node.state().encode(), self.node.directory_to_save())
+                }
                 Output::KernelUpdate(update) => self.send_job(Job::Update(update)),
                 Output::Connect(call, link) => self.send_with_descriptors(call, link),
                 Output::Inspect(call, inspection) => self.inspect(call, inspection),

@@ -25,4 +25,6 @@ pub(crate) enum Kind {
     Reservation = 20,
     PolicyState = 24,
     VxlanSource = 28,
+    Naming = 29,
+    NotServing = 30,
 }

@@ -16,12 +16,14 @@
 //!  network ──► removals, IPAM ──► waiting calls ──► containers ──► VIPs ──► our record
 //! ```
 //!
-//! Names and policies are then recomputed once, and the results go to the reconciler and to the state file.
+//! Names and policies are then recomputed, and the results go to the reconciler and to the state file.
 
 mod calls;
 mod config;
+mod directory;
 mod entries;
 mod local;
+mod name_server;
 mod output;
 mod reload;
 mod startup;
@@ -46,7 +48,6 @@ use crate::peers::{Peers, PeersConfig};
 use crate::reconcile::{DesiredHost, Inspection, KernelReport, KernelStatus, Pending, UpdateTracker};
 use crate::status::Overview;
 use crate::status::counters::{Document, Observations};
-use crate::status::drops::refused_queries;
 use crate::store::{Durability, State};
 use calls::{Attempt, Calls, Success};
 pub use config::NodeConfig;
@@ -87,6 +88,7 @@ impl Node {
             saved_ipam: state.ipam.take(),
             remove_after: config.remove_after,
             launched_with: std::mem::take(&mut state.launch.launched_with),
+            vacant_targets: std::mem::take(&mut state.launch.vacant_targets),
             seed: config.seed,
         };
         let mut peers = Peers::new(Arc::clone(&settings), peers, now);
@@ -330,24 +332,6 @@ impl Node {
         }
     }
 
-    /// Handles a report of the DNS server.
-    pub fn handle_name_server(&mut self, event: weft_dns::Event, now: Instant) {
-        match event {
-            weft_dns::Event::State(result) => {
-                if let Err(error) = &result {
-                    tracing::warn!(
-                        error,
-                        "the DNS server is not running, so containers cannot resolve names"
-                    );
-                }
-                self.observed.name_server = Some(result);
-            }
-            weft_dns::Event::Refused(queries) => {
-                self.observed.drops.add(refused_queries(queries), &self.local.drop_subjects(), now);
-            }
-        }
-    }
-
     /// Handles the result of writing the state.
     pub fn handle_persisted(&mut self, result: Result<(), String>, now: Instant) {
         match result {
@@ -392,21 +376,30 @@ impl Node {
 
     /// Propagates changes between the features, then queues the outputs for the data plane, DNS, kernel and disk.
     fn reconcile(&mut self, now: Instant) {
-        self.has_converged = (0..MAX_PASSES).any(|_| !self.pass(now));
+        self.has_converged = (0..MAX_PASSES).any(|_| !self.pass(now) && !self.update_names_and_rules());
         if !self.has_converged {
             tracing::error!(
                 "the control plane did not settle and will resume at the next event; please report this bug"
             );
+            self.update_names_and_rules();
         }
-        let changed = self.peers.network.distribute(&mut self.updates);
-        self.take_peer_outputs();
-        self.local.update_names(changed, &self.peers.network, &mut self.outputs);
         self.send_update();
         self.outputs.extend(self.local.changed_dns_clients().map(Output::DnsClients));
         if self.durability.poll_write(now) {
             self.peers.addresses.begin_saving();
             self.outputs.push_back(Output::Persist);
         }
+    }
+
+    /// Recomputes names and policies. Returns whether a permit has changed, which our record must follow.
+    fn update_names_and_rules(&mut self) -> bool {
+        let changed = self.peers.network.distribute(&mut self.updates);
+        self.take_peer_outputs();
+        self.local.update_names(changed, &self.peers.network, &mut self.outputs);
+        if self.local.update_rules(&self.peers.network) {
+            self.updates.change_host();
+        }
+        self.local.containers.has_serving_changed()
     }
 
     /// Updates each feature once, in dependency order. Returns whether another pass is needed.
@@ -473,6 +466,8 @@ impl Node {
         if changes.any {
             self.updates.change_host();
             policies.containers_changed();
+        }
+        if changes.any || changes.serving {
             vips.host_changed();
             self.peers.network.announce(containers.announced(), now);
             names::publish(containers, &mut self.peers.network.mesh, now);
@@ -482,6 +477,7 @@ impl Node {
         } else if ipam.may_save {
             self.durability.note(now);
         }
+        self.save_members(now);
         self.outputs.extend(changes.ended.iter().map(|ended| self.local.detached(ended)));
         self.outputs.extend(changes.need_route.iter().map(|one| self.local.attach_again(one)));
     }
@@ -590,12 +586,6 @@ impl Node {
 
     fn overview(&self, now: Instant) -> Overview<'_> {
         self.local.overview(&self.peers, &self.updates, &self.observed, self.durability.is_failing(), now)
-    }
-
-    /// Returns the records of all peers, to be cached for the next start. If the cache is lost, the peers resend them.
-    #[must_use]
-    pub fn directory(&self) -> Vec<u8> {
-        self.peers.network.mesh.directory()
     }
 }
 

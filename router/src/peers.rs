@@ -66,6 +66,8 @@ pub(crate) struct PeersConfig {
     pub(crate) remove_after: Option<Duration>,
     /// The targets that were given on the command line.
     pub(crate) launched_with: Vec<String>,
+    /// See [`Launch::vacant_targets`].
+    pub(crate) vacant_targets: Vec<String>,
     /// The random seed for the allocator.
     pub(crate) seed: u64,
 }
@@ -95,6 +97,7 @@ impl Peers {
         };
         let handshakes = Handshakes::new(handshakes, config.sleeve_entropy);
         let mut mesh = Mesh::new(config.mesh, config.mesh_entropy, now);
+        mesh.vacate_targets(config.vacant_targets.iter().filter_map(|target| target.parse().ok()));
         mesh.set(&(), config.remove_after.map(RemoveAfter).as_ref(), now);
         let mut allocator = config
             .ipam
@@ -123,6 +126,7 @@ impl Peers {
             incarnation,
             launched_with: self.network.joining.launched_with.clone(),
             targets,
+            vacant_targets: self.network.mesh.vacant_targets().iter().map(ToString::to_string).collect(),
         }
     }
 

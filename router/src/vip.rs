@@ -70,6 +70,8 @@ pub(crate) struct VipController {
     nics: Option<Nics>,
     /// The error from writing the VIP rules to the kernel, if any.
     failure: Option<String>,
+    /// Whether this host has usable policies. The hosts of remote backends rely on a VIP's owner to enforce them.
+    has_policies: bool,
     electors: BTreeMap<IpAddr, (Binding, Elector)>,
     listeners: BTreeSet<Listener>,
     /// `is_changed` marks the electors and this router's record entries as outdated; `needs_plan` marks the plan.
@@ -88,6 +90,7 @@ impl VipController {
             advertisements: Advertisements::default(),
             nics: None,
             failure: None,
+            has_policies: false,
             electors: BTreeMap::new(),
             listeners: BTreeSet::new(),
             is_changed: true,
@@ -130,6 +133,12 @@ impl VipController {
     pub(crate) fn set_nics(&mut self, nics: Option<Nics>, failure: Option<String>) {
         self.is_changed |= nics != self.nics || failure != self.failure;
         (self.nics, self.failure) = (nics, failure);
+    }
+
+    /// Sets whether this host has usable policies. Without them it owns no VIP.
+    pub(crate) fn set_has_policies(&mut self, has_policies: bool) {
+        self.is_changed |= self.has_policies != has_policies;
+        self.has_policies = has_policies;
     }
 
     /// Asks the hosts in an address's subnet to probe whether it is in use.
@@ -265,6 +274,8 @@ impl VipController {
             "containers have no IPv6 addresses (--ipv6-prefix)".to_owned()
         } else if address.is_ipv6() && !nics.can_forward6 {
             "the setting net.ipv6.conf.all.forwarding is 0".to_owned()
+        } else if !self.has_policies && self.config.has(address) {
+            "the network policies are not known".to_owned()
         } else if self.config.lacks_pods(address) {
             "the service has no ready local pod".to_owned()
         } else {

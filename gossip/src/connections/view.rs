@@ -55,13 +55,15 @@ pub struct ConnectionView {
     pub target: bool,
 }
 
-/// All dials in progress or scheduled.
+/// All dials in progress or scheduled, except those to vacant targets.
 pub(super) fn of_candidates(dialer: &Dialer) -> impl Iterator<Item = ConnectionView> {
-    let targets = dialer.targets();
+    let vacant = dialer.vacant_targets();
+    let mut targets = dialer.targets();
+    targets.retain(|target| !vacant.contains(target));
     let candidates = dialer.candidates().filter(move |(key, candidate)| {
         // A discovered peer whose address is also a configured target is listed only once, as the target.
         let doubled = candidate.dial_target().is_some_and(|dial_target| targets.contains(dial_target));
-        matches!(key, Key::Target(_)) || !doubled
+        !candidate.is_vacant && (matches!(key, Key::Target(_)) || !doubled)
     });
     candidates.filter_map(|(key, candidate)| of_candidate(dialer, key, candidate))
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::identity::Entropy;
 
-const FIRST: Duration = Duration::from_secs(1);
+pub(super) const FIRST: Duration = Duration::from_secs(1);
 const GROWTH: f64 = 1.5;
 /// Maximum backoff for a peer that was connected within the last day, or is expected to connect soon.
 const RECENT_LIMIT: Duration = Duration::from_secs(5);

@@ -188,7 +188,7 @@ fn the_number_of_dials_in_progress_is_limited() {
 }
 
 #[test]
-fn all_targets_of_a_departed_peer_are_dropped() {
+fn the_targets_of_a_departed_peer_are_vacant_until_a_successor_answers() {
     let start = origin();
     let mut dialer = Dialer::new(lower());
     // Three candidates for one peer: a DNS name that resolved to its address, that address, and its record.
@@ -199,9 +199,15 @@ fn all_targets_of_a_departed_peer_are_dropped() {
     dialer.add_target(dial_target(2), start);
     dialer.learn(higher(), &[dial_target(2)], false, &mut entropy(), start);
     dialer.add_target(dial_target(3), start);
-    dialer.forget_peer(higher(), &[dial_target(2)]);
-    assert_eq!(dialer.candidates().count(), 1, "another peer's target stays");
-    assert_eq!(dialer.targets(), [dial_target(3)]);
+    dialer.forget_peer(higher(), &[dial_target(2)], start);
+    assert_eq!(dialer.candidates().count(), 3, "only the candidate from its record is dropped");
+    assert_eq!(dialer.vacant_targets().len(), 2);
+    assert!(dialer.due_of(&key).is_some());
+
+    dialer.succeeded(&Key::Target(dial_target(2)), PeerName::from_u64(77));
+    assert_eq!(dialer.vacant_targets(), [target()]);
+    dialer.forget_peer(higher(), &[dial_target(2)], start);
+    assert_eq!(dialer.vacant_targets(), [target()], "the address belongs to the successor");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::Mesh;
 use crate::cluster_entries::Membership;
-use crate::directory::Entry;
+use crate::directory::{Entry, MemberChange};
 use crate::peer::PeerName;
 use crate::wire::Gossip;
 use crate::{Output, Target};
@@ -26,12 +26,29 @@ impl Mesh {
         }
     }
 
-    /// Drops the sessions, dial targets and probes of a removed peer.
+    /// Drops the sessions and probes of a removed peer, and vacates its dial targets.
     pub(super) fn forget_peer(&mut self, peer: PeerName, last_known: LastKnown, now: Instant) {
         self.connections.forget_peer(peer, &last_known.dial_targets, now);
         self.foreign.remove(&peer);
+        self.superseded.forget(peer);
         self.reachability.stop_probing(peer);
         self.outputs.push_back(Output::Removed { peer, nickname: last_known.nickname });
+    }
+
+    /// The configured targets whose peer has left or was removed, and at which no router has answered since. They are
+    /// still dialled, but are absent from [`Self::connections`].
+    pub fn vacant_targets(&self) -> Vec<Target> {
+        self.connections.connector.dialer.vacant_targets()
+    }
+
+    /// Restores the result of [`Self::vacant_targets`] after a start.
+    pub fn vacate_targets(&mut self, targets: impl IntoIterator<Item = Target>) {
+        targets.into_iter().for_each(|target| self.connections.connector.dialer.vacate(target));
+    }
+
+    /// Returns, once, how the members of the mesh have changed. [`Self::directory`] should then be saved.
+    pub fn take_member_change(&mut self) -> Option<MemberChange> {
+        self.directory.member_change.take()
     }
 
     /// Removes a peer from the whole mesh, with this router as its heir. The peer can rejoin only with a higher
@@ -73,7 +90,7 @@ impl Mesh {
             .is_some_and(|entry| matches!(entry, Entry::Removed(_)) && entry.origin() == peer)
     }
 
-    /// Leaves the mesh permanently: gossips our own removal and closes all connections. Peers stop dialling us.
+    /// Leaves the mesh permanently: gossips our own removal and closes all connections. Peers stop waiting for us.
     /// A refused clone gossips nothing, because the identity stays with the original.
     pub fn leave(&mut self, heir: Option<PeerName>, now: Instant) {
         if !self.is_refused_as_clone()

@@ -2,6 +2,7 @@
 
 mod ca;
 mod clusters;
+mod former;
 mod measurements;
 mod sites;
 

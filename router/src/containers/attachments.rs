@@ -77,6 +77,8 @@ pub struct Attachment {
     pub names: Names,
     /// The labels that policies select on.
     pub labels: ContainerLabels,
+    /// When the names and labels were last set; `None` if they were lost with the state.
+    pub named_at: Option<Timestamp>,
     /// Whether the container should get a default route.
     pub default_route: bool,
     /// Whether the container's default route points to this host.
@@ -166,6 +168,12 @@ impl Attachment {
         self.default_route && self.pod.is_none() && !self.has_gateway
     }
 
+    /// Dates the names and labels. The date grows even if the clock does not.
+    pub(super) fn mark_named(&mut self, now: Timestamp) {
+        let next = self.named_at.map(|before| Timestamp(before.0.saturating_add(1)));
+        self.named_at = next.max(Some(now));
+    }
+
     /// Whether Docker has attached the container, and its names have not arrived yet.
     pub(crate) fn awaits_docker(&self) -> bool {
         self.names.is_empty() && self.is_docker()
@@ -176,9 +184,9 @@ impl Attachment {
         self.netns.starts_with(DOCKER_NETNS)
     }
 
-    /// Whether the container was found running after the state was lost, and has not been attached again since.
+    /// Whether the container was found running after the state was lost, and its names have not come back since.
     pub(crate) fn is_adopted(&self) -> bool {
-        self.netns.is_empty() && self.pod.is_none()
+        self.named_at.is_none()
     }
 
     /// The container's Kubernetes pod name; `None` if the name is unknown or the container is not a pod.

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
-use weft_api::ContainerLabels;
+use weft_api::{ContainerLabels, PodName};
 use weft_fastpath::MacAddr;
 use weft_gossip::RecordEntry;
+use weft_ipam::arbiter::Timestamp;
 
 use crate::kind::Kind;
 
@@ -30,6 +32,34 @@ pub struct ContainerDetails {
 
 impl RecordEntry for ContainerDetails {
     const KIND: u16 = Kind::ContainerDetails as u16;
+    type Id = MacAddr;
+}
+
+/// What a router needs, besides a container's names and labels, to know the container again after it has lost its
+/// state. There is no such entry while the container's identity is unknown.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Naming {
+    /// When the names and labels were set. Of two versions, the later one counts.
+    pub at: Timestamp,
+    /// The container's addresses, in the order given.
+    pub addresses: Vec<Ipv4Net>,
+    /// Whether anti-spoofing is on.
+    pub spoof_check: bool,
+    /// The CNI network and the Kubernetes name of a pod.
+    pub pod: Option<(String, Option<PodName>)>,
+}
+
+impl RecordEntry for Naming {
+    const KIND: u16 = Kind::Naming as u16;
+    type Id = MacAddr;
+}
+
+/// Marks a container that cannot serve. It is in no DNS answer and is no backend, but policies still select it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NotServing;
+
+impl RecordEntry for NotServing {
+    const KIND: u16 = Kind::NotServing as u16;
     type Id = MacAddr;
 }
 

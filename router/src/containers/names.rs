@@ -18,7 +18,7 @@ use weft_gossip::{Mesh, PeerName};
 
 use super::Containers;
 use super::attachments::Attachment;
-use super::entries::{ContainerDetails, ContainerNames};
+use super::entries::{ContainerDetails, ContainerNames, Naming, NotServing};
 use crate::config::Settings;
 use crate::peers::network::Network;
 
@@ -49,6 +49,8 @@ pub(crate) struct Listed {
     pub(crate) id: Option<String>,
     pub(crate) labels: ContainerLabels,
     pub(crate) named: Named,
+    /// See [`Containers::can_serve`].
+    pub(crate) can_serve: bool,
 }
 
 /// Validates the container names given in an API call: their number, their syntax, and that they share one group.
@@ -91,6 +93,19 @@ pub(crate) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
     mesh.set_all(plain.map(|one| (one.mac, details(one))), now);
     let named = fitting.iter().filter(|one| !one.names.is_empty());
     mesh.set_all(named.map(|one| (one.mac, ContainerNames(one.names.clone()))), now);
+    mesh.set_all(fitting.iter().filter_map(|one| Some((one.mac, naming(one)?))), now);
+    let not_serving = fitting.iter().filter(|one| !containers.can_serve(one));
+    mesh.set_all(not_serving.map(|one| (one.mac, NotServing)), now);
+    mesh.set_recovering(containers.lacks_names(), now);
+}
+
+fn naming(container: &Attachment) -> Option<Naming> {
+    Some(Naming {
+        at: container.named_at.filter(|_| !container.awaits_docker())?,
+        addresses: container.addresses.clone(),
+        spoof_check: container.spoof_check,
+        pod: container.pod.as_ref().map(|pod| (pod.network.clone(), pod.name.clone())),
+    })
 }
 
 /// Returns a line of `weft doctor` for each container that [`publish`] leaves out.
@@ -112,7 +127,10 @@ pub(crate) fn unpublished_lines(containers: &Containers) -> impl Iterator<Item =
 fn split_at_limits(containers: &Containers) -> (Vec<&Attachment>, Vec<&Attachment>) {
     let size = |one: &Attachment| -> usize {
         let labels = one.labels.iter().flat_map(|(key, value)| [key, value]);
-        one.names.iter().chain(labels).chain([&one.key.id]).map(|text| LENGTH_PREFIX + text.len()).sum()
+        let pod = one.pod_name().into_iter().flat_map(|pod| [&pod.namespace, &pod.name]);
+        let network = one.pod.iter().map(|pod| &pod.network);
+        let texts = one.names.iter().chain(labels).chain([&one.key.id]).chain(pod).chain(network);
+        texts.map(|text| LENGTH_PREFIX + text.len()).sum()
     };
     let mut all: Vec<&Attachment> = containers.iter().collect();
     all.sort_by_cached_key(|one| size(one));
@@ -128,8 +146,8 @@ impl NameIndex {
         Self { settings, known: BTreeMap::new() }
     }
 
-    /// Reloads the container lists of the routers in `changed`. Returns the named containers of each router whose list
-    /// has changed.
+    /// Reloads the container lists of the routers in `changed`. For each router whose list has changed, returns the
+    /// containers that belong in DNS.
     pub(crate) fn update(
         &mut self,
         changed: BTreeSet<PeerName>,
@@ -139,7 +157,7 @@ impl NameIndex {
         for peer in changed {
             let listed = listed(peer, network);
             if self.known.remove(&peer).unwrap_or_default() != listed {
-                let named = listed.iter().filter(|one| !one.named.names.is_empty());
+                let named = listed.iter().filter(|one| one.can_serve && !one.named.names.is_empty());
                 updates.push((peer, named.map(|one| one.named.clone()).collect()));
             }
             if !listed.is_empty() {
@@ -195,6 +213,7 @@ fn listed(peer: PeerName, network: &Network) -> Vec<Listed> {
             id,
             labels: labels.unwrap_or_default(),
             named: Named { names, addresses, unreachable },
+            can_serve: entries.get::<NotServing>(&mac).is_none(),
         })
     };
     all.into_iter().filter_map(container).collect()

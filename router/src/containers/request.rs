@@ -120,6 +120,7 @@ impl AttachRequest {
         }
         again.addresses.clone_from(&known.addresses);
         (again.mac, again.since, again.is_connected) = (known.mac, known.since, known.is_connected);
+        again.named_at = known.named_at;
         if again.names.is_empty() {
             again.names.clone_from(if known.is_adopted() { &self.default_names } else { &known.names });
         }

@@ -183,7 +183,7 @@ impl Calls<'_> {
     }
 
     fn set_names(&mut self, id: &str, names: &[String], labels: &ContainerLabels) -> Attempt {
-        self.local.containers.set_names(id, &names::checked(names)?, &selectable_labels(labels))?;
+        self.local.containers.set_names(id, &names::checked(names)?, &selectable_labels(labels), self.now)?;
         Ok(Success::Saved(done()))
     }
 

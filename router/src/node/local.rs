@@ -193,8 +193,21 @@ impl LocalHost {
         if let Some(former) = &changes.former_leases {
             self.containers.recover_leases(former, &mut peers.addresses, now);
         }
+        self.recover_names(changes, peers, now);
         peers.addresses.follow_leases(&mut peers.network, now);
         peers.addresses.abandon(&changes.abandoned, now);
+    }
+
+    /// Gives the containers the names that former records have and the saved state lacks.
+    fn recover_names(&mut self, changes: &ClusterChanges, peers: &mut Peers, now: Instant) {
+        let mesh = &mut peers.network.mesh;
+        for former in &changes.earlier_records {
+            self.containers.recover_names(former, &mut peers.addresses, now);
+        }
+        self.containers.recover_names_of_former_peer(&changes.peers, mesh, &mut peers.addresses, now);
+        if mesh.is_recovering() {
+            mesh.set_recovering(self.containers.lacks_names(), now);
+        }
     }
 
     /// Reloads reservations, VIPs and policy sets from the cluster entries.
@@ -212,6 +225,7 @@ impl LocalHost {
         outputs: &mut VecDeque<Output>,
         now: Instant,
     ) -> bool {
+        self.vips.set_has_policies(self.policies.known_hash().is_some());
         let has_changed = self.vips.advance(&self.containers, &mut peers.network.mesh, now);
         outputs.extend(std::iter::from_fn(|| self.vips.poll_output()).map(Output::from));
         let must_be_gateway =
@@ -272,6 +286,7 @@ impl LocalHost {
         if policies_have_changed {
             self.policies
                 .update(&self.settings.kernel.bridge, &Workloads::new(containers, names, &self.settings));
+            self.containers.set_closed(self.policies.resolved().closed_ports());
         }
         vips_have_changed || policies_have_changed
     }
@@ -279,12 +294,8 @@ impl LocalHost {
     /// Returns the desired links and firewall of this host.
     pub(super) fn desired(&self) -> DesiredHost {
         let Self { containers, policies, vips, .. } = self;
-        let mut rules = containers.firewall(policies.other_interfaces(), vips.plan().kernel.clone());
+        let rules = containers.firewall(policies.other_interfaces(), vips.plan().kernel.clone());
         let (enforcement, policy_hash) = (policies.enforcement(), policies.known_hash());
-        if policy_hash.is_none() {
-            // The hosts of remote backends rely on this host to enforce their policies.
-            rules.vips.ingress.values_mut().for_each(Vec::clear);
-        }
         let links = Desired {
             // Policies see the packets between containers only if the bridge passes them to the firewall.
             netfilter: !enforcement.is_empty(),

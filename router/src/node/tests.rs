@@ -74,6 +74,15 @@ impl Bench {
 
     /// A router that waits for `electors` peers before it allocates, and optionally adds IPv6 addresses.
     fn of(state: State, electors: Option<usize>, ipv6: Option<Ipv6Addresses>) -> Self {
+        Self::launched(state, electors, ipv6, |mesh| mesh)
+    }
+
+    fn launched(
+        state: State,
+        electors: Option<usize>,
+        ipv6: Option<Ipv6Addresses>,
+        adjust: impl FnOnce(MeshConfig) -> MeshConfig,
+    ) -> Self {
         #[expect(clippy::disallowed_methods, reason = "any instant will do, time is moved by hand")]
         let now = Instant::now();
         let identity = Identity::from_secret([7; 32]);
@@ -96,7 +105,7 @@ impl Bench {
         };
         let range = "10.32.0.0/24".parse().unwrap();
         let config = NodeConfig {
-            mesh,
+            mesh: adjust(mesh),
             ipam: Some(AllocatorConfig { range, voters: Some(electors.unwrap_or(1)), has_ca: false }),
             remove_after: None,
             ipv6,
@@ -413,6 +422,7 @@ mod leases;
 mod names;
 mod pods;
 mod policies;
+mod serving;
 
 /// Otherwise a peer could dial it again and keep its record.
 #[test]

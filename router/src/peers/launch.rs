@@ -14,6 +14,8 @@ pub struct Launch {
     pub launched_with: Vec<String>,
     /// The dial targets, as the user entered them.
     pub targets: Vec<String>,
+    /// The targets whose peer has left the cluster. They are dialled, but their silence is no problem.
+    pub vacant_targets: Vec<String>,
 }
 
 impl Launch {

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weft_fastpath::{MacAddr, Remote, Uplink};
-use weft_gossip::{CatchUp, ClusterId, Connected, Input, Mesh, PeerName, Record};
+use weft_gossip::{CatchUp, ClusterId, Connected, Input, Mesh, PeerName, Record, RecordEntries};
 use weft_ipam::arbiter::{Arbiter, Lease, LeaseList, Lessee};
 use weft_ipam::published::AllocatorSummary;
 use weft_sleeve::dataplane::Command;
@@ -51,6 +51,8 @@ pub(crate) struct ClusterChanges {
     pub(crate) cluster_entries: bool,
     /// The leases of a run of this router that its state file does not know.
     pub(crate) former_leases: Option<LeaseList>,
+    /// The entries of records of this router's earlier runs, which may be older or newer than its state file.
+    pub(crate) earlier_records: Vec<RecordEntries>,
     /// The addresses that were in use on the hosts that have just been removed.
     pub(crate) abandoned: Vec<Ipv4Addr>,
 }
@@ -137,6 +139,7 @@ impl Network {
         let former =
             self.mesh.take_former_entries().filter(|_| self.mesh.startup().catch_up != CatchUp::Done);
         self.cluster_changes.former_leases = former.map(|entries| entries.all().collect());
+        self.cluster_changes.earlier_records = self.mesh.take_earlier_entries();
         loop {
             while let Some(output) = self.mesh.poll_output() {
                 self.follow_mesh(output, now);

@@ -43,6 +43,11 @@ impl Resolved {
         &self.policies
     }
 
+    /// Returns the host veths of the containers that have no permit.
+    pub(crate) fn closed_ports(&self) -> BTreeSet<String> {
+        self.closed.iter().map(|one| one.host_veth.clone()).collect()
+    }
+
     /// Returns all policies for `weft policy show`.
     pub(crate) fn views(&self, workloads: &Workloads<'_>) -> Vec<PolicyView> {
         let policies = &self.policies;

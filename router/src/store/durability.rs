@@ -29,6 +29,9 @@ pub(crate) struct Durability<T> {
     retry_at: Option<Instant>,
     /// The deadline for writing the changes recorded with `Durability::note`.
     noted: Option<Instant>,
+    /// Whether the next write, and the one in progress, must include the directory of peers.
+    has_directory_changed: bool,
+    writes_directory: bool,
     /// The outputs that the next successful write releases.
     waiting: Vec<T>,
     /// The outputs that depend on changes made after the write in progress started.
@@ -42,6 +45,8 @@ impl<T> Durability<T> {
             writing: false,
             retry_at: None,
             noted: None,
+            has_directory_changed: false,
+            writes_directory: false,
             waiting: Vec::new(),
             next: Vec::new(),
         }
@@ -55,6 +60,16 @@ impl<T> Durability<T> {
     /// Records a state change that may be written lazily, because no output depends on it.
     pub(crate) fn note(&mut self, now: Instant) {
         self.noted.get_or_insert(now + LAZY_WRITE_DELAY);
+    }
+
+    /// Makes the next write include the directory of peers.
+    pub(crate) fn include_directory(&mut self) {
+        self.has_directory_changed = true;
+    }
+
+    /// Whether the write in progress includes the directory of peers.
+    pub(crate) fn writes_directory(&self) -> bool {
+        self.writes_directory
     }
 
     /// Returns `output` if all changes are on disk. Otherwise holds it back until they have been written.
@@ -73,6 +88,7 @@ impl<T> Durability<T> {
         let due = changed && !self.writing && self.retry_at.is_none_or(|at| at <= now);
         if due {
             (self.dirty, self.writing, self.retry_at, self.noted) = (false, true, None, None);
+            self.writes_directory = std::mem::take(&mut self.has_directory_changed);
         }
         due
     }
@@ -104,6 +120,7 @@ impl<T> Durability<T> {
     /// Handles a failed write. Returns the held outputs for which `gives_up` is true; the others wait for the retry.
     pub(crate) fn failed(&mut self, gives_up: impl Fn(&T) -> bool, now: Instant) -> Vec<T> {
         (self.dirty, self.writing, self.retry_at) = (true, false, Some(now + RETRY));
+        self.has_directory_changed |= self.writes_directory;
         self.waiting.append(&mut self.next);
         self.waiting.extract_if(.., |output| gives_up(output)).collect()
     }
@@ -174,6 +191,19 @@ mod tests {
         assert!(gate.poll_write(now + LAZY_WRITE_DELAY));
         assert!(gate.failed(|_| true, now).is_empty());
         assert_eq!(gate.poll_timeout(), Some(now + RETRY), "nothing is lost");
+    }
+
+    #[test]
+    fn the_directory_is_written_until_a_write_succeeds() {
+        let (mut gate, now) = (Durability::<u64>::new(), now());
+        gate.include_directory();
+        gate.change();
+        assert!(gate.poll_write(now) && gate.writes_directory());
+        gate.failed(|_| true, now);
+        assert!(gate.poll_write(now + RETRY) && gate.writes_directory());
+        gate.written();
+        gate.change();
+        assert!(gate.poll_write(now + RETRY) && !gate.writes_directory());
     }
 
     #[test]

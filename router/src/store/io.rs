@@ -6,7 +6,7 @@
 //! state           the current state:  "weftstor" │ version u32 │ length u64 │ BLAKE2s-256 │ bytes
 //! state.previous  the state before it
 //! state.new       a write that was not finished; never read
-//! directory       the records of the other peers, with the same header; peers send them again if it is lost
+//! directory       the records of the other peers, with the same header; written when the members change
 //! *.damaged       a generation that was found damaged, kept for inspection
 //! needs-*         the router has run with a secret or a CA (see `io/protection.rs`)
 //! ```
@@ -149,7 +149,7 @@ impl Store {
     /// Returns `System` if a file operation fails. The previous state remains on disk.
     pub fn save(&self, bytes: &[u8]) -> Result<(), StoreError> {
         let [current, previous, new] = [CURRENT, PREVIOUS, NEW].map(|name| self.dir.join(name));
-        write(&new, &seal(bytes), true)?;
+        write(&new, &seal(bytes))?;
         self.keep_damaged()?;
         match fs::rename(&current, &previous) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -176,10 +176,9 @@ impl Store {
     /// Replaces the identity key file or the peer records file. Unlike the state file, these have no backup copy.
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
         let new = self.dir.join(format!("{name}.new"));
-        let is_synced = name == IDENTITY; // Peers send their records again.
-        write(&new, &seal(bytes), is_synced)?;
+        write(&new, &seal(bytes))?;
         fs::rename(&new, self.dir.join(name)).map_err(system("rename", &new))?;
-        if is_synced { sync_directory(&self.dir) } else { Ok(()) }
+        sync_directory(&self.dir)
     }
 
     /// Whether a router had left any file in the directory before this process opened it.
@@ -291,8 +290,8 @@ const GONE: &str = "the state writer thread is stuck or has exited";
 /// A request to the writer thread.
 #[derive(Debug)]
 enum WriteRequest {
-    /// Write the state, and send the result to this channel.
-    State(Vec<u8>, oneshot::Sender<Result<(), StoreError>>),
+    /// Write the state, after the peer records if there are any, and send the result to this channel.
+    State(Vec<u8>, Option<Vec<u8>>, oneshot::Sender<Result<(), StoreError>>),
     /// Write the peer records. Errors are ignored.
     Directory(Vec<u8>),
 }
@@ -328,13 +327,13 @@ impl Writer {
         Ok(Self { requests: Some(requests), result: None, thread: Some(thread), running })
     }
 
-    /// Starts to write the state. [`Self::written`] returns the result.
-    pub fn write(&mut self, snapshot: Vec<u8>) {
+    /// Starts to write the state, and the peer records if they are given. [`Self::written`] returns the result.
+    pub fn write(&mut self, snapshot: Vec<u8>, records: Option<Vec<u8>>) {
         let (reply, result) = oneshot::channel();
         self.result = Some(result);
         if let Some(requests) = &self.requests {
             // A hung disk must not block the control loop. If the request is not queued, `written` returns an error.
-            let _ = requests.try_send(WriteRequest::State(snapshot, reply));
+            let _ = requests.try_send(WriteRequest::State(snapshot, records, reply));
         }
     }
 
@@ -386,7 +385,10 @@ impl Drop for Writer {
 fn run_writer(requests: Receiver<WriteRequest>, store: Store) -> Store {
     for request in requests {
         match request {
-            WriteRequest::State(state, reply) => drop(reply.send(store.save(&state))),
+            WriteRequest::State(state, records, reply) => {
+                let saved = records.map_or(Ok(()), |records| store.replace(DIRECTORY, &records));
+                drop(reply.send(saved.and_then(|()| store.save(&state))));
+            }
             WriteRequest::Directory(records) => drop(store.replace(DIRECTORY, &records)),
         }
     }
@@ -527,12 +529,12 @@ fn read_sealed(path: &Path) -> Result<Option<Result<Vec<u8>, Corruption>>, Store
     }
 }
 
-/// Writes a file with mode 0600, and fsyncs it if `sync` is set.
-fn write(path: &Path, bytes: &[u8], sync: bool) -> Result<(), StoreError> {
+/// Writes a file with mode 0600, and fsyncs it.
+fn write(path: &Path, bytes: &[u8]) -> Result<(), StoreError> {
     let write = || {
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         file.write_all(bytes)?;
-        if sync { file.sync_all() } else { Ok(()) }
+        file.sync_all()
     };
     write().map_err(system("write", path))
 }

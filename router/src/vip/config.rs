@@ -73,7 +73,7 @@ impl VipConfig {
 
     /// Returns the ingress VIPs that have a local backend.
     pub(super) fn served(&self, containers: &Containers) -> BTreeSet<IpAddr> {
-        let is_here = |to: &Published| containers.connected().any(|one| one.names.contains(&to.name));
+        let is_here = |to: &Published| containers.serving(&to.name).next().is_some();
         self.ingress.iter().filter(|(_, to)| is_here(to)).map(|((address, _), _)| address.ip()).collect()
     }
 

@@ -150,9 +150,9 @@ impl VipController {
                 needs_router: false,
             })
         };
-        let here = context.containers.connected().filter(|one| one.names.contains(&to.name));
-        let mut backends: Vec<Backend> = here.filter_map(local).collect();
-        let elsewhere = context.names.elsewhere().filter(|(_, one)| one.named.names.contains(&to.name));
+        let mut backends: Vec<Backend> = context.containers.serving(&to.name).filter_map(local).collect();
+        let elsewhere =
+            context.names.elsewhere().filter(|(_, one)| one.can_serve && one.named.names.contains(&to.name));
         let has_reachable = !backends.is_empty() || elsewhere.clone().any(|(_, one)| !one.named.unreachable);
         for (peer, one) in elsewhere.filter(|(_, one)| !has_reachable || !one.named.unreachable) {
             let needs_router = !context.network.is_reached_by_kernel(peer);

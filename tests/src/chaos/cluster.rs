@@ -185,7 +185,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// The target that the gateway behind NAT dials.
-    pub(super) fn gateway_target(&self) -> String {
+    fn gateway_target(&self) -> String {
         format!("quic://{}", self.machine(0).host.address())
     }
 
@@ -221,7 +221,6 @@ impl<'a> Cluster<'a> {
     /// Waits until every member reaches every other.
     pub(super) fn wait_for_contact(&self) -> Result<()> {
         let all_reach_all = || {
-            self.restore_target()?;
             let all = self.members().map(|machine| machine.status()).collect::<Result<Vec<_>>>()?;
             for (from, to) in all.iter().flat_map(|from| all.iter().map(move |to| (from, &to.peer))) {
                 if from.peer != *to && !from.peers.iter().any(|peer| peer.name == to.name && peer.reachable) {

@@ -169,18 +169,6 @@ impl Cluster<'_> {
         }
         Ok(())
     }
-
-    /// Gives the gateway behind NAT its target again, which it forgets when the peer there is removed.
-    pub(super) fn restore_target(&self) -> Result<()> {
-        let target = self.gateway_target();
-        if self.setup.has_sites
-            && !self.machine(1).status()?.targets.iter().any(|known| known.starts_with(&target))
-        {
-            self.ledger().note("host1 has forgotten its target");
-            self.machine(1).call(&Request::PeerAdd { peers: vec![target], replace: false })?;
-        }
-        Ok(())
-    }
 }
 
 fn read(directory: &Path) -> Result<Files> {

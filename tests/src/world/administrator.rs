@@ -1,4 +1,4 @@
-//! The administrator of a cluster with a CA or with sites, who looks after it every few seconds.
+//! The administrator of a cluster with a CA, who looks after it every few seconds.
 
 use std::time::Duration;
 
@@ -20,7 +20,6 @@ impl World {
             self.check_strangers();
             self.authorize();
         }
-        (0..self.hosts.len()).for_each(|host| self.restore_targets(host));
         let pause = Duration::from_millis(self.rng.random_range(PAUSE));
         self.network.after(pause, Self::administer);
     }
@@ -72,20 +71,6 @@ impl World {
             let entry = Token::ClusterEntry.write(&entry.encode());
             self.authorized.insert(name);
             self.run_operation(Operation::SendRequest(member, Request::SetClusterEntry { entry }));
-        }
-    }
-
-    /// A gateway forgets its target when the peer there is removed, and the successor may be unable to dial back.
-    fn restore_targets(&mut self, host: HostId) {
-        let launch = &self.hosts[host].launch;
-        let mut peers: Vec<String> = launch.gateway_targets().collect();
-        let Some(router) = self.hosts[host].router.as_ref().filter(|_| self.faults.replaced > 0) else {
-            return;
-        };
-        let known = router.node.state().launch.targets;
-        peers.retain(|target| !known.contains(target));
-        if !peers.is_empty() {
-            self.run_operation(Operation::SendRequest(host, Request::PeerAdd { peers, replace: false }));
         }
     }
 }

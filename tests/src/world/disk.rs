@@ -6,8 +6,9 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub(super) struct Disk {
     state: Option<Vec<u8>>,
-    writing: Option<Vec<u8>>,
-    /// The cached records of other peers. They are written periodically, and losing them is harmless.
+    /// The state that is being written, and the directory if it is written too.
+    writing: Option<(Vec<u8>, Option<Vec<u8>>)>,
+    /// The cached records of other peers. They are written periodically, and when the members change.
     pub(super) directory: Vec<u8>,
     /// Whether writes fail with ENOSPC.
     pub(super) full: bool,
@@ -24,8 +25,8 @@ impl Disk {
     }
 
     /// Starts writing the router's state. [`Disk::finish`] completes the write.
-    pub(super) fn begin(&mut self, state: Vec<u8>) {
-        self.writing = Some(state);
+    pub(super) fn begin(&mut self, state: Vec<u8>, directory: Option<Vec<u8>>) {
+        self.writing = Some((state, directory));
     }
 
     /// Completes the write in progress.
@@ -34,8 +35,11 @@ impl Disk {
         if self.full {
             return Err("No space left on device".to_owned());
         }
-        if !self.lies {
-            self.state = written.or(self.state.take());
+        if let Some((state, directory)) = written.filter(|_| !self.lies) {
+            self.state = Some(state);
+            if let Some(directory) = directory {
+                self.directory = directory;
+            }
         }
         Ok(())
     }

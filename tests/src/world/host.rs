@@ -143,7 +143,7 @@ impl Host {
         };
         state.launch.incarnation += 1;
         state.launch.adopt_targets(&self.launch.targets(), false);
-        self.disk.begin(state.encode());
+        self.disk.begin(state.encode(), None);
         if self.disk.finish().is_err() {
             return Ok(false);
         }
@@ -294,7 +294,7 @@ impl Host {
         }
         let state = router.node.state();
         self.incarnation = self.incarnation.max(state.launch.incarnation);
-        self.disk.begin(state.encode());
+        self.disk.begin(state.encode(), router.node.directory_to_save());
         self.effects.push_back(Effect::Writes);
         self.later(self.disk.delay, |host| {
             let result = host.disk.finish();

@@ -1,11 +1,9 @@
-//! Cleanup after a peer leaves, is removed or disables fastpath: no kernel state remains, and no router redials it.
+//! Cleanup after a peer leaves, is removed or disables fastpath: no kernel state remains, and no router waits for it.
 //!
 //! ```text
 //!   c1 ── host1 ─────── host2 ── c2      fastpath
 //! ```
 
-use std::io::ErrorKind;
-use std::net::{Ipv4Addr, TcpListener};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -13,7 +11,7 @@ use weft_tests::host::{DATAPATH_LIMIT, mesh, peer, wait_all_on};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Container, Fabric, Host, deadline, kernel, scenario};
 
-/// How long to watch for redials: longer than the first three backoff intervals.
+/// How long dials may fail without being reported: longer than the first three backoff intervals.
 const WATCHED: Duration = Duration::from_secs(8);
 
 /// Two hosts on fastpath with a container each.
@@ -87,33 +85,29 @@ fn nothing_is_left_in_the_kernel_of_a_peer_that_left() -> Result<()> {
 }
 
 #[test]
-fn after_a_reset_no_router_redials_the_peer_that_left() -> Result<()> {
+fn the_address_of_a_peer_that_left_is_no_problem_and_leads_to_its_successor() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
         // Each is a target of both others.
         mesh(&mut hosts, &[])?;
         hosts[2].expect(&["reset"])?;
         ensure!(hosts[2].process()?.wait(Duration::from_secs(10))? == 0, "the router must end with 0");
-        let port = hosts[2].netns().run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 6783))?))?;
-        port.set_nonblocking(true)?;
-        deadline::throughout("no router dials", WATCHED, || match port.accept() {
-            Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(true),
-            other => {
-                let (_, from) = other?;
-                anyhow::bail!("{from} dials the peer that left")
-            }
-        })?;
+        let has_left = |status: &serde_json::Value| peer(status, "host3").is_none();
+        hosts[0].wait_status("host3 has left", Duration::from_secs(10), has_left)?;
+        hosts[0].terminate()?;
+        hosts[0].launch(&[])?;
+        hosts[0].wait_reaches(&["host2"], Duration::from_secs(30))?;
+        deadline::pause(WATCHED);
         for host in &hosts[..2] {
             let status = host.status()?;
             ensure!(peer(&status, "host3").is_none(), "{} still knows host3: {status:#}", host.name());
             let left = hosts[2].address().to_string();
             ensure!(!status["connections"].to_string().contains(&left), "{:#}", status["connections"]);
         }
-        drop(port);
-        // After a new launch it is a new peer, and can join.
-        let first = hosts[0].address().to_string();
-        hosts[2].launch(&[&first])?;
-        hosts[2].wait_reaches(&["host1", "host2"], Duration::from_secs(10)).map(drop)
+        // The successor dials nobody, and only the restarted router can find it.
+        hosts[1].kill()?;
+        hosts[2].launch(&[])?;
+        hosts[2].wait_reaches(&["host1"], Duration::from_secs(90)).map(drop)
     })
 }
 

@@ -56,6 +56,7 @@ mod policy_permits;
 mod privileges;
 mod recipes;
 mod reconcile;
+mod recovery;
 mod reload;
 mod remove;
 mod restart;

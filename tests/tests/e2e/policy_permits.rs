@@ -16,11 +16,11 @@ const LIMIT: Duration = Duration::from_secs(30);
 const TABLE: &str = "weftpermit";
 
 /// Drops a host's gossip sessions, and leaves VXLAN working.
-const CUT: &str = "nft 'add table inet cut
+pub(super) const CUT: &str = "nft 'add table inet cut
     add chain inet cut in { type filter hook input priority 0; }
     add rule inet cut in tcp dport 6783 drop
     add rule inet cut in tcp sport 6783 drop'";
-const HEAL: &str = "nft delete table inet cut";
+pub(super) const HEAL: &str = "nft delete table inet cut";
 
 /// Attaches a container without a name, as Docker does.
 fn start_in_docker(fabric: &Fabric, host: &Host, id: &str) -> Result<Container> {
@@ -57,7 +57,7 @@ fn wait_closed(host: &Host, count: usize) -> Result<()> {
     host.wait_status(&format!("{count} containers are closed"), LIMIT, has_count).map(drop)
 }
 
-fn lose_state(host: &mut Host) -> Result<()> {
+pub(super) fn lose_state(host: &mut Host) -> Result<()> {
     host.kill()?;
     for file in std::fs::read_dir(host.state_dir())? {
         let path = file?.path();
@@ -107,12 +107,14 @@ fn a_container_is_closed_until_it_has_its_names_and_loses_no_packet() -> Result<
 }
 
 #[test]
-fn containers_whose_names_were_lost_stay_closed_until_they_are_attached_again() -> Result<()> {
+fn containers_whose_names_no_peer_has_stay_closed_until_they_are_attached_again() -> Result<()> {
     scenario(|fabric| {
         let (mut hosts, [mut web, _front, other]) = two_hosts(fabric)?;
         let peer = hosts[1].address().to_string();
         apply(fabric, &hosts[1], WEB)?;
         lose_state(&mut hosts[0])?;
+        hosts[1].wait_reaches(&[], LIMIT)?;
+        hosts[1].expect(&["peer", "remove", "--force", "host1"])?;
         hosts[0].launch(&[&peer])?;
         let is_reported = || Ok(doctor(&hosts[0])?.contains("were lost with the saved state"));
         deadline::until_true("doctor names the cause", LIMIT, is_reported)?;

@@ -10,7 +10,7 @@ use super::*;
 use crate::policy::entries::PolicySet;
 
 /// The call of `weft policy apply`.
-fn apply(policies: &[Object]) -> Request {
+pub(super) fn apply(policies: &[Object]) -> Request {
     let set = PolicySet(serde_json::to_string(policies).unwrap());
     let entry = ClusterEntry::new(&DEFAULT_POLICY_SET.to_owned(), Some(&set), 0);
     Request::SetClusterEntry { entry: Token::ClusterEntry.write(&entry.encode()) }

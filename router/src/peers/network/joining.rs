@@ -38,7 +38,9 @@ impl Joining {
     pub(crate) fn expected_targets(&self, mesh: &Mesh) -> Vec<Target> {
         let own = mesh.connections().filter(|view| view.target && view.state == ConnectionState::Failed);
         let own: BTreeSet<String> = own.map(|view| view.address).collect();
-        let targets: BTreeSet<Target> = mesh.targets().into_iter().collect();
+        let vacant = mesh.vacant_targets();
+        let targets: BTreeSet<Target> =
+            mesh.targets().into_iter().filter(|target| !vacant.contains(target)).collect();
         let given = self.launched_with.iter().filter_map(|given| given.parse::<Target>().ok());
         given.filter(|given| targets.contains(given) && !own.contains(&given.to_string())).collect()
     }

@@ -45,7 +45,7 @@ pub fn record(config: &Config) -> Result<(), StoreError> {
 fn mark(dir: &Path, name: &str, is_needed: bool) -> Result<(), StoreError> {
     let path = dir.join(name);
     match (path.exists(), is_needed) {
-        (false, true) => write(&path, &[], true).and_then(|()| sync_directory(dir)),
+        (false, true) => write(&path, &[]).and_then(|()| sync_directory(dir)),
         (true, false) => remove(&path),
         (true, true) | (false, false) => Ok(()),
     }

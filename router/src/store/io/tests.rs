@@ -237,7 +237,7 @@ async fn a_write_is_reported_once_and_is_on_disk_then() {
     let (store, _) = Store::open(dir.path()).unwrap();
     let mut writer = Writer::spawn(store).unwrap();
     for snapshot in [b"one".to_vec(), b"two".to_vec()] {
-        writer.write(snapshot.clone());
+        writer.write(snapshot.clone(), None);
         writer.written().await.unwrap().unwrap();
         assert!(fs::read(dir.path().join("state")).unwrap().ends_with(&snapshot));
     }
@@ -254,10 +254,10 @@ async fn a_write_that_fails_says_why_and_the_next_is_tried() {
     let mut writer = Writer::spawn(store).unwrap();
     // A directory where the new file should be makes the write fail.
     fs::create_dir(dir.path().join("state.new")).unwrap();
-    writer.write(b"lost".to_vec());
+    writer.write(b"lost".to_vec(), None);
     assert!(writer.written().await.unwrap().unwrap_err().contains("state.new"));
     fs::remove_dir(dir.path().join("state.new")).unwrap();
-    writer.write(b"kept".to_vec());
+    writer.write(b"kept".to_vec(), None);
     writer.written().await.unwrap().unwrap();
 }
 
@@ -266,7 +266,7 @@ async fn a_write_in_progress_is_finished_when_the_writer_is_dropped() {
     let dir = Directory::new();
     let (store, _) = Store::open(dir.path()).unwrap();
     let mut writer = Writer::spawn(store).unwrap();
-    writer.write(b"last".to_vec());
+    writer.write(b"last".to_vec(), None);
     drop(writer);
     assert_eq!(Store::open(dir.path()).unwrap().1.bytes, Some(b"last".to_vec()));
 }

@@ -1,0 +1,114 @@
+//! Gives running containers their identity back after the state was lost, or restored from an older copy.
+//!
+//! The host veth has a container's id, its first address and the time of its lease. A former record that lists the same
+//! lease describes the same container, and has the rest. The later names win, so records may arrive in any order and at
+//! any time, and one that is older than the state changes nothing.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use weft_api::selectable_labels;
+use weft_fastpath::MacAddr;
+use weft_gossip::{Mesh, PeerName, RecordEntries};
+use weft_ipam::arbiter::Lease;
+
+use super::Containers;
+use super::attachments::{Attachment, Pod};
+use super::entries::{ContainerDetails, ContainerNames, Naming};
+use super::names;
+use crate::peers::addresses::Addresses;
+
+impl Containers {
+    /// Whether a running container's names are unknown.
+    pub(crate) fn lacks_names(&self) -> bool {
+        self.iter().any(Attachment::is_adopted)
+    }
+
+    /// Takes the later names from a record of an earlier run of this router.
+    pub(crate) fn recover_names(&mut self, former: &RecordEntries, addresses: &mut Addresses, now: Instant) {
+        self.recover(&[former], |_| true, addresses, now);
+    }
+
+    /// Looks for lost names in the records of silent peers, if one of those has `changed`. A host that has lost its
+    /// identity too finds its former record among them. Such a record never replaces names that this router knows.
+    pub(crate) fn recover_names_of_former_peer(
+        &mut self,
+        changed: &BTreeSet<PeerName>,
+        mesh: &Mesh,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) {
+        if changed.iter().any(|peer| !mesh.reaches(*peer)) && self.lacks_names() {
+            let silent = mesh.records().filter(|record| !mesh.reaches(record.name));
+            let records: Vec<_> = silent.map(|record| &record.entries).collect();
+            self.recover(&records, Attachment::is_adopted, addresses, now);
+        }
+    }
+
+    fn recover(
+        &mut self,
+        records: &[&RecordEntries],
+        may_change: impl Fn(&Attachment) -> bool,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) {
+        for attachment in self.attachments.values_mut().filter(|one| may_change(one)) {
+            let found = records.iter().filter_map(|record| Former::find(record, attachment));
+            let latest = found.max_by_key(|former| former.naming.at);
+            let Some(former) = latest.filter(|former| Some(former.naming.at) > attachment.named_at) else {
+                continue;
+            };
+            if attachment.is_adopted() {
+                former.restore_link(attachment);
+                let id = attachment.key.allocation_id();
+                attachment.addresses.iter().skip(1).for_each(|net| addresses.adopt(&id, net.addr(), now));
+            }
+            former.restore_names(attachment);
+            tracing::info!(id = attachment.key.id, name = attachment.name(), "recovered a container's names");
+            self.changes.any = true;
+        }
+    }
+}
+
+/// A container in a former record.
+struct Former<'a> {
+    record: &'a RecordEntries,
+    mac: MacAddr,
+    naming: Naming,
+    names: names::Names,
+}
+
+impl<'a> Former<'a> {
+    /// Finds the container that had the same first address, leased at the same time.
+    fn find(record: &'a RecordEntries, attachment: &Attachment) -> Option<Self> {
+        let address = attachment.addresses.first()?.addr();
+        record.get::<Lease>(&address).filter(|lease| lease.since == attachment.since)?;
+        let is_same = |(_, naming): &(MacAddr, Naming)| {
+            naming.addresses.first().is_some_and(|first| first.addr() == address)
+        };
+        let by_mac = record.get(&attachment.mac).map(|naming| (attachment.mac, naming));
+        let (mac, naming) = by_mac.filter(is_same).or_else(|| record.all().find(is_same))?;
+        let listed = record.get::<ContainerNames>(&mac).into_iter().flat_map(|names| names.0);
+        let names = names::checked(&Vec::from_iter(listed)).ok()?;
+        Some(Self { record, mac, naming, names })
+    }
+
+    /// Restores what the host veth does not show. One with a spoof check shows the MAC and all addresses.
+    fn restore_link(&self, attachment: &mut Attachment) {
+        if !attachment.spoof_check {
+            attachment.mac = self.mac;
+            attachment.addresses.clone_from(&self.naming.addresses);
+            attachment.spoof_check = self.naming.spoof_check;
+        }
+        let pod = |(network, name)| Pod { network, name, mtu: None, hairpin: true, ports: Vec::new() };
+        attachment.pod = self.naming.pod.clone().map(pod);
+    }
+
+    fn restore_names(self, attachment: &mut Attachment) {
+        if let Some(details) = self.record.get::<ContainerDetails>(&self.mac) {
+            attachment.labels = selectable_labels(&details.labels);
+        }
+        attachment.names = self.names;
+        attachment.named_at = Some(self.naming.at);
+    }
+}

@@ -1,0 +1,37 @@
+//! When the directory of peers is saved. It holds the addresses by which a router finds its cluster again, and the
+//! tombstones that keep removed peers out.
+
+use std::time::Instant;
+
+use weft_gossip::MemberChange;
+
+use super::Node;
+
+/// With more peers than this, one more address is not urgent, and peers that start together share a write.
+const FEW_PEERS: usize = 8;
+
+impl Node {
+    /// Schedules a write of the directory if the members have changed. The reply to a removal waits for it.
+    pub(super) fn save_members(&mut self, now: Instant) {
+        let mesh = &mut self.peers.network.mesh;
+        let Some(change) = mesh.take_member_change() else { return };
+        self.durability.include_directory();
+        if change == MemberChange::Address && mesh.records().nth(FEW_PEERS).is_some() {
+            self.durability.note(now);
+        } else {
+            self.durability.change();
+        }
+    }
+
+    /// Returns the records of all peers, to be saved for the next start.
+    #[must_use]
+    pub fn directory(&self) -> Vec<u8> {
+        self.peers.network.mesh.directory()
+    }
+
+    /// Returns the [`Self::directory`] if the write that [`super::Output::Persist`] asks for must include it.
+    #[must_use]
+    pub fn directory_to_save(&self) -> Option<Vec<u8>> {
+        self.durability.writes_directory().then(|| self.directory())
+    }
+}

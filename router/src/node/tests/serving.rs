@@ -1,0 +1,112 @@
+//! Tests that only what can serve is advertised, and that former records restore only what they describe.
+
+use std::net::SocketAddr;
+
+use weft_fastpath::nat::Protocol;
+use weft_fastpath::vip::{LanNic, Nics};
+use weft_gossip::ClusterEntry;
+
+use super::policies::apply;
+use super::*;
+use crate::containers::names::NameIndex;
+use crate::vip::entries::Published;
+
+const VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 50);
+
+/// Connects the host to the VIP's LAN, with the VIP left on its NIC. Returns the number of backends, if it keeps it.
+fn backends_as_owner(bench: &mut Bench) -> Option<usize> {
+    let nic = LanNic {
+        index: 2,
+        has_carrier: true,
+        addresses: ["192.0.2.1/24".parse().unwrap()].into(),
+        vips: [VIP.into()].into(),
+        ..LanNic::default()
+    };
+    bench.node.handle_nics(Nics { all: [("eth0".to_owned(), nic)].into(), ..Nics::default() });
+    bench.quiet();
+    let vips = bench.node.desired_host().rules.vips;
+    vips.owned.contains_key(&VIP.into()).then(|| vips.ingress.values().flatten().count())
+}
+
+/// Returns the state of a host with the container `web` behind a VIP.
+fn published() -> State {
+    let mut bench = Bench::new();
+    bench.attached("web");
+    bench.call(Request::Expose { cidr: None });
+    let port = (SocketAddr::from((VIP, 80)), Protocol::Tcp);
+    let entry = ClusterEntry::new(&port, Some(&Published { name: "web".into(), port: 80 }), 1);
+    bench.node.peers.network.mesh.set_cluster_entry(entry, bench.now).unwrap();
+    bench.quiet();
+    bench.node.state()
+}
+
+/// Makes a state remember that the cluster had a policy set, which its cluster entries lack.
+fn without_policies(mut state: State) -> State {
+    let mut bench = Bench::new();
+    bench.call(apply(&[]));
+    bench.quiet();
+    state.policies = bench.node.state().policies;
+    state
+}
+
+/// Returns how many containers a router would give to its DNS server for `peer`.
+fn in_dns(bench: &Bench, peer: PeerName) -> usize {
+    let mut index = NameIndex::new(Arc::clone(&bench.node.local.settings));
+    index.update([peer].into(), &bench.node.peers.network).iter().map(|(_, named)| named.len()).sum()
+}
+
+#[test]
+fn a_host_without_policies_gives_up_its_vip_and_its_names_until_it_has_some() {
+    let mut open = Bench::with(published());
+    let me = open.node.local.settings.me;
+    assert_eq!((backends_as_owner(&mut open), in_dns(&open, me)), (Some(1), 1));
+
+    let mut closed = Bench::with(without_policies(published()));
+    assert_eq!(closed.node.status(closed.now).policies.closed, ["web"]);
+    assert_eq!((backends_as_owner(&mut closed), in_dns(&closed, me)), (None, 0));
+
+    closed.call(apply(&[]));
+    closed.quiet();
+    assert_eq!((backends_as_owner(&mut closed), in_dns(&closed, me)), (Some(1), 1));
+}
+
+#[test]
+fn other_hosts_send_no_client_to_a_closed_container_but_their_policies_still_select_it() {
+    for (state, serving) in [(published(), 1), (without_policies(published()), 0)] {
+        let first = Bench::with(state);
+        let mut state = published();
+        state.attachments.clear();
+        state.ipam = None;
+        state.host.listed.clear();
+        state.host.exposed = vec!["10.32.0.200/24".parse().unwrap()];
+        let identity = Identity::from_secret([8; 32]);
+        let directory = first.node.directory();
+        let mut second =
+            Bench::launched(state, None, None, |mesh| MeshConfig { identity, directory, ..mesh });
+        assert_eq!(backends_as_owner(&mut second), Some(serving));
+        assert_eq!(in_dns(&second, first.node.local.settings.me), serving);
+        assert!(second.node.local.names.elsewhere().any(|(_, one)| one.named.names.contains("web")));
+    }
+}
+
+#[test]
+fn a_former_record_restores_a_container_with_all_its_addresses_but_not_a_later_one_at_its_address() {
+    let mut before = Bench::new();
+    let addresses = vec!["10.32.0.7/24".to_owned(), "10.32.0.8/24".to_owned()];
+    let call = before.call(Request::Attach(Attach { addresses: addresses.clone(), ..attach("web") }));
+    before.quiet();
+    before.node.handle_kernel(KernelReport::Attached(call, Ok(())), before.now);
+    before.quiet();
+    let since = before.node.state().attachments[0].since.0;
+    for (leased_at, is_same) in [(since, true), (since + 1, false)] {
+        let mut again = Bench::new();
+        let link = standing("web", true, Some(Ipv4Addr::new(10, 32, 0, 7)));
+        again.links(&[AttachedLink { leased_at: Some(leased_at), plain_spoof_check: false, ..link }]);
+        let former = &before.node.peers.network.mesh.own_record().entries;
+        again.node.local.containers.recover_names(former, &mut again.node.peers.addresses, again.now);
+        again.quiet();
+        let shown = again.node.status(again.now).attachments.remove(0);
+        let restored = [shown.names == ["web"], shown.addresses == addresses, shown.spoof_check];
+        assert_eq!(restored, [is_same; 3]);
+    }
+}
