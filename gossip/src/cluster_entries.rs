@@ -2,7 +2,7 @@
 //!
 //! Every router stores all entries. Versions are a Lamport clock: a change gets a higher version than all entries that
 //! its router holds, and for each key the highest version wins. A deletion is a tombstone, so a host that was offline
-//! cannot resurrect the entry.
+//! cannot resurrect the entry. If the loser was concurrent, the winner says so (`history.rs`).
 //!
 //! A router without a CA accepts every entry. A router with a CA accepts only *trusted* entries, which that CA has
 //! signed for this cluster. It also enforces the *inherited* entries that it held before it got the key, but only a
@@ -18,6 +18,7 @@
 
 mod entry;
 mod epoch;
+mod history;
 mod local;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 pub use entry::{ClusterEntry, Membership};
+pub use history::Author;
 pub use local::EntryError;
 
 use crate::cluster_id::ClusterId;
@@ -37,7 +39,7 @@ use crate::startup::{Evidence, Stage};
 use entry::{Checkpoint, PublicKey, Signer};
 use epoch::Epoch;
 
-/// Maximum total size of the cluster entries, in bytes. It holds 30,000 authorizations.
+/// Maximum total size of the cluster entries, in bytes. It holds about 28,000 authorizations.
 const SIZE_LIMIT: usize = 6 << 20;
 /// Extra room, in bytes, for each of three things that a full map must not block: trusted entries, the checkpoint, and
 /// the authorizations of other keys. With all of them, the entries still fit into one message.
@@ -70,6 +72,22 @@ impl EntryBatch {
     }
 }
 
+/// A change of a router's replica.
+#[derive(Debug, Clone)]
+pub enum EntryChange {
+    /// This entry or tombstone has replaced the previous one of its key.
+    Written(ClusterEntry),
+    /// A concurrent write has lost against this entry.
+    Conflict(ClusterEntry),
+    /// A renewal has not kept an entry.
+    Voided {
+        /// The entry that is gone.
+        entry: ClusterEntry,
+        /// The router that made the renewal.
+        by: Option<PeerName>,
+    },
+}
+
 /// A router's replica of the cluster entries.
 #[derive(Debug, Clone)]
 pub struct ClusterEntries {
@@ -92,6 +110,8 @@ pub struct ClusterEntries {
     size: usize,
     /// The size of the authorizations of other keys.
     staged_size: usize,
+    /// The changes since [`Self::take_changes`], which the mesh calls after each write and each batch.
+    changes: Vec<EntryChange>,
 }
 
 impl ClusterEntries {
@@ -116,6 +136,7 @@ impl ClusterEntries {
             hash: 0,
             size: 0,
             staged_size: 0,
+            changes: Vec::new(),
         };
         for entry in saved.entries {
             let is_useless = entry.is_checkpoint() && !entries.is_trusted(&entry)
@@ -167,7 +188,8 @@ impl ClusterEntries {
         self.of_kind(F::KIND).next().is_some()
     }
 
-    fn of_kind(&self, kind: u16) -> impl Iterator<Item = &ClusterEntry> {
+    /// Returns the entries and tombstones with this [`RecordEntry::KIND`], readable or not.
+    pub fn of_kind(&self, kind: u16) -> impl Iterator<Item = &ClusterEntry> {
         let from_kind = self.in_force.range(EntryKey::first(kind)..).map(|(_, entry)| entry);
         from_kind.take_while(move |entry| entry.kind() == kind)
     }
@@ -196,6 +218,22 @@ impl ClusterEntries {
     /// Whether the map currently holds this entry's value under its key.
     pub fn is_in_effect(&self, entry: &ClusterEntry) -> bool {
         self.held(entry).is_some_and(|held| held.value == entry.value)
+    }
+
+    /// Returns the entry in force if `entry` was submitted to the router `author`, and has lost a conflict against it.
+    pub fn winner_against(&self, entry: &ClusterEntry, author: PeerName) -> Option<&ClusterEntry> {
+        let other = self.held(entry).filter(|held| held.value != entry.value);
+        other.filter(|held| held.discarded().any(|loser| loser.name == author))
+    }
+
+    /// Returns the changes since the last call. An entry that a renewal has written again does not count as voided.
+    pub(crate) fn take_changes(&mut self) -> Vec<EntryChange> {
+        let mut changes = std::mem::take(&mut self.changes);
+        changes.retain(|change| match change {
+            EntryChange::Voided { entry, .. } => !entry.is_tombstone() && self.held(entry).is_none(),
+            EntryChange::Written(_) | EntryChange::Conflict(_) => true,
+        });
+        changes
     }
 
     /// Whether this router has a CA that has not signed the entry.
@@ -245,11 +283,11 @@ impl ClusterEntries {
         })
     }
 
-    /// Whether `entry` takes precedence over the stored one. The value and the signer only break ties.
+    /// Whether `entry` takes precedence over the stored one. Value, signer and author only break ties.
     fn is_newer(&self, entry: &ClusterEntry) -> bool {
         self.held(entry).is_none_or(|held| {
-            let [new, old] =
-                [entry, held].map(|one| (self.is_trusted(one), one.version, &one.value, one.signer()));
+            let [new, old] = [entry, held]
+                .map(|one| (self.is_trusted(one), one.version, &one.value, one.signer(), one.author()));
             new > old
         })
     }
@@ -283,7 +321,7 @@ impl ClusterEntries {
                 continue;
             }
             match self.merge(&entry) {
-                Ok(Merge::Newer) => new.push(entry),
+                Ok(Merge::Newer) => new.extend(self.held(&entry).cloned()),
                 Ok(_) => {}
                 Err(error) => {
                     was_refused = true;
@@ -305,28 +343,50 @@ impl ClusterEntries {
         (change, was_refused)
     }
 
-    /// Stores a valid entry if it is newer than the current one. The caller has checked that its signer may write.
+    /// Returns what is stored once `entry` is merged with the current one; `None` if that changes nothing.
+    fn merged(&self, entry: &ClusterEntry) -> Option<ClusterEntry> {
+        let Some(held) = self.held(entry) else { return Some(entry.clone()) };
+        if held == entry {
+            return None;
+        }
+        let (winner, loser) = if self.is_newer(entry) { (entry, held) } else { (held, entry) };
+        let are_rivals = entry.can_conflict() && self.is_trusted(entry) == self.is_trusted(held);
+        let merged = if are_rivals { winner.merged_with(loser) } else { winner.clone() };
+        (merged != *held).then_some(merged)
+    }
+
+    /// Merges a valid entry with the current one. The caller has checked that its signer may write.
     fn merge(&mut self, entry: &ClusterEntry) -> Result<Merge, EntryError> {
         let is_void = entry.authorization().is_none() && self.is_void(entry);
-        if is_void || !self.is_newer(entry) || entry.is_checkpoint() && !self.has_all_of(entry) {
+        let Some(merged) = self.merged(entry).filter(|_| !is_void) else { return Ok(Merge::Known) };
+        if entry.is_checkpoint() && !self.has_all_of(entry) {
             return Ok(Merge::Known);
         }
         self.check_cluster(entry)?;
         if !entry.is_well_formed() {
             return Err(EntryError::Malformed);
         }
-        if !self.has_room(entry) {
+        if !self.has_room(&merged) {
             return Err(EntryError::Full);
         }
         if !entry.is_genuine(self.scheme) {
             return Err(EntryError::Signature);
         }
-        self.keep(entry.clone());
+        self.note_change(&merged);
+        self.keep(merged);
         if entry.is_checkpoint() {
             self.note(Evidence::Founded);
-            self.discard(Self::is_void);
+            self.discard(entry.author().map(|author| author.name), Self::is_void);
         }
         Ok(Merge::Newer)
+    }
+
+    fn note_change(&mut self, new: &ClusterEntry) {
+        let same = self.held(new).filter(|held| held.is_same_write(new));
+        let is_written = same.is_none();
+        let has_conflict = new.discarded().count() > same.map_or(0, |held| held.discarded().count());
+        self.changes.extend(is_written.then(|| EntryChange::Written(new.clone())));
+        self.changes.extend(has_conflict.then(|| EntryChange::Conflict(new.clone())));
     }
 
     fn check_cluster(&self, entry: &ClusterEntry) -> Result<(), EntryError> {
@@ -353,11 +413,14 @@ impl ClusterEntries {
     /// Enters a new epoch, in which only the trusted entries remain.
     fn begin(&mut self, epoch: Epoch) {
         self.epoch = epoch;
-        self.discard(|entries, entry| !entries.is_trusted(entry));
+        self.discard(epoch.author, |entries, entry| !entries.is_trusted(entry));
     }
 
-    fn discard(&mut self, is_unwanted: impl Fn(&Self, &ClusterEntry) -> bool) {
-        let wanted: Vec<_> = self.iter().filter(|entry| !is_unwanted(self, entry)).cloned().collect();
+    /// Drops the entries that a renewal on the router `by` has voided.
+    fn discard(&mut self, by: Option<PeerName>, is_unwanted: impl Fn(&Self, &ClusterEntry) -> bool) {
+        let (unwanted, wanted): (Vec<_>, Vec<_>) =
+            self.iter().cloned().partition(|entry| is_unwanted(self, entry));
+        self.changes.extend(unwanted.into_iter().map(|entry| EntryChange::Voided { entry, by }));
         (self.in_force, self.authorizations, self.checkpoint) = (BTreeMap::new(), BTreeMap::new(), None);
         (self.hash, self.size, self.staged_size) = (0, 0, 0);
         wanted.into_iter().for_each(|entry| self.keep(entry));

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use crate::cluster_entries::EntryChange;
 use crate::cluster_id::ClusterId;
 use crate::peer::PeerName;
 use crate::target::{Target, TransportKind};
@@ -71,7 +72,7 @@ pub enum Output {
     /// The last session with a peer ended. `is_orderly` says that the peer closed it or was removed.
     Lost { peer: PeerName, reason: String, is_orderly: bool },
     /// The cluster entries have changed, or the [`Stage`](crate::Stage) that is saved with them.
-    ClusterEntriesChanged,
+    ClusterEntriesChanged(Vec<EntryChange>),
     /// The router has founded or joined a cluster. The caller persists the ID.
     Joined { cluster: ClusterId },
     /// There is a new or changed record of this peer.

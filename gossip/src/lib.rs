@@ -68,7 +68,9 @@ pub mod io;
 #[cfg(feature = "sim")]
 pub mod sim;
 
-pub use cluster_entries::{ClusterEntries, ClusterEntry, EntryBatch, EntryError, Membership};
+pub use cluster_entries::{
+    Author, ClusterEntries, ClusterEntry, EntryBatch, EntryChange, EntryError, Membership,
+};
 pub use cluster_id::{ClusterId, ClusterIdError};
 pub use connections::{ConnectionState, ConnectionView};
 pub use directory::MemberChange;

@@ -362,7 +362,7 @@ impl Sim {
                 }
                 report @ (Output::Established { .. }
                 | Output::Lost { .. }
-                | Output::ClusterEntriesChanged
+                | Output::ClusterEntriesChanged(_)
                 | Output::Joined { .. }
                 | Output::RecordChanged { .. }
                 | Output::Removed { .. }

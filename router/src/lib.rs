@@ -36,6 +36,7 @@ pub mod api;
 pub mod config;
 pub mod containers;
 pub mod daemon;
+pub mod entries;
 pub mod io;
 mod kind;
 pub mod node;

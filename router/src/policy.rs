@@ -51,7 +51,7 @@ use kubernetes::Kubernetes;
 pub(crate) use lagging::Lagging;
 use permits::{Admission, Endpoints, Identity, Wait};
 use resolved::{Closed, Resolved};
-use sets::PolicySets;
+use sets::{Fallbacks, PolicySets};
 
 /// Collects the policies from all sources, and compiles them into rules for the kernel.
 #[derive(Debug, Default)]
@@ -88,6 +88,7 @@ pub(crate) struct PolicyEngine {
 pub struct SavedPolicies {
     /// The policies of Kubernetes, as JSON.
     kubernetes: Option<Blob>,
+    fallbacks: Fallbacks,
     had_policy: bool,
 }
 
@@ -152,10 +153,9 @@ struct LocalContainer {
 impl PolicyEngine {
     /// Restores the saved policies. `version` is a random initial version for the conntrack marks.
     pub(crate) fn new(saved: Option<SavedPolicies>, mesh: &Mesh, start: PolicyStart, version: u64) -> Self {
-        let SavedPolicies { kubernetes, had_policy } = saved.unwrap_or_default();
+        let SavedPolicies { kubernetes, fallbacks, had_policy } = saved.unwrap_or_default();
         let policies = kubernetes.and_then(|json| serde_json::from_slice(&json.0).ok());
-        let mut sets = PolicySets::default();
-        sets.read(mesh.cluster_entries());
+        let sets = PolicySets::restore(fallbacks, mesh.cluster_entries());
         let mut engine = Self {
             had_policy: had_policy || start.stamp.is_some(),
             kubernetes: Kubernetes { policies, confirmed: None },
@@ -192,6 +192,7 @@ impl PolicyEngine {
         let kubernetes = self.kubernetes.policies.as_ref();
         SavedPolicies {
             kubernetes: kubernetes.map(|policies| self.encoded.get_or_init(|| encode(policies)).clone()),
+            fallbacks: self.sets.fallbacks(),
             had_policy: self.had_policy,
         }
     }
@@ -230,6 +231,7 @@ impl PolicyEngine {
         mesh: &mut Mesh,
         now: Instant,
     ) {
+        let in_kernel = in_kernel.filter(|_| self.sets.are_readable());
         let is_final = in_kernel.is_none_or(|hash| is_saved && hash == self.hash);
         let state = PolicyState {
             known: self.known_hash(),
@@ -409,6 +411,7 @@ impl PolicyEngine {
             missing_sets: self.missing_sets,
             had_policy: self.had_policy,
             kubernetes: &self.kubernetes,
+            sets: &self.sets,
             has_policies: !self.is_empty(),
         };
         let (mut members, mut closed) = (BTreeMap::new(), Vec::new());

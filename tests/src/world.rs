@@ -304,7 +304,7 @@ impl World {
             Mesh::Close { connection } => self.network.close(host, connection, "closed by the other side"),
             Mesh::Established { .. }
             | Mesh::Lost { .. }
-            | Mesh::ClusterEntriesChanged
+            | Mesh::ClusterEntriesChanged(_)
             | Mesh::Joined { .. }
             | Mesh::RecordChanged { .. }
             | Mesh::Removed { .. }

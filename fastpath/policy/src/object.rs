@@ -55,6 +55,7 @@ pub struct NamedPort {
 
 /// A `NetworkPolicy` or `ClusterNetworkPolicy` object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Object {
     /// The resource kind.
     pub kind: Kind,

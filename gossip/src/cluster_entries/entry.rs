@@ -4,14 +4,15 @@ use blake2::{Blake2s256, Digest as _};
 use serde::{Deserialize, Serialize};
 
 use super::SIZE_LIMIT;
+use super::history::{Author, History};
 use crate::cluster_id::ClusterId;
 use crate::codec::{self, Blob};
 use crate::identity::{Identity, Scheme};
 use crate::record::Signature;
 use crate::record_entries::{self, EntryKey, RecordEntry};
 
-/// Upper bound on the encoded size of an entry without its ID and value, in bytes.
-const OVERHEAD: usize = 144;
+/// Upper bound on the encoded size of an entry without its ID, value and history, in bytes.
+const OVERHEAD: usize = 148;
 /// Maximum size of an encoded ID, in bytes.
 pub(super) const ID_LIMIT: usize = 512;
 
@@ -63,6 +64,7 @@ pub struct ClusterEntry {
     pub(super) version: u64,
     pub(super) value: Option<Blob>,
     pub(super) signature: Option<(Signer, Signature)>,
+    pub(super) history: History,
 }
 
 impl ClusterEntry {
@@ -74,14 +76,15 @@ impl ClusterEntry {
             version,
             value: value.map(record_entries::encode),
             signature: None,
+            history: History::default(),
         }
     }
 
     /// Returns unsigned copies of `entries` with this version, followed by a checkpoint that voids all other entries.
     /// See [`Mesh::renew_cluster_entries`](crate::Mesh::renew_cluster_entries).
     pub fn renewal(entries: impl IntoIterator<Item = Self>, version: u64) -> Vec<Self> {
-        let mut renewed: Vec<Self> =
-            entries.into_iter().map(|entry| Self { version, signature: None, ..entry }).collect();
+        let copy = |entry| Self { version, signature: None, history: History::default(), ..entry };
+        let mut renewed: Vec<Self> = entries.into_iter().map(copy).collect();
         let keys = renewed.iter().map(|entry| entry.key.clone()).collect();
         renewed.push(Self::new(&(), Some(&Checkpoint(keys)), version));
         renewed
@@ -98,9 +101,56 @@ impl ClusterEntry {
         codec::encode(&("weft cluster entry", cluster, &self.key, self.version, &self.value))
     }
 
-    /// Decodes the entry as `(ID, value)`; a tombstone has no value. Returns `None` if the entry is not of kind `F`.
+    /// Decodes the entry as `(ID, value)`; a tombstone has no value. Returns `None` if the entry is not of kind `F`, or
+    /// is unreadable.
     pub fn read<F: RecordEntry>(&self) -> Option<(F::Id, Option<F>)> {
-        Some((self.key.id::<F>()?, self.value.as_ref().and_then(record_entries::decode)))
+        let id = self.id::<F>()?;
+        match &self.value {
+            Some(value) => Some((id, Some(record_entries::decode(value)?))),
+            None => Some((id, None)),
+        }
+    }
+
+    /// Decodes only the ID. Returns `None` if the entry is not of kind `F`, or the ID is unreadable.
+    pub fn id<F: RecordEntry>(&self) -> Option<F::Id> {
+        self.key.id::<F>()
+    }
+
+    /// Returns the encoded key and value, which are equal on all routers whether or not they can read them.
+    pub fn content(&self) -> Vec<u8> {
+        codec::encode(&(&self.key, &self.value))
+    }
+
+    /// The router to which the entry was submitted; `None` before that.
+    pub fn author(&self) -> Option<&Author> {
+        self.history.author.as_ref()
+    }
+
+    /// Returns the authors of the concurrent writes with other values that have lost against this one.
+    pub fn discarded(&self) -> impl Iterator<Item = &Author> {
+        self.history.discarded()
+    }
+
+    /// Whether the two entries differ at most in their history.
+    pub(super) fn is_same_write(&self, other: &Self) -> bool {
+        (&self.key, self.version, &self.value, &self.signature)
+            == (&other.key, other.version, &other.value, &other.signature)
+    }
+
+    /// Whether writes of this key can conflict. A revocation always wins, and so does the later checkpoint.
+    pub(super) fn can_conflict(&self) -> bool {
+        self.kind() != Membership::KIND && !self.is_checkpoint()
+    }
+
+    /// Returns this entry as it is after it has won against `loser`.
+    pub(super) fn merged_with(&self, loser: &Self) -> Self {
+        let mut merged = self.clone();
+        if self.value == loser.value {
+            merged.history.join(&loser.history, loser.version);
+        } else {
+            merged.history.defeat(&loser.history, loser.version);
+        }
+        merged
     }
 
     /// The [`RecordEntry::KIND`] of the entry.
@@ -118,14 +168,15 @@ impl ClusterEntry {
         self.kind() == Checkpoint::KIND
     }
 
-    /// Encodes the entry for [`ClusterEntry::decode`].
+    /// Encodes the entry for [`ClusterEntry::decode`], as a client submits it: without its author and what it replaces.
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode(self)
+        codec::encode(&(&self.key, self.version, &self.value, &self.signature))
     }
 
     /// Decodes an entry; `None` if it is malformed. The signature is verified later, when a mesh merges it.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        codec::decode::<Self, SIZE_LIMIT>(bytes).ok()
+        let (key, version, value, signature) = codec::decode::<_, SIZE_LIMIT>(bytes).ok()?;
+        Some(Self { key, version, value, signature, history: History::default() })
     }
 
     pub(super) fn signer(&self) -> Option<Signer> {
@@ -142,10 +193,11 @@ impl ClusterEntry {
         self.authorization().is_some_and(|(named, _)| named == *router)
     }
 
-    /// Whether the ID is within its limit, and an entry about a router is a revocation or a signed authorization.
+    /// Whether ID and history are within their limits, and an entry about a router is a revocation or a signed authorization.
     pub(super) fn is_well_formed(&self) -> bool {
         let is_revocation = || matches!(self.read(), Some((_, Some(Membership::Revoked))));
         self.key.id.0.len() <= ID_LIMIT
+            && self.history.is_well_formed()
             && (self.kind() != Membership::KIND || is_revocation() || self.authorization().is_some())
     }
 
@@ -157,11 +209,14 @@ impl ClusterEntry {
     }
 
     pub(super) fn size(&self) -> usize {
-        OVERHEAD + self.key.id.0.len() + self.value.as_ref().map_or(0, |value| value.0.len())
+        OVERHEAD
+            + self.history.size()
+            + self.key.id.0.len()
+            + self.value.as_ref().map_or(0, |value| value.0.len())
     }
 
     pub(super) fn hash(&self) -> u128 {
-        hash(&self.encode())
+        hash(&codec::encode(self))
     }
 }
 

@@ -1,7 +1,8 @@
 //! Epochs, with which a cluster without a CA discards everything that a former member wrote.
 //!
 //! Whatever order decides between two versions, a member can write the highest one. So an epoch that was started with
-//! the router's current secret outranks all others, and a new secret puts the former member's epochs out of the race.
+//! a secret that the router accepts outranks all others, and retiring a secret puts the former member's epochs out of
+//! the race. Routers must agree on that order, so no epoch starts during a key rotation.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +10,7 @@ use super::FORGED;
 use super::entry::hash;
 use crate::codec;
 use crate::identity::Psk;
+use crate::peer::PeerName;
 
 /// A generation of the cluster entries. The default is the one in which every cluster starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -16,17 +18,19 @@ pub(crate) struct Epoch {
     number: u64,
     /// Distinguishes epochs that two routers started at the same time.
     nonce: u64,
-    /// A keyed hash of the other fields, which shows with which secret the epoch was started.
+    /// A keyed hash of the fields above, which shows with which secret the epoch was started.
     tag: u128,
+    /// The router that started the epoch.
+    pub(super) author: Option<PeerName>,
 }
 
 impl Epoch {
     fn new(number: u64, nonce: u64, psk: &Psk) -> Self {
-        Self { number, nonce, tag: hash(&codec::encode(&("weft epoch", psk.keys().first(), number, nonce))) }
+        Self { number, nonce, tag: tag(psk.keys().first(), number, nonce), author: None }
     }
 
     fn is_of(self, psk: &Psk) -> bool {
-        self == Self::new(self.number, self.nonce, psk)
+        psk.keys().iter().any(|key| self.tag == tag(Some(key), self.number, self.nonce))
     }
 
     pub(super) fn outranks(self, other: Self, psk: &Psk) -> bool {
@@ -39,6 +43,10 @@ impl Epoch {
         let restarts = self.number >= FORGED && !self.is_of(psk);
         Some(Self::new(if restarts { 1 } else { self.number.checked_add(1)? }, nonce, psk))
     }
+}
+
+fn tag(key: Option<&[u8; 32]>, number: u64, nonce: u64) -> u128 {
+    hash(&codec::encode(&("weft epoch", key, number, nonce)))
 }
 
 #[cfg(test)]
@@ -55,6 +63,15 @@ mod tests {
             assert!(next.outranks(last, &new) && next.outranks(before, &new));
             assert!(next.next(0, &new).unwrap().outranks(next, &new));
         }
+    }
+
+    #[test]
+    fn the_order_of_a_routers_secrets_does_not_change_the_order_of_epochs() {
+        let [old, new] = ["old", "new"].map(Psk::derive);
+        let first = Epoch::default().next(9, &old).unwrap();
+        let second = first.next(1, &new).unwrap();
+        assert!(second.outranks(first, &old.clone().accepting(new.clone())));
+        assert!(second.outranks(first, &new.accepting(old)));
     }
 
     #[test]

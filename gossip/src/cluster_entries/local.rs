@@ -1,6 +1,7 @@
 //! The changes that are submitted to this router. Unlike gossip, a change that would have no effect is an error.
 
 use super::entry::ID_LIMIT;
+use super::history::{Author, History};
 use super::{ClusterEntries, ClusterEntry, FORGED, Membership};
 use crate::cluster_id::ClusterId;
 use crate::peer::PeerName;
@@ -65,6 +66,12 @@ pub enum EntryError {
         "a member has used up the epochs of the cluster entries: rotate the cluster secret, then try again"
     )]
     EpochsExhausted,
+    /// A renewal without a CA was submitted while the routers do not all have the same secret.
+    #[error(
+        "the cluster secret is being rotated, so the hosts would not agree on the renewal: finish or undo the rotation \
+         on all hosts, then try again"
+    )]
+    Rotating,
 }
 
 impl ClusterEntries {
@@ -86,8 +93,28 @@ impl ClusterEntries {
         if self.awaits_signature(entry) && !is_for_member() { Err(EntryError::Untrusted) } else { Ok(()) }
     }
 
-    /// Stores a submitted entry, and returns it as it was stored.
-    pub(crate) fn set(&mut self, mut entry: ClusterEntry) -> Result<ClusterEntry, EntryError> {
+    /// Stores submitted entries, all or none. Returns them as they were stored.
+    pub(crate) fn set_all(
+        &mut self,
+        entries: Vec<ClusterEntry>,
+        author: &Author,
+    ) -> Result<Vec<ClusterEntry>, EntryError> {
+        let before = (entries.len() > 1).then(|| self.clone());
+        let next = self.next_version();
+        let stored: Result<_, _> = entries.into_iter().map(|entry| self.set(entry, next, author)).collect();
+        if let Some(before) = before.filter(|_| stored.is_err()) {
+            *self = before;
+        }
+        stored
+    }
+
+    /// Stores one entry of a change that has the version `next`.
+    fn set(
+        &mut self,
+        mut entry: ClusterEntry,
+        next: u64,
+        author: &Author,
+    ) -> Result<ClusterEntry, EntryError> {
         self.check_signer(&entry)?;
         if entry.is_checkpoint() {
             return Err(EntryError::Malformed);
@@ -95,24 +122,44 @@ impl ClusterEntries {
         if let Some((router, _)) = entry.authorization().filter(|(router, _)| self.is_revoked(router)) {
             return Err(EntryError::Revoked(PeerName::of_key(&router)));
         }
-        let rival = self.held(&entry).filter(|held| **held != entry && !self.awaits_signature(held));
+        if let Some(held) =
+            self.held(&entry).filter(|held| entry.signer().is_some() && held.is_same_write(&entry))
+        {
+            return Ok(held.clone());
+        }
+        let rival = self.held(&entry).filter(|held| !self.awaits_signature(held));
         let lowest =
             rival.map_or(Some(0), |held| held.version.checked_add(1)).ok_or(EntryError::VersionsExhausted);
         if entry.signer().is_none() {
-            entry.version = self.next_version().max(lowest?);
+            entry.version = next.max(lowest?);
         } else if entry.kind() != Membership::KIND {
-            let (lowest, next) = (lowest?, self.next_version());
+            let lowest = lowest?;
             if entry.version < lowest || self.is_void(&entry) {
                 return Err(EntryError::Outdated(next.max(lowest)));
             }
             check_skip(entry.version, next.max(lowest))?;
         }
+        let entry = self.written_by(entry, author);
         self.merge(&entry)?;
         Ok(entry)
     }
 
+    /// Gives an entry its author, and the history of the stored entry that it replaces.
+    fn written_by(&self, entry: ClusterEntry, author: &Author) -> ClusterEntry {
+        let mut history = History::new(author);
+        if let Some(held) = self.held(&entry).filter(|held| held.can_conflict()) {
+            history.replace(&held.history, held.version);
+        }
+        ClusterEntry { history, ..entry }
+    }
+
     /// Replaces the entries with the result of [`ClusterEntry::renewal`], wholly or not at all. `nonce` is random.
-    pub(crate) fn renew(&mut self, entries: &[ClusterEntry], nonce: u64) -> Result<(), EntryError> {
+    pub(crate) fn renew(
+        &mut self,
+        entries: &[ClusterEntry],
+        nonce: u64,
+        author: &Author,
+    ) -> Result<(), EntryError> {
         let (checkpoint, values) =
             entries.split_last().filter(|(last, _)| last.is_checkpoint()).ok_or(EntryError::Malformed)?;
         for entry in entries {
@@ -121,7 +168,7 @@ impl ClusterEntries {
                 return Err(EntryError::NoCa);
             }
         }
-        if self.checkpoint.as_ref() == Some(checkpoint) {
+        if self.has_checkpoint(checkpoint) {
             return Ok(());
         }
         if checkpoint.version < self.next_version() {
@@ -130,20 +177,28 @@ impl ClusterEntries {
         check_skip(checkpoint.version, self.next_version())?;
         let mut renewed = self.clone();
         if self.has_ca() {
-            entries.iter().try_for_each(|entry| renewed.merge(entry).map(drop))?;
-            if renewed.checkpoint.as_ref() != Some(checkpoint) {
+            for entry in entries {
+                renewed.merge(&self.written_by(entry.clone(), author))?;
+            }
+            if !renewed.has_checkpoint(checkpoint) {
                 return Err(EntryError::Malformed);
             }
         } else {
-            renewed.begin(self.epoch.next(nonce, &self.psk).ok_or(EntryError::EpochsExhausted)?);
+            let mut epoch = self.epoch.next(nonce, &self.psk).ok_or(EntryError::EpochsExhausted)?;
+            epoch.author = Some(author.name);
+            renewed.begin(epoch);
             // An honest count continues, so that an entry that was signed before cannot become the newest again.
             let version = if checkpoint.version < FORGED / 2 { checkpoint.version } else { 1 };
             for entry in values {
-                renewed.merge(&ClusterEntry { version, ..entry.clone() })?;
+                renewed.merge(&ClusterEntry { version, history: History::new(author), ..entry.clone() })?;
             }
         }
         *self = renewed;
         Ok(())
+    }
+
+    fn has_checkpoint(&self, checkpoint: &ClusterEntry) -> bool {
+        self.checkpoint.as_ref().is_some_and(|held| held.is_same_write(checkpoint))
     }
 }
 

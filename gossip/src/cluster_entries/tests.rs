@@ -3,6 +3,9 @@
 use super::*;
 use crate::SampleEntry;
 use crate::identity::Identity;
+use crate::peer::BootId;
+
+mod conflicts;
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 const OLD: u8 = 1;
@@ -33,6 +36,20 @@ fn restarted(entries: &ClusterEntries, ca: Option<u8>) -> ClusterEntries {
     start(ca, "secret", entries.snapshot())
 }
 
+fn host(number: u64) -> Author {
+    Author { name: PeerName::from_u64(number), nickname: format!("host{number}"), boot: BootId(number) }
+}
+
+impl ClusterEntries {
+    fn submit(&mut self, entry: ClusterEntry) -> Result<ClusterEntry, EntryError> {
+        Ok(self.set_all(vec![entry], &host(0))?.remove(0))
+    }
+
+    fn submit_renewal(&mut self, entries: &[ClusterEntry], nonce: u64) -> Result<(), EntryError> {
+        self.renew(entries, nonce, &host(0))
+    }
+}
+
 fn sample(id: u64, value: Option<u64>, version: u64) -> ClusterEntry {
     ClusterEntry::new(&id, value.map(SampleEntry).as_ref(), version)
 }
@@ -50,7 +67,7 @@ fn write(
     value: Option<u64>,
     ca: Option<u8>,
 ) -> Result<(), EntryError> {
-    entries.set(sign(sample(id, value, entries.next_version()), ca)).map(drop)
+    entries.submit(sign(sample(id, value, entries.next_version()), ca)).map(drop)
 }
 
 fn membership(membership: Membership, ca: u8) -> ClusterEntry {
@@ -96,12 +113,12 @@ fn only_routers_that_the_ca_has_authorized_belong_to_the_cluster() {
     let mut entries = founder(Some(NEW));
     assert!(entries.denial_reason(&ROUTER).unwrap().contains("weft peer authorize"));
     let mut forged = membership(Membership::Authorized, OLD);
-    assert_eq!(entries.set(forged.clone()), Err(EntryError::Untrusted));
+    assert_eq!(entries.submit(forged.clone()), Err(EntryError::Untrusted));
     inject(&mut entries, vec![forged.clone()]);
     forged.signature.as_mut().unwrap().0.key = *key(NEW).signing_key();
     assert!(inject(&mut entries, vec![forged]));
     assert!(!entries.authorizes(&ROUTER));
-    entries.set(membership(Membership::Authorized, NEW)).unwrap();
+    entries.submit(membership(Membership::Authorized, NEW)).unwrap();
     assert!(entries.authorizes(&ROUTER) && !entries.authorizes(&[8; 32]));
 }
 
@@ -114,7 +131,7 @@ fn a_revocation_is_final_in_whatever_order_the_entries_arrive() {
         inject(&mut entries, order.map(|one| membership(one, OLD)).into());
         let empty: Vec<_> =
             ClusterEntry::renewal([], 5).into_iter().map(|one| sign(one, Some(OLD))).collect();
-        entries.renew(&empty, 0).unwrap();
+        entries.submit_renewal(&empty, 0).unwrap();
         assert!(entries.denial_reason(&ROUTER).unwrap().contains("revoked"));
     }
 }
@@ -130,12 +147,12 @@ fn a_signature_counts_only_in_its_cluster() {
     for mut entries in [founder(Some(OLD)), fresh(Some(OLD)), founder(None)] {
         for mut entry in foreign.clone() {
             assert_eq!(
-                entries.set(entry.clone()),
+                entries.submit(entry.clone()),
                 Err(EntryError::OtherCluster { theirs: other, ours: CLUSTER })
             );
             entries.merge_batch(entries.batch(vec![entry.clone()]));
             entry.signature.as_mut().unwrap().0.cluster = CLUSTER;
-            assert_eq!(entries.set(entry), Err(EntryError::Signature));
+            assert_eq!(entries.submit(entry), Err(EntryError::Signature));
         }
         assert_eq!(entries.iter().count(), 0);
     }
@@ -146,7 +163,7 @@ fn entries_stay_in_force_when_the_ca_key_is_added_replaced_or_dropped() {
     for (before, after) in [(None, Some(NEW)), (Some(OLD), Some(NEW)), (Some(OLD), None)] {
         let mut entries = founder(before);
         write(&mut entries, 1, Some(10), before).unwrap();
-        entries.set(membership(Membership::Revoked, OLD)).unwrap();
+        entries.submit(membership(Membership::Revoked, OLD)).unwrap();
         let mut entries = restarted(&entries, after);
         let mut joiner = fresh(after);
         // Another router without state has nothing to pass on, and must not end the inheritance.
@@ -157,7 +174,7 @@ fn entries_stay_in_force_when_the_ca_key_is_added_replaced_or_dropped() {
             assert_eq!((values(one), one.authorizes(&ROUTER)), (vec![10], false));
             assert_eq!(awaiting(one), if after.is_some() { 2 } else { 0 });
         }
-        entries.renew(&renewal(&entries, after, |_| true), 0).unwrap();
+        entries.submit_renewal(&renewal(&entries, after, |_| true), 0).unwrap();
         sync(&mut entries, &mut joiner);
         assert_eq!((values(&joiner), joiner.authorizes(&ROUTER), awaiting(&joiner)), (vec![10], false, 0));
         assert_eq!(entries.hash(), joiner.hash());
@@ -180,7 +197,7 @@ fn neither_the_old_key_nor_a_member_changes_a_router_that_has_the_new_key() {
         }
         inject(&mut one, vec![membership(Membership::Revoked, OLD)]);
         let mut member = founder(None);
-        member.renew(&ClusterEntry::renewal([], 1), 0).unwrap();
+        member.submit_renewal(&ClusterEntry::renewal([], 1), 0).unwrap();
         sync(&mut member, &mut one);
         assert_eq!((values(&one), one.authorizes(&ROUTER)), (vec![10], true));
     }
@@ -189,9 +206,9 @@ fn neither_the_old_key_nor_a_member_changes_a_router_that_has_the_new_key() {
 #[test]
 fn the_next_key_authorizes_the_members_in_advance_and_the_old_key_then_authorizes_nobody() {
     let mut entries = founder(Some(OLD));
-    entries.set(membership(Membership::Authorized, OLD)).unwrap();
+    entries.submit(membership(Membership::Authorized, OLD)).unwrap();
     assert!(!restarted(&entries, Some(NEW)).authorizes(&ROUTER));
-    entries.set(membership(Membership::Authorized, NEW)).unwrap();
+    entries.submit(membership(Membership::Authorized, NEW)).unwrap();
     assert!(restarted(&entries, Some(NEW)).authorizes(&ROUTER));
     assert_eq!(entries.presented(&ROUTER).len(), 2);
 }
@@ -211,7 +228,7 @@ fn a_checkpoint_takes_effect_only_with_all_its_entries() {
     (1..=3).for_each(|id| write(&mut old, id, Some(id), None).unwrap());
     let mut entries = restarted(&old, Some(NEW));
     let renewal = renewal(&entries, Some(NEW), |value| value != 3);
-    assert_eq!(entries.renew(&renewal[1..], 0), Err(EntryError::Malformed));
+    assert_eq!(entries.submit_renewal(&renewal[1..], 0), Err(EntryError::Malformed));
     inject(&mut entries, renewal[1..].to_vec());
     assert_eq!(values(&entries), [1, 2, 3]);
     inject(&mut entries, renewal);
@@ -221,7 +238,7 @@ fn a_checkpoint_takes_effect_only_with_all_its_entries() {
 #[test]
 fn a_checkpoint_removes_what_a_new_router_has_inherited_from_a_liar() {
     let mut entries = founder(Some(NEW));
-    entries.renew(&renewal(&entries, Some(NEW), |_| true), 0).unwrap();
+    entries.submit_renewal(&renewal(&entries, Some(NEW), |_| true), 0).unwrap();
     let mut joiner = fresh(Some(NEW));
     inject(&mut joiner, vec![sample(1, Some(66), 1)]);
     sync(&mut entries, &mut joiner);
@@ -237,7 +254,7 @@ fn a_renewal_frees_the_room_of_tombstones_and_an_offline_host_resurrects_nothing
         let mut offline = entries.clone();
         write(&mut entries, 2, None, ca).unwrap();
         fill(&mut entries, ca);
-        entries.renew(&renewal(&entries, ca, |_| true), 0).unwrap();
+        entries.submit_renewal(&renewal(&entries, ca, |_| true), 0).unwrap();
         assert_eq!(entries.in_force().count(), 1);
         write(&mut entries, 9, Some(9), ca).unwrap();
         sync(&mut offline, &mut entries);
@@ -255,9 +272,9 @@ fn a_renewal_removes_forged_versions_even_from_a_host_that_was_offline() {
     write(&mut entries, 4, Some(4), None).unwrap();
     // The member also leaves later epochs on a host that the others do not reach.
     let mut offline = entries.clone();
-    (0..3).for_each(|nonce| offline.renew(&renewal(&offline, None, |_| true), nonce).unwrap());
+    (0..3).for_each(|nonce| offline.submit_renewal(&renewal(&offline, None, |_| true), nonce).unwrap());
     let [mut entries, mut offline] = [entries, offline].map(|one| start(None, "rotated", one.snapshot()));
-    entries.renew(&renewal(&entries, None, |value| value != 66), 0).unwrap();
+    entries.submit_renewal(&renewal(&entries, None, |value| value != 66), 0).unwrap();
     assert_eq!(entries.next_version(), 2);
     sync(&mut offline, &mut entries);
     assert_eq!((values(&entries), values(&offline)), (vec![1, 4], vec![1, 4]));
@@ -269,7 +286,7 @@ fn a_new_ca_key_overrides_forged_versions_in_a_full_map() {
     inject(&mut stolen, vec![sign(sample(1, Some(66), u64::MAX), Some(OLD))]);
     inject(&mut stolen, (1_000..50_000).map(|id| sign(sample(id, None, 1), Some(OLD))).collect());
     let mut entries = restarted(&stolen, Some(NEW));
-    entries.renew(&renewal(&entries, Some(NEW), |_| true), 0).unwrap();
+    entries.submit_renewal(&renewal(&entries, Some(NEW), |_| true), 0).unwrap();
     write(&mut entries, 1, Some(1), Some(NEW)).unwrap();
     assert_eq!((values(&entries), entries.percent_full()), (vec![1], 0));
 }
@@ -279,8 +296,8 @@ fn an_epoch_is_entered_only_with_all_its_entries() {
     let mut entries = founder(None);
     write(&mut entries, 1, Some(1), None).unwrap();
     let mut peer = entries.clone();
-    entries.renew(&renewal(&entries, None, |_| true), 0).unwrap();
-    let change = entries.set(sample(2, Some(2), 0)).unwrap();
+    entries.submit_renewal(&renewal(&entries, None, |_| true), 0).unwrap();
+    let change = entries.submit(sample(2, Some(2), 0)).unwrap();
     peer.merge_batch(entries.batch(vec![change]));
     assert_eq!(values(&peer), [1]);
     sync(&mut entries, &mut peer);
@@ -293,7 +310,7 @@ fn a_renewal_is_refused_if_an_entry_has_changed_meanwhile() {
         let mut entries = founder(ca);
         let renewal = renewal(&entries, ca, |_| true);
         write(&mut entries, 1, Some(1), ca).unwrap();
-        assert_eq!(entries.renew(&renewal, 0), Err(EntryError::Changed));
+        assert_eq!(entries.submit_renewal(&renewal, 0), Err(EntryError::Changed));
     }
 }
 
@@ -306,7 +323,7 @@ fn concurrent_changes_and_renewals_converge() {
         for (side, value) in [(&mut one, 10), (&mut two, 20)] {
             write(side, 2, Some(value), ca).unwrap();
             if renews {
-                side.renew(&renewal(side, ca, |_| true), value).unwrap();
+                side.submit_renewal(&renewal(side, ca, |_| true), value).unwrap();
             }
         }
         sync(&mut one, &mut two);
@@ -317,13 +334,13 @@ fn concurrent_changes_and_renewals_converge() {
 #[test]
 fn a_submitted_version_cannot_use_up_the_numbers_or_undo_a_later_change() {
     let mut entries = founder(None);
-    assert_eq!(entries.set(sample(1, Some(1), u64::MAX)).unwrap().version, 1);
+    assert_eq!(entries.submit(sample(1, Some(1), u64::MAX)).unwrap().version, 1);
     let mut entries = founder(Some(OLD));
     let signed = |value, version| sign(sample(1, Some(value), version), Some(OLD));
-    assert_eq!(entries.set(signed(1, u64::MAX)), Err(EntryError::Ahead(1)));
-    entries.set(signed(1, 1)).unwrap();
-    entries.set(signed(1, 1)).unwrap();
-    assert_eq!(entries.set(signed(2, 1)), Err(EntryError::Outdated(2)));
+    assert_eq!(entries.submit(signed(1, u64::MAX)), Err(EntryError::Ahead(1)));
+    entries.submit(signed(1, 1)).unwrap();
+    entries.submit(signed(1, 1)).unwrap();
+    assert_eq!(entries.submit(signed(2, 1)), Err(EntryError::Outdated(2)));
 }
 
 #[test]

@@ -206,7 +206,7 @@ impl Transport {
             Output::Close { connection } => self.close(connection),
             report @ (Output::Established { .. }
             | Output::Lost { .. }
-            | Output::ClusterEntriesChanged
+            | Output::ClusterEntriesChanged(_)
             | Output::Joined { .. }
             | Output::RecordChanged { .. }
             | Output::Removed { .. }

@@ -51,7 +51,7 @@ impl Mesh {
         let before = self.cluster_entries.stage();
         self.cluster_entries.note(evidence);
         if self.cluster_entries.stage() != before {
-            self.outputs.push_back(Output::ClusterEntriesChanged);
+            self.outputs.push_back(Output::ClusterEntriesChanged(Vec::new()));
         }
     }
 

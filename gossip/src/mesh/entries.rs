@@ -3,7 +3,8 @@
 use std::time::Instant;
 
 use super::Mesh;
-use crate::cluster_entries::{ClusterEntries, ClusterEntry, EntryBatch, EntryError, PRESENTED_LIMIT};
+use super::secrets::PeerSecret;
+use crate::cluster_entries::{Author, ClusterEntries, ClusterEntry, EntryBatch, EntryError, PRESENTED_LIMIT};
 use crate::cluster_id::ClusterId;
 use crate::directory::Entry;
 use crate::event::Output;
@@ -22,11 +23,24 @@ impl Mesh {
     /// # Errors
     /// The entry is not signed as this cluster requires, is outdated, or exceeds a limit.
     pub fn set_cluster_entry(&mut self, entry: ClusterEntry, now: Instant) -> Result<(), EntryError> {
-        if let Some(id) = self.cluster_entries.authorized_in(&self.own.record.signing_key, &entry) {
+        self.set_cluster_entries(vec![entry], now)
+    }
+
+    /// Like [`Self::set_cluster_entry`] for several entries, which every router then gets in one step.
+    ///
+    /// # Errors
+    /// One of the entries is refused. None is stored then.
+    pub fn set_cluster_entries(
+        &mut self,
+        entries: Vec<ClusterEntry>,
+        now: Instant,
+    ) -> Result<(), EntryError> {
+        let key = &self.own.record.signing_key;
+        if let Some(id) = entries.iter().find_map(|entry| self.cluster_entries.authorized_in(key, entry)) {
             self.join_cluster(id, now);
         }
-        let entry = self.cluster_entries.set(entry)?;
-        self.pass_on_cluster_entries(self.cluster_entries.batch(vec![entry]), true, now);
+        let entries = self.cluster_entries.set_all(entries, &Author::of(&self.own.record))?;
+        self.pass_on_cluster_entries(self.cluster_entries.batch(entries), true, now);
         self.advance(now);
         Ok(())
     }
@@ -36,17 +50,27 @@ impl Mesh {
     /// revocations stay.
     ///
     /// # Errors
-    /// As for [`Self::set_cluster_entry`], or an entry has changed since the renewal was prepared.
+    /// As for [`Self::set_cluster_entry`], an entry has changed since the renewal was prepared, or there is no CA and
+    /// the cluster secret is being rotated.
     pub fn renew_cluster_entries(
         &mut self,
         entries: &[ClusterEntry],
         now: Instant,
     ) -> Result<(), EntryError> {
+        if !self.cluster_entries.has_ca() && self.is_rotating() {
+            return Err(EntryError::Rotating);
+        }
         let nonce = u64::from_le_bytes(self.connections.connector.entropy.bytes());
-        self.cluster_entries.renew(entries, nonce)?;
+        self.cluster_entries.renew(entries, nonce, &Author::of(&self.own.record))?;
         self.pass_on_cluster_entries(self.cluster_entries.snapshot(), true, now);
         self.advance(now);
         Ok(())
+    }
+
+    /// Whether this router has several secrets, or a reachable peer lacks its secret.
+    fn is_rotating(&self) -> bool {
+        let mut peers = self.records().map(|record| record.name).filter(|peer| self.reaches(*peer));
+        self.psk().is_rotating() || peers.any(|peer| self.peer_secret(peer) != Some(PeerSecret::Current))
     }
 
     /// The cluster of the router that has most recently refused this one. Only the cluster secret vouches for it.
@@ -71,7 +95,7 @@ impl Mesh {
             self.connections.send_to_all(&Message::Gossip(gossip), |_| true);
         }
         self.obey_ca(now);
-        self.outputs.push_back(Output::ClusterEntriesChanged);
+        self.outputs.push_back(Output::ClusterEntriesChanged(self.cluster_entries.take_changes()));
     }
 
     /// Drops the peers that the CA has not authorized, and puts our own authorizations into our introduction.

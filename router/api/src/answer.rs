@@ -31,8 +31,13 @@ pub enum Response {
     Endpoints(Vec<Endpoint>),
     /// All network policies.
     Policies(Vec<PolicyView>),
-    /// The policies of one set.
-    PolicySet(Vec<weft_policy::Object>),
+    /// The content of one policy set.
+    PolicySet {
+        /// The IDs of its cluster entries.
+        entries: std::collections::BTreeSet<String>,
+        /// The policies of a named set, as they were applied.
+        policies: Vec<weft_policy::Object>,
+    },
     /// Whether a connection is allowed.
     PolicyVerdict(PolicyVerdict),
     /// The connections most recently denied by policy, oldest first.

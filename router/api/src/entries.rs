@@ -22,6 +22,8 @@ pub struct EntryState {
 pub struct ListedEntry {
     /// The encoded entry.
     pub entry: String,
+    /// The nickname of the host on which it was written.
+    pub author: String,
     /// Whether the router has a CA that has not signed the entry.
     pub awaits_signature: bool,
 }

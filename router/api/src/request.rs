@@ -61,11 +61,17 @@ pub enum Request {
         /// The peer's name or nickname; `None` for this router.
         name: Option<String>,
     },
-    /// Write a cluster entry: a peer's membership, a policy set or a VIP. If the cluster has a CA, the entry must carry
-    /// its signature. Answered with `Response::Done` once the entry is in effect on this host.
-    SetClusterEntry {
-        /// The encoded entry, as printed by `--print`.
-        entry: String,
+    /// Write cluster entries, all or none: policies and VIPs, or one peer's membership. If the cluster has a CA, they
+    /// must carry its signature. Answered with `Response::Done` once they are in effect on this host.
+    SetClusterEntries {
+        /// The encoded entries, as printed by `--print`.
+        entries: Vec<String>,
+    },
+    /// Check that no entry that was written on this host has lost against a concurrent write, as far as this host knows
+    /// by now. Answered with `Response::Done`.
+    VerifyClusterEntries {
+        /// The entries, as they were submitted.
+        entries: Vec<String>,
     },
     /// Get the cluster ID and the version that a signed entry must name. A router that finds no cluster founds one.
     /// Answered with `Response::ClusterEntries`, without entries.
@@ -226,7 +232,7 @@ pub enum Request {
     PolicyVerify,
     /// All network policies; answered with `Response::Policies`.
     PolicyShow,
-    /// The policies of one set, as they were applied; answered with `Response::PolicySet`.
+    /// The content of one policy set; answered with `Response::PolicySet`.
     PolicySet {
         /// The name of the set.
         name: String,

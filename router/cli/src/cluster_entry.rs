@@ -4,18 +4,33 @@ use std::{fs, io, path::Path};
 
 use anyhow::Context as _;
 use weft_api::{ErrorCode, Request, Response, Token};
-use weft_gossip::{ClusterEntry, ClusterId, Identity, RecordEntry};
+use weft_gossip::{ClusterEntry, ClusterId, Identity, Membership, RecordEntry};
 
 use super::{Context, args::Signing, error::CliError, secret::read_ca_key};
 use crate::exit_code::ExitCode;
 
-/// Creates one cluster entry per value (a tombstone for `None`) and submits the entries to the router. Returns the
-/// router's messages. With `--print`, prints the entries instead and returns `None`.
+/// A change that the router has accepted.
+pub(super) struct Submitted {
+    entries: Vec<String>,
+    pub(super) messages: Vec<String>,
+}
+
+impl Submitted {
+    /// Returns the router's messages. Fails if the change has meanwhile lost against a concurrent one, so call this
+    /// after any wait.
+    pub(super) fn verify(self, context: &Context<'_>) -> Result<Vec<String>, CliError> {
+        context.call(&Request::VerifyClusterEntries { entries: self.entries })?;
+        Ok(self.messages)
+    }
+}
+
+/// Creates one cluster entry per value (a tombstone for `None`) and submits them to the router as one change.
+/// With `--print`, prints the entries instead and returns `None`.
 pub(super) fn make<F: RecordEntry>(
     context: &mut Context<'_>,
     signing: &Signing,
     values: &[(F::Id, Option<F>)],
-) -> Result<Option<Vec<String>>, CliError> {
+) -> Result<Option<Submitted>, CliError> {
     let mut signer = None;
     if let Some(ca) = signing.key_file.as_deref().map(read_ca_key).transpose()? {
         let (cluster, version) = match signing.cluster_id {
@@ -72,16 +87,13 @@ pub(super) fn decode(text: &str) -> Option<ClusterEntry> {
     ClusterEntry::decode(&Token::ClusterEntry.read(text).ok()?)
 }
 
-/// Submits encoded cluster entries to the router, and returns its messages.
-pub(super) fn send(context: &Context<'_>, entries: Vec<String>) -> Result<Vec<String>, CliError> {
-    let mut messages = Vec::new();
-    for entry in entries {
-        let Response::Done(lines) = context.call(&Request::SetClusterEntry { entry })? else {
-            return Err(CliError::Unexpected);
-        };
-        messages.extend(lines);
-    }
-    Ok(messages)
+/// Submits encoded cluster entries to the router, as one change.
+pub(super) fn send(context: &Context<'_>, entries: Vec<String>) -> Result<Submitted, CliError> {
+    let Response::Done(messages) = context.call(&Request::SetClusterEntries { entries: entries.clone() })?
+    else {
+        return Err(CliError::Unexpected);
+    };
+    Ok(Submitted { entries, messages })
 }
 
 /// Waits briefly until all hosts enforce the router's policy sets. Returns a message that names those that do not.
@@ -101,15 +113,25 @@ pub(super) fn submit(context: &mut Context<'_>, file: &Path, force: bool) -> Res
             file.display()
         )));
     }
-    let mut messages = Vec::new();
+    let mut submitted = Vec::new();
     if entries.last().and_then(|text| decode(text)).is_some_and(|entry| entry.is_checkpoint()) {
         context.call(&Request::RenewClusterEntries { entries, force })?;
     } else {
-        messages = send(context, entries)?;
+        for change in entries.chunk_by(|one, next| is_one_change(one, next)) {
+            submitted.push(send(context, change.to_vec())?);
+        }
     }
-    messages.extend(lagging_hosts(context)?);
-    context
-        .show(Response::Done([vec!["signed entries applied to the cluster".to_owned()], messages].concat()))
+    let lagging = lagging_hosts(context)?;
+    let mut lines = vec!["signed entries applied to the cluster".to_owned()];
+    for change in submitted {
+        lines.extend(change.verify(context)?);
+    }
+    context.show(Response::Done([lines, lagging].concat()))
+}
+
+/// Whether two entries of a file take effect together. The router decides about each membership separately.
+fn is_one_change(one: &str, next: &str) -> bool {
+    [one, next].into_iter().filter_map(decode).all(|entry| entry.kind() != Membership::KIND)
 }
 
 /// Reads a file; `-` is stdin.

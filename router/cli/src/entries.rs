@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 use weft_api::{DEFAULT_POLICY_SET, EntryState, Request, Response};
-use weft_gossip::{ClusterEntry, Membership, PeerName, RecordEntry};
+use weft_gossip::{ClusterEntry, Membership, RecordEntry};
 use weft_router::containers::entries::Reservation;
+use weft_router::entries::name;
 use weft_router::policy::entries::PolicySet;
 use weft_router::vip::entries::{Egress, Published};
 
@@ -21,6 +22,8 @@ struct Row {
     /// `KIND/ID`.
     name: String,
     value: String,
+    /// The nickname of the host on which the entry was written or last renewed.
+    author: String,
     awaits_signature: bool,
     #[serde(skip)]
     entry: ClusterEntry,
@@ -109,28 +112,33 @@ fn fetch(context: &Context<'_>) -> Result<(EntryState, Vec<Row>, bool), CliError
         let entry = cluster_entry::decode(&listed.entry).ok_or(CliError::Unexpected)?;
         has_had_policies |= entry.kind() == PolicySet::KIND;
         if !entry.is_tombstone() {
-            let unknown = || (format!("unknown/{}", entry.kind()), format!("{} bytes", entry.encode().len()));
-            let (name, value) = describe(&entry).unwrap_or_else(unknown);
-            rows.push(Row { name, value, awaits_signature: listed.awaits_signature, entry });
+            rows.push(Row {
+                name: name(&entry),
+                value: summary(&entry)
+                    .unwrap_or_else(|| format!("unreadable, {} bytes", entry.encode().len())),
+                author: listed.author,
+                awaits_signature: listed.awaits_signature,
+                entry,
+            });
         }
     }
     Ok((state, rows, has_had_policies))
 }
 
-/// Returns the name of an entry and a summary of its value; `None` if this version cannot read the entry.
-fn describe(entry: &ClusterEntry) -> Option<(String, String)> {
-    if let Some((name, Some(PolicySet(json)))) = entry.read() {
+/// Summarizes the value of an entry; `None` if this version cannot read it.
+fn summary(entry: &ClusterEntry) -> Option<String> {
+    if let Some((_, Some(PolicySet(json)))) = entry.read() {
         let policies: Vec<weft_policy::Object> = serde_json::from_str(&json).ok()?;
         let names: Vec<String> = policies.into_iter().map(|policy| policy.name).collect();
-        Some((format!("policy/{name}"), names.join(", ")))
-    } else if let Some(((at, protocol), Some(Published { name, port }))) = entry.read() {
-        Some((format!("publish/{at}/{}", protocol.name().to_lowercase()), format!("{name}:{port}")))
-    } else if let Some(((name, is_ipv6), Some(Egress(address)))) = entry.read() {
-        Some((format!("egress/{name}/{}", if is_ipv6 { "ipv6" } else { "ipv4" }), address.to_string()))
-    } else if let Some((address, Some(Reservation { name, .. }))) = entry.read() {
-        Some((format!("static-ip/{address}"), name))
-    } else if let Some((router, Some(Membership::Revoked))) = entry.read() {
-        Some((format!("revocation/{}", PeerName::of_key(&router)), "revoked".to_owned()))
+        Some(names.join(", "))
+    } else if let Some((_, Some(Published { name, port }))) = entry.read() {
+        Some(format!("{name}:{port}"))
+    } else if let Some((_, Some(Egress(address)))) = entry.read() {
+        Some(address.to_string())
+    } else if let Some((_, Some(Reservation { name, .. }))) = entry.read() {
+        Some(name)
+    } else if let Some((_, Some(Membership::Revoked))) = entry.read() {
+        Some("revoked".to_owned())
     } else {
         None
     }
@@ -140,8 +148,10 @@ fn table<'a>(rows: impl ExactSizeIterator<Item = (&'a Row, &'static str)>) -> St
     if rows.len() == 0 {
         return "no cluster entries\n".to_owned();
     }
-    let mut table = Table::new(["ENTRY", "VALUE", "STATUS"]);
-    rows.for_each(|(row, status)| table.row([row.name.clone(), row.value.clone(), status.to_owned()]));
+    let mut table = Table::new(["ENTRY", "VALUE", "AUTHOR", "STATUS"]);
+    rows.for_each(|(row, status)| {
+        table.row([row.name.clone(), row.value.clone(), row.author.clone(), status.to_owned()])
+    });
     table.render(&[])
 }
 
@@ -163,8 +173,13 @@ mod tests {
 
     #[test]
     fn an_entry_is_selected_by_its_whole_name_or_its_kind() {
-        let (name, value) = describe(&set("web")).unwrap();
-        let row = Row { name, value, awaits_signature: false, entry: set("web") };
+        let row = Row {
+            name: name(&set("web")),
+            value: String::new(),
+            author: String::new(),
+            awaits_signature: false,
+            entry: set("web"),
+        };
         assert!(row.is_named("policy") && row.is_named("policy/web"));
         assert!(!row.is_named("policy/we") && !row.is_named("pol") && !row.is_named(""));
     }

@@ -109,7 +109,7 @@ impl Context<'_> {
             | Response::Pong(_)
             | Response::Endpoints(_)
             | Response::Policies(_)
-            | Response::PolicySet(_)
+            | Response::PolicySet { .. }
             | Response::PolicyVerdict(_)
             | Response::Denied(_)
             | Response::ClusterEntries(_)

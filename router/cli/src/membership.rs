@@ -31,7 +31,7 @@ pub(super) fn change(
         if arguments.print {
             lines.push(entry);
         } else {
-            lines.extend(cluster_entry::send(context, vec![entry])?);
+            lines.extend(cluster_entry::send(context, vec![entry])?.messages);
         }
     }
     context.show(Response::Done(lines))

@@ -2,10 +2,10 @@
 
 mod file;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
-use weft_api::{DEFAULT_POLICY_SET, DeniedConnection, PolicyView, Request, Response};
+use weft_api::{DEFAULT_POLICY_SET, DeniedConnection, ErrorCode, PolicyView, Request, Response};
 use weft_policy::{Manifest, Object};
 
 use super::args::{PolicyCommand, Signing};
@@ -17,14 +17,13 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
     match command {
         PolicyCommand::Apply { file, namespace, name, prune, signing, .. } => {
             let manifest = file::read(&file, namespace.map(String::from).as_deref())?;
-            // With --print there may be no router to ask for the current policies.
-            let replaces = name.is_some() || prune || signing.print;
-            let name = name.map_or_else(|| DEFAULT_POLICY_SET.to_owned(), String::from);
-            let current = if replaces { Vec::new() } else { current(context, &name)? };
-            apply(context, name, current, manifest, &signing)
+            let name = name.map(String::from);
+            // A set that is named is replaced as a whole, even if it is the default one.
+            let prunes = prune || name.is_some();
+            apply(context, name.as_deref().unwrap_or(DEFAULT_POLICY_SET), &manifest, prunes, &signing)
         }
         PolicyCommand::Remove { name, set, policies, signing } => {
-            remove(context, set.unwrap_or(name).into(), &policies, &signing)
+            remove(context, &String::from(set.unwrap_or(name)), &policies, &signing)
         }
         PolicyCommand::Drops => {
             let refused = refused(context)?;
@@ -58,16 +57,19 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
     }
 }
 
-/// Adds the policies of a file to the `current` ones of a set. As with `kubectl apply`, each replaces the policy with
-/// its namespace and name.
+/// The new value of each cluster entry that a command changes, by ID; `None` deletes the entry.
+type Change = BTreeMap<String, Option<PolicySet>>;
+
+/// Replaces a named set with the policies of a file. In the default set, each replaces the policy with its namespace
+/// and name, as with `kubectl apply`, and `prunes` deletes all others.
 fn apply(
     context: &mut Context<'_>,
-    name: String,
-    mut current: Vec<Object>,
-    manifest: Manifest,
+    set: &str,
+    manifest: &Manifest,
+    prunes: bool,
     signing: &Signing,
 ) -> Result<ExitCode, CliError> {
-    let of_set = if name == DEFAULT_POLICY_SET { String::new() } else { format!(" in set {name}") };
+    let of_set = if set == DEFAULT_POLICY_SET { String::new() } else { format!(" in set {set}") };
     let mut lines = vec![match manifest.policies.len() {
         1 => format!("1 policy{of_set} applied to the cluster"),
         more => format!("{more} policies{of_set} applied to the cluster"),
@@ -76,58 +78,101 @@ fn apply(
         manifest.notes().iter().for_each(|note| context.output.progress(note));
     }
     lines.extend(manifest.notes());
-    current.retain(|old| {
-        manifest.policies.iter().all(|new| (&new.namespace, &new.name) != (&old.namespace, &old.name))
-    });
-    replace(context, name, &current, &manifest.policies, lines, signing)
+    let mut change = Change::new();
+    if set == DEFAULT_POLICY_SET {
+        if prunes {
+            change.extend(current(context, set, signing)?.0.into_iter().map(|id| (id, None)));
+        }
+        for policy in &manifest.policies {
+            change.insert(
+                PolicySet::id_of(&policy.namespace, &policy.name),
+                encode(std::slice::from_ref(policy))?,
+            );
+        }
+    } else {
+        change.insert(set.to_owned(), encode(&manifest.policies)?);
+    }
+    submit(context, change, lines, signing)
 }
 
 /// Removes the named policies from a set, or the whole set if none is named.
 fn remove(
     context: &mut Context<'_>,
-    name: String,
+    set: &str,
     policies: &[String],
     signing: &Signing,
 ) -> Result<ExitCode, CliError> {
-    let mut kept = if policies.is_empty() { Vec::new() } else { current(context, &name)? };
-    for policy in policies {
-        let full_name = policy.strip_prefix("default/").unwrap_or(policy);
-        let at = kept.iter().position(|one| one.full_name() == full_name);
-        kept.remove(
-            at.with_context(|| format!("set {name} has no policy {policy}; see `weft policy show`"))?,
-        );
-    }
-    let lines = kept.is_empty().then(|| format!("policy set {name} is now empty")).into_iter().collect();
-    replace(context, name, &kept, &[], lines, signing)
-}
-
-/// Fetches the policies of a set.
-fn current(context: &Context<'_>, name: &str) -> Result<Vec<Object>, CliError> {
-    let Response::PolicySet(policies) = context.call(&Request::PolicySet { name: name.to_owned() })? else {
-        return Err(CliError::Unexpected);
+    let is_default = set == DEFAULT_POLICY_SET;
+    let (mut ids, mut kept) = match (is_default, policies.is_empty()) {
+        (false, true) => (BTreeSet::new(), Vec::new()),
+        // Single policies of the default set can be removed by a signature that is made without a router.
+        (true, false) if signing.print => (policies.iter().map(|policy| id_of(policy)).collect(), Vec::new()),
+        _ => current(context, set, signing)?,
     };
-    Ok(policies)
+    let mut change = Change::new();
+    let mut lines = Vec::new();
+    for policy in policies {
+        let id = id_of(policy);
+        let missing = || format!("set {set} has no policy {policy}; see `weft policy show`");
+        if is_default {
+            change.insert(ids.take(&id).with_context(missing)?, None);
+            lines.push(format!("deleted policy {policy}"));
+        } else {
+            let at = kept.iter().position(|one| PolicySet::id_of(&one.namespace, &one.name) == id);
+            kept.remove(at.with_context(missing)?);
+            change.insert(set.to_owned(), encode(&kept)?);
+        }
+    }
+    let is_empty = policies.is_empty() || if is_default { ids.is_empty() } else { kept.is_empty() };
+    if policies.is_empty() {
+        change.extend(ids.into_iter().chain([set.to_owned()]).map(|id| (id, None)));
+    }
+    lines.extend(is_empty.then(|| format!("policy set {set} is now empty")));
+    submit(context, change, lines, signing)
 }
 
-/// Replaces a set with the `kept` and the `new` policies. Prints `lines`, and then the router's messages.
-fn replace(
+/// Returns the ID that the policy `[NAMESPACE/]NAME` has in the default set.
+fn id_of(policy: &str) -> String {
+    let (namespace, name) = policy.split_once('/').unwrap_or(("", policy));
+    PolicySet::id_of(namespace, name)
+}
+
+/// Fetches the IDs of a set's cluster entries, and the policies of a named set.
+fn current(
+    context: &Context<'_>,
+    set: &str,
+    signing: &Signing,
+) -> Result<(BTreeSet<String>, Vec<Object>), CliError> {
+    match context.client.call(&Request::PolicySet { name: set.to_owned() }) {
+        Ok(Response::PolicySet { entries, policies }) => Ok((entries, policies)),
+        Ok(_) => Err(CliError::Unexpected),
+        Err(mut error) => {
+            if signing.print && error.code == ErrorCode::NoRouter {
+                error.message.push_str("; without one, use a set with a --name as a whole, or remove single policies of the default set");
+            }
+            Err(error.into())
+        }
+    }
+}
+
+/// Returns the value of the entry that holds these policies; `None` if there are none.
+fn encode(policies: &[Object]) -> Result<Option<PolicySet>, CliError> {
+    let json = serde_json::to_string(policies).context("cannot encode the policies")?;
+    Ok((!policies.is_empty()).then_some(PolicySet(json)))
+}
+
+/// Makes a change, and waits briefly for the other hosts. Prints `lines`, and then the router's messages.
+fn submit(
     context: &mut Context<'_>,
-    name: String,
-    kept: &[Object],
-    new: &[Object],
+    change: Change,
     lines: Vec<String>,
     signing: &Signing,
 ) -> Result<ExitCode, CliError> {
-    let policies = [kept, new].concat();
-    let json = serde_json::to_string(&policies).context("cannot encode the policies")?;
-    let set = (!policies.is_empty()).then_some(PolicySet(json));
-    let Some(mut messages) = cluster_entry::make(context, signing, &[(name, set)])? else {
+    let Some(submitted) = cluster_entry::make(context, signing, &Vec::from_iter(change))? else {
         return Ok(ExitCode::Done);
     };
-    // The user has seen the notes about the kept policies when they were applied.
-    let seen: Vec<String> = kept.iter().map(|policy| format!("{}: ", policy.full_name())).collect();
-    messages.retain(|message| !seen.iter().any(|start| message.starts_with(start)));
     let lagging = cluster_entry::lagging_hosts(context)?;
+    let messages = submitted.verify(context)?;
     context.show(Response::Done([lines, messages, lagging].concat()))
 }
 

@@ -37,14 +37,16 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
     let shown = port(at, &protocol.name().to_lowercase());
     let is_unknown =
         to.is_none() && !arguments.signing.print && !status::get(context)?.published.iter().any(is_it);
-    let Some(mut lines) = cluster_entry::make(context, &arguments.signing, &[((at, protocol), to.clone())])?
+    let Some(submitted) = cluster_entry::make(context, &arguments.signing, &[((at, protocol), to.clone())])?
     else {
         return Ok(ExitCode::Done);
     };
+    let mut lines = Vec::new();
     if let Some(entries::Published { name, port }) = to {
         let host = wait_for(context, |status| status.published.into_iter().find(is_it)?.host)?;
-        lines.insert(0, format!("{shown} forwards to {name}:{port}, {}", owner_text(host)));
+        lines.push(format!("{shown} forwards to {name}:{port}, {}", owner_text(host)));
     }
+    lines.extend(submitted.verify(context)?);
     lines.extend(
         is_unknown
             .then(|| format!("nothing was published at {shown}; `weft publish` lists published services")),
@@ -68,14 +70,16 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
     let versions = address.map_or(vec![false, true], |address| vec![address.is_ipv6()]);
     let values: Vec<_> =
         versions.into_iter().map(|is_ipv6| ((name.clone(), is_ipv6), new.map(entries::Egress))).collect();
-    let Some(mut lines) = cluster_entry::make(context, &arguments.signing, &values)? else {
+    let Some(submitted) = cluster_entry::make(context, &arguments.signing, &values)? else {
         return Ok(ExitCode::Done);
     };
+    let mut lines = Vec::new();
     if let Some(address) = new {
         let host =
             wait_for(context, |status| status.egress.into_iter().find(|line| line.address == address)?.host)?;
-        lines.insert(0, format!("{name} uses egress IP {address}, {}", owner_text(host)));
+        lines.push(format!("{name} uses egress IP {address}, {}", owner_text(host)));
     }
+    lines.extend(submitted.verify(context)?);
     lines.extend(is_unknown.then(|| format!("{name} had no egress IP; `weft egress` lists egress IPs")));
     context.show(Response::Done(lines))
 }

@@ -85,7 +85,8 @@ impl Calls<'_> {
             Request::PeerRemove { name, force } => self.peers.remove(name, *force, self.now).map(Saved),
             Request::PeerRemoveLost { names } => self.remove_lost_peers(names),
             Request::PeerKey { name } => Ok(Now(self.peers.key(name.as_deref())?)),
-            Request::SetClusterEntry { entry } => self.set_cluster_entry(entry),
+            Request::SetClusterEntries { entries } => self.set_cluster_entries(entries),
+            Request::VerifyClusterEntries { entries } => self.verify_cluster_entries(entries),
             Request::PrepareSignature { authorizes } => self.prepare_signature(*authorizes),
             Request::ClusterEntries => self.list_cluster_entries(),
             Request::RenewClusterEntries { entries, force } => self.renew_cluster_entries(entries, *force),
@@ -359,7 +360,8 @@ impl Calls<'_> {
         if self.peers.network.is_catching_up() || !self.peers.network.mesh.startup().stage.has_entries() {
             return Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()));
         }
-        Ok(Success::Now(Response::PolicySet(self.local.policies.sets().applied(name))))
+        let sets = self.local.policies.sets();
+        Ok(Success::Now(Response::PolicySet { entries: sets.ids(name), policies: sets.applied(name)? }))
     }
 
     fn test_policies(&self, from: &str, to: &str, port: &str) -> Attempt {

@@ -1,5 +1,6 @@
 //! Handlers for the calls that read, write and renew cluster entries.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use weft_gossip::{ClusterEntry, ClusterId, EntryError, Stage};
 
 use super::calls::{Attempt, Calls, Success};
 use crate::api::{Failure, done};
+use crate::entries::{author, conflict};
 use crate::peers::network::joining;
 use crate::policy::entries::PolicySet;
 use crate::reconcile::Pending;
@@ -17,32 +19,55 @@ use crate::vip::entries::{Egress, Published};
 const SEARCH_TIME: Duration = Duration::from_secs(3);
 
 impl Calls<'_> {
-    /// Validates a cluster entry and gossips it.
-    pub(super) fn set_cluster_entry(&mut self, text: &str) -> Attempt {
-        let entry = decode(text)?;
-        if let Some((key, Some(membership))) = entry.read() {
-            let decided = self.peers.decide_membership(&entry, &key, membership, self.now)?;
+    /// Validates a change of cluster entries as a whole, and gossips it.
+    pub(super) fn set_cluster_entries(&mut self, texts: &[String]) -> Attempt {
+        let entries = decode(texts)?;
+        if let [entry] = &entries[..]
+            && let Some((key, Some(membership))) = entry.read()
+        {
+            let decided = self.peers.decide_membership(entry, &key, membership, self.now)?;
             return Ok(self.save(decided));
         }
         self.wait_for_sync()?;
-        self.peers.network.mesh.cluster_entries().check_signer(&entry).map_err(refused)?;
-        let answer = if let Some((name, set)) = entry.read::<PolicySet>() {
-            let lines = self.local.policies.sets().check(&name, set.as_ref(), &self.local.workloads())?;
-            Success::Applied(Pending::Policies(lines))
-        } else if let Some(((address, _), to)) = entry.read::<Published>() {
-            self.check_vip(to.map(|to| (address.ip(), to.name)))?
-        } else if let Some(((name, _), egress)) = entry.read::<Egress>() {
-            self.check_vip(egress.map(|Egress(address)| (address, name)))?
-        } else {
-            return Err(unreadable().into());
-        };
-        self.peers.network.mesh.set_cluster_entry(entry, self.now).map_err(refused)?;
-        Ok(answer)
+        let mut policies = BTreeMap::new();
+        let mut lines = Vec::new();
+        for entry in &entries {
+            self.peers.network.mesh.cluster_entries().check_signer(entry).map_err(refused)?;
+            if let Some((id, set)) = entry.read::<PolicySet>() {
+                policies.insert(id, set);
+            } else if let Some(((address, _), to)) = entry.read::<Published>() {
+                lines.extend(self.check_vip(to.map(|to| (address.ip(), to.name)))?);
+            } else if let Some(((name, _), egress)) = entry.read::<Egress>() {
+                lines.extend(self.check_vip(egress.map(|Egress(address)| (address, name)))?);
+            } else {
+                return Err(unreadable().into());
+            }
+        }
+        lines.extend(self.local.policies.sets().check(&policies, &self.local.workloads())?);
+        self.peers.network.mesh.set_cluster_entries(entries, self.now).map_err(refused)?;
+        if policies.is_empty() {
+            return Ok(Success::applied(Response::Done(lines)));
+        }
+        Ok(Success::Applied(Pending::Policies(lines)))
     }
 
-    /// Validates a new VIP for the containers with a given name. A deletion (`None`) needs no check.
-    fn check_vip(&mut self, new: Option<(IpAddr, String)>) -> Attempt {
-        let Some((address, name)) = new else { return Ok(Success::applied(done())) };
+    /// Fails if one of these entries, which were submitted to this router, has lost against a concurrent write.
+    pub(super) fn verify_cluster_entries(&self, texts: &[String]) -> Attempt {
+        let mesh = &self.peers.network.mesh;
+        let submitted = decode(texts)?;
+        let winners =
+            submitted.iter().filter_map(|one| mesh.cluster_entries().winner_against(one, mesh.name()));
+        let conflicts: Vec<String> = winners.filter_map(conflict).collect();
+        if conflicts.is_empty() {
+            return Ok(Success::Now(done()));
+        }
+        Err(ApiError::failed(format!("{}; to overwrite it, run the command again", conflicts.join("; ")))
+            .into())
+    }
+
+    /// Validates a new VIP for the containers with a given name, and returns hints. A deletion (`None`) needs no check.
+    fn check_vip(&mut self, new: Option<(IpAddr, String)>) -> Result<Vec<String>, Failure> {
+        let Some((address, name)) = new else { return Ok(Vec::new()) };
         if parse_full_name(&name).as_ref() != Some(&name) {
             return Err(ApiError::usage(format!("'{name:.80}' is not a valid container name")).into());
         }
@@ -54,7 +79,7 @@ impl Calls<'_> {
                 lines.push(format!("to name a container of a group or Compose project, write {full}"));
             }
         }
-        Ok(Success::applied(Response::Done(lines)))
+        Ok(lines)
     }
 
     /// Returns the cluster and the version that a signature must name. An authorization needs no version.
@@ -91,6 +116,7 @@ impl Calls<'_> {
         let mesh = &self.peers.network.mesh;
         let listed = |entry: &ClusterEntry| ListedEntry {
             entry: Token::ClusterEntry.write(&entry.encode()),
+            author: author(entry),
             awaits_signature: mesh.cluster_entries().awaits_signature(entry),
         };
         let entries = mesh.cluster_entries().renewable().map(listed).collect();
@@ -123,7 +149,7 @@ impl Calls<'_> {
                  use --force"
             )));
         }
-        let entries = texts.iter().map(|text| decode(text)).collect::<Result<Vec<_>, _>>()?;
+        let entries = decode(texts)?;
         mesh.renew_cluster_entries(&entries, self.now).map_err(refused)?;
         tracing::info!(entries = entries.len() - 1, "renewed the cluster entries");
         Ok(Success::applied(done()))
@@ -137,9 +163,12 @@ impl Calls<'_> {
     }
 }
 
-fn decode(text: &str) -> Result<ClusterEntry, ApiError> {
-    let bytes = Token::ClusterEntry.read(text).map_err(|error| ApiError::usage(error.to_string()))?;
-    ClusterEntry::decode(&bytes).ok_or_else(unreadable)
+fn decode(texts: &[String]) -> Result<Vec<ClusterEntry>, ApiError> {
+    let decode = |text: &String| {
+        let bytes = Token::ClusterEntry.read(text).map_err(|error| ApiError::usage(error.to_string()))?;
+        ClusterEntry::decode(&bytes).ok_or_else(unreadable)
+    };
+    texts.iter().map(decode).collect()
 }
 
 fn unreadable() -> ApiError {

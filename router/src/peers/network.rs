@@ -42,8 +42,7 @@ use locator::Locator;
 pub(crate) struct ClusterChanges {
     /// The peers that were added or removed, updated their record, or became reachable or unreachable.
     pub(crate) peers: BTreeSet<PeerName>,
-    /// Whether the state of a dial target may have changed, for example because it turned out to be this router itself
-    /// or an already connected peer.
+    /// Whether the state of a dial target may have changed, as when it turns out to be this router or a connected peer.
     pub(crate) targets: bool,
     /// Whether this router has founded or joined a cluster.
     pub(crate) joined: bool,
@@ -184,7 +183,12 @@ impl Network {
             Mesh::RecordChanged { peer } => self.record_changed(peer, now),
             Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, now),
             Mesh::Removed { peer, nickname } => self.removed(peer, nickname.as_deref(), now),
-            Mesh::ClusterEntriesChanged => self.cluster_changes.cluster_entries = true,
+            Mesh::ClusterEntriesChanged(changes) => {
+                for change in &changes {
+                    crate::entries::log(change, |peer| self.nickname(peer));
+                }
+                self.cluster_changes.cluster_entries = true;
+            }
             Mesh::Joined { cluster } => self.joined(cluster, now),
             Mesh::Refused { remote, reason } => {
                 tracing::warn!(%remote, reason, "connection refused");

@@ -1,23 +1,38 @@
 //! The cluster entry that holds a set of policies, and the record entries about their enforcement.
 
 use serde::{Deserialize, Serialize};
-use weft_api::DeniedConnection;
+use weft_api::{DEFAULT_POLICY_SET, DeniedConnection};
 use weft_gossip::{Record, RecordEntry};
+use weft_policy::namespace_of;
 
 use crate::kind::Kind;
 
-/// The network policies of one `weft policy apply`: a list of [`weft_policy::Object`] as JSON.
+/// Network policies that are replaced together: a list of [`weft_policy::Object`] as JSON.
+///
+/// A named set is one entry, because each `weft policy apply --name` defines all of it. The files of the default set add
+/// up, so each of its policies is an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicySet(pub String);
+
+impl PolicySet {
+    /// Returns the ID of the entry for one policy of the default set. An empty namespace is `default`.
+    #[must_use]
+    pub fn id_of(namespace: &str, name: &str) -> String {
+        match namespace_of(Some(namespace)) {
+            "" => format!("{DEFAULT_POLICY_SET}/{name}"),
+            namespace => format!("{DEFAULT_POLICY_SET}/{namespace}/{name}"),
+        }
+    }
+}
 
 impl RecordEntry for PolicySet {
     const KIND: u16 = Kind::PolicySet as u16;
     const LARGE: bool = true;
-    /// The name of the set.
+    /// The name of a set, or the result of [`PolicySet::id_of`].
     type Id = String;
 }
 
-/// The hash of all policy sets, with their names.
+/// The hash of the IDs and values of all policy entries, readable or not.
 pub type PolicyHash = u64;
 
 /// The policy sets that a router has, and those that its kernel enforces.
@@ -25,7 +40,8 @@ pub type PolicyHash = u64;
 pub struct PolicyState {
     /// The router's sets; `None` while it does not know those of the cluster.
     pub known: Option<PolicyHash>,
-    /// The sets that are both in the kernel and on disk; `None` if the kernel rejected the rules, or has none yet.
+    /// The sets that are both in the kernel and on disk; `None` if the kernel rejected the rules or has none yet, or
+    /// if the router cannot read a policy.
     pub enforced: Option<PolicyHash>,
 }
 

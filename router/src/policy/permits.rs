@@ -8,6 +8,7 @@ use weft_fastpath::Member;
 
 use super::LocalContainer;
 use super::kubernetes::Kubernetes;
+use super::sets::PolicySets;
 
 /// The most containers that one line of `weft doctor` names.
 const NAMED: usize = 3;
@@ -32,6 +33,8 @@ pub(crate) enum Wait {
     Peer,
     /// The policy sets that the kernel enforced, and that no router has any more.
     LostPolicies,
+    /// A version of a policy that this router can read.
+    Readable,
     /// The policies of a pod, from `weft-kube`.
     Kubernetes,
     /// Its names, from `weft-docker`.
@@ -47,6 +50,7 @@ impl Wait {
             Self::LostPolicies => {
                 "the network policies that this host enforced were lost with its saved state"
             }
+            Self::Readable => "this host cannot read a network policy that may apply",
             Self::Kubernetes => "weft-kube has not sent the policies yet",
             Self::Docker => "weft-docker has not sent the names that policies select by",
             Self::Attach => "the names that policies select by were lost with the saved state",
@@ -61,6 +65,7 @@ impl Wait {
             Self::LostPolicies => {
                 "connect this host to a peer that has them, or run `weft policy apply` again"
             }
+            Self::Readable => "upgrade Weft on this host, or apply the policy again from this host",
             Self::Kubernetes => "check that weft-kube is running on this node, and read its log",
             Self::Docker => "check that weft-docker is running on this host, and read its log",
             Self::Attach => "run `weft attach` for each container again, with its names, or restart it",
@@ -102,6 +107,7 @@ pub(super) struct Admission<'a> {
     /// Whether the cluster has ever had a policy.
     pub(super) had_policy: bool,
     pub(super) kubernetes: &'a Kubernetes,
+    pub(super) sets: &'a PolicySets,
     /// Whether any source has a policy at the moment.
     pub(super) has_policies: bool,
 }
@@ -141,6 +147,9 @@ impl Admission<'_> {
         // Policy sets do not select pods. A running container that the kernel never restricted stays as it is.
         if let Some(wait) = self.missing_sets.filter(|_| self.had_policy && !is_pod) {
             return Err(wait);
+        }
+        if !is_pod && self.sets.miss_policy_for(container) {
+            return Err(Wait::Readable);
         }
         Ok(KnownPolicies(endpoints.kubernetes.into_iter().chain(endpoints.sets).collect()))
     }

@@ -28,6 +28,7 @@ impl PolicyEngine {
         if is_ready || self.had_policy {
             lines.extend(self.knowledge_line(network));
         }
+        lines.extend(self.sets.doctor());
         lines.extend(self.resolved.warnings());
         lines.extend(self.lagging(network).doctor().filter(|_| self.missing_sets.is_none()));
         lines

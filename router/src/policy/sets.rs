@@ -1,47 +1,121 @@
 //! The cluster-wide policy sets that `weft policy apply` has published from any host.
+//!
+//! An entry that this router cannot read in full, such as one from a later version, is never used in part. The version
+//! before it stays in force. If there is none, the containers that the entry could select get no permit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use blake2::{Blake2s256, Digest as _};
-use weft_api::{ApiError, ContainerLabels, DEFAULT_POLICY_SET, container_name, split_name};
-use weft_gossip::{ClusterEntries, codec};
+use weft_api::{ApiError, ContainerLabels, DEFAULT_POLICY_SET, DoctorLine, container_name, split_name};
+use weft_gossip::{ClusterEntries, ClusterEntry, RecordEntry as _};
 use weft_policy::{Kind, Object, Objects, Pod, Policies, is_namespace, namespace_of};
 
-use super::Workloads;
 use super::entries::{PolicyHash, PolicySet};
+use super::{LocalContainer, Workloads};
 use crate::containers::names;
 
-/// All policy sets by name, each in its gossiped form and as parsed objects.
+/// The last readable version of each entry that is now unreadable, by ID. It is part of the saved state.
+pub(super) type Fallbacks = BTreeMap<String, PolicySet>;
+
+/// The policy entries, by ID.
 #[derive(Debug, Default)]
-pub(crate) struct PolicySets(BTreeMap<String, (PolicySet, Vec<Object>)>);
+pub(crate) struct PolicySets {
+    /// The versions in force, each in its gossiped form and as parsed objects.
+    in_force: BTreeMap<String, (PolicySet, Vec<Object>)>,
+    /// Why the current version of an entry cannot be read.
+    unreadable: BTreeMap<String, String>,
+    hash: PolicyHash,
+}
 
 impl PolicySets {
+    /// Reads the sets from the saved cluster entries.
+    pub(super) fn restore(fallbacks: Fallbacks, cluster_entries: &ClusterEntries) -> Self {
+        let parsed = fallbacks.into_iter().filter_map(|(id, set)| {
+            let objects = readable(&id, &set).ok()?;
+            Some((id, (set, objects)))
+        });
+        let mut sets = Self { in_force: parsed.collect(), ..Self::default() };
+        sets.read(cluster_entries);
+        sets
+    }
+
     /// Reloads the sets from the cluster entries. Returns whether they have changed.
     pub(super) fn read(&mut self, cluster_entries: &ClusterEntries) -> bool {
-        let applied: BTreeMap<String, PolicySet> = cluster_entries.all().collect();
-        if self.0.iter().map(|(name, (set, _))| (name, set)).eq(&applied) {
+        let entries = || cluster_entries.of_kind(PolicySet::KIND).filter(|entry| !entry.is_tombstone());
+        let hash = hash(entries());
+        if std::mem::replace(&mut self.hash, hash) == hash {
             return false;
         }
-        self.0.clear();
-        for (name, set) in applied {
-            match objects(&name, &set) {
-                Ok(objects) => _ = self.0.insert(name, (set, objects)),
-                Err(error) => tracing::warn!(%error, "ignoring an invalid policy set"),
+        let mut before = std::mem::take(&mut self.in_force);
+        self.unreadable.clear();
+        for entry in entries() {
+            let id = entry.id::<PolicySet>().unwrap_or_default();
+            let mut version = before.remove(&id);
+            let error = match entry.read::<PolicySet>() {
+                Some((_, Some(set))) if version.as_ref().is_some_and(|(old, _)| *old == set) => None,
+                Some((_, Some(set))) => match readable(&id, &set) {
+                    Ok(objects) => {
+                        version = Some((set, objects));
+                        None
+                    }
+                    Err(error) => Some(error.message),
+                },
+                Some((_, None)) | None => Some("its encoding is unknown".to_owned()),
+            };
+            if let Some(error) = error {
+                tracing::error!(id, error, "cannot read a network policy");
+                self.unreadable.insert(id.clone(), error);
             }
+            self.in_force.extend(version.map(|version| (id, version)));
         }
         true
     }
 
-    /// Computes the hash by which routers compare their sets.
+    pub(super) fn fallbacks(&self) -> Fallbacks {
+        let kept = self.unreadable.keys().filter_map(|id| self.in_force.get_key_value(id));
+        kept.map(|(id, (set, _))| (id.clone(), set.clone())).collect()
+    }
+
+    /// Returns the hash by which routers compare their sets.
     pub(super) fn hash(&self) -> PolicyHash {
-        let sets: Vec<_> = self.0.iter().map(|(name, (set, _))| (name, set)).collect();
-        let digest: [u8; 32] = Blake2s256::digest(codec::encode(&sets)).into();
-        u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
+        self.hash
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.values().all(|(_, objects)| objects.is_empty())
+        self.are_readable() && self.in_force.values().all(|(_, objects)| objects.is_empty())
+    }
+
+    /// Whether the current version of every entry is in force.
+    pub(super) fn are_readable(&self) -> bool {
+        self.unreadable.is_empty()
+    }
+
+    /// Whether an entry of which no version is readable could select this container.
+    pub(super) fn miss_policy_for(&self, container: &LocalContainer) -> bool {
+        let own = namespace_of(names::group(&container.names));
+        let mut missing = self.unreadable.keys().filter(|id| !self.in_force.contains_key(*id));
+        missing.any(|id| namespace_in(id).is_none_or(|namespace| namespace == own))
+    }
+
+    /// Returns an error for each unreadable entry.
+    pub(super) fn doctor(&self) -> impl Iterator<Item = DoctorLine> {
+        self.unreadable.iter().map(|(id, error)| {
+            let effect = if self.in_force.contains_key(id) {
+                "its previous version stays in force"
+            } else {
+                "the containers that it could select have no network"
+            };
+            DoctorLine::error(
+                "policies",
+                format!(
+                    "cannot read policy/{} ({:.200}); {effect}",
+                    id.escape_debug(),
+                    error.replace(char::is_control, " ")
+                ),
+                "upgrade Weft on this host, or apply the policy again from this host",
+            )
+        })
     }
 
     /// Appends the policies of all sets to the Kubernetes policies. Each local container gets a separate endpoint for
@@ -52,7 +126,7 @@ impl PolicySets {
         workloads: &Workloads<'_>,
         has_kubernetes: bool,
     ) -> u32 {
-        let mut objects = with_containers(self.objects(None), workloads);
+        let mut objects = with_containers(self.objects(|_| true), workloads);
         for (pod, container) in objects.pods.iter_mut().zip(&workloads.here) {
             // Any host can apply a policy set, so sets must not override Kubernetes policies.
             if has_kubernetes && container.pod.is_some() {
@@ -64,43 +138,72 @@ impl PolicySets {
         first
     }
 
-    /// Returns the policies of all sets except the one named `without`.
-    fn objects(&self, without: Option<&str>) -> Vec<Object> {
-        let sets = self.0.iter().filter(|(name, _)| Some(name.as_str()) != without);
-        sets.flat_map(|(_, (_, objects))| objects).cloned().collect()
+    /// Returns the policies in force, from the entries whose ID is wanted.
+    fn objects(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Object> {
+        let wanted = self.in_force.iter().filter(|(id, _)| is_wanted(id));
+        wanted.flat_map(|(_, (_, objects))| objects).cloned().collect()
     }
 
-    /// Returns the policies of one set as they were applied, without the set's name in theirs.
-    pub(crate) fn applied(&self, name: &str) -> Vec<Object> {
-        self.0.get(name).and_then(|(set, _)| serde_json::from_str(&set.0).ok()).unwrap_or_default()
+    /// Returns the IDs of the entries of one set, readable or not.
+    pub(crate) fn ids(&self, set: &str) -> BTreeSet<String> {
+        self.in_force.keys().chain(self.unreadable.keys()).filter(|id| set_in(id) == set).cloned().collect()
     }
 
-    /// Validates the new content of the policy set `name`, or its deletion if `set` is `None`. Returns hints for the
+    /// Validates a change as a whole: the new value of each entry, or `None` for its deletion. Returns hints for the
     /// user.
     pub(crate) fn check(
         &self,
-        name: &str,
-        set: Option<&PolicySet>,
+        change: &BTreeMap<String, Option<PolicySet>>,
         workloads: &Workloads<'_>,
     ) -> Result<Vec<String>, ApiError> {
-        let Some(set) = set else {
-            let unknown = !self.0.contains_key(name) && name != DEFAULT_POLICY_SET;
-            return Ok(unknown
-                .then(|| format!("policy set {name} does not exist; --policy removes a single policy"))
-                .into_iter()
-                .collect());
-        };
-        let (new, others) = (objects(name, set)?, self.objects(Some(name)));
-        let old = self.0.get(name).into_iter().flat_map(|(_, old)| old).map(Object::full_name);
+        let mut new = Vec::new();
+        for (id, set) in change {
+            new.extend(set.as_ref().map(|set| objects(id, set)).transpose()?.into_iter().flatten());
+        }
+        if new.is_empty() {
+            let unknown =
+                change.keys().filter(|id| set_in(id) != DEFAULT_POLICY_SET && self.ids(id).is_empty());
+            let hint = |set| format!("policy set {set} does not exist; --policy removes a single policy");
+            return Ok(unknown.map(hint).collect());
+        }
         let kept: BTreeSet<String> = new.iter().map(Object::full_name).collect();
-        let deleted = old.filter(|one| !kept.contains(one)).map(|one| format!("deleted policy {one}"));
+        let old = self.objects(|id| change.contains_key(id));
+        let deleted = old.iter().map(Object::full_name).filter(|one| !kept.contains(one));
+        let others = self.objects(|id| !change.contains_key(id));
         let alone = with_containers(new.clone(), workloads);
         let together = with_containers([others, new].concat(), workloads).resolve();
         if let Some(problem) = alone.resolve().problems.first().or(together.too_large.first()) {
             return Err(ApiError::failed(problem.clone()));
         }
-        Ok(deleted.chain(alone.unmatched()).collect())
+        Ok(deleted.map(|one| format!("deleted policy {one}")).chain(alone.unmatched()).collect())
     }
+
+    /// Returns the policies of a named set as they were applied, without the set's name in theirs.
+    pub(crate) fn applied(&self, set: &str) -> Result<Vec<Object>, ApiError> {
+        if set != DEFAULT_POLICY_SET && self.unreadable.contains_key(set) {
+            let text = format!("this host cannot read policy set {set}: apply or remove it as a whole");
+            return Err(ApiError::failed(text));
+        }
+        Ok(self.in_force.get(set).and_then(|(set, _)| serde_json::from_str(&set.0).ok()).unwrap_or_default())
+    }
+}
+
+/// Hashes the bytes of the entries, so that the result does not depend on what this version can read.
+fn hash<'a>(entries: impl Iterator<Item = &'a ClusterEntry>) -> PolicyHash {
+    let hasher = entries.fold(Blake2s256::new(), |hasher, entry| hasher.chain_update(entry.content()));
+    let digest: [u8; 32] = hasher.finalize().into();
+    u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
+}
+
+/// Returns the set to which the entry with this ID belongs.
+fn set_in(id: &str) -> &str {
+    id.split_once('/').map_or(id, |(set, _)| set)
+}
+
+/// Returns the only namespace in which the entry with this ID can have policies; `None` if it can be any.
+fn namespace_in(id: &str) -> Option<&str> {
+    let policy = id.strip_prefix(DEFAULT_POLICY_SET)?.strip_prefix('/')?;
+    Some(namespace_of(policy.split_once('/').map(|(namespace, _)| namespace)))
 }
 
 /// Combines `policies` with all containers of the cluster. The local containers come first, in their original order.
@@ -131,13 +234,21 @@ fn pod<'a>(
     Pod::container(name, names::group(names), built_in, labels, addresses.clone())
 }
 
-/// Parses the policies of a set. Their names are prefixed with the set's name, so that two sets cannot collide.
-fn objects(name: &str, set: &PolicySet) -> Result<Vec<Object>, ApiError> {
+/// Parses the policies of an entry, and checks that this version knows all their fields.
+fn readable(id: &str, set: &PolicySet) -> Result<Vec<Object>, ApiError> {
+    let objects = objects(id, set)?;
+    let problems = Objects::of_containers(Vec::new(), objects.clone()).resolve().problems;
+    problems.into_iter().next().map_or(Ok(objects), |problem| Err(ApiError::failed(problem)))
+}
+
+/// Parses the policies of an entry. Their names are prefixed with the set's name, so that two sets cannot collide.
+fn objects(id: &str, set: &PolicySet) -> Result<Vec<Object>, ApiError> {
+    let name = set_in(id);
     if container_name(name).as_deref() != Some(name) {
         return Err(ApiError::usage(format!("'{name:.80}' is not a valid policy set name")));
     }
     let mut objects: Vec<Object> =
-        serde_json::from_str(&set.0).map_err(|error| ApiError::usage(format!("{name}: {error}")))?;
+        serde_json::from_str(&set.0).map_err(|error| ApiError::usage(format!("{id}: {error}")))?;
     for object in &mut objects {
         if object.kind != Kind::NetworkPolicy
             || !(object.namespace.is_empty() || is_namespace(&object.namespace))
@@ -145,6 +256,9 @@ fn objects(name: &str, set: &PolicySet) -> Result<Vec<Object>, ApiError> {
         {
             let text = "only a NetworkPolicy in a valid namespace can be applied, and its name must not contain '/' or ':'";
             return Err(ApiError::failed(format!("{}: {text}", object.name)));
+        }
+        if id != name && id != PolicySet::id_of(&object.namespace, &object.name) {
+            return Err(ApiError::failed(format!("{id} holds another policy, {}", object.full_name())));
         }
         object.namespace = namespace_of(Some(&object.namespace)).to_owned();
         if name != DEFAULT_POLICY_SET {

@@ -9,6 +9,7 @@ use weft_ipam::{Allocator, address::Span};
 
 use super::{Overview, without_secret};
 use crate::containers::names::unpublished_lines;
+use crate::entries::conflict_lines;
 use crate::peers::Electorate;
 use crate::peers::addresses::{CLONE_ADVICE, CLONE_REASON};
 use crate::peers::datapath::Peer;
@@ -99,7 +100,7 @@ impl Overview<'_> {
         }
     }
 
-    /// Reports cluster entries that this router's CA has not signed, and a map that is nearly full.
+    /// Reports cluster entries that this router's CA has not signed, a map that is nearly full, and conflicts.
     fn entry_lines(&self) -> impl Iterator<Item = DoctorLine> {
         let entries = self.network.mesh.cluster_entries();
         let awaiting =
@@ -123,7 +124,7 @@ impl Overview<'_> {
                 "`weft entries renew` frees the room of deleted ones",
             )
         });
-        unsigned.into_iter().chain(full)
+        unsigned.into_iter().chain(full).chain(conflict_lines(entries))
     }
 
     fn name_server_line(&self) -> Option<DoctorLine> {

@@ -193,7 +193,7 @@ pub(super) fn requests() -> Vec<Vec<u8>> {
         Request::PeerRemove { name: "host1".into(), force: true },
         Request::PeerRemoveLost { names: vec!["8c1f0a3be27d9954".into()] },
         Request::PeerKey { name: None },
-        Request::SetClusterEntry { entry: "weft-entry-00".into() },
+        Request::SetClusterEntries { entries: vec!["weft-entry-00".into()] },
         Request::Stop,
         Request::Expose { cidr: Some("10.32.0.1/12".into()) },
         Request::IpamAllocate { id: "a".into(), cidr: Some("10.32.0.0/24".into()), timeout_ms: 100 },

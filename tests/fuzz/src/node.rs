@@ -226,7 +226,7 @@ impl World {
             }
             Wants::Established { .. }
             | Wants::Lost { .. }
-            | Wants::ClusterEntriesChanged
+            | Wants::ClusterEntriesChanged(_)
             | Wants::Joined { .. }
             | Wants::RecordChanged { .. }
             | Wants::ReachabilityChanged { .. }

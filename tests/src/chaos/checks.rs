@@ -92,17 +92,17 @@ impl Cluster<'_> {
         self.wait_for_contact()?;
         self.expose_all()?;
         self.wait_for(Check::Policies)?;
-        self.reopen_all()?;
-        for check in [Check::Ring, Check::Healthy, Check::Alive, Check::Ping, Check::Names, Check::Leak] {
-            self.wait_for(check)?;
-        }
-        self.check(Check::Unique)?;
-        // Now that all routers agree, a write replaces all others.
+        // Now that all routers agree, a write replaces all others, and ends the warning about a conflict.
         self.ledger().writes.clear();
         for (machine, set) in self.members().zip(POLICY_SETS) {
             self.write_policy(&machine, set, Some("name0"))?;
         }
         self.wait_for(Check::Policies)?;
+        self.reopen_all()?;
+        for check in [Check::Ring, Check::Healthy, Check::Alive, Check::Ping, Check::Names, Check::Leak] {
+            self.wait_for(check)?;
+        }
+        self.check(Check::Unique)?;
         self.clear()?;
         if Mode::current() == Mode::Timed {
             // Otherwise, the FDB of a router that has restarted lately is not checked.

@@ -70,7 +70,10 @@ impl World {
             let entry = Membership::Authorized.of(self.hosts[host].identity.signing_key(), &ca, cluster);
             let entry = Token::ClusterEntry.write(&entry.encode());
             self.authorized.insert(name);
-            self.run_operation(Operation::SendRequest(member, Request::SetClusterEntry { entry }));
+            self.run_operation(Operation::SendRequest(
+                member,
+                Request::SetClusterEntries { entries: vec![entry] },
+            ));
         }
     }
 }

@@ -140,7 +140,8 @@ impl World {
             (name, Some(set))
         };
         let entry = ClusterEntry::new(&name, set.as_ref(), self.policies.changes);
-        let request = Request::SetClusterEntry { entry: Token::ClusterEntry.write(&entry.encode()) };
+        let request =
+            Request::SetClusterEntries { entries: vec![Token::ClusterEntry.write(&entry.encode())] };
         let host = self.rng.random_range(0..self.hosts.len());
         self.run_operation(Operation::SendRequest(host, request));
         let pause = Duration::from_millis(self.rng.random_range(CHANGE_PAUSE));

@@ -171,6 +171,41 @@ fn the_halves_of_a_broken_network_keep_their_policies_and_agree_afterwards() -> 
 }
 
 #[test]
+fn different_policies_survive_a_partition_and_the_loser_of_a_conflict_is_reported() -> Result<()> {
+    scenario(|fabric| {
+        let (hosts, _containers) = two_hosts(fabric)?;
+        fabric.cut(&hosts[0], &hosts[1])?;
+        for (host, backend) in hosts.iter().zip(["front", "web"]) {
+            let file = fabric.home().join("policy.json");
+            let policy = serde_json::json!({
+                "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": host.name()},
+            });
+            std::fs::write(&file, policy.to_string())?;
+            host.expect(&["policy", "apply", &file.display().to_string()])?;
+            apply_set(fabric, host, "both", backend, &[])?.success("apply")?;
+        }
+        fabric.heal()?;
+        let conflict =
+            "policy/both: the change made on host1 is in force, and the change made on host2 was discarded";
+        for host in &hosts {
+            wait_policies(host, &["both:web", "host1", "host2"])?;
+            host.wait_status("a conflict", SOON, |status| status["problems"].to_string().contains(conflict))?;
+            let listed: Value = serde_json::from_str(&host.expect(&["entries", "-o", "json"])?)?;
+            let mut entries = listed["entries"].as_array().context("no entries")?.iter();
+            ensure!(
+                entries.any(|one| one["name"] == "policy/default/host2" && one["author"] == "host2"),
+                "{listed}"
+            );
+        }
+        apply_set(fabric, &hosts[1], "both", "front", &[])?.success("apply")?;
+        hosts[0].wait_status("no conflict", SOON, |status| {
+            !status["problems"].to_string().contains("conflicting")
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
 fn with_a_ca_only_signed_changes_count() -> Result<()> {
     scenario(|fabric| {
         let (mut hosts, laptop) = (fabric.hosts(1)?, fabric.host("laptop")?);

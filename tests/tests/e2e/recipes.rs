@@ -143,7 +143,7 @@ fn launch(host: &mut Host, etc: &std::path::Path) -> Result<()> {
 
 /// Waits until a host has exactly the entries of [`Cluster::new`] and `more`, and its status agrees with their state.
 fn wait_entries(host: &Host, more: &[&str], await_signature: bool) -> Result<()> {
-    let ours = ["policy/default", "publish/10.99.0.50:80/tcp", "egress/billing/ipv4"];
+    let ours = ["policy/default/web", "publish/10.99.0.50:80/tcp", "egress/billing/ipv4"];
     let wanted: BTreeSet<_> =
         ours.iter().chain(more).map(|name| (Some(*name), Some(await_signature))).collect();
     deadline::until_true(&format!("{} has {wanted:?}", host.name()), SOON, || {

@@ -13,7 +13,7 @@ use crate::policy::entries::PolicySet;
 pub(super) fn apply(policies: &[Object]) -> Request {
     let set = PolicySet(serde_json::to_string(policies).unwrap());
     let entry = ClusterEntry::new(&DEFAULT_POLICY_SET.to_owned(), Some(&set), 0);
-    Request::SetClusterEntry { entry: Token::ClusterEntry.write(&entry.encode()) }
+    Request::SetClusterEntries { entries: vec![Token::ClusterEntry.write(&entry.encode())] }
 }
 
 /// Policies that isolate all pods of the namespace `default` and list these pods as endpoints.
@@ -287,4 +287,58 @@ fn a_pod_whose_name_was_lost_is_recognised_by_its_address() {
     bench.quiet();
     assert!(bench.closed().is_empty());
     assert_eq!(bench.node.desired_host().enforcement.count(), 1);
+}
+
+/// Stores a policy entry without the checks of the API, as gossip from a later version does.
+fn receive(bench: &mut Bench, id: &str, objects: Option<serde_json::Value>) {
+    let set = objects.map(|objects| PolicySet(objects.to_string()));
+    let entry = ClusterEntry::new(&id.to_owned(), set.as_ref(), 0);
+    bench.node.peers.network.mesh.set_cluster_entry(entry, bench.now).unwrap();
+    bench.node.handle_timeout(bench.now);
+    bench.quiet();
+}
+
+fn reports(bench: &Bench, text: &str) -> bool {
+    bench.node.status(bench.now).problems.iter().any(|line| line.message.contains(text))
+}
+
+#[test]
+fn the_version_before_an_unreadable_policy_stays_in_force_across_a_restart() {
+    let known = json!({"kind": "NetworkPolicy", "namespace": "", "name": "db", "spec": {"podSelector": {}}});
+    for (field, value) in [
+        ("kind", json!("LaterPolicy")),
+        ("kind", json!("ClusterNetworkPolicy")),
+        ("priority", json!(1)),
+        ("spec", json!({"podSelector": {}, "ingress": [{"unless": []}]})),
+    ] {
+        let mut bench = Bench::new();
+        bench.attached("db");
+        receive(&mut bench, "default/db", Some(json!([known])));
+        let mut later = known.clone();
+        later[field] = value;
+        receive(&mut bench, "default/db", Some(json!([later])));
+        assert!(bench.closed().is_empty());
+        assert_eq!(bench.node.status(bench.now).policies.lagging.len(), 1);
+        let mut restarted = Bench::with(State::decode(&bench.node.state().encode()).unwrap());
+        restarted.quiet();
+        for one in [&bench, &restarted] {
+            assert_eq!(one.node.local.policies.resolved().policies().policies.len(), 1);
+            assert!(reports(one, "its previous version stays in force"), "{later}");
+        }
+        receive(&mut bench, "default/db", None);
+        assert!(!reports(&bench, "cannot read"));
+    }
+}
+
+#[test]
+fn an_unreadable_policy_without_a_version_before_it_closes_what_it_could_select() {
+    let mut bench = Bench::new();
+    bench.attached("db");
+    for (id, closed) in [("default/shop/web", 0), ("default/web", 1), ("shop", 1)] {
+        receive(&mut bench, id, Some(json!({"format": 2})));
+        assert_eq!(bench.closed().len(), closed, "{id}");
+        assert!(reports(&bench, &format!("cannot read policy/{id}")));
+        receive(&mut bench, id, None);
+        assert!(bench.closed().is_empty());
+    }
 }
