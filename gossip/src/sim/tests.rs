@@ -369,7 +369,7 @@ fn a_refused_copy_gets_the_identity_only_if_the_original_stays_away() {
 }
 
 #[test]
-fn a_node_that_left_is_never_dialled_again() {
+fn a_node_that_left_is_dialled_only_as_a_configured_target() {
     let mut sim = sim(14);
     let nodes = mesh_of(&mut sim, 5);
     let target = Target::tcp(Sim::address(4));
@@ -385,6 +385,10 @@ fn a_node_that_left_is_never_dialled_again() {
         assert_eq!(mesh.connections().count(), 3, "{:?}", mesh.connections().collect::<Vec<_>>());
     }
     sim.kill(4);
+    let before = sim.dials();
+    sim.run_for(60 * SECOND);
+    assert!(sim.dials() > before);
+    sim.act(2, |mesh, now| mesh.forget_targets(&mesh.vacant_targets(), now));
     let dials = sim.dials();
     sim.run_for(600 * SECOND);
     assert_eq!(sim.dials(), dials, "no further dials");
