@@ -5,7 +5,8 @@
 //!
 //! ```text
 //!  schedule.rs ──► faults.rs ──► cluster.rs ◄── clients.rs ──► ledger.rs
-//!                                     └──────► checks.rs ◄─────────┘
+//!                  starts.rs          └──────► checks.rs ◄─────────┘
+//!                  witnesses.rs
 //! ```
 //!
 //! The seed determines the cluster, the schedule and each client's random numbers, but not how the threads interleave.
@@ -16,6 +17,8 @@ mod cluster;
 mod faults;
 mod ledger;
 mod schedule;
+mod starts;
+mod witnesses;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -42,7 +45,8 @@ pub fn run(fabric: &Fabric, seed: u64, length: Duration) -> Result<String> {
     let schedule = Schedule::draw(seed, setup, length);
     let plan = format!("seed {seed} for {length:?}, {setup:?}");
     let cluster = Cluster::start(fabric, setup).with_context(|| plan.clone())?;
-    let result = disturb(&cluster, &schedule, seed).and_then(|()| cluster.verify());
+    let result =
+        cluster.guard().and_then(|()| disturb(&cluster, &schedule, seed)).and_then(|()| cluster.verify());
     let ledger = cluster.ledger();
     result
         .with_context(|| format!("the history:\n{}\nthe schedule:\n{schedule}\n{plan}", ledger.history()))?;

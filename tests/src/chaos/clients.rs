@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
-use serde_json::json;
+use serde_json::{Value, json};
 use weft_api::{Request, Response};
 
 use super::cluster::{Cluster, MACHINES, Machine, RANGE};
@@ -84,7 +84,7 @@ impl Cluster<'_> {
         let starts = leases < rng.random_range(FULL);
         let busy = usize::try_from(now.as_secs() / BUSY_SECONDS)? % MACHINES;
         let machine = self.machine(if starts && rng.random() { busy } else { rng.random_range(0..MACHINES) });
-        if !machine.is_member {
+        if !machine.has_clients() {
             return Ok(());
         }
         if starts {
@@ -119,11 +119,21 @@ impl Cluster<'_> {
         interface: Interface,
         arguments: &[&str],
     ) -> Result<(Netns, Ipv4Addr)> {
-        let start = || self.try_start(&self.machine(machine), interface, "name0", arguments);
+        self.start_named(&self.machine(machine), interface, "name0", arguments)
+    }
+
+    pub(super) fn start_named(
+        &self,
+        machine: &Machine,
+        interface: Interface,
+        name: &str,
+        arguments: &[&str],
+    ) -> Result<(Netns, Ipv4Addr)> {
+        let start = || self.try_start(machine, interface, name, arguments);
         Ok(deadline::until("a container starts", Duration::from_secs(15), start)?.0)
     }
 
-    fn try_start(
+    pub(super) fn try_start(
         &self,
         machine: &Machine,
         interface: Interface,
@@ -179,7 +189,8 @@ impl Cluster<'_> {
     }
 
     /// Follows a router's advice for the containers that it keeps closed because it has lost their names: attaches them
-    /// again, or restarts them if they are pods. A container that the router must remember stays closed and reported.
+    /// again, or restarts them if they are pods. A container that the router must remember, or whose names a peer had,
+    /// stays closed and reported.
     pub(super) fn reopen(&self, machine: &Machine) -> Result<()> {
         let mut problems = machine.status()?.problems;
         problems.retain(|problem| problem.message.contains(NAMES_LOST));
@@ -187,9 +198,11 @@ impl Cluster<'_> {
             let ledger = self.ledger();
             let asked = tenant.name.as_ref().map_or(ledger.leases[tenant.lease].asked, |(_, asked)| *asked);
             !ledger.remembers(machine.number, asked)
+                && ledger.leases[tenant.lease].witnesses.is_empty()
                 && tenant.id().is_ok_and(|id| problems.iter().any(|line| line.message.contains(&id)))
         };
         let closed: Vec<Tenant> = machine.tenants().containers.extract_if(.., is_closed).collect();
+        self.ledger().reopened += closed.len();
         let mut result = Ok(());
         for mut tenant in closed {
             let name = tenant.name.take().map_or_else(|| "name0".to_owned(), |(name, _)| name);
@@ -233,7 +246,7 @@ impl Cluster<'_> {
         let set = POLICY_SETS[rng.random_range(0..POLICY_SETS.len())];
         // The ledger has the outcome.
         let _ = match rng.random_range(0..8) {
-            _ if !machine.is_member => Ok(()),
+            _ if !machine.has_clients() => Ok(()),
             0..3 => self.write_policy(&machine, set, Some(&draw_name(rng))),
             3 => self.write_policy(&machine, set, None),
             4..7 => self.expose(&machine),
@@ -249,10 +262,7 @@ impl Cluster<'_> {
             let from = [RANGE, &format!("{POLICY_MARK}0/24")].map(|cidr| json!({"ipBlock": {"cidr": cidr}}));
             let spec =
                 json!({"podSelector": {"matchLabels": {"name": selects}}, "ingress": [{"from": from}]});
-            let object = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": policy}, "spec": spec});
-            let file = self.fabric.home().join("policy.json");
-            std::fs::write(&file, object.to_string())?;
-            weft(machine, &["policy", "apply", "--name", set, &file.to_string_lossy()])
+            self.apply(machine, set, policy, &spec)
         } else {
             weft(machine, &["policy", "remove", set])
         };
@@ -261,6 +271,14 @@ impl Cluster<'_> {
         self.ledger().acknowledged_writes += usize::from(answer.is_ok());
         self.ledger().writes.entry(set.to_owned()).or_default().push(write);
         answer.map(drop)
+    }
+
+    /// Runs `weft policy apply` for a set with one policy.
+    pub(super) fn apply(&self, machine: &Machine, set: &str, policy: &str, spec: &Value) -> Result<String> {
+        let object = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": policy}, "spec": spec});
+        let file = self.fabric.home().join("policy.json");
+        std::fs::write(&file, object.to_string())?;
+        weft(machine, &["policy", "apply", "--name", set, &file.to_string_lossy()])
     }
 
     pub(super) fn expose(&self, machine: &Machine) -> Result<()> {

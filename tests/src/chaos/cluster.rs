@@ -54,6 +54,10 @@ pub(super) struct Machine {
     pub(super) host: Host,
     /// False before it has joined, and after it has died.
     pub(super) is_member: bool,
+    /// Whether a fault needs the machine for itself, so that the clients leave it alone.
+    pub(super) is_reserved: bool,
+    /// How long its last router took from the launch to the first answer.
+    pub(super) start_took: Duration,
     /// The peer name of its last router.
     pub(super) peer: String,
     /// When a router last started and found the kernel objects of an earlier one.
@@ -79,6 +83,16 @@ impl Machine {
         lock(&self.backup)
     }
 
+    /// Whether the clients may use this machine.
+    pub(super) fn has_clients(&self) -> bool {
+        self.is_member && !self.is_reserved
+    }
+
+    /// Launches a router, and returns at once.
+    pub(super) fn spawn(&mut self, arguments: &[String]) -> Result<()> {
+        self.host.launch(&arguments.iter().map(String::as_str).collect::<Vec<_>>())
+    }
+
     pub(super) fn call(&self, request: &Request) -> Result<Response> {
         Client::new(self.host.socket()).call(request).with_context(|| self.host.name().to_owned())
     }
@@ -97,7 +111,7 @@ pub struct Cluster<'a> {
     pub(super) wan: Option<Wan>,
     machines: Vec<RwLock<Machine>>,
     /// The ID of the cluster, which every later launch is given, as `weft join` would configure it.
-    id: Option<String>,
+    pub(super) id: Option<String>,
     /// The peers that are gone for good, and that the administrator may have to remove.
     lost: Mutex<BTreeSet<String>>,
     ledger: Mutex<Ledger>,
@@ -122,6 +136,8 @@ impl<'a> Cluster<'a> {
                 number,
                 host,
                 is_member: number < FOUNDERS,
+                is_reserved: false,
+                start_took: Duration::ZERO,
                 peer: String::new(),
                 restarted: None,
                 tenants,
@@ -184,38 +200,39 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// The target that the gateway behind NAT dials.
-    fn gateway_target(&self) -> String {
-        format!("quic://{}", self.machine(0).host.address())
-    }
-
-    /// Launches a router with the members of its site as peers, and waits until it answers.
-    pub(super) fn launch(&self, number: usize) -> Result<()> {
+    /// The arguments of a router in the cluster `id`, with the members of its site as peers.
+    pub(super) fn arguments(&self, number: usize, id: Option<&str>) -> Vec<String> {
         let site = self.setup.site(number);
         let mut words =
             vec![format!("--range={RANGE}"), format!("--site={}", ["east", "west"][usize::from(site)])];
-        words.extend(self.id.iter().map(|id| format!("--cluster-id={id}")));
+        words.extend(id.map(|id| format!("--cluster-id={id}")));
         words.extend((!self.setup.is_encrypted).then(|| "--trusted-subnets=10.99.0.0/16".to_owned()));
         if self.setup.is_gateway(number) {
             words.push("--gateway".to_owned());
-            words.extend((site != 0).then(|| self.gateway_target()));
+            words.extend((site != 0).then(|| format!("quic://{}", self.machine(0).host.address())));
         }
         let peers =
             self.members().filter(|peer| peer.number != number && self.setup.site(peer.number) == site);
         words.extend(peers.map(|peer| peer.host.address().to_string()));
+        words
+    }
+
+    /// Launches a router, and waits until it answers.
+    pub(super) fn launch(&self, number: usize) -> Result<()> {
+        let words = self.arguments(number, self.id.as_deref());
         let mut machine = self.exclusive(number);
         let has_bridge = machine.host.netns().ip("link show dev weft").is_ok();
-        machine.host.launch(&words.iter().map(String::as_str).collect::<Vec<_>>())?;
+        machine.spawn(&words)?;
         machine.is_member = true;
         drop(machine);
         let answers = || self.machine(number).status().map(Some);
-        deadline::until(&format!("host{number} answers"), Duration::from_secs(15), answers).map(
-            |(status, _)| {
-                let mut machine = self.exclusive(number);
-                (machine.peer, machine.restarted) =
-                    (status.peer.name, has_bridge.then(|| self.ledger().now()));
-            },
-        )
+        let (status, took) =
+            deadline::until(&format!("host{number} answers"), Duration::from_secs(15), answers)?;
+        let mut machine = self.exclusive(number);
+        machine.peer = status.peer.name;
+        machine.restarted = has_bridge.then(|| self.ledger().now());
+        machine.start_took = took;
+        Ok(())
     }
 
     /// Waits until every member reaches every other.

@@ -43,6 +43,9 @@ impl Cluster<'_> {
             Step::Thaw(machine) => self.signal(machine, Signal::SIGCONT),
             Step::Kill { machine, reboots, disk } => self.crash(machine, reboots, disk),
             Step::Launch(machine) => self.launch(machine),
+            Step::AbortStart { machine, percent } => self.abort_start(machine, percent),
+            Step::Misconfigure(machine, mistake) => self.misconfigure(machine, mistake),
+            Step::BootAlone(machine) => self.boot_alone(machine),
             Step::Die(machine) => {
                 self.crash(machine, true, Disk::Intact)?;
                 let mut machine = self.exclusive(machine);
@@ -60,7 +63,7 @@ impl Cluster<'_> {
         }
     }
 
-    fn block(&self, from: usize, to: usize) -> Result<()> {
+    pub(super) fn block(&self, from: usize, to: usize) -> Result<()> {
         if self.setup.site(from) == self.setup.site(to) {
             return self.fabric.block_one_way(&self.machine(from).host, &self.machine(to).host);
         }
@@ -78,7 +81,8 @@ impl Cluster<'_> {
         Ok(kill(Pid::from_raw(pid.try_into()?), signal)?)
     }
 
-    fn crash(&self, number: usize, reboots: bool, disk: Disk) -> Result<()> {
+    pub(super) fn crash(&self, number: usize, reboots: bool, disk: Disk) -> Result<()> {
+        self.lose_witness(number);
         self.signal(number, Signal::SIGKILL)?;
         let mut machine = self.exclusive(number);
         let code = machine.host.process()?.wait(std::time::Duration::from_secs(30))?;
@@ -108,6 +112,9 @@ impl Cluster<'_> {
         ledger.first_state_loss = ledger.first_state_loss.or(Some(ledger.now()));
         // The last copy of a tombstone may be lost, and an older state may bring its peer back.
         self.lost().extend(ledger.left.drain(..));
+        drop(ledger);
+        drop(machine);
+        self.find_witnesses(number);
         fs::remove_dir_all(&directory)?;
         write(&directory, &files)
     }
@@ -137,6 +144,7 @@ impl Cluster<'_> {
 
     /// Runs `weft reset`. It may be refused while peers are down, and the router then only restarts.
     fn reset(&self, number: usize) -> Result<()> {
+        self.lose_witness(number);
         let mut machine = self.exclusive(number);
         let containers = std::mem::take(&mut machine.tenants().containers);
         containers.iter().for_each(|container| self.ledger().end(container.lease));
@@ -171,7 +179,7 @@ impl Cluster<'_> {
     }
 }
 
-fn read(directory: &Path) -> Result<Files> {
+pub(super) fn read(directory: &Path) -> Result<Files> {
     let file = |entry: std::io::Result<fs::DirEntry>| {
         let entry = entry?;
         Ok((entry.file_name(), fs::read(entry.path())?))

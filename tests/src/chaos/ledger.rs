@@ -1,6 +1,6 @@
 //! What the routers have promised to the clients, and when. Times count from the start of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -20,6 +20,8 @@ pub(super) struct Lease {
     pub(super) answered: Duration,
     /// When the client began to give it up.
     pub(super) ended: Option<Duration>,
+    /// The machines that had the container's names when its router last lost its state.
+    pub(super) witnesses: BTreeSet<usize>,
 }
 
 impl fmt::Display for Lease {
@@ -62,6 +64,10 @@ pub(super) struct Ledger {
     pub(super) left: Vec<String>,
     /// The number of leases that were disconnected in favour of older ones when the faults had ended.
     pub(super) losers: usize,
+    /// The number of hosts whose containers have talked after a boot without any peer.
+    pub(super) boots_alone: usize,
+    /// The number of containers that had to be attached again or restarted.
+    pub(super) reopened: usize,
     history: Vec<String>,
 }
 
@@ -76,6 +82,8 @@ impl Ledger {
             first_state_loss: None,
             left: Vec::new(),
             losers: 0,
+            boots_alone: 0,
+            reopened: 0,
             acknowledged_writes: 0,
             history,
         }
@@ -91,7 +99,14 @@ impl Ledger {
 
     /// Records a lease that was just answered, and returns its number.
     pub(super) fn begin(&mut self, address: Ipv4Addr, machine: usize, asked: Duration) -> usize {
-        self.leases.push(Lease { address, machine, asked, answered: self.now(), ended: None });
+        self.leases.push(Lease {
+            address,
+            machine,
+            asked,
+            answered: self.now(),
+            ended: None,
+            witnesses: BTreeSet::new(),
+        });
         self.leases.len() - 1
     }
 
@@ -138,10 +153,14 @@ impl Ledger {
     pub(super) fn summary(&self) -> String {
         let writes = self.acknowledged_writes;
         format!(
-            "{} leases, {} duplicates, {} lost to older leases, {writes} changes of policies",
+            "{} leases, {} duplicates, {} lost to older leases, {writes} changes of policies, {} boots alone, \
+             {} containers with names at peers after a loss of state, {} attached again",
             self.leases.len(),
             self.duplicates().count(),
-            self.losers
+            self.losers,
+            self.boots_alone,
+            self.leases.iter().filter(|lease| !lease.witnesses.is_empty()).count(),
+            self.reopened
         )
     }
 }

@@ -14,6 +14,8 @@ use super::cluster::{FOUNDERS, MACHINES, Setup};
 const PAUSE: std::ops::Range<u64> = 300..1_500;
 const PATH_DOWN: std::ops::Range<u64> = 2_000..9_000;
 const ROUTER_DOWN: std::ops::Range<u64> = 100..4_500;
+/// When a start is aborted, in percent of the time up to the first answer. Some routers have just begun to run.
+const ABORTED_AT: std::ops::Range<u32> = 10..120;
 /// The most identities that one run loses, so that the living remain a majority.
 const MOST_LOST: usize = 3;
 
@@ -27,6 +29,14 @@ pub(super) enum Disk {
     Wiped,
     /// The backup replaces it.
     Restored,
+}
+
+/// What is wrong with the config of a router.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mistake {
+    ClusterId,
+    NoSecret,
+    MissingSecretFile,
 }
 
 /// One step of a schedule. The numbers are those of machines.
@@ -48,6 +58,15 @@ pub(super) enum Step {
         disk: Disk,
     },
     Launch(usize),
+    /// A launch, and SIGKILL after this percentage of the time that a start takes.
+    AbortStart {
+        machine: usize,
+        percent: u32,
+    },
+    /// Launches that the router must refuse.
+    Misconfigure(usize, Mistake),
+    /// A reboot while the machine is cut off from all others, which it stays until the next `Heal`.
+    BootAlone(usize),
     /// The machine is gone for good.
     Die(usize),
     /// `weft peer remove` on this machine, for each peer that is gone for good.
@@ -67,6 +86,10 @@ enum Kind {
     Freeze,
     Kill(Disk),
     Reboot(Disk),
+    /// A kill, and further kills during the next starts.
+    AbortStarts(Disk),
+    Misconfigure,
+    BootAlone,
     Add,
     Die,
     Remove,
@@ -85,6 +108,9 @@ const HARMLESS: &[Kind] = &[
     Kind::Kill(Disk::Intact),
     Kind::Kill(Disk::Intact),
     Kind::Reboot(Disk::Intact),
+    Kind::AbortStarts(Disk::Intact),
+    Kind::Misconfigure,
+    Kind::BootAlone,
     Kind::Add,
     Kind::Die,
     Kind::Remove,
@@ -96,6 +122,7 @@ const STATE_LOSS: &[Kind] = &[
     Kind::Kill(Disk::Wiped),
     Kind::Kill(Disk::Restored),
     Kind::Reboot(Disk::Restored),
+    Kind::AbortStarts(Disk::Damaged),
 ];
 
 /// The steps of a run, ordered by time.
@@ -115,6 +142,7 @@ impl Schedule {
             steps: Vec::new(),
             machines: (0..MACHINES).map(|machine| (machine < FOUNDERS).then_some(Duration::ZERO)).collect(),
             network: Duration::ZERO,
+            thawed: Duration::ZERO,
             added: FOUNDERS,
             lost: 0,
         };
@@ -163,6 +191,8 @@ struct Dealer {
     machines: Vec<Option<Duration>>,
     /// When the last fault of the network ends.
     network: Duration,
+    /// When the last frozen router runs again.
+    thawed: Duration,
     /// The next spare machine.
     added: usize,
     lost: usize,
@@ -201,7 +231,10 @@ impl Dealer {
             Kind::Nat if self.setup.has_sites => {
                 [Step::RestartNat, Step::RenumberNat].choose(&mut self.rng)?.clone()
             }
-            Kind::Freeze => self.interrupt(machine, Step::Freeze(machine), Step::Thaw(machine)),
+            Kind::Freeze => self.freeze(machine),
+            Kind::AbortStarts(disk) => self.abort_starts(machine, disk),
+            Kind::Misconfigure => self.misconfigure(machine)?,
+            Kind::BootAlone => self.boot_alone(machine),
             Kind::Kill(disk) | Kind::Reboot(disk) if disk != Disk::Wiped || may_lose => {
                 self.lost += usize::from(disk == Disk::Wiped);
                 let kill = Step::Kill { machine, reboots: matches!(kind, Kind::Reboot(_)), disk };
@@ -240,6 +273,46 @@ impl Dealer {
             self.network = self.after(PATH_DOWN) + wait;
             self.steps.extend([(self.now + wait, step), (self.network, Step::Heal)]);
         })
+    }
+
+    fn freeze(&mut self, machine: usize) -> Step {
+        let step = self.interrupt(machine, Step::Freeze(machine), Step::Thaw(machine));
+        self.thawed = self.thawed.max(self.machines[machine].unwrap_or_default());
+        step
+    }
+
+    /// Waits until no router is frozen, because a step that takes long would keep it so.
+    fn wait_for_thaw(&mut self) {
+        self.now = self.now.max(self.thawed);
+    }
+
+    /// Schedules a kill and one to three aborted starts, and returns the launch that follows them.
+    fn abort_starts(&mut self, machine: usize, disk: Disk) -> Step {
+        self.wait_for_thaw();
+        self.steps.push((self.now, Step::Kill { machine, reboots: false, disk }));
+        for _ in 0..self.rng.random_range(1..=3) {
+            self.steps
+                .push((self.now, Step::AbortStart { machine, percent: self.rng.random_range(ABORTED_AT) }));
+        }
+        Step::Launch(machine)
+    }
+
+    /// Schedules a kill and launches with a wrong config, and returns the launch with the right one.
+    fn misconfigure(&mut self, machine: usize) -> Option<Step> {
+        let mistakes = [Mistake::ClusterId, Mistake::NoSecret, Mistake::MissingSecretFile];
+        let mistake = *mistakes.choose(&mut self.rng)?;
+        self.wait_for_thaw();
+        self.steps.push((self.now, Step::Kill { machine, reboots: false, disk: Disk::Intact }));
+        self.steps.push((self.now, Step::Misconfigure(machine, mistake)));
+        Some(Step::Launch(machine))
+    }
+
+    /// Returns a boot without peers. It begins when the machine can get addresses from all others.
+    fn boot_alone(&mut self, machine: usize) -> Step {
+        self.now = self.machines.iter().flatten().copied().fold(self.now.max(self.network), Duration::max);
+        self.network = self.after(PATH_DOWN);
+        self.steps.push((self.network, Step::Heal));
+        Step::BootAlone(machine)
     }
 
     /// Schedules the end of a machine's fault, and returns its beginning.

@@ -101,6 +101,11 @@ impl Host {
         self.secret = Some(secret.lines().map(made).collect::<Vec<_>>().join("\n"));
     }
 
+    /// Gives later launches no secret.
+    pub fn unset_secret(&mut self) {
+        self.secret = None;
+    }
+
     /// Sets the capture method (`--capture`) for later launches, through its environment variable.
     pub fn set_capture(&mut self, capture: &str) {
         self.capture = Some(capture.to_owned());
