@@ -12,6 +12,7 @@
 //!
 //!  rules.rs, traffic.rs    invariants that must always hold
 //!  policies.rs             network policies, and the invariant that they fail closed
+//!  availability.rs         the invariant that containers are open;  alone.rs: a host boots without its peers
 //!  recovery.rs             convergence after the last fault
 //!  scenario.rs             generates and runs a world from a seed;  figures.rs: measures healthy worlds
 //!  secrecy.rs              forward secrecy: records traffic, then compromises a host
@@ -22,6 +23,8 @@
 //! ```
 
 mod administrator;
+mod alone;
+mod availability;
 mod container;
 mod disk;
 mod duplicates;
@@ -74,6 +77,7 @@ use sites::Sites;
 use traffic::Traffic;
 use workload::Operation;
 
+pub use alone::{Sabotage, booted_alone};
 pub use duplicates::removed_while_running;
 pub use figures::blocked_udp;
 pub use fleet::{
@@ -272,6 +276,7 @@ impl World {
                 Effect::Broken(what) => self.check(Err(format!("host{host}: {what}"))),
             }
         }
+        self.check_availability(host);
     }
 
     fn transport(&mut self, host: HostId, input: Input) {

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use rayon::prelude::*;
 use weft_tests::world::{
-    Policies, Shape, blocked_udp, deleted_node_and_partition, partition_beyond_remove_after,
-    removed_while_running, replaced_machines, replaced_plain_hosts, run,
+    Policies, Sabotage, Shape, blocked_udp, booted_alone, deleted_node_and_partition,
+    partition_beyond_remove_after, removed_while_running, replaced_machines, replaced_plain_hosts, run,
 };
 
 #[global_allocator]
@@ -127,6 +127,24 @@ fn a_kernel_that_loses_its_policies_is_detected() -> Result<()> {
     let shape = Shape { policies: Policies::LostWithTheRouter, ..SMALL };
     let failure = (0..16).find_map(|seed| run(seed, shape).err());
     ensure!(failure.as_ref().is_some_and(|failure| failure.what.contains("is open")), "{failure:?}");
+    Ok(())
+}
+
+#[test]
+fn a_host_that_restarts_and_boots_alone_keeps_its_containers_open() -> Result<()> {
+    booted_alone(None).map_err(|error| anyhow!(error))
+}
+
+#[test]
+fn a_host_that_causes_its_own_outage_is_detected() -> Result<()> {
+    for (sabotage, words) in [
+        (Sabotage::ClosedAfterRestart, "has policies and knows its identity"),
+        (Sabotage::ClosedAfterBoot, "although its attach has succeeded"),
+        (Sabotage::ForgetsPolicies, "has policies and addresses, but refuses"),
+    ] {
+        let failure = booted_alone(Some(sabotage)).err();
+        ensure!(failure.as_ref().is_some_and(|what| what.contains(words)), "{sabotage:?}: {failure:?}");
+    }
     Ok(())
 }
 

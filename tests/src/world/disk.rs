@@ -8,6 +8,7 @@ pub(super) struct Disk {
     state: Option<Vec<u8>>,
     /// The state that is being written, and the directory if it is written too.
     writing: Option<(Vec<u8>, Option<Vec<u8>>)>,
+    has_failed: bool,
     /// The cached records of other peers. They are written periodically, and when the members change.
     pub(super) directory: Vec<u8>,
     /// Whether writes fail with ENOSPC.
@@ -19,9 +20,19 @@ pub(super) struct Disk {
 }
 
 impl Disk {
+    /// Replaces the state behind the router's back.
+    pub(super) fn overwrite(&mut self, state: Vec<u8>) {
+        self.state = Some(state);
+    }
+
     /// The router's state, as it will be read at the next start.
     pub(super) fn state(&self) -> Option<&[u8]> {
         self.state.as_deref()
+    }
+
+    /// Whether a write is in progress, or the last one has failed.
+    pub(super) fn is_behind(&self) -> bool {
+        self.writing.is_some() || self.has_failed
     }
 
     /// Starts writing the router's state. [`Disk::finish`] completes the write.
@@ -32,6 +43,7 @@ impl Disk {
     /// Completes the write in progress.
     pub(super) fn finish(&mut self) -> Result<(), String> {
         let written = self.writing.take();
+        self.has_failed = self.full;
         if self.full {
             return Err("No space left on device".to_owned());
         }

@@ -104,10 +104,12 @@ pub fn removed_while_running(seed: u64) -> Result<(), String> {
 
 impl World {
     /// Starts one container on each of these hosts, one after the other.
-    fn create(&mut self, hosts: &[HostId]) -> Result<(), String> {
+    pub(super) fn create(&mut self, hosts: &[HostId]) -> Result<(), String> {
         hosts.iter().try_for_each(|host| {
             self.run_operation(Operation::Create(*host));
-            self.wait_for("an address", TIMEOUT, |world| world.containers.iter().all(super::Container::talks))
+            self.wait_for("an address", TIMEOUT, |world| {
+                world.containers.last().is_some_and(super::Container::talks)
+            })
         })
     }
 

@@ -19,6 +19,7 @@ use weft_router::store::State;
 use weft_sleeve::dataplane::{self, Dataplane};
 use weft_sleeve::route::Source;
 
+use super::availability::Availability;
 use super::disk::Disk;
 use super::frame::Arp;
 use super::kernel::{EgressPort, Kernel, Port};
@@ -71,6 +72,7 @@ pub(super) struct Host {
     pub(super) disk: Disk,
     pub(super) kernel: Kernel,
     pub(super) router: Option<Router>,
+    pub(super) availability: Availability,
     /// How often the router has started. Events for an earlier run are discarded.
     pub(super) starts: u32,
     pub(super) has_power: bool,
@@ -104,6 +106,7 @@ impl Host {
             disk: Disk::default(),
             kernel: Kernel::new(name),
             router: None,
+            availability: Availability::default(),
             starts: 0,
             has_power: true,
             stopped_until: Duration::ZERO,
@@ -128,6 +131,7 @@ impl Host {
     /// Empties the disk of a router that is not running. Its identity and its kernel stay.
     pub(super) fn lose_state(&mut self) {
         (self.disk, self.incarnation) = (Disk::default(), 0);
+        self.availability = Availability::default();
     }
 
     /// What the host's clock shows.

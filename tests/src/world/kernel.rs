@@ -75,6 +75,8 @@ pub(super) struct Kernel {
     pub(super) native: Option<NativeRouting>,
     /// The policy tables (see `policies.rs`).
     pub(super) enforcement: Arc<Enforcement>,
+    /// Whether every container is closed, which only a sabotage causes.
+    pub(super) ignores_permits: bool,
     /// The containers whose network namespace exists.
     pub(super) namespaces: BTreeSet<usize>,
     /// The container links.
@@ -97,6 +99,7 @@ impl Kernel {
             sources: BTreeSet::new(),
             native: None,
             enforcement: Arc::default(),
+            ignores_permits: false,
             namespaces: BTreeSet::new(),
             ends: BTreeMap::new(),
             refreshed: BTreeMap::new(),

@@ -71,8 +71,12 @@ struct Checked {
 impl PolicyLog {
     /// Returns the namespace path of a container, from which it takes its name unless Docker has started it.
     pub(super) fn netns(&self, container: usize) -> String {
-        let is_docker = self.mode != Policies::Never && container % 2 == 1;
-        format!("{}{}", if is_docker { DOCKER_NETNS } else { "/run/netns/" }, id(container))
+        format!("{}{}", if self.is_docker(container) { DOCKER_NETNS } else { "/run/netns/" }, id(container))
+    }
+
+    /// Whether Docker has started a container, so that its names come after the attach.
+    pub(super) fn is_docker(&self, container: usize) -> bool {
+        self.mode != Policies::Never && container % 2 == 1
     }
 }
 
@@ -86,10 +90,11 @@ impl Kernel {
 
     /// Whether the port of a container is closed for lack of a permit.
     pub(super) fn is_closed(&self, container: usize) -> bool {
-        self.enforcement.permits().is_some_and(|permits| {
-            let (bridge, port) = (BridgeName::default(), PortId::new(&id(container), "eth0"));
-            permits.closes(&bridge, &bridge.host_veth(&port.expect("this is a valid ID")))
-        })
+        self.ignores_permits
+            || self.enforcement.permits().is_some_and(|permits| {
+                let (bridge, port) = (BridgeName::default(), PortId::new(&id(container), "eth0"));
+                permits.closes(&bridge, &bridge.host_veth(&port.expect("this is a valid ID")))
+            })
     }
 
     /// Whether the first packet of a connection reaches a container.
@@ -125,27 +130,34 @@ impl World {
         if self.now() >= self.faults.until {
             return;
         }
-        self.policies.changes += 1;
         let removed = self.policies.sets.keys().choose(&mut self.rng).cloned();
-        let (name, set) = if let Some(name) = removed.filter(|_| self.rng.random_ratio(1, 3)) {
+        if let Some(name) = removed.filter(|_| self.rng.random_ratio(1, 3)) {
             self.policies.sets.remove(&name);
-            (name, None)
+            let host = self.rng.random_range(0..self.hosts.len());
+            self.write_set(host, &name, None);
         } else {
-            let name = format!("set{}", self.policies.changes);
             let all = 0..self.containers.len() + FUTURE;
-            let selected: BTreeSet<usize> =
-                all.filter(|at| *at == 0 || self.rng.random_ratio(1, 4)).collect();
-            let set = isolate(&selected);
-            self.policies.sets.insert(name.clone(), selected);
-            (name, Some(set))
-        };
-        let entry = ClusterEntry::new(&name, set.as_ref(), self.policies.changes);
-        let request =
-            Request::SetClusterEntries { entries: vec![Token::ClusterEntry.write(&entry.encode())] };
-        let host = self.rng.random_range(0..self.hosts.len());
-        self.run_operation(Operation::SendRequest(host, request));
+            let selected = all.filter(|at| *at == 0 || self.rng.random_ratio(1, 4)).collect();
+            let host = self.rng.random_range(0..self.hosts.len());
+            self.apply_policy(host, &selected);
+        }
         let pause = Duration::from_millis(self.rng.random_range(CHANGE_PAUSE));
         self.network.after(pause, Self::change_policies);
+    }
+
+    /// Applies a new set that isolates these containers.
+    pub(super) fn apply_policy(&mut self, host: HostId, selected: &BTreeSet<usize>) {
+        let name = format!("set{}", self.policies.changes + 1);
+        self.policies.sets.insert(name.clone(), selected.clone());
+        self.write_set(host, &name, Some(&isolate(selected)));
+    }
+
+    fn write_set(&mut self, host: HostId, name: &String, set: Option<&PolicySet>) {
+        self.policies.changes += 1;
+        let entry = ClusterEntry::new(name, set, self.policies.changes);
+        let request =
+            Request::SetClusterEntries { entries: vec![Token::ClusterEntry.write(&entry.encode())] };
+        self.run_operation(Operation::SendRequest(host, request));
     }
 
     /// Sends the names of the containers that have none, as `weft-docker` does.

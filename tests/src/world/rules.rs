@@ -9,6 +9,7 @@
 //! | the control plane settles in a bounded number of passes, no deadline stays due, and no incarnation is used twice | `host.rs` |
 //! | only gateways send to other sites, and never unencrypted | at every dial and packet |
 //! | with a CA, no router admits a peer that is not authorized | `administrator.rs` |
+//! | a router keeps no container closed that it could open | `availability.rs` |
 //! | no frame is duplicated, loops, or reaches the wrong container | `traffic.rs` |
 
 use std::collections::BTreeMap;
@@ -62,6 +63,7 @@ impl Rules {
 impl World {
     /// Checks that no address is used twice.
     pub(super) fn check_links(&mut self, host: HostId) {
+        self.hosts[host].availability.links_changed();
         self.rules.in_use.retain(|_, (user, _)| *user != host);
         let connected: Vec<(usize, IpAddr)> = self.hosts[host].kernel.connected().collect();
         for (container, address) in connected {

@@ -8,7 +8,7 @@ use rand::RngExt as _;
 use weft_api::{ApiError, Attach, Request, Response};
 use weft_router::api::CallId;
 
-use super::container::id;
+use super::container::{id, number};
 use super::events::HostId;
 use super::{Arp, Container, Message, World};
 
@@ -126,6 +126,9 @@ impl World {
             return self.repeat(operation);
         }
         self.note(format!("host{host} is asked: {operation:?}"));
+        if let Operation::Attach(container) = operation {
+            self.hosts[host].availability.attaches(container);
+        }
         self.last_call += 1;
         let call = CallId(self.last_call);
         self.calls.insert(call, (host, operation));
@@ -159,9 +162,15 @@ impl World {
                 let pause = Duration::from_millis(self.rng.random_range(0..1_000));
                 self.network.after(pause, move |world| world.remove_namespace(container));
             }
+            (Operation::SendRequest(_, Request::SetNames { id, .. }), Ok(_)) => {
+                self.hosts[host].availability.named(number(&id));
+            }
             (_, Ok(_)) => {}
             (operation, Err(error)) => {
                 self.note(format!("host{host} refuses {operation:?}: {}", error.message));
+                if let Operation::Attach(container) = operation {
+                    self.check_refusal(container, &error);
+                }
                 self.repeat(operation);
             }
         }
@@ -175,6 +184,7 @@ impl World {
             self.containers[container].address = Some(address);
             self.note(format!("c{container} has {address}"));
             self.check_promise(container, address);
+            self.check_attached(container);
             // As the network stack of a container does when its interface comes up.
             self.say(container, None, SMALL);
         }
