@@ -357,6 +357,11 @@ impl PolicyEngine {
         self.changed = true;
     }
 
+    /// Whether the kernel may still keep the previous run's rules.
+    pub(crate) fn may_inherit(&self) -> bool {
+        self.may_inherit
+    }
+
     /// Stops keeping the previous run's rules, because gossip has delivered the remote containers or has timed out.
     pub(crate) fn end_inheritance(&mut self) {
         self.changed |= std::mem::take(&mut self.may_inherit);

@@ -133,8 +133,8 @@ impl LocalHost {
             }
             return Err(Failure::NotYet(format!("{}; {}", wait.reason(), wait.advice())));
         }
-        // The policies may have changed while this router was stopped.
-        if peers.network.is_catching_up() {
+        // The policies may have changed while this router was stopped, and inherited rules admit no new container.
+        if peers.network.is_catching_up() || self.policies.may_inherit() {
             return Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()));
         }
         Ok(())

@@ -38,8 +38,8 @@ pub fn booted_alone(sabotage: Option<Sabotage>) -> Result<(), String> {
         world.hosts[host].launch.peers = (0..HOSTS).filter(|other| *other != host).collect();
         world.power_on(host);
     }
-    world.create(&[0, ALONE, ALONE])?;
-    world.apply_policy(0, &[0].into());
+    world.create(&[0, ALONE, ALONE, ALONE])?;
+    world.apply_policy(0, &[0, 3].into());
     world.run_for(RESTART)?;
     if !world.hosts[ALONE].kernel.enforcement.has_tables() {
         return Err("the policy has not arrived".to_owned());
@@ -53,6 +53,12 @@ pub fn booted_alone(sabotage: Option<Sabotage>) -> Result<(), String> {
     world.run_for(RESTART)?;
     world.expect_neighbours_talk(1, 2)?;
 
+    // This attach waits while the kernel still has the rules of the previous run.
+    world.stop(ALONE, true);
+    world.start(ALONE);
+    world.create(&[ALONE])?;
+    world.expect_neighbours_talk(1, 4)?;
+
     world.power_off(ALONE);
     world.hosts[ALONE].kernel.ignores_permits = sabotage == Some(Sabotage::ClosedAfterBoot);
     if sabotage == Some(Sabotage::ForgetsPolicies) {
@@ -60,7 +66,7 @@ pub fn booted_alone(sabotage: Option<Sabotage>) -> Result<(), String> {
     }
     world.power_on(ALONE);
     world.create(&[ALONE, ALONE])?;
-    world.expect_neighbours_talk(3, 4)
+    world.expect_neighbours_talk(5, 6)
 }
 
 fn forget_policies(host: &mut Host) -> Result<(), String> {
