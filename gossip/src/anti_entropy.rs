@@ -340,7 +340,7 @@ mod tests {
         anti_entropy.prefer(name(1), now);
         assert!(anti_entropy.due() > now + SECOND);
         let done = anti_entropy.summary(name(2), Vec::new(), &mut entropy, now + SECOND);
-        assert_eq!(done, Progress::Done { changed: false, is_first: true });
+        assert_eq!(done, Progress::Done { changed: false });
         assert!(anti_entropy.due() > now + SECOND);
         assert_eq!(begin(&mut anti_entropy, now + 2 * SECOND), Some(name(1)));
         assert_eq!(anti_entropy.due(), now + 2 * SECOND + ANSWER_TIMEOUT, "nothing waits for ever");
@@ -369,6 +369,6 @@ mod tests {
         assert_eq!(rest.len(), 300 - BATCH);
         assert_eq!(anti_entropy.entries(name(1), &rest[1..], false, &mut entropy, now), Progress::Wait);
         let done = anti_entropy.entries(name(1), &rest[..1], false, &mut entropy, now);
-        assert_eq!(done, Progress::Done { changed: true, is_first: true });
+        assert_eq!(done, Progress::Done { changed: true });
     }
 }

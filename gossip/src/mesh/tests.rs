@@ -38,7 +38,8 @@ fn without_configured_addresses_those_of_the_sessions_are_advertised() {
 #[test]
 fn a_peer_is_reported_once_its_record_is_known() {
     let harness = Harness::new(origin());
-    let order: Vec<_> = harness.reports.iter().map(|report| format!("{report:?}")).collect();
+    let reports = harness.reports.iter().filter(|report| !matches!(report, Output::ClusterEntriesChanged(_)));
+    let order: Vec<_> = reports.map(|report| format!("{report:?}")).collect();
     assert!(order[0].starts_with("RecordChanged") && order[1].starts_with("Established"), "{order:?}");
     assert!(harness.mesh.has_session(identity(1).name()));
 }
@@ -142,6 +143,7 @@ fn changes_that_follow_each_other_quickly_are_published_together() {
 fn a_dial_that_was_abandoned_or_never_answered_leaves_nothing_behind() {
     let (now, target) = (origin(), Target::tcp(SocketAddr::from(([10, 0, 0, 3], 1))));
     let mut mesh = Mesh::new(Harness::config(), Entropy::seeded(1), now);
+    while mesh.poll_output().is_some() {}
     mesh.add_targets(vec![target.clone()], now);
     let Some(Output::Dial { connection, .. }) = mesh.poll_output() else { panic!("it is dialled at once") };
     mesh.forget_targets(std::slice::from_ref(&target), now);

@@ -149,6 +149,8 @@ fn the_routers_of_a_running_cluster_are_authorized_before_the_first_gets_the_ca(
 fn the_mesh_and_its_entries_survive_a_rolling_change_of_the_ca_key() {
     let mut sim = sim(37);
     let nodes = cluster(&mut sim, 4);
+    sim.act(0, Mesh::found_cluster);
+    sim.run_for(5 * SECOND);
     let (old, new) = (Sim::ca(), Identity::simulated([0xb6; 32]));
     let set = |sim: &mut Sim, at, entry| sim.act(at, |mesh, now| mesh.set_cluster_entry(entry, now));
     let signed = |value, ca| ClusterEntry::new(&0, Some(&SampleEntry(value)), value).signed(ca, Sim::CLUSTER);
