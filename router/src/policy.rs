@@ -247,9 +247,9 @@ impl PolicyEngine {
         self.missing_sets.is_none().then_some(self.hash)
     }
 
-    /// Returns what the router waits for if it lacks the policy sets.
-    pub(crate) fn missing_sets(&self) -> Option<Wait> {
-        self.missing_sets
+    /// Returns what the router waits for if it lacks a policy that may select a container of this group.
+    pub(crate) fn missing_sets(&self, group: Option<&str>) -> Option<Wait> {
+        self.missing_sets.or_else(|| self.sets.miss_policy_for(group).then_some(Wait::Readable))
     }
 
     /// Whether pods get their policies from `weft-kube`, and not from policy sets.

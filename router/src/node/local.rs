@@ -126,7 +126,7 @@ impl LocalHost {
         if is_pod {
             return Ok(());
         }
-        if let Some(wait) = self.policies.missing_sets() {
+        if let Some(wait) = self.policies.missing_sets(names::group(&request.attachment.names)) {
             // A router without a ring names the peers that it waits for, and may have to start an election.
             if let Some(allocator) = &mut peers.addresses.allocator {
                 allocator.prime(now)?;

@@ -9,6 +9,7 @@ use weft_fastpath::Member;
 use super::LocalContainer;
 use super::kubernetes::Kubernetes;
 use super::sets::PolicySets;
+use crate::containers::names;
 
 /// The most containers that one line of `weft doctor` names.
 const NAMED: usize = 3;
@@ -148,7 +149,7 @@ impl Admission<'_> {
         if let Some(wait) = self.missing_sets.filter(|_| self.had_policy && !is_pod) {
             return Err(wait);
         }
-        if !is_pod && self.sets.miss_policy_for(container) {
+        if !is_pod && self.sets.miss_policy_for(names::group(&container.names)) {
             return Err(Wait::Readable);
         }
         Ok(KnownPolicies(endpoints.kubernetes.into_iter().chain(endpoints.sets).collect()))

@@ -11,8 +11,8 @@ use weft_api::{ApiError, ContainerLabels, DEFAULT_POLICY_SET, DoctorLine, contai
 use weft_gossip::{ClusterEntries, ClusterEntry, RecordEntry as _};
 use weft_policy::{Kind, Object, Objects, Pod, Policies, is_namespace, namespace_of};
 
+use super::Workloads;
 use super::entries::{PolicyHash, PolicySet};
-use super::{LocalContainer, Workloads};
 use crate::containers::names;
 
 /// The last readable version of each entry that is now unreadable, by ID. It is part of the saved state.
@@ -91,9 +91,9 @@ impl PolicySets {
         self.unreadable.is_empty()
     }
 
-    /// Whether an entry of which no version is readable could select this container.
-    pub(super) fn miss_policy_for(&self, container: &LocalContainer) -> bool {
-        let own = namespace_of(names::group(&container.names));
+    /// Whether an entry of which no version is readable could select a container of this group.
+    pub(super) fn miss_policy_for(&self, group: Option<&str>) -> bool {
+        let own = namespace_of(group);
         let mut missing = self.unreadable.keys().filter(|id| !self.in_force.contains_key(*id));
         missing.any(|id| namespace_in(id).is_none_or(|namespace| namespace == own))
     }

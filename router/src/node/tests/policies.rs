@@ -338,6 +338,13 @@ fn an_unreadable_policy_without_a_version_before_it_closes_what_it_could_select(
         receive(&mut bench, id, Some(json!({"format": 2})));
         assert_eq!(bench.closed().len(), closed, "{id}");
         assert!(reports(&bench, &format!("cannot read policy/{id}")));
+        if closed > 0 {
+            bench.attach("new");
+            assert_eq!(
+                words(&[bench.quiet(), bench.quiet()].into_iter().flatten().collect::<Vec<_>>()),
+                ["no"]
+            );
+        }
         receive(&mut bench, id, None);
         assert!(bench.closed().is_empty());
     }
