@@ -122,6 +122,11 @@ spec:
           envFrom:
             - configMapRef: {name: weft}
           env:
+            # The remedies in `weft status` name this pod.
+            - name: WEFT_POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: WEFT_POD_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: WEFT_NICKNAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             # These two are set per node, in the file that weft-kube writes.

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_api::{ApiError, ContainerLabels, DoctorLine, Response};
+use weft_api::{ApiError, Code, ContainerLabels, Finding, Response};
 use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::vip::DesiredVips;
 use weft_fastpath::{
@@ -427,15 +427,20 @@ impl Containers {
     }
 
     /// Returns the lines of `weft doctor` about duplicate addresses and their consequences.
-    pub(crate) fn duplicate_lines(&self) -> impl Iterator<Item = DoctorLine> {
+    pub(crate) fn duplicate_lines(&self) -> impl Iterator<Item = Finding> {
         let unreplaced = self.host.to_replace.iter().map(|lost| {
             let text = format!("the bridge has given up {}, and has no new address yet", lost.addr());
-            DoctorLine::error("addresses", text, "`weft status ipam` shows why none can be allocated")
+            Finding::error(
+                Code::Other,
+                "addresses",
+                text,
+                "`weft status ipam` shows why none can be allocated",
+            )
         });
         let stranded = self.iter().filter(|attachment| attachment.has_lost_gateway).map(|attachment| {
             let name = attachment.name();
             let text = format!("the gateway of {name} is an address that this host has given up");
-            DoctorLine::error("attachment", text, "restart that container")
+            Finding::error(Code::Other, "attachment", text, "restart that container")
         });
         self.duplicates.lines(self.settings.me).chain(unreplaced).chain(stranded)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_api::DoctorLine;
+use weft_api::{Code, Finding};
 use weft_gossip::{ClusterEntries, ClusterEntry, EntryChange, Membership, PeerName};
 
 use crate::containers::entries::Reservation;
@@ -53,10 +53,10 @@ pub(crate) fn conflict(entry: &ClusterEntry) -> Option<String> {
 }
 
 /// Returns a warning for each entry whose last write has discarded a concurrent one.
-pub(crate) fn conflict_lines(entries: &ClusterEntries) -> impl Iterator<Item = DoctorLine> {
+pub(crate) fn conflict_lines(entries: &ClusterEntries) -> impl Iterator<Item = Finding> {
     let advice = "apply or remove it again on any host, as it should be; `weft entries renew` accepts all entries as they are";
     let conflicts = entries.in_force().filter_map(conflict).take(CONFLICT_LIMIT);
-    conflicts.map(move |text| DoctorLine::warning("entries", text, advice))
+    conflicts.map(move |text| Finding::warning(Code::Other, "entries", text, advice))
 }
 
 /// Logs a change, with the host that made it.

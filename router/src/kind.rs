@@ -27,4 +27,5 @@ pub(crate) enum Kind {
     VxlanSource = 28,
     Naming = 29,
     NotServing = 30,
+    HostInstallation = 40,
 }

@@ -26,7 +26,7 @@ use crate::api::Call;
 use crate::config::Settings;
 use addresses::Addresses;
 use datapath::{Datapaths, Size};
-use entries::RemoveAfter;
+use entries::{HostInstallation, RemoveAfter};
 pub use launch::Launch;
 use network::{Forwarding, Network, naming};
 use ping::Pings;
@@ -99,6 +99,7 @@ impl Peers {
         let mut mesh = Mesh::new(config.mesh, config.mesh_entropy, now);
         mesh.vacate_targets(config.vacant_targets.iter().filter_map(|target| target.parse().ok()));
         mesh.set(&(), config.remove_after.map(RemoveAfter).as_ref(), now);
+        mesh.set(&(), Some(&HostInstallation(settings.host.installation.clone())), now);
         let mut allocator = config
             .ipam
             .map(|ipam| Allocator::new(ipam, settings.me, settings.nickname.clone(), config.seed, now));

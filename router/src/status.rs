@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{
-    Attachment, Counter, DoctorLine, Endpoint, Ipam, IpamState, Metrics, Owner, Report, Severity, Status,
+    Attachment, Code, Counter, Diagnosis, Endpoint, Ipam, IpamState, Metrics, Owner, Problem, Report, Status,
     ThisPeer,
 };
 use weft_fastpath::Component;
@@ -77,7 +77,6 @@ impl Overview<'_> {
             exposed: self.exposed(),
             drops: drops::totals(self.observed),
             container_drops: self.container_drops().list(),
-            warnings: self.warnings(),
             bridge: self.settings.kernel.bridge.to_string(),
             dns: self.answers_names().then(|| weft_api::DNS_ADDRESS.to_string()),
             bad_links: status::bad_links(self.network),
@@ -85,7 +84,7 @@ impl Overview<'_> {
             cluster_id: self.network.mesh.cluster_id().map(|id| id.to_string()),
             egress: self.vips.egress(self.network),
             policies: self.policies.status(self.network),
-            problems: self.health().into_iter().filter(|line| line.severity >= Severity::Warning).collect(),
+            problems: Diagnosis::new(self.health(), &self.settings.nickname).problems,
         }
     }
 
@@ -148,26 +147,6 @@ impl Overview<'_> {
 
     fn container_drops(&self) -> ByContainer {
         ByContainer::new(self.observed, self.containers, self.settings)
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if self.network.mesh.psk().is_open() {
-            let reason = without_secret(self.network.mesh.psk());
-            warnings.push(format!("{reason}: anyone can join the mesh, and frames are unencrypted"));
-        }
-        warnings.extend(self.network.shared_macs());
-        if let Some(Err(error)) = self.updates.check(Component::Bridge) {
-            warnings.push(format!("the bridge cannot be set up: {error}"));
-        }
-        warnings.extend(self.faults());
-        if let Some(Err(error)) = &self.observed.name_server {
-            warnings.push(format!("the DNS server for containers is not running: {error}"));
-        }
-        if self.cannot_save {
-            warnings.push("the state cannot be written: new containers and addresses are refused".to_owned());
-        }
-        warnings
     }
 
     /// Returns a warning for each peer whose IPAM range or IPv6 prefix differs from this router's.
@@ -246,7 +225,7 @@ impl Overview<'_> {
     }
 
     /// Reports the routers of other clusters that this router reaches, or that it has recently had a refusal with.
-    fn split(&self) -> Option<DoctorLine> {
+    fn split(&self) -> Option<Problem> {
         let peers: Vec<PeerName> =
             self.network.reachable().filter(|peer| self.network.is_other_cluster(*peer)).collect();
         let names: Vec<String> = peers.iter().map(|peer| self.network.nickname(*peer)).collect();
@@ -255,7 +234,7 @@ impl Overview<'_> {
             [one] => format!("{one} belongs to another cluster; the two cannot be joined"),
             many => format!("{} belong to another cluster; the two cannot be joined", many.join(", ")),
         };
-        Some(DoctorLine::error("addresses", text, SPLIT_ADVICE).about(peers))
+        Some(Problem::error(Code::Other, "addresses", text, SPLIT_ADVICE).about(peers))
     }
 
     fn owner(&self, name: PeerName, addresses: u64) -> Owner {

@@ -18,6 +18,7 @@ pub mod frames;
 pub mod kernel;
 pub mod machine;
 pub mod policies;
+pub mod problems;
 pub mod sniff;
 pub mod starve;
 pub mod stray;

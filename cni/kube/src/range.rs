@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use serde_json::Value;
-use weft_api::DoctorLine;
+use weft_api::{Code, Problem};
 
 /// The prefix length of candidate pod ranges. Before Kubernetes 1.33, a /12 is also the largest allowed service CIDR.
 const PREFIX: u8 = 12;
@@ -44,7 +44,7 @@ impl Networks {
     }
 
     /// Returns an error for `weft doctor` if the service CIDR overlaps this range.
-    pub fn collision(&self, range: Ipv4Net) -> Option<DoctorLine> {
+    pub fn collision(&self, range: Ipv4Net) -> Option<Problem> {
         let services = self.certain().into_iter().find(|services| overlap(range, *services))?;
         let text = format!(
             "the pod range {range} overlaps the service CIDR ({services}): pods cannot reach those services"
@@ -53,17 +53,22 @@ impl Networks {
         let advice = format!(
             "set another WEFT_RANGE{example}; running pods can stay, see \"Pod CIDR\" in docs/kubernetes.md"
         );
-        Some(DoctorLine::error("range", text, advice))
+        Some(Problem::error(Code::Other, "range", text, advice))
     }
 
     /// Returns a warning for `weft doctor` if kube-proxy's `clusterCIDR` does not cover this range.
-    pub fn outside_cluster_cidr(&self, range: Ipv4Net) -> Option<DoctorLine> {
+    pub fn outside_cluster_cidr(&self, range: Ipv4Net) -> Option<Problem> {
         let proxy = self.proxy.filter(|proxy| !proxy.contains(&range))?;
         let text = format!(
             "kube-proxy's clusterCIDR is {proxy}, so it masquerades other pods: service backends and their policies \
              see a node's address instead of the client's"
         );
-        Some(DoctorLine::warning("range", text, format!("set clusterCIDR of kube-proxy to {range}")))
+        Some(Problem::warning(
+            Code::Other,
+            "range",
+            text,
+            format!("set clusterCIDR of kube-proxy to {range}"),
+        ))
     }
 
     /// Returns the ranges that are known to be part of the service CIDR.
@@ -156,7 +161,7 @@ mod tests {
         for services in ["10.43.0.0/16", "10.43.0.1"] {
             let k3s = networks(services, "10.42.0.0/16");
             let collision = k3s.collision(net("10.32.0.0/12")).unwrap();
-            assert!(!collision.ok && collision.advice.unwrap().contains("such as 10.42.0.0/16"));
+            assert!(collision.is_error() && collision.remedy.text.contains("such as 10.42.0.0/16"));
             assert!(k3s.outside_cluster_cidr(net("10.32.0.0/12")).is_some());
             assert_eq!(
                 (k3s.collision(net("10.42.0.0/17")), k3s.outside_cluster_cidr(net("10.42.0.0/17"))),

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ApiError, CniAttached, DeniedConnection, DoctorLine, Endpoint, Metrics, PolicyVerdict, PolicyView, Pong,
+    ApiError, CniAttached, DeniedConnection, Diagnosis, Endpoint, Metrics, PolicyVerdict, PolicyView, Pong,
     Report, Status,
 };
 
@@ -22,7 +22,7 @@ pub enum Response {
     /// Status and counters.
     Metrics(Box<Metrics>),
     /// The results of all `weft doctor` checks.
-    Doctor(Vec<DoctorLine>),
+    Doctor(Diagnosis),
     /// The pending kernel changes, in the order in which the router would apply them.
     Plan(Vec<String>),
     /// A peer's reply to a ping.

@@ -58,7 +58,7 @@ pub use names::{
 pub use netns::{Descriptors, Namespace, NetnsError};
 pub use policy::{DEFAULT_POLICY_SET, DeniedConnection, PolicyStatus, PolicyVerdict, PolicyView};
 pub use reach::{Endpoint, Pong};
-pub use report::{CallTimes, Counter, DoctorLine, Metrics, Report, Severity};
+pub use report::{CallTimes, Counter, Metrics, Report};
 pub use request::{Attach, Request, attachment_id};
 pub use status::{
     Attachment, AttachmentState, BadLink, Connection, ConnectionState, ContainerDrops, Datapath, Direction,
@@ -67,3 +67,9 @@ pub use status::{
 pub use sys::receive;
 pub use token::{Token, TokenError};
 pub use weft_policy::{ContainerLabels, selectable_labels};
+pub use weft_problem::{
+    Check, Code, Command, Diagnosis, Finding, Host, Installation, Problem, Remedy, Severity,
+};
+
+/// The path of the router's API socket, unless it is configured.
+pub const DEFAULT_SOCKET: &str = "/run/weft/weft.sock";

@@ -1,10 +1,10 @@
-//! The bug report, the counters, and the results of `weft doctor`.
+//! The bug report and the counters.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Attachment, Status};
+use crate::{Attachment, Diagnosis, Status};
 
 /// The diagnostic data for a bug report. It contains no secrets.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub struct Report {
     /// The kernel changes that the router would apply now.
     pub plan: Vec<String>,
     /// The results of all `weft doctor` checks.
-    pub doctor: Vec<DoctorLine>,
+    pub doctor: Diagnosis,
     /// The last lines of the log, oldest first.
     pub log: Vec<String>,
 }
@@ -70,84 +70,4 @@ pub struct Counter {
     pub labels: BTreeMap<String, String>,
     /// The current value.
     pub value: u64,
-}
-
-/// How serious the result of a check is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Severity {
-    /// The check found no problem.
-    Info,
-    /// The check could not be run.
-    Skipped,
-    /// The checked component works, but is degraded.
-    Warning,
-    /// The checked component does not work.
-    Error,
-}
-
-/// The result of one check of `weft doctor`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DoctorLine {
-    /// What was checked, in a word or two.
-    pub check: String,
-    /// False if the check failed; `weft doctor` then exits with 1.
-    pub ok: bool,
-    /// How serious the result is.
-    pub severity: Severity,
-    /// A description of the check's result.
-    pub message: String,
-    /// What the user should do.
-    pub advice: Option<String>,
-    /// The names of the affected peers, if the problem concerns only specific peers.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub peers: Vec<String>,
-}
-
-impl DoctorLine {
-    /// A check that found no problem.
-    pub fn fine(check: impl Into<String>, message: impl Into<String>) -> Self {
-        Self {
-            check: check.into(),
-            ok: true,
-            severity: Severity::Info,
-            message: message.into(),
-            advice: None,
-            peers: Vec::new(),
-        }
-    }
-
-    /// A check that could not be run; the message says why.
-    pub fn skipped(check: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { severity: Severity::Skipped, ..Self::fine(check, message) }
-    }
-
-    /// Creates the result for a check that found a component working but degraded.
-    pub fn warning(check: impl Into<String>, message: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self {
-            check: check.into(),
-            ok: true,
-            severity: Severity::Warning,
-            message: message.into(),
-            advice: Some(advice.into()),
-            peers: Vec::new(),
-        }
-    }
-
-    /// A check that failed.
-    pub fn error(check: impl Into<String>, message: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self {
-            check: check.into(),
-            ok: false,
-            severity: Severity::Error,
-            message: message.into(),
-            advice: Some(advice.into()),
-            peers: Vec::new(),
-        }
-    }
-    /// Sets the affected peers.
-    #[must_use]
-    pub fn about(self, peers: impl IntoIterator<Item = impl ToString>) -> Self {
-        Self { peers: peers.into_iter().map(|peer| peer.to_string()).collect(), ..self }
-    }
 }

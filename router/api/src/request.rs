@@ -11,8 +11,8 @@ use weft_policy::ContainerLabels;
 use weft_policy::Policies;
 
 use crate::{
-    ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerHeartbeat, DoctorLine, Namespace,
-    PodAddresses, ServiceAddress,
+    ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerHeartbeat, Namespace, PodAddresses,
+    Problem, ServiceAddress,
 };
 
 /// Longest timeout of any request, in milliseconds: one hour.
@@ -216,7 +216,7 @@ pub enum Request {
     /// `Response::Done`.
     SetProblems {
         /// The problems to show in `weft status` and `weft doctor`.
-        problems: Vec<DoctorLine>,
+        problems: Vec<Problem>,
     },
     /// Replace the VIPs of Kubernetes `LoadBalancer` services. Answered with `Response::Done`.
     SetServices {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use serde::{Deserialize, Serialize};
 use weft_policy::ContainerLabels;
 
-use crate::{DoctorLine, Egress, PodName, PolicyStatus, Published};
+use crate::{Egress, PodName, PolicyStatus, Problem, Published};
 
 /// The status of a router and what it knows about the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -34,15 +34,12 @@ pub struct Status {
     /// The number of frames dropped since the start, by reason.
     #[serde(default)]
     pub drops: BTreeMap<String, u64>,
-    /// Descriptions of current problems, each with a suggested fix.
-    #[serde(default)]
-    pub warnings: Vec<String>,
     /// The name of the bridge that connects the containers of this host.
     #[serde(default)]
     pub bridge: String,
-    /// The problems that `weft doctor` would report, excluding those found by its host checks.
+    /// What is wrong, causes first. `weft doctor` adds the results of its active checks.
     #[serde(default)]
-    pub problems: Vec<DoctorLine>,
+    pub problems: Vec<Problem>,
     /// The address of the DNS server for local containers; `None` if the router does not serve DNS.
     #[serde(default)]
     pub dns: Option<String>,

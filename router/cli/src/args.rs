@@ -23,7 +23,7 @@ pub(super) struct Args {
         global = true,
         value_name = "PATH",
         env = "WEFT_SOCKET",
-        default_value = "/run/weft/weft.sock"
+        default_value = weft_api::DEFAULT_SOCKET
     )]
     pub socket: PathBuf,
     /// Config file [default: /etc/weft/weft.toml]

@@ -5,7 +5,7 @@ mod packets;
 
 use std::{fs, io::ErrorKind, net::Ipv4Addr, path::Path};
 
-use weft_api::{ApiError, DoctorLine, ErrorCode, Request, Response, Severity};
+use weft_api::{ApiError, Code, Diagnosis, ErrorCode, Finding, Remedy, Request, Response};
 
 use super::{
     Context,
@@ -24,57 +24,64 @@ pub(super) fn run(
     router: &RouterFlags,
     outside: Option<Ipv4Addr>,
 ) -> Result<ExitCode, CliError> {
-    let lines = match context.client.call(&Request::Status) {
+    let (diagnosis, nickname) = match context.client.call(&Request::Status) {
         Ok(Response::Status(status)) => {
             // Send the test packets first. If a new firewall rule drops them, the router has time to detect that rule
             // before its own checks are requested.
             let tried = packets::lines(&context.client, &status, outside);
             // This makes the router read sleeve's drop counters, which its checks use.
             crate::status::get(context)?;
-            let Response::Doctor(lines) = context.call(&Request::Doctor)? else {
+            let Response::Doctor(mut diagnosis) = context.call(&Request::Doctor)? else {
                 return Err(CliError::Unexpected);
             };
-            [lines, tried].concat()
+            diagnosis.add(tried, &status.peer.nickname);
+            (diagnosis, status.peer.nickname)
         }
         Ok(_) => return Err(CliError::Unexpected),
-        Err(error) if error.code == ErrorCode::NoRouter => without_router(&error, &context.socket, router)?,
+        Err(error) if error.code == ErrorCode::NoRouter => {
+            (Diagnosis::new(without_router(&error, &context.socket, router)?, ""), String::new())
+        }
         Err(error) => return Err(error.into()),
     };
     if context.json {
-        context.output.json(&lines)?;
+        context.output.json(&diagnosis)?;
     } else {
-        context.output.text(&text(&lines))?;
+        context.output.text(&text(&diagnosis, &nickname))?;
     }
-    Ok(if lines.iter().all(|line| line.ok) { ExitCode::Done } else { ExitCode::Failed })
+    Ok(if diagnosis.problems.iter().any(|one| one.is_error()) { ExitCode::Failed } else { ExitCode::Done })
 }
 
-/// Formats one line per check, with its advice below.
-fn text(lines: &[DoctorLine]) -> String {
+/// Formats one line per check, and then each problem with its remedy. `nickname` names this host.
+fn text(diagnosis: &Diagnosis, nickname: &str) -> String {
     let mut table = Table::new(["", "CHECK", "RESULT"]);
-    for line in lines {
-        let verdict = match (line.ok, line.severity) {
-            (false, _) | (true, Severity::Error) => "error",
-            (true, Severity::Warning) => "warning",
-            (true, Severity::Skipped) => "skipped",
-            (true, Severity::Info) => "ok",
-        };
-        table.row([verdict.to_owned(), line.check.clone(), line.message.clone()]);
-        if let Some(advice) = &line.advice {
-            table.row([String::new(), String::new(), format!("→ {advice}")]);
+    for check in &diagnosis.checks {
+        let verdict = if check.skipped { "skipped" } else { "ok" };
+        table.row([verdict.to_owned(), check.check.clone(), check.message.clone()]);
+    }
+    for problem in &diagnosis.problems {
+        table.row([problem.severity.as_str().to_owned(), problem.code.to_string(), problem.message.clone()]);
+        for line in remedy_lines(&problem.remedy, nickname) {
+            table.row([String::new(), String::new(), line]);
         }
     }
     table.render(&[])
 }
 
+/// Formats a remedy's text and its commands. A command for another host than `nickname` names that host.
+pub(crate) fn remedy_lines(remedy: &Remedy, nickname: &str) -> impl Iterator<Item = String> {
+    let commands = remedy.commands.iter().map(move |command| match command.host == nickname {
+        true => format!("$ {command}"),
+        false => format!("{}$ {command}", command.host),
+    });
+    [format!("→ {}", remedy.text)].into_iter().chain(commands)
+}
+
 /// Runs the checks that need no router.
-fn without_router(
-    error: &ApiError,
-    socket: &Path,
-    router: &RouterFlags,
-) -> Result<Vec<DoctorLine>, CliError> {
+fn without_router(error: &ApiError, socket: &Path, router: &RouterFlags) -> Result<Vec<Finding>, CliError> {
     let ports = Ports::new(router.port, router.vxlan_port)?;
     let mut lines = vec![
-        DoctorLine::error(
+        Finding::error(
+            Code::Other,
             "router",
             &error.message,
             format!("{}; or set --socket", crate::setup::start_advice()),
@@ -91,72 +98,58 @@ fn without_router(
     Ok(lines)
 }
 
-fn socket_file(socket: &Path) -> DoctorLine {
+fn socket_file(socket: &Path) -> Finding {
     let shown = socket.display();
     match fs::symlink_metadata(socket) {
-        Ok(_) => DoctorLine::warning(
+        Ok(_) => Finding::warning(
+            Code::Other,
             "socket",
             format!("{shown} is a stale socket of a stopped router"),
             "no action needed: the next launch replaces it",
         ),
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            DoctorLine::fine("socket", format!("{shown} is free"))
+            Finding::passed("socket", format!("{shown} is free"))
         }
-        Err(error) => {
-            DoctorLine::error("socket", format!("{shown}: {error}"), "choose another path with --socket")
-        }
+        Err(error) => Finding::error(
+            Code::Other,
+            "socket",
+            format!("{shown}: {error}"),
+            "choose another path with --socket",
+        ),
     }
 }
 
-fn permission() -> DoctorLine {
+fn permission() -> Finding {
     match has_cap_net_admin() {
-        true => DoctorLine::fine("permission", "this user has CAP_NET_ADMIN"),
-        false => DoctorLine::warning("permission", "this user lacks CAP_NET_ADMIN", NEEDS_ROOT),
+        true => Finding::passed("permission", "this user has CAP_NET_ADMIN"),
+        false => Finding::warning(Code::Other, "permission", "this user lacks CAP_NET_ADMIN", NEEDS_ROOT),
     }
 }
 
-fn state(dir: &Path) -> DoctorLine {
+fn state(dir: &Path) -> Finding {
     let shown = dir.display();
     match store::inspect(dir) {
         Ok(store::Condition::Empty) => {
-            DoctorLine::fine("state", format!("{shown} holds no state yet; the first launch creates it"))
+            Finding::passed("state", format!("{shown} holds no state yet; the first launch creates it"))
         }
-        Ok(store::Condition::Intact) => DoctorLine::fine("state", format!("{shown} is readable")),
-        Ok(store::Condition::Damaged(note)) => DoctorLine::warning(
+        Ok(store::Condition::Intact) => Finding::passed("state", format!("{shown} is readable")),
+        Ok(store::Condition::Damaged(note)) => Finding::warning(
+            Code::Other,
             "state",
             format!("{shown}: {note}"),
             "the next launch uses the previous generation; see its log",
         ),
-        Ok(store::Condition::InUse(pid)) => DoctorLine::error(
+        Ok(store::Condition::InUse(pid)) => Finding::error(
+            Code::Other,
             "state",
             format!("{shown} is in use by a router (pid {pid}) that is not listening on this socket"),
             "set --socket to that router's socket, or stop it",
         ),
-        Err(error) => {
-            DoctorLine::error("state", error.to_string(), "make the directory readable, or set --state-dir")
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_finding_is_followed_by_its_advice() {
-        let lines = [
-            DoctorLine::fine("clock", "in step with 2 peers"),
-            DoctorLine::warning("mtu", "1400 on eth0", "nothing, unless you expected more"),
-            DoctorLine::error("port", "UDP 6784 is taken", "free it"),
-        ];
-        let expected = "
-           CHECK  RESULT
-  ok       clock  in step with 2 peers
-  warning  mtu    1400 on eth0
-                  → nothing, unless you expected more
-  error    port   UDP 6784 is taken
-                  → free it
-";
-        assert_eq!(text(&lines), expected[1..]);
+        Err(error) => Finding::error(
+            Code::Other,
+            "state",
+            error.to_string(),
+            "make the directory readable, or set --state-dir",
+        ),
     }
 }

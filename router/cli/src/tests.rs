@@ -219,8 +219,8 @@ fn doctor_works_without_a_router() {
     assert!(text.contains("UDP 6784"), "{text}");
     let (code, text) = weft(&format!("{NO_ROUTER} doctor -o json"));
     assert_eq!(code, ExitCode::Failed);
-    let lines: Vec<weft_api::DoctorLine> = serde_json::from_str(&text).unwrap();
-    assert!(lines.iter().any(|line| line.check == "router" && !line.ok && line.advice.is_some()));
+    let diagnosis: weft_api::Diagnosis = serde_json::from_str(&text).unwrap();
+    assert!(diagnosis.problems.iter().any(|problem| problem.subject == "router" && problem.is_error()));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_api::Response;
+use weft_api::{Host, Response};
 use weft_fastpath::nat::Reserved;
 use weft_fastpath::{BridgeName, MacAddr, PortLimits};
 use weft_gossip::PeerName;
@@ -41,6 +41,8 @@ pub(crate) struct Settings {
     pub(crate) version: String,
     pub(crate) me: PeerName,
     pub(crate) nickname: String,
+    /// This host, for the commands of remedies.
+    pub(crate) host: Host,
     pub(crate) site: String,
     pub(crate) gateway: bool,
 }

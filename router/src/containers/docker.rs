@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use weft_api::{DNS_ADDRESS, DockerHeartbeat, DoctorLine};
+use weft_api::{Code, DNS_ADDRESS, DockerHeartbeat, Finding};
 
 use super::Containers;
 use super::attachments::Attachment;
@@ -44,12 +44,12 @@ impl DockerPlugin {
     }
 
     /// Returns the plugin's health; `None` if it is neither running nor needed.
-    pub(crate) fn line(&self, containers: &Containers, now: Instant) -> Option<DoctorLine> {
+    pub(crate) fn line(&self, containers: &Containers, now: Instant) -> Option<Finding> {
         let has_containers = containers.iter().any(Attachment::is_docker);
         let is_needed = has_containers || containers.host().has_docker_networks;
         if now.saturating_duration_since(self.since) > TIMEOUT {
             return is_needed.then(|| {
-                DoctorLine::error(
+                Finding::error(Code::Other,
                     CHECK,
                     "weft-docker is not responding: Docker cannot start containers on Weft networks, and those that stop keep their names",
                     "run `systemctl restart weft-docker`, or without systemd start weft-docker again; its log says why it stopped",
@@ -57,20 +57,21 @@ impl DockerPlugin {
             });
         }
         match &self.last {
-            None => is_needed.then(|| DoctorLine::skipped(CHECK, "weft-docker has not reported yet")),
-            Some(DockerHeartbeat { error: Some(error), .. }) if has_containers => Some(DoctorLine::warning(
+            None => is_needed.then(|| Finding::skipped(CHECK, "weft-docker has not reported yet")),
+            Some(DockerHeartbeat { error: Some(error), .. }) if has_containers => Some(Finding::warning(
+                Code::Other,
                 CHECK,
                 format!(
                     "weft-docker cannot follow Docker's containers, so their names may be wrong: {error}"
                 ),
                 "start Docker, or pass its socket to weft-docker with --docker",
             )),
-            Some(_) => Some(DoctorLine::fine(CHECK, "weft-docker is running")),
+            Some(_) => Some(Finding::passed(CHECK, "weft-docker is running")),
         }
     }
 
     /// Names the containers that do not use the router's DNS server.
-    pub(crate) fn dns_line(&self, containers: &Containers) -> Option<DoctorLine> {
+    pub(crate) fn dns_line(&self, containers: &Containers) -> Option<Finding> {
         let ids = &self.last.as_ref()?.without_dns;
         let names: BTreeSet<String> =
             containers.iter().filter(|one| ids.contains(&one.key.id)).map(Attachment::name).collect();
@@ -78,7 +79,7 @@ impl DockerPlugin {
         let (named, more) = names.split_at(names.len().min(NAMED));
         let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
         (!named.is_empty()).then(|| {
-            DoctorLine::warning(
+            Finding::warning(Code::Other,
                 CHECK,
                 format!("{}{more} cannot resolve the names of containers on other hosts", named.join(", ")),
                 format!(

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
 
-use weft_api::{DoctorLine, Duplicate, Settlement};
+use weft_api::{Code, Duplicate, Finding, Settlement};
 use weft_gossip::PeerName;
 use weft_ipam::arbiter::{Claim, Lessee};
 
@@ -57,7 +57,7 @@ impl Duplicates {
     }
 
     /// Returns a line of `weft doctor` for each current duplicate.
-    pub(crate) fn lines(&self, me: PeerName) -> impl Iterator<Item = DoctorLine> {
+    pub(crate) fn lines(&self, me: PeerName) -> impl Iterator<Item = Finding> {
         self.current.iter().map(move |((_, _, lost_by), duplicate)| {
             let Duplicate { address, winner, loser, settlement, .. } = duplicate;
             let (outcome, advice) = match settlement {
@@ -80,9 +80,9 @@ impl Duplicates {
             };
             let text = format!("duplicate address {address}: {winner} keeps it, and {outcome}");
             if *lost_by == me && *settlement != Settlement::Replaced {
-                DoctorLine::error("addresses", text, advice)
+                Finding::error(Code::Other, "addresses", text, advice)
             } else {
-                DoctorLine::warning("addresses", text, advice)
+                Finding::warning(Code::Other, "addresses", text, advice)
             }
         })
     }

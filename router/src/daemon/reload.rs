@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use weft_api::DoctorLine;
+use weft_api::{Code, Finding};
 use weft_gossip::TransportKind;
 
 use super::settings::{plaintext, psk};
@@ -32,7 +32,7 @@ pub struct ConfigSource {
 pub(super) struct Reloader {
     pub(super) config: Config,
     pub(super) source: ConfigSource,
-    pub(super) problem: Option<DoctorLine>,
+    pub(super) problem: Option<Finding>,
 }
 
 impl Reloader {
@@ -45,13 +45,18 @@ impl Reloader {
                 (!needs_restart.is_empty()).then(|| {
                     let text = format!("changed settings need a restart: {}", needs_restart.join(", "));
                     tracing::warn!("{text}");
-                    DoctorLine::warning("config", text, "run `systemctl restart weft`")
+                    Finding::warning(Code::Other, "config", text, "run `systemctl restart weft`")
                 })
             }
             Err(error) => {
                 let text = format!("the reload failed and changed nothing: {error}");
                 tracing::error!("{text}");
-                Some(DoctorLine::error("config", text, "correct the file, and run `systemctl reload weft`"))
+                Some(Finding::error(
+                    Code::Other,
+                    "config",
+                    text,
+                    "correct the file, and run `systemctl reload weft`",
+                ))
             }
         };
         node.show_config(&self.config, self.problem.clone());

@@ -6,6 +6,7 @@ use std::num::NonZero;
 
 use anyhow::Context as _;
 use rand::TryRng as _;
+use weft_api::Installation;
 use weft_dns::{NameServer, Zone};
 use weft_fastpath::nat::{HostPort, Protocol, Reserved};
 use weft_fastpath::{MacAddr, NativeRouting};
@@ -124,6 +125,19 @@ pub(super) fn identity(config: &Config, store: &Store) -> anyhow::Result<Identit
     Ok(Identity::from_secret(key))
 }
 
+/// Finds out how this router is run. The DaemonSet names its pod in the environment, and systemd its main process.
+fn installation(config: &Config) -> Installation {
+    let pid = std::process::id();
+    if let (Ok(namespace), Ok(pod)) = (std::env::var("WEFT_POD_NAMESPACE"), std::env::var("WEFT_POD_NAME")) {
+        return Installation::DaemonSet { namespace, pod };
+    }
+    if std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|main| main == pid.to_string()) {
+        return Installation::Service;
+    }
+    let socket = config.socket.display().to_string();
+    Installation::Manual { pid, socket: (socket != weft_api::DEFAULT_SOCKET).then_some(socket) }
+}
+
 fn suites(cipher: Cipher) -> Suites {
     match cipher {
         Cipher::Auto => dataplane::accepted_suites(),
@@ -190,6 +204,7 @@ pub(super) fn node_config(
         kernel,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         seed: u64::from_le_bytes(first(random())),
+        installation: installation(config),
         policies: crate::policy::PolicyStart::default(),
         mesh_entropy: entropy(),
         sleeve_entropy: entropy(),

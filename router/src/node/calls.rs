@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use weft_api::{
-    ApiError, CniLease, CniName, ContainerLabels, DockerHeartbeat, DoctorLine, PodAddresses, Request,
-    Response, ServiceAddress, Vips, selectable_labels,
+    ApiError, CniLease, CniName, ContainerLabels, DockerHeartbeat, PodAddresses, Problem, Request, Response,
+    ServiceAddress, Vips, selectable_labels,
 };
 use weft_policy::Policies;
 use weft_sleeve::dataplane::Command;
@@ -324,7 +324,7 @@ impl Calls<'_> {
         Ok(Success::Applied(Pending::Policies(Vec::new())))
     }
 
-    fn set_problems(&mut self, problems: &[DoctorLine]) -> Success {
+    fn set_problems(&mut self, problems: &[Problem]) -> Success {
         self.observed.kube_problems = problems.to_vec();
         Success::Now(done())
     }

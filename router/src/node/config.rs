@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use weft_api::{Host, Installation};
 use weft_gossip::{Entropy, MeshConfig};
 use weft_ipam::AllocatorConfig;
 
@@ -26,6 +27,8 @@ pub struct NodeConfig {
     pub kernel: KernelConfig,
     /// The version that `status` reports.
     pub version: String,
+    /// How the router is run.
+    pub installation: Installation,
     /// The seed for the allocator's random choices and for the initial version of the policy marks.
     pub seed: u64,
     /// The circumstances of this start that affect network policies.
@@ -45,6 +48,7 @@ impl NodeConfig {
             version: self.version.clone(),
             me: self.mesh.identity.name(),
             nickname: self.mesh.nickname.clone(),
+            host: Host { nickname: self.mesh.nickname.clone(), installation: self.installation.clone() },
             site: self.mesh.site.clone(),
             gateway: self.mesh.gateway.is_some(),
         }

@@ -304,7 +304,14 @@ impl LocalHost {
             ..containers.desired_links()
         };
         let names = containers.iter().filter_map(|one| Some((one.key.port()?, one.name()))).collect();
-        DesiredHost { links, names, rules, enforcement, policy_hash }
+        DesiredHost {
+            nickname: self.settings.nickname.clone(),
+            links,
+            names,
+            rules,
+            enforcement,
+            policy_hash,
+        }
     }
 
     /// Returns the output that reports a detached container.

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use weft_api::DoctorLine;
+use weft_api::Finding;
 use weft_gossip::{Psk, Target};
 
 use super::Node;
@@ -32,7 +32,7 @@ impl Node {
     }
 
     /// Sets the configuration that `weft report` shows, and the problem of the latest reload for `weft status`.
-    pub fn show_config(&mut self, config: &Config, problem: Option<DoctorLine>) {
+    pub fn show_config(&mut self, config: &Config, problem: Option<Finding>) {
         self.observed.configuration = config.describe();
         self.observed.reload_problem = problem;
     }

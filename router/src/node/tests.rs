@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use weft_api::{Attach, ErrorCode, Request};
+use weft_api::{Attach, Code, ErrorCode, Request};
 use weft_fastpath::{AttachedLink, BridgeName, Component, PortId, Problem};
 use weft_gossip::{BootId, Connected, Entropy, Identity, Incarnation, MeshConfig, Psk};
 use weft_ipam::AllocatorConfig;
@@ -129,6 +129,7 @@ impl Bench {
             },
             version: "test".into(),
             seed: 1,
+            installation: weft_api::Installation::Service,
             policies: crate::policy::PolicyStart::default(),
             mesh_entropy: Entropy::seeded(1),
             sleeve_entropy: Entropy::seeded(2),
@@ -197,6 +198,24 @@ impl Bench {
         self.quiet();
         self.node.handle_kernel(KernelReport::Attached(call, Ok(())), self.now);
         self.quiet();
+    }
+
+    /// Checks that the status and the metrics both report a problem with this code, and returns it.
+    #[track_caller]
+    fn assert_problem(&self, code: Code) -> weft_api::Problem {
+        let metrics = self.node.metrics(self.now);
+        let json = serde_json::to_value(&metrics.status).unwrap();
+        let at = json["problems"].as_array().unwrap().iter().position(|one| one["code"] == code.as_str());
+        let problem = metrics.status.problems
+            [at.unwrap_or_else(|| panic!("no {code}: {:#}", json["problems"]))]
+        .clone();
+        let page = crate::status::io::http::metrics::encode(metrics, Vec::new()).unwrap();
+        assert!(page.contains(&format!(
+            "weft_problems{{code=\"{code}\",severity=\"{}\"}}",
+            problem.severity.as_str()
+        )));
+        assert!(code.has_commands() || problem.remedy.commands.is_empty(), "mark its code: {problem:?}");
+        problem
     }
 
     fn held(&self, id: &str) -> Vec<Ipv4Addr> {
@@ -282,7 +301,7 @@ fn with_a_full_disk_attaching_is_refused_and_later_it_works_again() {
     let refused = refused.unwrap();
     assert_eq!(refused.code, ErrorCode::NotNow);
     assert!(refused.message.contains("No space left"), "{}", refused.message);
-    assert!(!bench.node.status(bench.now).warnings.is_empty());
+    assert!(!bench.node.status(bench.now).problems.is_empty());
     bench.quiet();
     bench.attached("late");
     assert_eq!(bench.held("late").len(), 1);
@@ -462,8 +481,8 @@ fn one_failed_dial_is_not_reported_as_a_problem() {
             bench.node.handle_transport(Input::DialFailed { connection, error }, bench.now);
             dials += 1;
             let lines = bench.node.overview(bench.now).doctor();
-            let line = lines.iter().find(|line| line.message.contains("10.99.0.2")).unwrap();
-            assert!(dials == 2 || line.ok == (dials == 1), "after {dials} dials: {line:?}");
+            let line = lines.problems.iter().find(|line| line.message.contains("10.99.0.2")).unwrap();
+            assert!(dials == 2 || line.is_error() != (dials == 1), "after {dials} dials: {line:?}");
         }
         bench.now = bench.node.poll_timeout().unwrap().max(bench.now);
         bench.node.handle_timeout(bench.now);

@@ -91,3 +91,12 @@ impl RecordEntry for RemovalVote {
     const KIND: u16 = Kind::RemovalVote as u16;
     type Id = PeerName;
 }
+
+/// How a router is run, so that its peers can name the right commands for it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct HostInstallation(pub weft_api::Installation);
+
+impl RecordEntry for HostInstallation {
+    const KIND: u16 = Kind::HostInstallation as u16;
+    type Id = ();
+}

@@ -22,6 +22,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Instant;
 
+use weft_api::Host;
 use weft_fastpath::{MacAddr, Remote, Uplink};
 use weft_gossip::{CatchUp, ClusterId, Connected, Input, Mesh, PeerName, Record, RecordEntries};
 use weft_ipam::arbiter::{Arbiter, Lease, LeaseList, Lessee};
@@ -30,7 +31,7 @@ use weft_sleeve::dataplane::Command;
 
 use super::Output;
 use super::datapath::{self, Peer};
-use super::entries::Endpoint;
+use super::entries::{Endpoint, HostInstallation};
 use crate::config::Settings;
 use crate::reconcile::UpdateTracker;
 pub(crate) use forwarding::Forwarding;
@@ -366,6 +367,13 @@ impl Network {
         }
         sites.retain(|_, routers| routers.iter().all(|router| !self.mesh.reaches(router.name)));
         sites
+    }
+
+    /// Returns a router's host, for the commands of a remedy.
+    pub(crate) fn host(&self, peer: PeerName) -> Host {
+        let entry = self.mesh.record_entries(peer).and_then(|entries| entries.get(&()));
+        let installation = entry.map(|HostInstallation(installation)| installation).unwrap_or_default();
+        Host { nickname: self.nickname(peer), installation }
     }
 
     /// Returns a router's nickname, or its name if its record is unknown.

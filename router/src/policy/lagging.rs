@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_api::{DoctorLine, PolicyVerdict};
+use weft_api::{Code, Finding, PolicyVerdict};
 use weft_gossip::PeerName;
 
 use super::entries::{PolicyHash, PolicyState};
@@ -76,9 +76,9 @@ impl Lagging {
         PolicyVerdict { reason, lagging: self.nicknames(), ..verdict }
     }
 
-    pub(super) fn doctor(&self) -> Option<DoctorLine> {
+    pub(super) fn doctor(&self) -> Option<Finding> {
         let advice = "run `weft doctor` there; a host that is stopped or cut off catches up when it returns";
         let text = format!("the current network policies are {}", self.describe()?);
-        Some(DoctorLine::warning("policies", text, advice))
+        Some(Finding::warning(Code::Other, "policies", text, advice))
     }
 }

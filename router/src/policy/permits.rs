@@ -3,7 +3,7 @@
 //! [`permit`] is the only function that makes one. Its two arguments are proofs that only this module can construct:
 //! that the container's identity is final, and that the policies for it are known.
 
-use weft_api::DoctorLine;
+use weft_api::{Code, Finding};
 use weft_fastpath::Member;
 
 use super::LocalContainer;
@@ -74,11 +74,11 @@ impl Wait {
     }
 
     /// Returns the line of `weft doctor` about the containers that wait for this.
-    pub(super) fn line(self, containers: &[String]) -> DoctorLine {
+    pub(super) fn line(self, containers: &[String]) -> Finding {
         let (named, more) = containers.split_at(containers.len().min(NAMED));
         let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
         let text = format!("all traffic of {}{more} is dropped: {}", named.join(", "), self.reason());
-        DoctorLine::error("policies", text, self.advice())
+        Finding::error(Code::Other, "policies", text, self.advice())
     }
 }
 

@@ -1,6 +1,6 @@
 //! What `weft status` and `weft doctor` say about network policies.
 
-use weft_api::{DoctorLine, PolicyStatus};
+use weft_api::{Code, Finding, PolicyStatus};
 
 use super::PolicyEngine;
 use crate::peers::network::Network;
@@ -22,7 +22,7 @@ impl PolicyEngine {
         result: Option<Result<(), String>>,
         is_ready: bool,
         network: &Network,
-    ) -> Vec<DoctorLine> {
+    ) -> Vec<Finding> {
         let mut lines = Vec::from_iter(self.kernel_line(result));
         // A router that cannot attach containers yet already reports the peers that it waits for.
         if is_ready || self.had_policy {
@@ -35,20 +35,21 @@ impl PolicyEngine {
     }
 
     /// Reports whether the kernel has accepted the rules.
-    fn kernel_line(&self, result: Option<Result<(), String>>) -> Option<DoctorLine> {
+    fn kernel_line(&self, result: Option<Result<(), String>>) -> Option<Finding> {
         let (all, here) = (self.resolved.policies().policies.len(), self.enforcement.count());
         Some(match result {
-            Some(Err(error)) => DoctorLine::error(
+            Some(Err(error)) => Finding::error(
+                Code::Other,
                 "policies",
                 format!("{all} network policies are not in force: {error}"),
                 "until this is fixed, containers that these policies isolate cannot be attached; the router keeps trying",
             ),
             _ if all == 0 => return None,
-            None if here > 0 => DoctorLine::skipped(
+            None if here > 0 => Finding::skipped(
                 "policies",
                 format!("{all} network policies are being applied to the kernel"),
             ),
-            Some(Ok(())) | None => DoctorLine::fine(
+            Some(Ok(())) | None => Finding::passed(
                 "policies",
                 format!("{all} network policies; {here} containers here are isolated"),
             ),
@@ -56,19 +57,20 @@ impl PolicyEngine {
     }
 
     /// Reports policy sets that are unknown or may be out of date.
-    fn knowledge_line(&self, network: &Network) -> Option<DoctorLine> {
+    fn knowledge_line(&self, network: &Network) -> Option<Finding> {
         if network.is_catching_up() {
             return None;
         }
         if let Some(wait) = self.missing_sets {
             let text = format!("containers cannot be attached: {}", wait.reason());
-            return Some(DoctorLine::error("policies", text, wait.advice()));
+            return Some(Finding::error(Code::Other, "policies", text, wait.advice()));
         }
         let has_peers = network.mesh.records().next().is_some();
         let is_cut_off = has_peers && network.reachable().next().is_none();
         let has_sets = self.had_policy && !(self.kubernetes.is_in_use() && self.sets.is_empty());
         (has_sets && is_cut_off).then(|| {
-            DoctorLine::warning(
+            Finding::warning(
+                Code::Other,
                 "policies",
                 "using the last saved network policies, because no peer is reachable",
                 "restore the connection to a peer; changes made elsewhere do not apply here until then",

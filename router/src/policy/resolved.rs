@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use weft_api::{ApiError, DoctorLine, PodName, PolicyVerdict, PolicyView};
+use weft_api::{ApiError, Code, Finding, PodName, PolicyVerdict, PolicyView};
 use weft_policy::{Connection, Direction, Policies, Protocol, describe};
 
 use super::others::Gap;
@@ -90,23 +90,24 @@ impl Resolved {
     }
 
     /// Returns the lines of `weft doctor` about policies that are not enforced as written.
-    pub(super) fn warnings(&self) -> Vec<DoctorLine> {
+    pub(super) fn warnings(&self) -> Vec<Finding> {
         let Self { policies, gaps, closed } = self;
         let mut lines = Vec::new();
         lines.extend(policies.problems.iter().map(|problem| {
             let advice =
                 "correct the policy, or update Weft; a rule that Weft does not understand allows no traffic";
-            DoctorLine::warning("policies", problem.clone(), advice)
+            Finding::warning(Code::Other, "policies", problem.clone(), advice)
         }));
         lines.extend(policies.too_large.iter().map(|text| {
-            DoctorLine::warning(
+            Finding::warning(
+                Code::Other,
                 "policies",
                 text.clone(),
                 "use fewer rules, selectors and ports; docs/network-policy.md has the limits",
             )
         }));
         lines.extend(gaps.iter().map(|gap| {
-            DoctorLine::warning(
+            Finding::warning(Code::Other,
                 "policies",
                 gap.to_string(),
                 "remove that interface or filter it yourself; docs/network-policy.md says where policies are enforced",

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use blake2::{Blake2s256, Digest as _};
-use weft_api::{ApiError, ContainerLabels, DEFAULT_POLICY_SET, DoctorLine, container_name, split_name};
+use weft_api::{ApiError, Code, ContainerLabels, DEFAULT_POLICY_SET, Finding, container_name, split_name};
 use weft_gossip::{ClusterEntries, ClusterEntry, RecordEntry as _};
 use weft_policy::{Kind, Object, Objects, Pod, Policies, is_namespace, namespace_of};
 
@@ -99,14 +99,15 @@ impl PolicySets {
     }
 
     /// Returns an error for each unreadable entry.
-    pub(super) fn doctor(&self) -> impl Iterator<Item = DoctorLine> {
+    pub(super) fn doctor(&self) -> impl Iterator<Item = Finding> {
         self.unreadable.iter().map(|(id, error)| {
             let effect = if self.in_force.contains_key(id) {
                 "its previous version stays in force"
             } else {
                 "the containers that it could select have no network"
             };
-            DoctorLine::error(
+            Finding::error(
+                Code::Other,
                 "policies",
                 format!(
                     "cannot read policy/{} ({:.200}); {effect}",

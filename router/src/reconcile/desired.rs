@@ -28,6 +28,8 @@ use crate::config::Ports;
 /// The desired links and firewall of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredHost {
+    /// The router's nickname, for the commands of remedies.
+    pub nickname: String,
     /// Bridge, sleeve port, container ports and addresses.
     pub links: Desired,
     /// The name of each port's container, for messages.
@@ -364,6 +366,7 @@ mod tests {
         let [taken, other] = [1, 2].map(|last| Ipv4Addr::new(10, 32, 0, last));
         let links = Desired::new(BridgeName::default(), MacAddr::from_peer(1), 1450);
         let mut host = DesiredHost {
+            nickname: String::new(),
             links,
             names: BTreeMap::new(),
             rules: HostRules::default(),

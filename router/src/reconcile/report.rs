@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use weft_api::{DoctorLine, Report};
+use weft_api::{Diagnosis, Report};
 use weft_fastpath::MacAddr;
 use weft_fastpath::drops::Dropped;
 
@@ -15,7 +15,7 @@ use crate::api::CallId;
 #[derive(Clone, Debug)]
 pub enum Inspection {
     /// Append the host checks to these `weft doctor` lines.
-    Doctor(Vec<DoctorLine>),
+    Doctor(Diagnosis),
     /// List the changes needed to reach the desired state.
     Plan,
     /// Add the host checks and the planned kernel changes to this report.

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use weft_api::{ApiError, DoctorLine, Response};
+use weft_api::{ApiError, Code, Finding, Response};
 use weft_fastpath::vip::Nics;
 use weft_fastpath::{
     AttachedLink, Component, MacAddr, Nic, PortId, Problem, Problems, Remote, SecondaryInterfaces,
@@ -61,19 +61,19 @@ pub struct KernelStatus {
 impl KernelStatus {
     /// Returns the lines for `weft doctor` and `weft status`. Bridge, policies and native routing are reported
     /// elsewhere.
-    pub(crate) fn lines(&self) -> Vec<DoctorLine> {
+    pub(crate) fn lines(&self) -> Vec<Finding> {
         let mut lines = Vec::new();
         if self.has_vxlan {
-            lines.push(DoctorLine::fine("fastpath", "VXLAN and its source filter are set up"));
+            lines.push(Finding::passed("fastpath", "VXLAN and its source filter are set up"));
         }
         for (part, Problem { what, advice, is_serious }) in self.problems.iter() {
             if matches!(part, Component::Bridge | Component::Policies | Component::Native) {
                 continue;
             }
             lines.push(if *is_serious {
-                DoctorLine::error(part.name(), what, advice)
+                Finding::error(Code::Other, part.name(), what, advice.as_str())
             } else {
-                DoctorLine::warning(part.name(), what, advice)
+                Finding::warning(Code::Other, part.name(), what, advice.as_str())
             });
         }
         lines

@@ -2,7 +2,7 @@
 //!
 //! Every line that reports a problem says what to do about it.
 
-use weft_api::{DoctorLine, IpamState};
+use weft_api::{Code, Diagnosis, Finding, IpamState};
 use weft_fastpath::Component;
 use weft_gossip::PeerName;
 use weft_ipam::{Allocator, address::Span};
@@ -22,18 +22,18 @@ const NEARLY_FULL: usize = 90;
 
 impl Overview<'_> {
     /// Returns the health checks, and the warnings that `weft status` omits because their cause may be intended.
-    pub(crate) fn doctor(&self) -> Vec<DoctorLine> {
+    pub(crate) fn doctor(&self) -> Diagnosis {
         let without_dns = self.docker.dns_line(self.containers).filter(|_| self.answers_names());
         let forbidden = self.container_drops().rule_lines(self.now);
-        self.health().into_iter().chain(without_dns).chain(forbidden).collect()
+        Diagnosis::new(self.health().into_iter().chain(without_dns).chain(forbidden), &self.settings.nickname)
     }
 
     /// Checks the bridge, the addresses, the encryption, the attachments and the path to every peer.
-    pub(super) fn health(&self) -> Vec<DoctorLine> {
+    pub(super) fn health(&self) -> Vec<Finding> {
         let mut lines = vec![self.bridge_line(), self.ipam_line(), self.encryption_line()];
         if self.network.mesh.is_refused_as_clone() {
             // The other lines would only be symptoms, with misleading advice.
-            return vec![DoctorLine::error("identity", CLONE_REASON, CLONE_ADVICE)];
+            return vec![Finding::error(Code::Other, "identity", CLONE_REASON, CLONE_ADVICE)];
         }
         lines.extend(self.observed.reload_problem.clone());
         lines.extend(self.network.rotation_line());
@@ -42,14 +42,16 @@ impl Overview<'_> {
         lines.extend(self.docker.line(self.containers, self.now));
         lines.extend(unpublished_lines(self.containers));
         lines.extend(self.faults().into_iter().map(|fault| {
-            DoctorLine::warning(
+            Finding::warning(
+                Code::Other,
                 "addresses",
                 fault,
                 "launch every router of a cluster with the same --range, --ipv6-prefix and version",
             )
         }));
         lines.extend(self.network.shared_macs().map(|text| {
-            DoctorLine::warning(
+            Finding::warning(
+                Code::Other,
                 "container",
                 text,
                 "check whether the same container runs on both hosts, and stop one copy",
@@ -57,15 +59,21 @@ impl Overview<'_> {
         }));
         if self.cannot_save {
             let text = "the state cannot be written: new containers and addresses are refused";
-            lines.push(DoctorLine::error(
+            lines.push(Finding::error(
+                Code::Other,
                 "state",
                 text,
                 "free up disk space for the state directory, or make it writable; the log has the error",
             ));
         }
-        lines.extend(self.observed.kube_problems.iter().cloned());
+        lines.extend(self.observed.kube_problems.iter().cloned().map(Finding::from));
         lines.extend(self.observed.kube_errors.iter().map(|text| {
-            DoctorLine::error("lan", text.clone(), "use this format: 192.0.2.52 for app=billing; 192.0.2.51")
+            Finding::error(
+                Code::Other,
+                "lan",
+                text.clone(),
+                "use this format: 192.0.2.52 for app=billing; 192.0.2.51",
+            )
         }));
         lines.extend(self.name_server_line());
         lines.extend(self.entry_lines());
@@ -83,16 +91,18 @@ impl Overview<'_> {
         lines
     }
 
-    fn bridge_line(&self) -> DoctorLine {
+    fn bridge_line(&self) -> Finding {
         let name = &self.settings.kernel.bridge;
         match self.updates.check(Component::Bridge) {
-            Some(Ok(())) => DoctorLine::fine("bridge", format!("bridge {name} is set up")),
-            Some(Err(error)) => DoctorLine::error(
+            Some(Ok(())) => Finding::passed("bridge", format!("bridge {name} is set up")),
+            Some(Err(error)) => Finding::error(
+                Code::Other,
                 "bridge",
                 format!("bridge {name}: {error}"),
                 "`weft doctor --plan` shows what is missing; the router keeps trying",
             ),
-            None => DoctorLine::warning(
+            None => Finding::warning(
+                Code::Other,
                 "bridge",
                 format!("bridge {name} is being set up"),
                 "run `weft doctor` again in a moment",
@@ -101,7 +111,7 @@ impl Overview<'_> {
     }
 
     /// Reports cluster entries that this router's CA has not signed, a map that is nearly full, and conflicts.
-    fn entry_lines(&self) -> impl Iterator<Item = DoctorLine> {
+    fn entry_lines(&self) -> impl Iterator<Item = Finding> {
         let entries = self.network.mesh.cluster_entries();
         let awaiting =
             entries.in_force().filter(|entry| !entry.is_tombstone() && entries.awaits_signature(entry));
@@ -111,14 +121,16 @@ impl Overview<'_> {
             count => Some(format!("{count} cluster entries are in force, but await the signature of the CA")),
         };
         let unsigned = unsigned.map(|text| {
-            DoctorLine::warning(
+            Finding::warning(
+                Code::Other,
                 "entries",
                 text,
                 "review `weft entries`, then run `weft entries renew --key-file FILE`",
             )
         });
         let full = (entries.percent_full() >= NEARLY_FULL).then(|| {
-            DoctorLine::warning(
+            Finding::warning(
+                Code::Other,
                 "entries",
                 format!("the cluster entries use {} % of their size limit", entries.percent_full().min(100)),
                 "`weft entries renew` frees the room of deleted ones",
@@ -127,21 +139,23 @@ impl Overview<'_> {
         unsigned.into_iter().chain(full).chain(conflict_lines(entries))
     }
 
-    fn name_server_line(&self) -> Option<DoctorLine> {
+    fn name_server_line(&self) -> Option<Finding> {
         let error = self.observed.name_server.as_ref()?.as_ref().err()?;
-        Some(DoctorLine::warning(
+        Some(Finding::warning(
+            Code::Other,
             "names",
             format!("the DNS server for containers is not running: {error}"),
             "if another process listens on port 53 of all addresses, bind it to specific ones; or launch the router with --no-dns",
         ))
     }
 
-    fn ipam_line(&self) -> DoctorLine {
+    fn ipam_line(&self) -> Finding {
         if let Some(split) = self.split() {
-            return split;
+            return split.into();
         }
         if let Some(reason) = self.missing_ring() {
-            return DoctorLine::error(
+            return Finding::error(
+                Code::Other,
                 "addresses",
                 format!("no address can be allocated yet: {reason}"),
                 FOUND_ADVICE,
@@ -154,8 +168,9 @@ impl Overview<'_> {
             return line;
         }
         match ipam.state {
-            IpamState::Off => DoctorLine::fine("addresses", "address allocation is off (--range none)"),
-            IpamState::Ready if ipam.free == 0 => DoctorLine::error(
+            IpamState::Off => Finding::passed("addresses", "address allocation is off (--range none)"),
+            IpamState::Ready if ipam.free == 0 => Finding::error(
+                Code::Other,
                 "addresses",
                 format!(
                     "every address of {} is in use: new containers get none",
@@ -165,21 +180,23 @@ impl Overview<'_> {
             ),
             IpamState::Ready if ipam.owners.is_empty() => {
                 let range = ipam.range.unwrap_or_default();
-                DoctorLine::fine(
+                Finding::passed(
                     "addresses",
                     format!("{range} is divided among the peers at the first allocation"),
                 )
             }
             IpamState::Ready => {
                 let text = format!("{} of the {} addresses of this host are in use", ipam.used, ipam.owned);
-                DoctorLine::fine("addresses", text)
+                Finding::passed("addresses", text)
             }
-            IpamState::Waiting if self.allocator.is_some_and(Allocator::awaits_join) => DoctorLine::error(
+            IpamState::Waiting if self.allocator.is_some_and(Allocator::awaits_join) => Finding::error(
+                Code::Other,
                 "addresses",
                 format!("no address can be allocated yet: {reason}"),
                 "restore connectivity to the peers that IPAM is waiting for; `weft status peers` lists the known peers",
             ),
-            IpamState::Waiting | IpamState::Split => DoctorLine::error(
+            IpamState::Waiting | IpamState::Split => Finding::error(
+                Code::Other,
                 "addresses",
                 format!("no address can be allocated yet: {reason}"),
                 "start the peers it waits for, or drop those that will not come (`weft peer forget`, `weft peer remove`)",
@@ -187,10 +204,10 @@ impl Overview<'_> {
         }
     }
 
-    fn unowned_line(&self) -> Option<DoctorLine> {
+    fn unowned_line(&self) -> Option<Finding> {
         let unowned = self.allocator?.status().unowned;
         (unowned > 0 && !self.network.is_catching_up()).then(|| {
-            DoctorLine::warning(
+            Finding::warning(Code::Other,
                 "addresses",
                 format!("{unowned} addresses have no known owner and cannot be allocated"),
                 "start the missing routers; if they are gone for good, `weft peer remove` or `weft found` takes their addresses",
@@ -199,7 +216,7 @@ impl Overview<'_> {
     }
 
     /// Reports address space owned by unreachable peers, if they own most of the range or no free address is left.
-    fn silent_owners_line(&self, is_exhausted: bool) -> Option<DoctorLine> {
+    fn silent_owners_line(&self, is_exhausted: bool) -> Option<Finding> {
         let (allocator, range, mesh) = (self.allocator?, self.settings.range?, &self.network.mesh);
         let mut silent = allocator.owners();
         silent.retain(|owner, _| *owner != self.settings.me && !mesh.reaches(*owner));
@@ -210,7 +227,8 @@ impl Overview<'_> {
         if is_exhausted
             && allocator.owners().keys().any(|owner| *owner != self.settings.me && !mesh.reaches(*owner))
         {
-            return Some(DoctorLine::error(
+            return Some(Finding::error(
+                Code::Other,
                 "addresses",
                 format!("new containers get no address: {text}"),
                 advice,
@@ -218,11 +236,11 @@ impl Overview<'_> {
         }
         // A single unreachable host is not reported here, because the `peer` check already reports it.
         let local = peers.iter().filter(|peer| !self.network.is_in_other_site(**peer));
-        (is_most && local.count() > 1).then(|| DoctorLine::warning("addresses", text, advice))
+        (is_most && local.count() > 1).then(|| Finding::warning(Code::Other, "addresses", text, advice))
     }
 
     /// Reports inherited addresses that cannot be used because an unreachable router has not acknowledged their heir.
-    fn pending_line(&self, is_exhausted: bool) -> Option<DoctorLine> {
+    fn pending_line(&self, is_exhausted: bool) -> Option<Finding> {
         let (count, awaited) = self.allocator?.pending();
         let peers: Vec<PeerName> =
             awaited.into_iter().filter(|peer| !self.network.mesh.reaches(*peer)).collect();
@@ -232,9 +250,9 @@ impl Overview<'_> {
             format!("{count} addresses of removed hosts stay unused, because {names} may have received some");
         let advice = self.unreachable_advice(&peers);
         Some(if is_exhausted {
-            DoctorLine::error("addresses", format!("new containers get no address: {text}"), advice)
+            Finding::error(Code::Other, "addresses", format!("new containers get no address: {text}"), advice)
         } else {
-            DoctorLine::warning("addresses", text, advice)
+            Finding::warning(Code::Other, "addresses", text, advice)
         })
     }
 
@@ -258,10 +276,11 @@ impl Overview<'_> {
         Electorate::new(&self.network.mesh, self.allocator)
     }
 
-    fn encryption_line(&self) -> DoctorLine {
+    fn encryption_line(&self) -> Finding {
         if self.network.mesh.psk().is_open() {
             let reason = without_secret(self.network.mesh.psk());
-            return DoctorLine::warning(
+            return Finding::warning(
+                Code::Other,
                 "encryption",
                 format!("{reason}: anyone who reaches the mesh port can join, and frames are unencrypted"),
                 match self.network.mesh.psk().is_rotating() {
@@ -277,12 +296,12 @@ impl Overview<'_> {
         });
         let trusted: Vec<&str> = trusted.map(|record| record.nickname.as_str()).collect();
         if trusted.is_empty() {
-            return DoctorLine::fine("encryption", "a secret is set: frames to all peers are encrypted");
+            return Finding::passed("encryption", "a secret is set: frames to all peers are encrypted");
         }
         let text = format!(
             "a secret is set, but frames to and from {} may be unencrypted (--trusted-subnets on both hosts)",
             trusted.join(", ")
         );
-        DoctorLine::fine("encryption", text)
+        Finding::passed("encryption", text)
     }
 }

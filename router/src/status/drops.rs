@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weft_api::{ContainerDrops, Counter, DoctorLine};
+use weft_api::{Code, ContainerDrops, Counter, Finding};
 use weft_fastpath::drops::reason::{self, Remedy};
 use weft_fastpath::drops::{Dropped, Subject};
 use weft_fastpath::{MacAddr, SecondaryInterface, SecondaryInterfaces};
@@ -144,16 +144,16 @@ impl ByContainer {
     }
 
     /// Returns a warning for each limit that a container has recently exceeded.
-    pub(super) fn limit_lines(&self, now: Instant) -> Vec<DoctorLine> {
+    pub(super) fn limit_lines(&self, now: Instant) -> Vec<Finding> {
         self.lines(now, |remedy| if let Remedy::Limit(advice) = remedy { Some(advice) } else { None })
     }
 
     /// Returns a warning for each rule that has recently dropped a container's frames, if it can be lifted.
-    pub(super) fn rule_lines(&self, now: Instant) -> Vec<DoctorLine> {
+    pub(super) fn rule_lines(&self, now: Instant) -> Vec<Finding> {
         self.lines(now, |remedy| if let Remedy::Rule(advice) = remedy { Some(advice) } else { None })
     }
 
-    fn lines(&self, now: Instant, advice: fn(Remedy) -> Option<&'static str>) -> Vec<DoctorLine> {
+    fn lines(&self, now: Instant, advice: fn(Remedy) -> Option<&'static str>) -> Vec<Finding> {
         let mut recent: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for ((name, reason), _) in self.0.iter().filter(|(_, (_, last))| now < *last + RECENT) {
             recent.entry(reason).or_default().push(name);
@@ -164,7 +164,7 @@ impl ByContainer {
                 _ => names.join(", "),
             };
             let text = format!("frames of {names} were dropped: {reason}");
-            Some(DoctorLine::warning("drops", text, advice(remedy(reason)?)?))
+            Some(Finding::warning(Code::Other, "drops", text, advice(remedy(reason)?)?))
         };
         recent.into_iter().filter_map(line).collect()
     }
@@ -180,7 +180,8 @@ mod tests {
         let start = Instant::now();
         let spoofed = |name: char| ((name.to_string(), "spoofed ARP".to_owned()), (1, start));
         let drops = ByContainer(('a'..='e').map(spoofed).collect());
-        let messages: Vec<_> = drops.rule_lines(start).into_iter().map(|line| line.message).collect();
+        let messages: Vec<_> =
+            drops.rule_lines(start).into_iter().map(|line| line.problem().unwrap().message.clone()).collect();
         assert_eq!(messages, ["frames of a, b, c and 2 more were dropped: spoofed ARP"]);
         assert_eq!(drops.limit_lines(start), []);
         assert_eq!(drops.rule_lines(start + RECENT), []);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weft_api::{ApiError, DoctorLine, Egress, Published};
+use weft_api::{ApiError, Code, Egress, Finding, Published};
 
 use super::election::CandidateState;
 use super::{PlanContext, VipController};
@@ -123,13 +123,14 @@ impl VipController {
 
     /// Checks that each VIP has an owner, that each published port has a backend, and that each container with an
     /// egress VIP has a default route.
-    pub(crate) fn doctor(&self, context: &PlanContext<'_>) -> Vec<DoctorLine> {
-        let mut lines: Vec<DoctorLine> =
+    pub(crate) fn doctor(&self, context: &PlanContext<'_>) -> Vec<Finding> {
+        let mut lines: Vec<Finding> =
             self.config.addresses().map(|address| self.address_line(address, context.network)).collect();
         let names: BTreeSet<&String> = self.config.ingress.values().map(|to| &to.name).collect();
         for name in names.into_iter().filter(|name| !context.names.has(name)) {
             let text = format!("no container is called {name}, so its published port has no backend");
-            lines.push(DoctorLine::warning(
+            lines.push(Finding::warning(
+                Code::Other,
                 "lan",
                 text,
                 "start a container with that name; `weft status names` lists the existing names",
@@ -139,21 +140,22 @@ impl VipController {
             for user in users.into_iter().filter(|user| user.lacks_default_route() && user.is_connected) {
                 let text =
                     format!("{} has no default route, so it cannot use the egress VIP {address}", user.netns);
-                lines.push(DoctorLine::error("lan", text, "run `weft expose` on this host"));
+                lines.push(Finding::error(Code::Other, "lan", text, "run `weft expose` on this host"));
             }
         }
         lines
     }
 
-    fn address_line(&self, address: IpAddr, network: &Network) -> DoctorLine {
+    fn address_line(&self, address: IpAddr, network: &Network) -> Finding {
         if let Some(host) = self.host(address, network) {
-            return DoctorLine::fine("lan", format!("{address} is on {host}"));
+            return Finding::passed("lan", format!("{address} is on {host}"));
         }
         if let Some(mac) = self.advertisements.foreign_owner(address) {
             let text = format!(
                 "VIP {address} has no owner, because it is in use by the device with the MAC address {mac}"
             );
-            return DoctorLine::error(
+            return Finding::error(
+                Code::Other,
                 "lan",
                 text,
                 "change the address of that device, or choose a different VIP",
@@ -161,10 +163,11 @@ impl VipController {
         }
         if self.advertisements.reachable(address).any(|(_, candidate)| candidate.is_eligible()) {
             let advice = "if this persists, check `weft status` on the hosts in that LAN";
-            return DoctorLine::warning("lan", format!("VIP {address} has no owner yet"), advice);
+            return Finding::warning(Code::Other, "lan", format!("VIP {address} has no owner yet"), advice);
         }
         let text = format!("no host can own {address}: {}", self.obstacles(address, network));
-        DoctorLine::error(
+        Finding::error(
+            Code::Other,
             "lan",
             text,
             "`weft publish` and `weft egress` show where the VIP is used; see docs/virtual-ips.md for host requirements",

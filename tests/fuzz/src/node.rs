@@ -90,6 +90,7 @@ fn config() -> NodeConfig {
         },
         version: "fuzzed".into(),
         seed: 7,
+        installation: weft_api::Installation::Service,
         policies: weft_router::policy::PolicyStart::default(),
         mesh_entropy: Entropy::seeded(8),
         sleeve_entropy: Entropy::seeded(6),

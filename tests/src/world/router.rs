@@ -218,6 +218,7 @@ fn node_config(
         },
         version: "simulated".to_owned(),
         seed,
+        installation: weft_api::Installation::Service,
         policies: weft_router::policy::PolicyStart::default(),
         mesh_entropy: launch.entropy.map_or_else(|| Entropy::seeded(seed), |drawn| drawn()),
         sleeve_entropy: launch.entropy.map_or_else(|| Entropy::seeded(!seed), |drawn| drawn()),

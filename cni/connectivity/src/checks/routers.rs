@@ -1,6 +1,6 @@
 //! Checks the routers' own `weft status` and `weft doctor` output.
 
-use weft_api::{Datapath, DoctorLine, IpamState, Peer, Status};
+use weft_api::{Datapath, Diagnosis, IpamState, Peer, Status};
 
 use crate::report::{Failure, Outcome};
 
@@ -9,7 +9,7 @@ use crate::report::{Failure, Outcome};
 pub(crate) struct Router {
     pub(crate) node: String,
     pub(crate) status: Result<Status, String>,
-    pub(crate) doctor: Result<Vec<DoctorLine>, String>,
+    pub(crate) doctor: Result<Diagnosis, String>,
 }
 
 /// Runs the router checks on the collected `weft status` and `weft doctor` output. `nodes` lists the nodes that should
@@ -139,12 +139,15 @@ fn encryption(known: &[(&str, &Status)]) -> Outcome {
 
 fn doctor(routers: &[Router]) -> Outcome {
     let failures = routers.iter().flat_map(|router| match &router.doctor {
-        Ok(lines) => lines
+        Ok(diagnosis) => diagnosis
+            .problems
             .iter()
-            .filter(|line| !line.ok)
-            .map(|line| {
-                let advice = line.advice.as_ref().map_or_else(String::new, |advice| format!(" → {advice}"));
-                failure(&format!("{}, {}", router.node, line.check), format!("{}{advice}", line.message))
+            .filter(|problem| problem.is_error())
+            .map(|problem| {
+                failure(
+                    &format!("{}, {}", router.node, problem.code),
+                    format!("{} → {}", problem.message, problem.remedy),
+                )
             })
             .collect(),
         Err(error) => vec![failure(&router.node, error)],

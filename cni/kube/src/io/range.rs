@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
-use weft_api::{DoctorLine, Request};
+use weft_api::{Code, Problem, Request};
 use weft_kube::node::Nodes;
 use weft_kube::range::{self, Networks, ServiceCidr};
 
@@ -108,7 +108,7 @@ impl RangeController {
                     format!("this node uses the pod range {range}, but a new node would get {recorded}");
                 let advice =
                     format!("delete the ConfigMap {CONFIG_MAP} so that Weft recreates it, or set WEFT_RANGE");
-                problems.push(DoctorLine::warning("range", text, advice));
+                problems.push(Problem::warning(Code::Other, "range", text, advice));
             }
         }
         router.call(Request::SetProblems { problems }).await?;

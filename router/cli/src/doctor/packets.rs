@@ -10,7 +10,7 @@ use std::{
     thread::{self, ScopedJoinHandle},
 };
 
-use weft_api::{Client, DoctorLine, IpamState, Request, Response, Status};
+use weft_api::{Client, Code, Finding, IpamState, Request, Response, Status};
 
 use crate::io::{
     probe,
@@ -34,13 +34,12 @@ const NOT_EXPOSED: &str = "this host has no address on the bridge; run `weft exp
 
 /// Runs all packet checks and returns their results, or the reason why they were skipped. `outside` is the external
 /// address to ping; it defaults to the host's default gateway.
-pub(super) fn lines(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Vec<DoctorLine> {
-    try_all(client, status, outside).unwrap_or_else(|reason| {
-        vec![DoctorLine::skipped("packets", format!("no test packets sent: {reason}"))]
-    })
+pub(super) fn lines(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Vec<Finding> {
+    try_all(client, status, outside)
+        .unwrap_or_else(|reason| vec![Finding::skipped("packets", format!("no test packets sent: {reason}"))])
 }
 
-fn try_all(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Result<Vec<DoctorLine>, String> {
+fn try_all(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Result<Vec<Finding>, String> {
     match status.ipam.state {
         IpamState::Off => return Err("IPAM is disabled".to_owned()),
         IpamState::Waiting | IpamState::Split => return Err("IPAM cannot allocate an address".to_owned()),
@@ -78,8 +77,8 @@ fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|cause| panic::resume_unwind(cause))
 }
 
-fn or_skipped(check: &str, lines: io::Result<Vec<DoctorLine>>) -> Vec<DoctorLine> {
-    lines.unwrap_or_else(|error| vec![DoctorLine::skipped(check, format!("cannot run the check: {error}"))])
+fn or_skipped(check: &str, lines: io::Result<Vec<Finding>>) -> Vec<Finding> {
+    lines.unwrap_or_else(|error| vec![Finding::skipped(check, format!("cannot run the check: {error}"))])
 }
 
 /// The packet checks of `weft doctor`. They run in the temporary container's network namespace.
@@ -92,29 +91,33 @@ struct Checks<'a> {
 }
 
 impl Checks<'_> {
-    fn host(&self, mut of_host: Pinger) -> io::Result<DoctorLine> {
+    fn host(&self, mut of_host: Pinger) -> io::Result<Finding> {
         let Some(host) = self.status.exposed.iter().find_map(|text| ipv4(text)) else {
-            return Ok(DoctorLine::skipped(HOST, NOT_EXPOSED));
+            return Ok(Finding::skipped(HOST, NOT_EXPOSED));
         };
         if Pinger::new()?.first_to_reply(&[host])?.is_some() {
-            return Ok(DoctorLine::fine(HOST, format!("a container can ping {host}")));
+            return Ok(Finding::passed(HOST, format!("a container can ping {host}")));
         }
         let own: Vec<Ipv4Addr> = self.addresses.iter().filter_map(|own| ipv4(&own.to_string())).collect();
         Ok(match of_host.first_to_reply(&own)? {
-            Some(_) => DoctorLine::warning(
+            Some(_) => Finding::warning(
+                Code::Other,
                 HOST,
                 format!("this host can ping a container, but the container cannot ping {host}"),
                 "no action needed if the host firewall is meant to block containers",
             ),
-            None => {
-                DoctorLine::error(HOST, "this host and a container cannot ping each other", FIREWALL_ADVICE)
-            }
+            None => Finding::error(
+                Code::Other,
+                HOST,
+                "this host and a container cannot ping each other",
+                FIREWALL_ADVICE,
+            ),
         })
     }
 
     /// Tests a connection from a second temporary container to the first. Uses TCP, because many firewalls allow ICMP
     /// but nothing else.
-    fn container(&self) -> io::Result<Vec<DoctorLine>> {
+    fn container(&self) -> io::Result<Vec<Finding>> {
         let listeners = self.addresses.iter().map(|address| probe::listen(*address));
         let listeners = listeners.collect::<io::Result<Vec<_>>>()?;
         let second = format!("{}-2", self.name);
@@ -122,9 +125,9 @@ impl Checks<'_> {
             let version = if address.is_ipv4() { "IPv4" } else { "IPv6" };
             let text = |verb| format!("two local containers {verb} over TCP/{version}");
             match probe::connect(*address) {
-                Ok(()) => DoctorLine::fine(CONTAINER, text("connect")),
+                Ok(()) => Finding::passed(CONTAINER, text("connect")),
                 Err(_) if self.is_denied(&second, *address, &probe::PORT.to_string()) => denied(CONTAINER),
-                Err(_) => DoctorLine::error(CONTAINER, text("cannot connect"), FIREWALL_ADVICE),
+                Err(_) => Finding::error(Code::Other, CONTAINER, text("cannot connect"), FIREWALL_ADVICE),
             }
         };
         let lines = temp_container::run(self.client, &second, Vec::new(), |_| {
@@ -134,7 +137,7 @@ impl Checks<'_> {
         lines.map_err(|error| io::Error::other(error.message))
     }
 
-    fn peers(&self) -> io::Result<Vec<DoctorLine>> {
+    fn peers(&self) -> io::Result<Vec<Finding>> {
         let targets = self.addresses_of_peers()?;
         let mut lines = thread::scope(|scope| {
             let chosen = targets.iter().take(PEER_LIMIT);
@@ -144,13 +147,13 @@ impl Checks<'_> {
         })?;
         let (tried, all) = (lines.len(), self.status.peers.len());
         if tried == 0 {
-            lines.push(DoctorLine::skipped(PEERS, "no containers are known on any reachable peer"));
+            lines.push(Finding::skipped(PEERS, "no containers are known on any reachable peer"));
         } else if tried < all {
             let reason = match tried {
                 PEER_LIMIT => "not tested; use `weft ping ADDRESS`",
                 _ => "unreachable, or no containers",
             };
-            lines.push(DoctorLine::skipped(PEERS, format!("{} of {all} peers: {reason}", all - tried)));
+            lines.push(Finding::skipped(PEERS, format!("{} of {all} peers: {reason}", all - tried)));
         }
         Ok(lines)
     }
@@ -171,16 +174,17 @@ impl Checks<'_> {
         Ok(found)
     }
 
-    fn peer(&self, peer: &str, there: &[Ipv4Addr]) -> io::Result<DoctorLine> {
+    fn peer(&self, peer: &str, there: &[Ipv4Addr]) -> io::Result<Finding> {
         let allowed = there.iter().filter(|to| !self.is_denied(self.name, (**to).into(), "icmp"));
         let allowed: Vec<Ipv4Addr> = allowed.take(ADDRESS_LIMIT).copied().collect();
         if allowed.is_empty() {
-            return Ok(DoctorLine::skipped(PEERS, format!("a network policy denies pings to {peer}")));
+            return Ok(Finding::skipped(PEERS, format!("a network policy denies pings to {peer}")));
         }
         Ok(match Pinger::new()?.first_to_reply(&allowed)? {
-            Some(address) => DoctorLine::fine(PEERS, format!("a container can ping {address} on {peer}")),
+            Some(address) => Finding::passed(PEERS, format!("a container can ping {address} on {peer}")),
             // Report a warning, not an error: a policy known only to the remote host may have dropped the pings.
-            None => DoctorLine::warning(
+            None => Finding::warning(
+                Code::Other,
                 PEERS,
                 format!("no ping reply from the containers tested on {peer}"),
                 "run `weft doctor` on that host; this is expected if a network policy there denies pings",
@@ -188,12 +192,12 @@ impl Checks<'_> {
         })
     }
 
-    fn outside(&self, target: Option<Ipv4Addr>, mut of_host: Pinger) -> io::Result<DoctorLine> {
+    fn outside(&self, target: Option<Ipv4Addr>, mut of_host: Pinger) -> io::Result<Finding> {
         if self.status.exposed.is_empty() {
-            return Ok(DoctorLine::skipped(OUTSIDE, NOT_EXPOSED));
+            return Ok(Finding::skipped(OUTSIDE, NOT_EXPOSED));
         }
         let Some(target) = target else {
-            return Ok(DoctorLine::skipped(
+            return Ok(Finding::skipped(
                 OUTSIDE,
                 "only IPv4 is tested, and this host has no IPv4 gateway; set an address with --outside",
             ));
@@ -203,11 +207,12 @@ impl Checks<'_> {
         }
         if of_host.first_to_reply(&[target])?.is_none() {
             let text = format!("the host itself cannot ping {target}; set another address with --outside");
-            return Ok(DoctorLine::skipped(OUTSIDE, text));
+            return Ok(Finding::skipped(OUTSIDE, text));
         }
         Ok(match Pinger::new()?.first_to_reply(&[target])? {
-            Some(_) => DoctorLine::fine(OUTSIDE, format!("a container can ping {target}")),
-            None => DoctorLine::error(
+            Some(_) => Finding::passed(OUTSIDE, format!("a container can ping {target}")),
+            None => Finding::error(
+                Code::Other,
                 OUTSIDE,
                 format!("this host can ping {target}, but a container cannot"),
                 FIREWALL_ADVICE,
@@ -215,13 +220,14 @@ impl Checks<'_> {
         })
     }
 
-    fn name(&self) -> Option<DoctorLine> {
+    fn name(&self) -> Option<Finding> {
         let server = ipv4(self.status.dns.as_ref()?)?;
         Some(match probe::look_up(server, self.name, self.addresses) {
             Ok(()) => {
-                DoctorLine::fine(NAMES, format!("a container can resolve its name at DNS server {server}"))
+                Finding::passed(NAMES, format!("a container can resolve its name at DNS server {server}"))
             }
-            Err(_) => DoctorLine::error(
+            Err(_) => Finding::error(
+                Code::Other,
                 NAMES,
                 format!("a container cannot resolve its name at DNS server {server}"),
                 FIREWALL_ADVICE,
@@ -237,8 +243,8 @@ impl Checks<'_> {
     }
 }
 
-fn denied(check: &str) -> DoctorLine {
-    DoctorLine::skipped(check, "a network policy denies this traffic for a new container")
+fn denied(check: &str) -> Finding {
+    Finding::skipped(check, "a network policy denies this traffic for a new container")
 }
 
 /// Parses an IPv4 address, with or without a prefix length.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use anstyle::{AnsiColor, Style};
-use weft_api::{Datapath, DoctorLine, IpamState, Peer, Severity, Status};
+use weft_api::{Datapath, IpamState, Peer, Problem, Status};
 
 use super::text::{NOTHING, or_nothing, rtt_column};
 use crate::table::{Table, printable};
@@ -24,7 +24,7 @@ pub(super) fn overview(status: &Status) -> String {
     let mut text = headline(status);
     if !status.problems.is_empty() {
         text.push('\n');
-        text.push_str(&problems(&status.problems));
+        text.push_str(&problems(&status.problems, &status.peer.nickname));
     }
     if !status.peers.is_empty() {
         text.push('\n');
@@ -37,7 +37,7 @@ pub(super) fn overview(status: &Status) -> String {
 
 /// Formats the first line: the router's health, and the numbers of peers and containers.
 fn headline(status: &Status) -> String {
-    let wrong = status.problems.iter().filter(|line| !line.ok).count();
+    let wrong = status.problems.iter().filter(|problem| problem.is_error()).count();
     let warnings = status.problems.len() - wrong;
     let (colour, headline) = match (wrong, warnings) {
         (0, 0) => (AnsiColor::Green, "is healthy".to_owned()),
@@ -66,16 +66,13 @@ fn count(number: usize, what: &str) -> String {
     if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }
 }
 
-/// Formats the problems with their advice, most severe first.
-fn problems(lines: &[DoctorLine]) -> String {
-    let mut lines: Vec<&DoctorLine> = lines.iter().collect();
-    lines.sort_by_key(|line| std::cmp::Reverse(line.severity));
+/// Formats the problems with their remedies. `nickname` names this host.
+fn problems(problems: &[Problem], nickname: &str) -> String {
     let mut table = Table::list();
-    for line in lines {
-        let word = if line.severity == Severity::Error { "error" } else { "warning" };
-        table.row([word.to_owned(), line.message.clone()]);
-        if let Some(advice) = &line.advice {
-            table.row([String::new(), format!("→ {advice}")]);
+    for problem in problems {
+        table.row([problem.severity.as_str().to_owned(), problem.message.clone()]);
+        for line in crate::doctor::remedy_lines(&problem.remedy, nickname) {
+            table.row([String::new(), line]);
         }
     }
     table.render(&[])

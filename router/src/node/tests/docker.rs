@@ -13,7 +13,10 @@ fn heartbeat(bench: &mut Bench, has_networks: Option<bool>) {
 
 fn is_reported_after(bench: &Bench, seconds: u64) -> bool {
     let status = bench.node.status(bench.now + Duration::from_secs(seconds));
-    status.problems.iter().any(|line| !line.ok && line.message.contains("weft-docker is not responding"))
+    status
+        .problems
+        .iter()
+        .any(|line| line.is_error() && line.message.contains("weft-docker is not responding"))
 }
 
 #[test]

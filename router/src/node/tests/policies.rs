@@ -121,7 +121,10 @@ fn a_running_pod_that_the_policies_no_longer_name_is_closed_and_reported() {
     bench.quiet();
     assert!(bench.node.desired_host().enforcement.permits().unwrap().ports.is_empty());
     let lines = bench.node.overview(bench.now).doctor();
-    assert!(lines.iter().any(|line| !line.ok && line.message.contains("default/web")), "{lines:?}");
+    assert!(
+        lines.problems.iter().any(|line| line.is_error() && line.message.contains("default/web")),
+        "{lines:?}"
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@ mod advice;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use weft_api::{DoctorLine, Severity};
+use weft_api::{Code, Finding, Severity};
 use weft_gossip::{ConnectionView, PeerName, Record, Target, TransportKind};
 
 use super::Network;
@@ -33,16 +33,16 @@ const RAISE_MTU: &str =
     "raise the MTU of the path between the gateways to at least 1280 bytes; the port is open";
 
 /// A problem with a peer: severity, description and advice.
-type Finding = (Severity, String, String);
+type PeerProblem = (Severity, String, String);
 
 /// Returns one line per healthy peer and one per problem.
-pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> Vec<DoctorLine> {
+pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> Vec<Finding> {
     let connections = connections(network, now);
     let errors: BTreeMap<&str, &str> =
         connections.iter().filter_map(|one| Some((one.peer.as_deref()?, one.error.as_deref()?))).collect();
     let relayed = network.forwarding.datapaths.relayed();
     let mut lines = Vec::new();
-    let mut problems: BTreeMap<Finding, (Vec<String>, Vec<PeerName>)> = BTreeMap::new();
+    let mut problems: BTreeMap<PeerProblem, (Vec<String>, Vec<PeerName>)> = BTreeMap::new();
     let cut_off = network.unreachable_sites();
     let mut peers: Vec<_> =
         network.mesh.records().filter(|peer| !cut_off.contains_key(peer.site.as_str())).collect();
@@ -73,7 +73,7 @@ pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
                 names.push(name);
                 peers.push(id);
             }
-            None => lines.push(DoctorLine::fine("peer", format!("{name}: {}", path_text(network, id)))),
+            None => lines.push(Finding::passed("peer", format!("{name}: {}", path_text(network, id)))),
         }
     }
     // A target that is this router itself is not a problem, because all hosts may share one peer list.
@@ -90,10 +90,8 @@ pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
         let advice =
             advice.replace(PEER_NAME, &removal_arguments(network, &peers)).replace(HOSTS, &list(&names));
         let line = match severity {
-            Severity::Error => DoctorLine::error("peer", text, advice),
-            Severity::Warning | Severity::Skipped | Severity::Info => {
-                DoctorLine::warning("peer", text, advice)
-            }
+            Severity::Error => Finding::error(Code::Other, "peer", text, advice),
+            Severity::Warning => Finding::warning(Code::Other, "peer", text, advice),
         };
         line.about(peers)
     }));
@@ -154,7 +152,7 @@ fn path_text(network: &Network, peer: PeerName) -> String {
 }
 
 /// Returns a warning for each bad link of this site.
-fn link_lines(network: &Network) -> impl Iterator<Item = DoctorLine> {
+fn link_lines(network: &Network) -> impl Iterator<Item = Finding> {
     bad_links_here(network).map(|(here, there, quality)| {
         let finding = match quality.loss {
             0 => format!("is much slower than another link: its RTT is {} ms", quality.round_trip),
@@ -168,26 +166,26 @@ fn link_lines(network: &Network) -> impl Iterator<Item = DoctorLine> {
         );
         let advice =
             "check the uplinks of both gateways; meanwhile traffic uses a better link, if there is one";
-        DoctorLine::warning("link", text, advice).about([here, there.name])
+        Finding::warning(Code::Other, "link", text, advice).about([here, there.name])
     })
 }
 
-fn finding(severity: Severity, text: impl Into<String>, advice: impl Into<String>) -> Finding {
+fn finding(severity: Severity, text: impl Into<String>, advice: impl Into<String>) -> PeerProblem {
     (severity, text.into(), advice.into())
 }
 
-fn dialled() -> Finding {
+fn dialled() -> PeerProblem {
     finding(Severity::Warning, "is being dialled", TRY_AGAIN)
 }
 
 /// Returns the `weft doctor` line for a site with no reachable router.
-fn cut_off_line(site: &str, routers: &[&Record], error: Option<&str>) -> DoctorLine {
+fn cut_off_line(site: &str, routers: &[&Record], error: Option<&str>) -> Finding {
     let mut names: Vec<String> = routers.iter().map(|router| router.nickname.clone()).collect();
     names.sort();
     let text = format!("the link to site {site} is down, so there is no answer from {}", list(&names));
     let line = match error.zip(error.and_then(refusal_advice)) {
-        Some((error, advice)) => DoctorLine::error("link", format!("{text} ({error})"), advice),
-        None => DoctorLine::error("link", text, CHECK_LINK),
+        Some((error, advice)) => Finding::error(Code::Other, "link", format!("{text} ({error})"), advice),
+        None => Finding::error(Code::Other, "link", text, CHECK_LINK),
     };
     line.about(routers.iter().map(|router| router.name))
 }
@@ -199,7 +197,7 @@ fn silent(
     other_site: Option<&str>,
     error: Option<&str>,
     electorate: Electorate,
-) -> Finding {
+) -> PeerProblem {
     let advice = match (error.and_then(refusal_advice), other_site) {
         (Some(advice), _) => advice.to_owned(),
         (None, Some(site)) => {
@@ -225,7 +223,7 @@ fn datapath_problem(
     peer: &datapath::Peer,
     relayed: bool,
     now: Instant,
-) -> Option<Finding> {
+) -> Option<PeerProblem> {
     let datapath::Choice { datapath, reason } = peer.choice();
     let advice = Advice { config: network.forwarding.datapaths.config(), peer: peer.profile() };
     if datapath.is_none() && peer.is_cut_off(now) {
@@ -262,7 +260,7 @@ fn refusal_advice(error: &str) -> Option<&'static str> {
 }
 
 /// Diagnoses a target that has never been reached.
-fn unanswered(address: &str, error: Option<&str>) -> Finding {
+fn unanswered(address: &str, error: Option<&str>) -> PeerProblem {
     let Some(error) = error else { return dialled() };
     let advice = if let Some(advice) = refusal_advice(error) {
         advice

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use weft_api::DoctorLine;
+use weft_api::{Code, Finding};
 use weft_gossip::{PeerName, PeerSecret, Psk};
 
 use super::Network;
@@ -20,7 +20,7 @@ impl Network {
     }
 
     /// Reports the progress of a key rotation; `None` unless this router has several secrets.
-    pub(crate) fn rotation_line(&self) -> Option<DoctorLine> {
+    pub(crate) fn rotation_line(&self) -> Option<Finding> {
         if !self.mesh.psk().is_rotating() {
             return None;
         }
@@ -28,7 +28,8 @@ impl Network {
         let old: Vec<PeerName> =
             peers.filter(|peer| self.mesh.peer_secret(*peer) == Some(PeerSecret::Old)).collect();
         if old.is_empty() {
-            return Some(DoctorLine::warning(
+            return Some(Finding::warning(
+                Code::Other,
                 "secret",
                 "the old secret is still accepted, but no peer needs it",
                 "keep only the first line of the secret file, and run `systemctl reload weft`",
@@ -38,6 +39,6 @@ impl Network {
         names.sort();
         let text = format!("the old secret is still used by {}", list(&names));
         let advice = "add the new secret there, and run `systemctl reload weft`";
-        Some(DoctorLine::warning("secret", text, advice).about(old))
+        Some(Finding::warning(Code::Other, "secret", text, advice).about(old))
     }
 }

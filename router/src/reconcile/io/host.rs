@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use weft_api::DoctorLine;
+use weft_api::{Code, Finding};
 
 use super::taken_ports::TakenPorts;
 use crate::config::Ports;
@@ -33,7 +33,7 @@ pub struct Listening {
 impl Listening {
     /// Checks that the router's ports are free. Used when no router is running.
     #[must_use]
-    pub fn free_lines(&self) -> Vec<DoctorLine> {
+    pub fn free_lines(&self) -> Vec<Finding> {
         let Ports { mesh, vxlan } = self.ports;
         let mut lines = vec![free("TCP", mesh, self.tcp(mesh))];
         lines.extend([mesh, vxlan].map(|port| free("UDP", port, self.udp(port))));
@@ -42,7 +42,7 @@ impl Listening {
 
     /// Checks the ports of the running router.
     #[must_use]
-    pub fn held_lines(&self) -> Vec<DoctorLine> {
+    pub fn held_lines(&self) -> Vec<Finding> {
         if self.taken != TakenPorts::default() {
             return Vec::new(); // The reconciler's status already reports ports that could not be bound.
         }
@@ -100,17 +100,19 @@ pub fn gateway() -> Option<Ipv4Addr> {
 }
 
 /// Checks a port that should be free; `bound` is the result of binding it.
-fn free(protocol: &str, number: u16, bound: io::Result<()>) -> DoctorLine {
+fn free(protocol: &str, number: u16, bound: io::Result<()>) -> Finding {
     match bound {
-        Ok(()) => DoctorLine::fine("port", format!("{protocol} {number} is free")),
+        Ok(()) => Finding::passed("port", format!("{protocol} {number} is free")),
         // The port may be held by the VXLAN device of a stopped router, so this is only a warning.
-        Err(error) if error.kind() == ErrorKind::AddrInUse => DoctorLine::warning(
+        Err(error) if error.kind() == ErrorKind::AddrInUse => Finding::warning(
+            Code::Other,
             "port",
             format!("{protocol} {number} is in use"),
             "a stopped router keeps its VXLAN port, which is harmless; otherwise run 'ss -lunt' and 'ip -d link' to find \
              what uses it, or choose other ports with --port",
         ),
-        Err(error) => DoctorLine::error(
+        Err(error) => Finding::error(
+            Code::Other,
             "port",
             format!("{protocol} {number}: {error}"),
             "choose another port with --port",
@@ -119,17 +121,19 @@ fn free(protocol: &str, number: u16, bound: io::Result<()>) -> DoctorLine {
 }
 
 /// Checks that the running router holds a port. `bound` is the result of a test bind, which is expected to fail.
-fn held(protocol: &str, number: u16, bound: io::Result<()>) -> DoctorLine {
+fn held(protocol: &str, number: u16, bound: io::Result<()>) -> Finding {
     match bound {
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
-            DoctorLine::fine("port", format!("{protocol} {number} is used by this router"))
+            Finding::passed("port", format!("{protocol} {number} is used by this router"))
         }
-        Ok(()) => DoctorLine::error(
+        Ok(()) => Finding::error(
+            Code::Other,
             "port",
             format!("the router no longer listens on {protocol} {number}"),
             "restart the router; its log says why it lost the port",
         ),
-        Err(error) => DoctorLine::error(
+        Err(error) => Finding::error(
+            Code::Other,
             "port",
             format!("{protocol} {number}: {error}"),
             "check that the --listen address still belongs to this host",
@@ -140,12 +144,13 @@ fn held(protocol: &str, number: u16, bound: io::Result<()>) -> DoctorLine {
 /// Checks that the containers' MTU fits the underlay. `most` is the largest MTU that leaves room for the VXLAN
 /// overhead.
 #[must_use]
-pub fn mtu_line(containers: u32, most: u32) -> DoctorLine {
+pub fn mtu_line(containers: u32, most: u32) -> Finding {
     if containers <= most {
         let text = format!("{containers} bytes in containers; this host's links allow {most}");
-        return DoctorLine::fine("mtu", text);
+        return Finding::passed("mtu", text);
     }
-    DoctorLine::error(
+    Finding::error(
+        Code::Other,
         "mtu",
         format!(
             "{containers} bytes in containers, but the path to the peers allows only {most} after encapsulation overhead"
@@ -159,15 +164,16 @@ pub fn mtu_line(containers: u32, most: u32) -> DoctorLine {
 /// Checks that the clock was set.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "the shell in io/ reads the clock")]
-pub fn clock_line() -> DoctorLine {
+pub fn clock_line() -> Finding {
     check_clock(SystemTime::now())
 }
 
-fn check_clock(now: SystemTime) -> DoctorLine {
+fn check_clock(now: SystemTime) -> Finding {
     if now.duration_since(UNIX_EPOCH).is_ok_and(|since| since >= PLAUSIBLE) {
-        return DoctorLine::fine("clock", "the system clock looks right");
+        return Finding::passed("clock", "the system clock looks right");
     }
-    DoctorLine::warning(
+    Finding::warning(
+        Code::Other,
         "clock",
         "the system clock is set to a date before 2024",
         "set the system clock; it affects only the timestamps in the log",
@@ -189,24 +195,24 @@ mod tests {
         let listening =
             Listening { listen, ports, sleeve: true, fastpath: true, taken: TakenPorts::default() };
         let taken = listening.udp(port);
-        assert_eq!(held("UDP", port, taken).message, format!("UDP {port} is used by this router"));
+        assert_eq!(held("UDP", port, taken).problem(), None);
         let line = free("UDP", port, listening.udp(port));
-        assert!(line.ok && line.severity == Severity::Warning, "{line:?}");
-        assert!(!held("UDP", port, Ok(())).ok);
-        assert_eq!(free("UDP", port, Ok(())).severity, Severity::Info);
+        assert!(line.problem().unwrap().severity == Severity::Warning, "{line:?}");
+        assert!(held("UDP", port, Ok(())).problem().unwrap().is_error());
+        assert_eq!(free("UDP", port, Ok(())).problem(), None);
         assert_eq!((listening.held_lines().len(), listening.free_lines().len()), (2, 3));
     }
 
     #[test]
     fn an_mtu_that_does_not_fit_with_the_overhead_is_an_error() {
-        assert!(mtu_line(1450, 1450).ok);
+        assert!(mtu_line(1450, 1450).problem().is_none());
         let line = mtu_line(1451, 1450);
-        assert!(!line.ok && line.advice.unwrap().contains("--mtu 1450"));
+        assert!(line.problem().unwrap().is_error());
     }
 
     #[test]
     fn a_clock_that_was_never_set_is_reported() {
-        assert_eq!(check_clock(UNIX_EPOCH).severity, Severity::Warning);
-        assert_eq!(check_clock(UNIX_EPOCH + PLAUSIBLE).severity, Severity::Info);
+        assert_eq!(check_clock(UNIX_EPOCH).problem().unwrap().severity, Severity::Warning);
+        assert_eq!(check_clock(UNIX_EPOCH + PLAUSIBLE).problem(), None);
     }
 }

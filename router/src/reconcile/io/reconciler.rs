@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use weft_api::{ApiError, Descriptors, DoctorLine, Response};
+use weft_api::{ApiError, Descriptors, Diagnosis, Finding, Response};
 use weft_fastpath::{
     Component, ConntrackLimits, ContainerLink, EntryChanges, Error, Fastpath, PortId, Problem, Problems,
     Underlay, attach,
@@ -203,14 +203,17 @@ impl Reconciler {
     }
 
     /// Refreshes the lines of `weft doctor`, because the user may have just changed a sysctl, a route or an MTU.
-    async fn refresh_doctor_lines(&mut self, lines: &mut Vec<DoctorLine>) {
+    async fn refresh_doctor_lines(&mut self, diagnosis: &mut Diagnosis) {
         let changed = Changed { settings: true, routes: true, inner_mtus: true, ..Changed::default() };
         let mut status = self.status.clone();
         apply(&mut self.fastpath, &self.desired, &changed, &mut status).await;
         let (before, after) = (self.status.lines(), status.lines());
         self.report_status(status).await;
-        lines.retain(|line| after.contains(line) || !before.contains(line));
-        lines.extend(after.into_iter().filter(|line| !before.contains(line)));
+        let [before, after] =
+            [before, after].map(|lines| Diagnosis::new(lines, &self.desired.local.nickname));
+        diagnosis.problems.retain(|one| after.problems.contains(one) || !before.problems.contains(one));
+        let new = after.problems.into_iter().filter(|one| !before.problems.contains(one));
+        diagnosis.add(new.map(Finding::from), &self.desired.local.nickname);
     }
 
     async fn tear_down(&mut self, call: CallId) {

@@ -128,7 +128,6 @@ pub(crate) fn status() -> Status {
         exposed: vec![],
         container_drops: Vec::new(),
         drops: BTreeMap::from([("hop_limit".to_owned(), 2), ("no_route".to_owned(), 10)]),
-        warnings: vec![],
         bridge: "weft".to_owned(),
         problems: vec![],
         bad_links: vec![],

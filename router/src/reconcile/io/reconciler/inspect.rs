@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_api::{ApiError, DoctorLine, Response};
+use weft_api::{ApiError, Code, Diagnosis, Finding, Response};
 use weft_fastpath::{Component, Error, Fastpath, Support};
 
 use crate::reconcile::io::host::{self, Listening};
@@ -48,15 +48,17 @@ async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String
 }
 
 async fn add_host_lines(
-    lines: &mut Vec<DoctorLine>,
+    diagnosis: &mut Diagnosis,
     fastpath: &Fastpath,
     desired: &DesiredKernel,
     listening: Listening,
     peers: &[IpAddr],
 ) {
+    let mut lines = Vec::new();
     lines.extend(match fastpath.inspector().support(Some(&desired.links(true))).await {
         Ok(support) => support_lines(&support),
-        Err(error) => vec![DoctorLine::error(
+        Err(error) => vec![Finding::error(
+            Code::Other,
             "kernel",
             format!("netlink request failed: {error}"),
             "the router needs CAP_NET_ADMIN and CAP_NET_RAW",
@@ -67,21 +69,25 @@ async fn add_host_lines(
     if let Ok(most) = fastpath.inspector().container_mtu(peers).await {
         let line = host::mtu_line(desired.local.links.mtu, most);
         // The desired MTU is only good news if the containers have it.
-        if !line.ok || lines.iter().all(|other| other.check != Component::InnerMtu.name()) {
+        if line.problem().is_some()
+            || diagnosis.problems.iter().all(|other| other.subject != Component::InnerMtu.name())
+        {
             lines.push(line);
         }
     }
     lines.push(host::clock_line());
+    diagnosis.add(lines, &desired.local.nickname);
 }
 
 /// Reports whether the kernel supports each device type, and whether unused interfaces are left over.
-fn support_lines(support: &Support) -> Vec<DoctorLine> {
+fn support_lines(support: &Support) -> Vec<Finding> {
     let mut lines = Vec::new();
     for (what, there) in [("bridge", support.bridge), ("veth", support.veth)] {
         lines.push(if there {
-            DoctorLine::fine("kernel", format!("{what} devices are supported"))
+            Finding::passed("kernel", format!("{what} devices are supported"))
         } else {
-            DoctorLine::error(
+            Finding::error(
+                Code::Other,
                 "kernel",
                 format!("{what} devices are not supported"),
                 format!("load the kernel module: modprobe {what}"),
@@ -89,19 +95,21 @@ fn support_lines(support: &Support) -> Vec<DoctorLine> {
         });
     }
     lines.push(if support.vxlan {
-        DoctorLine::fine("kernel", "vxlan devices are supported")
+        Finding::passed("kernel", "vxlan devices are supported")
     } else {
-        DoctorLine::warning(
+        Finding::warning(
+            Code::Other,
             "kernel",
             "vxlan devices are not supported",
             "the router uses sleeve instead; to use fastpath, load the kernel module: modprobe vxlan",
         )
     });
     if support.leftovers.is_empty() {
-        lines.push(DoctorLine::fine("leftovers", "no unused interface of Weft was found"));
+        lines.push(Finding::passed("leftovers", "no unused interface of Weft was found"));
     } else {
         let names: Vec<String> = support.leftovers.iter().map(ToString::to_string).collect();
-        lines.push(DoctorLine::warning(
+        lines.push(Finding::warning(
+            Code::Other,
             "leftovers",
             format!("interfaces not used by any attachment: {}", names.join(", ")),
             "remove them with `ip link delete NAME`",

@@ -107,6 +107,17 @@ fn families(snapshot: &Metrics) -> BTreeMap<&str, Vec<Counter>> {
     families
 }
 
+fn problems(status: &Status) -> Vec<Sample> {
+    let mut counts: BTreeMap<_, u32> = BTreeMap::new();
+    for problem in &status.problems {
+        *counts.entry((problem.code.as_str(), problem.severity.as_str())).or_default() += 1;
+    }
+    let sample = |((code, severity), count): ((&str, &str), u32)| {
+        (labels([("code", code.to_owned()), ("severity", severity.to_owned())]), f64::from(count))
+    };
+    counts.into_iter().map(sample).collect()
+}
+
 /// Returns the gauges: name, help text and samples.
 fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> {
     let status = &snapshot.status;
@@ -134,11 +145,7 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
         ("info", "Version, nickname and site of the router; always 1", vec![(labels(router), 1.0)]),
         ("ready", "1 if the bridge is set up and addresses can be allocated", plain(flag(status.ready))),
         ("encryption", "1 if a cluster secret is set", plain(flag(status.encryption))),
-        (
-            "warnings",
-            "Warnings in `weft status`; a missing secret counts as one",
-            plain(number(status.warnings.len() as u64)),
-        ),
+        ("problems", "The problems in `weft status`, by code and severity", problems(status)),
         ("connections", "Gossip connections and dial targets, by state", connections.collect()),
         ("peers", "Other known peers, by whether gossip reaches them", reachable(status)),
         ("peer_datapaths", "Reachable peers, by the datapath in use", datapaths(status)),
