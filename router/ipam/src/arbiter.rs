@@ -9,6 +9,9 @@
 //! The first rule has one exception. A lease that has yielded stays beaten while the older one is merely silent,
 //! because containers keep running when their router stops.
 //!
+//! A record from the directory file may be older than this router's own state, and may list leases that have ended.
+//! It counts as silent until its router is heard, and reserves no address.
+//!
 //! The verdict compares only what the records say, never the local clock. Routers that have the same records and reach
 //! the same peers therefore agree, and a wrong clock can only change which lease loses.
 
@@ -48,18 +51,42 @@ pub struct Lease {
 /// The leases of one router, by address.
 pub type LeaseList = BTreeMap<Ipv4Addr, Lease>;
 
+/// What this router hears of the router that a record belongs to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Presence {
+    /// The router is reachable.
+    Reachable,
+    /// The router is unreachable.
+    #[default]
+    Silent,
+    /// The record is from the previous run, and the router has not been heard in this one.
+    Cached,
+}
+
+impl Presence {
+    /// The presence of a router whose record is not cached.
+    pub fn of(is_reachable: bool) -> Self {
+        if is_reachable { Self::Reachable } else { Self::Silent }
+    }
+}
+
 /// One router's lease of an address.
 #[derive(Clone, Copy, Debug)]
 pub struct Claim<'a> {
     /// The router whose record lists the lease.
     pub peer: PeerName,
-    /// Whether that router is reachable.
-    pub is_reachable: bool,
+    /// What is heard of that router.
+    pub presence: Presence,
     /// The lease.
     pub lease: &'a Lease,
 }
 
 impl Claim<'_> {
+    /// Whether the router is reachable.
+    pub fn is_reachable(&self) -> bool {
+        self.presence == Presence::Reachable
+    }
+
     /// Orders claims by age and then by name. The lowest comes first.
     fn seniority(&self) -> (Timestamp, PeerName) {
         (self.lease.since, self.peer)
@@ -68,7 +95,7 @@ impl Claim<'_> {
 
 #[derive(Debug, Default)]
 struct Listing {
-    is_reachable: bool,
+    presence: Presence,
     leases: LeaseList,
 }
 
@@ -84,14 +111,14 @@ pub struct Arbiter {
 
 impl Arbiter {
     /// Replaces the leases of a router. Returns the other routers that have won or lost an address as a result.
-    pub fn set(&mut self, peer: PeerName, is_reachable: bool, leases: LeaseList) -> BTreeSet<PeerName> {
+    pub fn set(&mut self, peer: PeerName, presence: Presence, leases: LeaseList) -> BTreeSet<PeerName> {
         let none = Listing::default();
         let before = self.listings.get(&peer).unwrap_or(&none);
-        if before.is_reachable == is_reachable && before.leases == leases {
+        if before.presence == presence && before.leases == leases {
             return BTreeSet::new();
         }
         let differs = |address: &&Ipv4Addr| {
-            before.is_reachable != is_reachable || before.leases.get(address) != leases.get(address)
+            before.presence != presence || before.leases.get(address) != leases.get(address)
         };
         let changed = before.leases.keys().chain(leases.keys()).filter(differs);
         let winners: BTreeMap<_, _> = changed.map(|address| (*address, self.winner(*address))).collect();
@@ -105,7 +132,7 @@ impl Arbiter {
         if leases.is_empty() {
             self.listings.remove(&peer);
         } else {
-            self.listings.insert(peer, Listing { is_reachable, leases });
+            self.listings.insert(peer, Listing { presence, leases });
         }
         let mut affected = BTreeSet::new();
         for (address, former) in winners {
@@ -127,15 +154,15 @@ impl Arbiter {
     pub fn claims(&self, address: Ipv4Addr) -> impl Iterator<Item = Claim<'_>> + Clone {
         let listed = self.by_address.range((address, PeerName::from_u64(0))..);
         listed.take_while(move |(other, _)| *other == address).filter_map(move |(_, peer)| {
-            let Listing { is_reachable, leases } = self.listings.get(peer)?;
-            Some(Claim { peer: *peer, is_reachable: *is_reachable, lease: leases.get(&address)? })
+            let Listing { presence, leases } = self.listings.get(peer)?;
+            Some(Claim { peer: *peer, presence: *presence, lease: leases.get(&address)? })
         })
     }
 
     /// The router that keeps an address; `None` if no record lists it.
     pub fn winner(&self, address: Ipv4Addr) -> Option<PeerName> {
         let claims = self.claims(address);
-        let first = claims.clone().min_by_key(|claim| (!claim.is_reachable, claim.seniority()))?;
+        let first = claims.clone().min_by_key(|claim| (!claim.is_reachable(), claim.seniority()))?;
         let has_won_before = |claim: &Claim<'_>| {
             first.lease.has_yielded && !claim.lease.has_yielded && claim.lease.since < first.lease.since
         };
@@ -177,41 +204,41 @@ mod tests {
     #[test]
     fn the_older_lease_wins_and_then_the_lower_name() {
         let mut arbiter = Arbiter::default();
-        arbiter.set(peer(1), true, lease(20, false));
-        assert_eq!(arbiter.set(peer(3), true, lease(10, false)), [peer(1)].into());
+        arbiter.set(peer(1), Presence::Reachable, lease(20, false));
+        assert_eq!(arbiter.set(peer(3), Presence::Reachable, lease(10, false)), [peer(1)].into());
         assert_eq!(arbiter.winner(ADDRESS), Some(peer(3)));
-        assert_eq!(arbiter.set(peer(2), true, lease(10, false)), [peer(3)].into());
+        assert_eq!(arbiter.set(peer(2), Presence::Reachable, lease(10, false)), [peer(3)].into());
         assert_eq!(arbiter.winner(ADDRESS), Some(peer(2)));
     }
 
     #[test]
     fn a_reachable_record_beats_a_silent_one_until_that_answers() {
         let mut arbiter = Arbiter::default();
-        arbiter.set(peer(1), false, lease(10, false));
-        arbiter.set(peer(2), true, lease(20, false));
+        arbiter.set(peer(1), Presence::Silent, lease(10, false));
+        arbiter.set(peer(2), Presence::Reachable, lease(20, false));
         assert_eq!(arbiter.winner(ADDRESS), Some(peer(2)));
-        assert_eq!(arbiter.set(peer(1), true, lease(10, false)), [peer(2)].into());
+        assert_eq!(arbiter.set(peer(1), Presence::Reachable, lease(10, false)), [peer(2)].into());
         assert_eq!(arbiter.winner(ADDRESS), Some(peer(1)));
     }
 
     #[test]
     fn a_lease_that_has_yielded_stays_beaten_until_the_winner_has_ended() {
         let mut arbiter = Arbiter::default();
-        arbiter.set(peer(1), false, lease(10, false));
-        arbiter.set(peer(2), true, lease(20, true));
+        arbiter.set(peer(1), Presence::Silent, lease(10, false));
+        arbiter.set(peer(2), Presence::Reachable, lease(20, true));
         assert_eq!(arbiter.winner(ADDRESS), Some(peer(1)));
-        assert_eq!(arbiter.set(peer(1), false, LeaseList::new()), [peer(2)].into());
+        assert_eq!(arbiter.set(peer(1), Presence::Silent, LeaseList::new()), [peer(2)].into());
         assert_eq!((arbiter.winner(ADDRESS), arbiter.contested().count()), (Some(peer(2)), 1));
-        arbiter.set(peer(2), true, lease(20, false));
+        arbiter.set(peer(2), Presence::Reachable, lease(20, false));
         assert_eq!(arbiter.contested().count(), 0);
     }
 
     #[test]
     fn a_winner_that_returns_under_a_new_name_beats_its_former_record() {
         let mut arbiter = Arbiter::default();
-        arbiter.set(peer(1), false, lease(10, false));
-        arbiter.set(peer(2), true, lease(20, true));
-        arbiter.set(peer(3), true, lease(10, false));
+        arbiter.set(peer(1), Presence::Silent, lease(10, false));
+        arbiter.set(peer(2), Presence::Reachable, lease(20, true));
+        arbiter.set(peer(3), Presence::Reachable, lease(10, false));
         assert_eq!(arbiter.winner(ADDRESS), Some(peer(3)));
     }
 
@@ -223,11 +250,11 @@ mod tests {
             let (mut gradual, mut at_once, mut latest) = (Arbiter::default(), Arbiter::default(), BTreeMap::new());
             for (number, is_reachable, listed) in updates {
                 let leases = listed.map(|(since, has_yielded)| lease(since, has_yielded)).unwrap_or_default();
-                gradual.set(peer(number), is_reachable, leases.clone());
+                gradual.set(peer(number), Presence::of(is_reachable), leases.clone());
                 latest.insert(number, (is_reachable, leases));
             }
             for (number, (is_reachable, leases)) in latest.into_iter().rev() {
-                at_once.set(peer(number), is_reachable, leases);
+                at_once.set(peer(number), Presence::of(is_reachable), leases);
             }
             prop_assert_eq!(gradual.winner(ADDRESS), at_once.winner(ADDRESS));
             prop_assert!(gradual.contested().eq(at_once.contested()));

@@ -19,12 +19,14 @@ pub(super) struct Pool {
     pub(super) leases: Leases,
     /// The addresses that this router owns and that are not leased, listed or reserved.
     pub(super) free: Space,
-    /// The free addresses, without the abandoned ones.
+    /// The free addresses, without the abandoned and the doubtful ones.
     pub(super) preferred: Space,
     /// The addresses that the records of other routers list, each with the router that keeps it, which may be this one.
     listed: BTreeMap<u32, PeerName>,
     /// The addresses that were in use on hosts when those were removed, oldest first. Such a host may still be running.
     pub(super) abandoned: VecDeque<u32>,
+    /// The addresses that only cached records list. Those leases may have ended.
+    doubtful: BTreeSet<u32>,
     /// Addresses that can be claimed explicitly but are never allocated automatically.
     pub(super) reserved: BTreeSet<u32>,
     released: Released,
@@ -40,6 +42,7 @@ impl Pool {
             preferred: Space::default(),
             listed: BTreeMap::new(),
             abandoned: VecDeque::new(),
+            doubtful: BTreeSet::new(),
             reserved: BTreeSet::new(),
             released: Released::default(),
         }
@@ -62,7 +65,10 @@ impl Pool {
         let taken = self.leases.addresses_in(self.range).chain(listed).chain(self.reserved.iter().copied());
         self.free = Space::new(owned, taken.map(Span::single));
         self.preferred.clone_from(&self.free);
-        self.abandoned.iter().for_each(|address| self.preferred.remove(Span::single(*address)));
+        let doubtful = owned.iter().flat_map(|span| self.doubtful.range(span.first()..=span.last()));
+        for address in doubtful.chain(&self.abandoned) {
+            self.preferred.remove(Span::single(*address));
+        }
     }
 
     /// The number of free addresses that a container can use.
@@ -91,6 +97,13 @@ impl Pool {
             self.abandoned.retain(|abandoned| *abandoned != address);
         }
         before != keeper && (self.owns(address) || self.leases.lessee(address.into()).is_some())
+    }
+
+    /// Sets whether only cached records list an address. Returns whether that has changed for an address owned here.
+    pub(super) fn set_doubtful(&mut self, address: u32, is_doubtful: bool) -> bool {
+        let has_changed =
+            if is_doubtful { self.doubtful.insert(address) } else { self.doubtful.remove(&address) };
+        has_changed && self.owns(address)
     }
 
     /// Notes that a removed host used an address.
@@ -124,16 +137,17 @@ impl Pool {
         self.leases.addresses_in(self.range).next().is_some()
     }
 
-    /// The free address of a subnet to allocate next, unless only abandoned ones are left.
+    /// The free address of a subnet to allocate next, unless only those of [`Self::last_resort`] are left.
     pub(super) fn next_free(&self, subnet: Span) -> Option<u32> {
         self.released.choose(&self.preferred, subnet)
     }
 
-    /// The free address of a subnet that was abandoned first.
-    pub(super) fn next_abandoned(&self, subnet: Span) -> Option<u32> {
+    /// A free address of a subnet that is doubtful, or else the one that was abandoned first.
+    pub(super) fn last_resort(&self, subnet: Span) -> Option<u32> {
         let usable = subnet.interior()?;
-        self.abandoned
+        self.doubtful
             .iter()
+            .chain(&self.abandoned)
             .copied()
             .find(|address| usable.contains(*address) && self.free.contains(*address))
     }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use weft_api::{Code, Duplicate, Finding, Settlement};
 use weft_gossip::PeerName;
-use weft_ipam::arbiter::{Claim, Lessee};
+use weft_ipam::arbiter::{Claim, Lessee, Presence};
 
 use crate::peers::network::Network;
 
@@ -99,9 +99,12 @@ fn disputes(network: &Network, me: PeerName) -> impl Iterator<Item = (Dispute, S
         // The former identity of a host lists the same leases, which are not second users.
         let is_former = move |claim: &Claim<'_>| {
             let has_same_nickname = || network.nickname(claim.peer) == network.nickname(winner.peer);
-            !claim.is_reachable && (claim.lease.since == winner.lease.since || has_same_nickname())
+            !claim.is_reachable() && (claim.lease.since == winner.lease.since || has_same_nickname())
         };
-        let is_rival = move |claim: &Claim<'_>| claim.peer != winner.peer && !is_former(claim);
+        // A lease in a cached record may have ended long ago.
+        let is_rival = move |claim: &Claim<'_>| {
+            claim.peer != winner.peer && claim.presence != Presence::Cached && !is_former(claim)
+        };
         let ours = arbiter
             .claims(address)
             .filter(is_rival)
@@ -112,7 +115,7 @@ fn disputes(network: &Network, me: PeerName) -> impl Iterator<Item = (Dispute, S
 
 fn settlement(loser: Claim<'_>) -> Settlement {
     match loser.lease.lessee {
-        _ if !loser.is_reachable && !loser.lease.has_yielded => Settlement::Unreachable,
+        _ if !loser.is_reachable() && !loser.lease.has_yielded => Settlement::Unreachable,
         Lessee::Container => Settlement::Disconnected,
         Lessee::Bridge => Settlement::Replaced,
         Lessee::External(_) => Settlement::Unwired,

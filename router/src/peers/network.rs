@@ -81,10 +81,10 @@ impl Network {
     ) -> Self {
         let mut network = Self {
             joining: Joining { launched_with },
+            locator: Locator::new(&mesh),
             settings,
             mesh,
             forwarding,
-            locator: Locator::default(),
             cluster_changes: ClusterChanges::default(),
             changed: BTreeSet::new(),
             outputs: VecDeque::new(),
@@ -140,6 +140,7 @@ impl Network {
             self.mesh.take_former_entries().filter(|_| self.mesh.startup().catch_up != CatchUp::Done);
         self.cluster_changes.former_leases = former.map(|entries| entries.all().collect());
         self.cluster_changes.earlier_records = self.mesh.take_earlier_entries();
+        self.locator.confirm_cached(&mut self.mesh, now);
         loop {
             while let Some(output) = self.mesh.poll_output() {
                 self.follow_mesh(output, now);

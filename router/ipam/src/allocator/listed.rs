@@ -9,12 +9,15 @@ use weft_gossip::PeerName;
 
 use super::{Allocator, LEASE_LIMIT};
 use crate::IpamError;
-use crate::arbiter::Arbiter;
+use crate::arbiter::{Arbiter, Presence};
 use crate::published::Goal;
 use crate::queries::QUERY_LIMIT;
 
 impl Allocator {
     /// Takes note of the arbiter's verdicts on the addresses in `changed`.
+    ///
+    /// An address that only cached records list has no keeper, and is allocated last. If this router owns it, its user
+    /// has most likely released it since those records were saved.
     pub fn follow_leases(
         &mut self,
         arbiter: &Arbiter,
@@ -23,9 +26,12 @@ impl Allocator {
     ) {
         let mut is_affected = false;
         for address in changed.into_iter().filter(|address| self.config.range.contains(address)) {
-            let is_listed = arbiter.claims(address).any(|claim| claim.peer != self.me);
-            is_affected |=
-                self.pool.set_keeper(address.into(), arbiter.winner(address).filter(|_| is_listed));
+            let claims = arbiter.claims(address);
+            let is_listed = claims.clone().any(|claim| claim.peer != self.me);
+            let is_doubtful = is_listed && claims.clone().all(|claim| claim.presence == Presence::Cached);
+            let keeper = arbiter.winner(address).filter(|_| is_listed && !is_doubtful);
+            is_affected |= self.pool.set_keeper(address.into(), keeper);
+            is_affected |= self.pool.set_doubtful(address.into(), is_doubtful);
         }
         if is_affected {
             self.refresh_pool();
@@ -49,7 +55,7 @@ impl Allocator {
         }
         let error = self.ask(Goal::Within(subnet), now);
         let is_last_resort = self.queries.is_stalled(Goal::Within(subnet));
-        self.pool.next_abandoned(subnet.into()).filter(|_| is_last_resort).ok_or(error)
+        self.pool.last_resort(subnet.into()).filter(|_| is_last_resort).ok_or(error)
     }
 
     /// Checks that this router owns an address and that no record lists it. Otherwise requests it from its owner.

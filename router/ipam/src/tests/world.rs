@@ -21,7 +21,7 @@ use weft_gossip::{CatchUp, ClusterId, PeerName, Startup};
 use crate::{
     Allocator, AllocatorConfig, AllocatorEntries, IpamError, IpamState, Member, Snapshot,
     address::Span,
-    arbiter::{Arbiter, LeaseList},
+    arbiter::{Arbiter, LeaseList, Presence},
     ring::Ring,
 };
 
@@ -194,7 +194,7 @@ impl World {
         let leased: BTreeSet<Ipv4Addr> = allocator.leases().map(|(_, address)| address).collect();
         Rc::make_mut(&mut leases).retain(|address, _| leased.contains(address));
         host.arbiter = Arbiter::default();
-        host.arbiter.set(name(at), true, LeaseList::clone(&leases));
+        host.arbiter.set(name(at), Presence::Reachable, LeaseList::clone(&leases));
         host.directory
             .insert(at, Entry { stamp: (incarnation, 0), published: Ok(allocator.published()), leases });
         (host.allocator, host.reached) = (Some(allocator), BTreeSet::new());

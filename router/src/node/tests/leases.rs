@@ -77,3 +77,54 @@ fn the_former_record_restores_later_external_leases_and_ends_released_ones() {
     assert_eq!(["kept", "released", "later"].map(|id| again.held(id)), [vec![kept], vec![], vec![OTHER]]);
     assert_eq!(listed(&again), former);
 }
+
+/// Restarts a router with a cached record, in which a peer has had a container at `address` for a long time.
+fn restarted_with_cached_lease(state: State, address: Ipv4Addr) -> Bench {
+    let mut of_peer = State::default();
+    of_peer.launch.cluster_id = state.launch.cluster_id;
+    let identity = Identity::from_secret([8; 32]);
+    let nickname = "there".to_owned();
+    let mut peer = Bench::launched(of_peer, None, None, |mesh| MeshConfig { identity, nickname, ..mesh });
+    peer.links(&[AttachedLink { leased_at: Some(1), ..standing("old", true, Some(address)) }]);
+    peer.quiet();
+    let directory = peer.node.directory();
+    let bench = Bench::launched(state, None, None, |mesh| MeshConfig { directory, ..mesh });
+    let listed_by_peer = bench.node.peers.network.arbiter().listed_by(peer.node.local.settings.me);
+    assert_eq!(Vec::from_iter(listed_by_peer), [address]);
+    bench
+}
+
+#[test]
+fn an_own_address_that_only_a_cached_record_lists_is_allocated_last() {
+    let mut bench = Bench::new();
+    bench.call(Request::Expose { cidr: Some("10.32.0.9/24".into()) });
+    bench.quiet();
+    let mut again = restarted_with_cached_lease(bench.node.state(), Ipv4Addr::new(10, 32, 0, 1));
+    let allocator = again.node.peers.addresses.allocator().unwrap();
+    let subnet = "10.32.0.0/30".parse().ok();
+    let given = ["first", "second"].map(|id| allocator.allocate(id, subnet, again.now));
+    assert_eq!(given, [Ok(Ipv4Addr::new(10, 32, 0, 2)), Ok(Ipv4Addr::new(10, 32, 0, 1))]);
+}
+
+#[test]
+fn a_static_address_that_only_a_cached_record_lists_can_be_claimed() {
+    let mut bench = Bench::new();
+    allocate(&mut bench, "founder");
+    let mut again = restarted_with_cached_lease(bench.node.state(), OTHER);
+    let allocator = again.node.peers.addresses.allocator().unwrap();
+    assert_eq!(allocator.claim("static", &[OTHER], again.now), Ok(()));
+}
+
+#[test]
+fn a_cached_lease_is_a_duplicate_only_if_the_saved_lease_has_yielded() {
+    let mut bench = Bench::new();
+    bench.attached("web");
+    let address = bench.held("web")[0];
+    for has_yielded in [false, true] {
+        let mut state = bench.node.state();
+        state.host.listed.get_mut(&address).unwrap().has_yielded = has_yielded;
+        let again = restarted_with_cached_lease(state, address);
+        assert_eq!(listed(&again)[&address].has_yielded, has_yielded);
+        assert_eq!(again.node.status(again.now).ipam.duplicates.len(), usize::from(has_yielded));
+    }
+}

@@ -10,8 +10,8 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use weft_fastpath::MacAddr;
-use weft_gossip::{Mesh, PeerName};
-use weft_ipam::arbiter::Arbiter;
+use weft_gossip::{CatchUp, Mesh, PeerName};
+use weft_ipam::arbiter::{Arbiter, Presence};
 
 use super::endpoints::Endpoints;
 use super::locations::{Locations, claims};
@@ -23,6 +23,8 @@ pub(super) struct Locator {
     pub(super) arbiter: Arbiter,
     pub(super) locations: Locations,
     endpoints: Endpoints,
+    /// The peers whose records come from the previous run, and that have not been heard in this one.
+    cached: BTreeSet<PeerName>,
     /// The duplicate addresses whose winners the local containers have been told of.
     announced_winners: BTreeMap<Ipv4Addr, MacAddr>,
     /// The routers that have gained or lost a MAC address since [`Self::take_changed`] was last called.
@@ -30,11 +32,30 @@ pub(super) struct Locator {
 }
 
 impl Locator {
+    /// Creates the locator for a mesh that has only the records of the previous run.
+    pub(super) fn new(mesh: &Mesh) -> Self {
+        Self { cached: mesh.records().map(|record| record.name).collect(), ..Self::default() }
+    }
+
+    /// Ends the doubt about the cached records of the reachable peers, once this router has caught up. Until then, a
+    /// peer may seem reachable only because a cached record says so.
+    pub(super) fn confirm_cached(&mut self, mesh: &mut Mesh, now: Instant) {
+        if mesh.startup().catch_up != CatchUp::Done {
+            return;
+        }
+        let heard: Vec<_> = self.cached.extract_if(.., |peer| mesh.reaches(*peer)).collect();
+        for peer in heard {
+            self.arbitrate(peer, mesh, now);
+        }
+    }
+
     /// Passes the leases in a router's record to the arbiter, and locates the endpoints that its verdicts concern.
     pub(super) fn arbitrate(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
         let entries = mesh.record_entries(peer).filter(|_| !mesh.is_of_other_cluster(peer));
         let leases = entries.map(|entries| entries.all().collect()).unwrap_or_default();
-        for concerned in self.arbiter.set(peer, is_heard(peer, mesh), leases).into_iter().chain([peer]) {
+        let presence =
+            if self.cached.contains(&peer) { Presence::Cached } else { Presence::of(is_heard(peer, mesh)) };
+        for concerned in self.arbiter.set(peer, presence, leases).into_iter().chain([peer]) {
             self.locate(concerned, mesh, now);
         }
     }

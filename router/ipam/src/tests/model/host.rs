@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use ipnet::Ipv4Net;
 use weft_gossip::{CatchUp, ClusterId, PeerName, Stage, Startup};
 
-use crate::arbiter::{Arbiter, Lease, LeaseList, Lessee, Timestamp};
+use crate::arbiter::{Arbiter, Lease, LeaseList, Lessee, Presence, Timestamp};
 use crate::ring::Ring;
 use crate::tests::world::name;
 use crate::{Allocator, AllocatorConfig, AllocatorEntries, IpamError, Member, Snapshot};
@@ -291,9 +291,9 @@ impl Host {
     /// Passes the arbiter's verdicts to the allocator, and disconnects the containers that have lost.
     fn arbitrate(&mut self) {
         let mut arbiter = Arbiter::default();
-        arbiter.set(name(self.me), true, self.leases.clone());
+        arbiter.set(name(self.me), Presence::Reachable, self.leases.clone());
         for (peer, record) in self.peers() {
-            arbiter.set(name(peer), true, record.leases.clone());
+            arbiter.set(name(peer), Presence::Reachable, record.leases.clone());
         }
         if self.fault != Some(Fault::IgnoresLeases) {
             self.allocator.follow_leases(&arbiter, self.range.hosts(), self.now);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Command, Host, World, name};
 use crate::Allocator;
-use crate::arbiter::{Lease, LeaseList, Lessee, Timestamp};
+use crate::arbiter::{Lease, LeaseList, Lessee, Presence, Timestamp};
 
 impl World {
     /// Makes many calls at once, which the router handles in one pass. Returns their request numbers.
@@ -33,7 +33,7 @@ impl World {
         let new = Lease { since: Timestamp(self.order), lessee: Lessee::Container, has_yielded: false };
         let lease = |address| (address, own.leases.get(&address).unwrap_or(&new).clone());
         own.leases = Rc::new(leased().map(lease).collect());
-        arbiter.set(name(at), true, LeaseList::clone(&own.leases));
+        arbiter.set(name(at), Presence::Reachable, LeaseList::clone(&own.leases));
         true
     }
 
@@ -49,7 +49,7 @@ impl World {
         let theirs = entry.published.as_ref().ok().and_then(|entries| entries.summary.cluster);
         let is_split = theirs.zip(allocator.cluster()).is_some_and(|(theirs, ours)| theirs != ours);
         let leases = if is_split { LeaseList::new() } else { LeaseList::clone(&entry.leases) };
-        arbiter.set(name(about), reached.contains(&about), leases);
+        arbiter.set(name(about), Presence::of(reached.contains(&about)), leases);
         self.follow_leases(at);
     }
 
