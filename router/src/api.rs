@@ -31,8 +31,10 @@ pub(crate) fn done() -> Response {
 pub(crate) enum Failure {
     /// A retry may succeed. The text says what the call is waiting for.
     NotYet(String),
-    /// IPAM has no ring or no quorum yet. The text gives the reason.
-    IpamNotReady(String),
+    /// IPAM has no ring or no quorum yet.
+    IpamNotReady(weft_ipam::Obstacle),
+    /// The address is leased to this other ID on this host.
+    InUseHere(std::net::Ipv4Addr, String),
     /// IPAM has no free address left.
     Exhausted(String),
     Refused(ApiError),

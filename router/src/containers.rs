@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_api::{ApiError, Code, ContainerLabels, Finding, Response};
+use weft_api::{ApiError, ContainerLabels, Response};
 use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::vip::DesiredVips;
 use weft_fastpath::{
@@ -426,33 +426,11 @@ impl Containers {
         Ok(self.settings.addresses_reply(&attachment.addresses))
     }
 
-    /// Returns the lines of `weft doctor` about duplicate addresses and their consequences.
-    pub(crate) fn duplicate_lines(&self) -> impl Iterator<Item = Finding> {
-        let unreplaced = self.host.to_replace.iter().map(|lost| {
-            let text = format!("the bridge has given up {}, and has no new address yet", lost.addr());
-            Finding::error(
-                Code::Other,
-                "addresses",
-                text,
-                "`weft status ipam` shows why none can be allocated",
-            )
-        });
-        let stranded = self.iter().filter(|attachment| attachment.has_lost_gateway).map(|attachment| {
-            let name = attachment.name();
-            let text = format!("the gateway of {name} is an address that this host has given up");
-            Finding::error(Code::Other, "attachment", text, "restart that container")
-        });
-        self.duplicates.lines(self.settings.me).chain(unreplaced).chain(stranded)
-    }
-
-    /// Replaces container ids in an "in use by" error with the names that users recognise.
-    pub(crate) fn with_namespaces(&self, mut error: ApiError) -> ApiError {
-        for user in self.iter().filter(|user| !user.netns.is_empty()) {
-            let by = |name: &str| format!("in use by {name} on");
-            let name = user.shown(&self.settings).display_name();
-            error.message = error.message.replace(&by(&user.key.id), &by(&name));
-        }
-        error
+    /// Returns the error for an address that is leased to `id`, with the name that users recognise.
+    pub(crate) fn in_use(&self, address: Ipv4Addr, id: String) -> ApiError {
+        let user = self.iter().find(|user| user.key.allocation_id() == id && !user.netns.is_empty());
+        let name = user.map_or(id, |user| user.shown(&self.settings).display_name());
+        ApiError::failed(weft_ipam::IpamError::InUseHere(address, name).to_string())
     }
 }
 

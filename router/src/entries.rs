@@ -2,15 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use weft_api::{Code, Finding};
-use weft_gossip::{ClusterEntries, ClusterEntry, EntryChange, Membership, PeerName};
+use weft_api::{Code, Problem, Remedy};
+use weft_gossip::{ClusterEntry, EntryChange, Membership, PeerName};
 
 use crate::containers::entries::Reservation;
+use crate::peers::network::Network;
 use crate::policy::entries::PolicySet;
 use crate::vip::entries::{Egress, Published};
 
 /// The most conflicts that `weft status` describes. The log has all.
 const CONFLICT_LIMIT: usize = 10;
+/// The share of the size limit from which the entries count as nearly full, in percent.
+const NEARLY_FULL: usize = 90;
 
 /// Returns the name of an entry or a tombstone, as `KIND/ID`.
 #[must_use]
@@ -52,11 +55,52 @@ pub(crate) fn conflict(entry: &ClusterEntry) -> Option<String> {
     })
 }
 
-/// Returns a warning for each entry whose last write has discarded a concurrent one.
-pub(crate) fn conflict_lines(entries: &ClusterEntries) -> impl Iterator<Item = Finding> {
-    let advice = "apply or remove it again on any host, as it should be; `weft entries renew` accepts all entries as they are";
-    let conflicts = entries.in_force().filter_map(conflict).take(CONFLICT_LIMIT);
-    conflicts.map(move |text| Finding::warning(Code::Other, "entries", text, advice))
+/// Reports entries that this router's CA has not signed, a map that is nearly full, and conflicts.
+pub(crate) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
+    let entries = network.mesh.cluster_entries();
+    let host = network.host(network.mesh.name());
+    let signed = if entries.has_ca() { " with the CA's --key-file" } else { "" };
+    let renew = format!("`{}`{signed}", host.weft(["entries", "renew"]));
+    let awaiting =
+        entries.in_force().filter(|entry| !entry.is_tombstone() && entries.awaits_signature(entry));
+    let unsigned = match awaiting.count() {
+        0 => None,
+        1 => Some("1 cluster entry is in force, but awaits the signature of the CA".to_owned()),
+        count => Some(format!("{count} cluster entries are in force, but await the signature of the CA")),
+    };
+    let unsigned = unsigned.map(|text| {
+        let advice = format!("review `{}`, then run {renew}", host.weft(["entries"]));
+        Problem::warning(Code::EntriesUnsigned, "entries", text, advice)
+    });
+    let full = (entries.percent_full() >= NEARLY_FULL).then(|| {
+        let text =
+            format!("the cluster entries use {} % of their size limit", entries.percent_full().min(100));
+        let advice =
+            format!("remove the policies and VIPs that are not needed; {renew} then frees their room");
+        Problem::warning(Code::EntriesFull, "entries", text, advice)
+    });
+    let conflicts = entries.in_force().filter_map(move |entry| {
+        let text = conflict(entry)?;
+        let remedy =
+            match unreachable_peer(network) {
+                _ if entries.has_ca() => {
+                    Remedy::new("apply or remove it again as it should be, with the CA's --key-file")
+                }
+                Some(peer) => Remedy::new(format!(
+                    "{peer} may have a later change, so solve the problem about it first"
+                )),
+                None => Remedy::new("repeat the discarded change, or keep the one in force")
+                    .with(host.weft(["entries", "keep", &name(entry)])),
+            };
+        Some(Problem::warning(Code::EntryConflict, name(entry), text, remedy))
+    });
+    unsigned.into_iter().chain(full).chain(conflicts.take(CONFLICT_LIMIT))
+}
+
+/// Names a peer whose changes this router may lack.
+pub(crate) fn unreachable_peer(network: &Network) -> Option<&str> {
+    let mesh = &network.mesh;
+    mesh.records().find(|record| !mesh.reaches(record.name)).map(|record| record.nickname.as_str())
 }
 
 /// Logs a change, with the host that made it.

@@ -242,14 +242,16 @@ impl Node {
     fn reject(&mut self, call: &Call, failure: Failure, now: Instant) {
         let is_for_pod = matches!(call.request, Request::CniAdd(_) | Request::CniLease(_));
         let error = match failure {
-            Failure::Refused(error) => self.local.containers.with_namespaces(error),
+            Failure::Refused(error) => error,
+            Failure::InUseHere(address, id) => self.local.containers.in_use(address, id),
             // The container runtime will retry, and succeeds once another pod has released its address.
             Failure::Exhausted(text) if is_for_pod => ApiError::not_now(text),
             Failure::Exhausted(text) => ApiError::failed(text),
             Failure::NotYet(text) => ApiError::not_now(text),
-            Failure::IpamNotReady(reason) => {
-                ApiError::not_now(format!("no addresses yet: {}", self.overview(now).waiting_reason(reason)))
-            }
+            Failure::IpamNotReady(obstacle) => ApiError::not_now(format!(
+                "no addresses yet: {}",
+                self.overview(now).waiting_advice(&obstacle)
+            )),
         };
         self.outputs.push_back(Output::Reply(call.id, Err(error)));
     }

@@ -37,9 +37,6 @@ use removals::Removals;
 pub const SPLIT_ADVICE: &str = "on every host of one cluster, run `weft uninstall` and then `weft join` with a token of the other; \
      for a router that was launched by hand, run `weft reset` and launch it with a peer of the other";
 
-/// The advice shown when a cluster has existed, and no reachable router has its ring.
-pub(crate) const FOUND_ADVICE: &str = "connect this host to a member of the cluster; only if every host has lost its state, run `weft found` on one of them";
-
 /// An effect that [`Peers`] requests.
 #[derive(Debug)]
 pub(crate) enum Output {
@@ -106,7 +103,7 @@ impl Peers {
         if let Some(Err(reason)) =
             allocator.as_mut().zip(config.saved_ipam).map(|(allocator, saved)| allocator.restore(saved))
         {
-            tracing::warn!(reason, "ignoring part of the saved IPAM state");
+            tracing::warn!(%reason, "ignoring part of the saved IPAM state");
         }
         // The cache of peer records may be missing, but the ring also shows that there are peers.
         let mut owners = allocator.iter().flat_map(|allocator| allocator.owners().into_keys());

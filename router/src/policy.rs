@@ -36,6 +36,7 @@ use weft_api::{ApiError, ContainerLabels, PodName};
 use weft_fastpath::{BridgeName, Enforcement, Marks, Member, Permits, SecondaryInterfaces};
 use weft_gossip::codec::Blob;
 use weft_gossip::{CatchUp, ClusterEntries, Mesh};
+use weft_ipam::arbiter::Timestamp;
 use weft_policy::{Policies, fit_into_kernel};
 
 use crate::config::Settings;
@@ -120,6 +121,7 @@ impl<'a> Workloads<'a> {
             host_veth: attachment.key.host_veth(settings),
             addresses: containers.all_addresses(attachment),
             link_local: attachment.mac.link_local().into(),
+            since: attachment.since,
             identity: match attachment {
                 one if one.is_adopted() => Identity::Lost { has_all_addresses: one.spoof_check },
                 one if one.awaits_docker() => Identity::Pending,
@@ -148,6 +150,8 @@ struct LocalContainer {
     /// The container's autoconfigured IPv6 link-local address.
     link_local: IpAddr,
     identity: Identity,
+    /// When the container was attached.
+    since: Timestamp,
 }
 
 impl PolicyEngine {
@@ -429,6 +433,7 @@ impl PolicyEngine {
                     host_veth,
                     addresses: one.addresses.clone(),
                     wait,
+                    since: one.since,
                 }),
             }
         }

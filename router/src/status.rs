@@ -1,5 +1,6 @@
 //! Builds the documents of `weft status`, `weft report` and `/metrics`.
 
+mod addresses;
 pub(crate) mod counters;
 mod doctor;
 pub(crate) mod drops;
@@ -9,8 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{
-    Attachment, Code, Counter, Diagnosis, Endpoint, Ipam, IpamState, Metrics, Owner, Problem, Report, Status,
-    ThisPeer,
+    ApiError, Attachment, Code, Counter, Diagnosis, Endpoint, Ipam, IpamState, Metrics, Owner, Problem,
+    Report, Status, ThisPeer,
 };
 use weft_fastpath::Component;
 use weft_gossip::{PeerName, Psk};
@@ -20,9 +21,9 @@ use crate::config::Settings;
 use crate::containers::Containers;
 use crate::containers::docker::DockerPlugin;
 use crate::containers::names::{self, NameIndex};
+use crate::peers::SPLIT_ADVICE;
 use crate::peers::addresses::CLONE_REASON;
-use crate::peers::network::{Network, joining, status};
-use crate::peers::{FOUND_ADVICE, SPLIT_ADVICE};
+use crate::peers::network::{Network, status};
 use crate::policy::{Denials, PolicyEngine};
 use crate::reconcile::UpdateTracker;
 use crate::vip::VipController;
@@ -52,6 +53,8 @@ pub(crate) struct Overview<'a> {
     pub(crate) observed: &'a Observations,
     /// Whether the last write of the state has failed.
     pub(crate) cannot_save: bool,
+    /// Whether addresses of departed routers have waited too long for their heirs.
+    pub(crate) is_inheritance_overdue: bool,
     pub(crate) now: Instant,
 }
 
@@ -88,56 +91,30 @@ impl Overview<'_> {
         }
     }
 
-    /// Whether the bridge is set up and addresses can be allocated. A router of another cluster hinders neither.
+    /// Whether the bridge is set up, and no problem has a code that makes the router unready.
     pub(crate) fn is_ready(&self) -> bool {
         matches!(self.updates.check(Component::Bridge), Some(Ok(())))
             && !self.network.mesh.is_refused_as_clone()
-            && self.allocator.is_none_or(|allocator| allocator.state() == weft_ipam::IpamState::Ready)
+            && !self.attach_problems(true).any(|problem| problem.code.makes_unready())
     }
 
-    /// Checks whether pods can be attached now, and returns the reason if not. Unreachable peers and a split cluster
-    /// do not fail the check, because a failure takes this node out of service, and it may be the last usable one.
-    pub(crate) fn takes_pods(&self, with_addresses: bool) -> Result<(), String> {
-        // A bridge that is still being set up is not an error, because the attach call waits for it.
-        self.updates.check(Component::Bridge).transpose()?;
-        if self.network.mesh.is_refused_as_clone() {
-            return Err(CLONE_REASON.to_owned());
+    /// Checks whether pods can be attached now. Unreachable peers and a split cluster do not fail the check, because a
+    /// failure takes this node out of service, and it may be the last usable one. Nor does a bridge that is still being
+    /// set up, because the attach call waits for it.
+    pub(crate) fn takes_pods(&self, with_addresses: bool) -> Result<(), ApiError> {
+        if let Some(problem) = self.attach_problems(with_addresses).find(Problem::is_error) {
+            return Err(ApiError::not_now(format!("{}; {}", problem.message, problem.remedy)));
         }
-        if self.cannot_save {
-            return Err("the state cannot be written to disk".to_owned());
+        if with_addresses && self.allocator.is_none() {
+            return Err(ApiError::not_now("address allocation is off (--range none)"));
         }
-        if !with_addresses {
-            return Ok(());
-        }
-        let allocator = self.allocator.ok_or("address allocation is off (--range none)")?;
-        match allocator.state() {
-            weft_ipam::IpamState::Joining(reason) => {
-                return Err(format!("no addresses yet: {reason}: {FOUND_ADVICE}"));
-            }
-            weft_ipam::IpamState::Waiting(reason) => return Err(format!("no addresses yet: {reason}")),
-            weft_ipam::IpamState::Ready => {}
-        }
-        if allocator.status().free == 0 { Err("no free address is left".to_owned()) } else { Ok(()) }
+        Ok(())
     }
 
-    /// Explains why no address can be allocated yet. If ring bootstrap is only waiting for more peers, the text names a
-    /// dial target that has never answered; otherwise it is `reason`.
-    pub(crate) fn waiting_reason(&self, reason: String) -> String {
-        if let Some(reason) = self.missing_ring() {
-            return format!("{reason}: {FOUND_ADVICE}");
-        }
-        let lacks_peers =
-            self.allocator.is_some_and(|allocator| allocator.cluster().is_none() && !allocator.awaits_join());
-        if lacks_peers { joining::waiting_reason(&self.network.mesh, reason) } else { reason }
-    }
-
-    /// Explains why this router has no ring and founds no cluster; `None` unless it can only join one.
-    fn missing_ring(&self) -> Option<String> {
-        let weft_ipam::IpamState::Joining(reason) = self.allocator?.state() else { return None };
-        Some(match joining::first_silent(&self.network.mesh) {
-            Some(silent) => format!("{reason} ({silent} does not answer)"),
-            None => reason,
-        })
+    /// Returns the part of the list of problems that keeps containers from being attached.
+    fn attach_problems(&self, with_addresses: bool) -> impl Iterator<Item = Problem> {
+        let lines = self.prerequisites().into_iter().chain(with_addresses.then(|| self.ipam_line()));
+        lines.filter_map(|line| line.problem().cloned())
     }
 
     /// Whether the DNS server is enabled and has not failed. It starts once the bridge is set up.
@@ -205,8 +182,8 @@ impl Overview<'_> {
                 (IpamState::Waiting, Some(CLONE_REASON.to_owned()))
             }
             (Some(split), _) => (IpamState::Split, Some(format!("{}: {SPLIT_ADVICE}", split.message))),
-            (None, weft_ipam::IpamState::Joining(reason) | weft_ipam::IpamState::Waiting(reason)) => {
-                (IpamState::Waiting, Some(self.waiting_reason(reason)))
+            (None, weft_ipam::IpamState::Waiting(obstacle)) => {
+                (IpamState::Waiting, Some(self.waiting_reason(&obstacle)))
             }
             (None, weft_ipam::IpamState::Ready) => (IpamState::Ready, None),
         };

@@ -88,6 +88,12 @@ pub enum Request {
         /// Whether to proceed even if a peer is unreachable, and may hold changes that are then lost.
         force: bool,
     },
+    /// End the conflict about a cluster entry, and leave its value as it is. Answered with `Response::Done`, or `NotNow`
+    /// while a peer is lost.
+    KeepClusterEntry {
+        /// The name of the entry, as `KIND/ID`.
+        name: String,
+    },
     /// Connect a network namespace; sent over the attach socket with descriptors. Answered with
     /// `Response::Addresses`.
     Attach(Attach),

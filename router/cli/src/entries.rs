@@ -39,6 +39,10 @@ pub(super) fn run(context: &mut Context<'_>, command: Option<EntriesCommand>) ->
     match command {
         None => list(context),
         Some(EntriesCommand::Renew(arguments)) => renew(context, &arguments),
+        Some(EntriesCommand::Keep { name }) => {
+            let response = context.call(&Request::KeepClusterEntry { name })?;
+            context.show(response)
+        }
     }
 }
 

@@ -138,6 +138,7 @@ fn without_a_router_every_request_exits_with_3() {
         "prime --timeout 100ms",
         "entries",
         "entries renew",
+        "entries keep policy/web",
         "doctor --plan",
         "reset",
     ] {

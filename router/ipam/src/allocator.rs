@@ -19,7 +19,7 @@ use weft_gossip::{PeerName, Startup};
 
 use super::{
     address::Span,
-    contract::{AllocatorConfig, IpamError, Snapshot},
+    contract::{AllocatorConfig, IpamError, RestoreError, Snapshot},
     election::Election,
     heirs::Heirs,
     members::{Member, Members},
@@ -99,24 +99,20 @@ impl Allocator {
     /// Restores the state of the previous run.
     ///
     /// # Errors
-    /// Returns why all or part of the snapshot was discarded. A snapshot of another peer is ignored entirely. If the
-    /// ring is corrupt or belongs to another range, the leases are kept.
-    pub fn restore(&mut self, saved: Snapshot) -> Result<(), String> {
+    /// Returns why all or part of the snapshot was discarded.
+    pub fn restore(&mut self, saved: Snapshot) -> Result<(), RestoreError> {
         if saved.me != self.me {
-            return Err(format!("the saved IPAM state belongs to peer {}", saved.me));
+            return Err(RestoreError::OtherPeer(saved.me));
         }
         saved.leases.iter().for_each(|(address, id)| self.pool.lease(id, *address));
         (self.election.cluster, self.election.range_changed) = (saved.cluster, saved.range_changed);
         saved.abandoned.iter().for_each(|address| self.pool.abandon((*address).into()));
         if saved.range != self.config.range {
             self.election.range_changed |= saved.cluster.is_some();
-            return Err(format!(
-                "the saved ring is for the range {}, not {}; addresses in use were kept",
-                saved.range, self.config.range
-            ));
+            return Err(RestoreError::OtherRange { saved: saved.range, configured: self.config.range });
         }
         if !saved.ring.iter().chain(&saved.declaration).all(|segment| segment.is_valid(self.range())) {
-            return Err("the saved IPAM ring is damaged".to_owned());
+            return Err(RestoreError::Damaged);
         }
         (self.election.vote, self.election.voters) = (saved.vote, saved.voters);
         self.ownership =

@@ -24,9 +24,9 @@ pub struct AllocatorConfig {
 /// Why an allocator call failed. A failed call leases no address.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IpamError {
-    /// There is no ring yet; the text says what is missing. Retry the call.
+    /// There is no ring yet; retry the call.
     #[error("no addresses yet: {0}")]
-    NotReady(String),
+    NotReady(Obstacle),
     /// The call is waiting for the event that the text describes. Retry the call.
     #[error("timed out waiting for {0}")]
     Waiting(String),
@@ -41,13 +41,65 @@ pub enum IpamError {
     Refused(String),
 }
 
+/// Why a router has no ring. Routers are given by their nicknames.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Obstacle {
+    /// A cluster exists or has existed, so this router founds none.
+    #[error("no reachable peer has the address ring of this host's cluster")]
+    NoRing,
+    /// This peer does not vote, because it belongs to a cluster whose ring it lacks.
+    #[error("no reachable peer has the address ring of the cluster of {0}")]
+    PeerHasNoRing(String),
+    /// This peer has the ring, but is unreachable or has not been synced with.
+    #[error("waiting to join the existing ring of {0}")]
+    AwaitsRing(String),
+    /// A router has not reached its configured targets, which may belong to a cluster.
+    #[error("{nickname} is waiting for {}", targets.join(" and "))]
+    AwaitsTargets {
+        /// The router, which may be this one.
+        router: PeerName,
+        /// Its nickname.
+        nickname: String,
+        /// The targets that have not answered.
+        targets: Vec<String>,
+    },
+    /// Too few voters are reachable. Both numbers include this router.
+    #[error("{reachable} of {voters} expected peers are reachable, but ring bootstrap needs {}", voters / 2 + 1)]
+    NoQuorum {
+        /// The number of reachable voters.
+        reachable: usize,
+        /// The number of all voters.
+        voters: usize,
+    },
+    /// The election is under way.
+    #[error("the ring bootstrap has not reached consensus yet")]
+    Undecided,
+}
+
+/// Why all or part of a [`Snapshot`] was discarded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// This other router has saved the snapshot. Nothing is restored.
+    #[error("the saved IPAM state belongs to peer {0}")]
+    OtherPeer(PeerName),
+    /// The ring is for another range. The leases are restored.
+    #[error("the saved ring is for the range {saved}, not {configured}; addresses in use were kept")]
+    OtherRange {
+        /// The range in the snapshot.
+        saved: Ipv4Net,
+        /// The range of this run.
+        configured: Ipv4Net,
+    },
+    /// The ring is invalid. The leases are restored.
+    #[error("the saved IPAM ring is damaged")]
+    Damaged,
+}
+
 /// Whether addresses can be allocated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum IpamState {
-    /// A cluster exists or has existed, and no reachable peer has its ring; the text says why the router founds none.
-    Joining(String),
-    /// Allocation is blocked; the text says why.
-    Waiting(String),
+    /// There is no ring, and none can be bootstrapped.
+    Waiting(Obstacle),
     /// The ring exists, or can be bootstrapped as soon as an address is requested.
     Ready,
 }

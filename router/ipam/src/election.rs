@@ -13,7 +13,7 @@ use weft_gossip::{ClusterId, PeerName, is_majority};
 
 use super::{
     consensus::{Ballot, Decree, SHARE_LIMIT, Vote},
-    contract::{AllocatorConfig, IpamState},
+    contract::{AllocatorConfig, IpamState, Obstacle},
     members::{Member, Members},
     ring::Ring,
 };
@@ -28,8 +28,6 @@ const BALLOT_TIMEOUT: std::ops::Range<u64> = 4_000..8_000;
 const LISTEN_TIME: Duration = Duration::from_millis(1_500);
 /// The maximum number of voters.
 const VOTER_LIMIT: usize = 4096;
-/// The maximum number of peers named in an error message about mismatched address ranges.
-const NAMED_PEER_LIMIT: usize = 3;
 
 /// This router's part in the ring bootstrap: its vote, the known voters and the timers.
 #[derive(Clone, Debug)]
@@ -172,63 +170,48 @@ impl Election {
 
     /// The state of a router that has no ring and does not vote.
     pub(super) fn joining(&self, members: &Members) -> IpamState {
-        let reason = "this host has joined a cluster before, and no reachable peer has that cluster's ring";
-        IpamState::Joining(format!("{reason}{}", self.other_ranges(members)))
+        IpamState::Waiting(self.existing_ring(members).unwrap_or(Obstacle::NoRing))
     }
 
     /// The state of a voter: whether it can bootstrap a ring, or what it waits for.
     pub(super) fn state(&self, members: &Members) -> IpamState {
-        let other_ranges = self.other_ranges(members);
-        if let Some(reason) = self.pending_join(members) {
-            return IpamState::Waiting(reason);
+        if let Some(obstacle) = self.pending_join(members) {
+            return IpamState::Waiting(obstacle);
         }
-        let (voters, here) = (self.voter_count(), 1 + votes(members).count());
-        if is_majority(here, voters) {
+        let voters = self.voter_count();
+        let reachable = 1 + votes(members).count();
+        if is_majority(reachable, voters) {
             return IpamState::Ready;
         }
-        if let Some((_, member)) =
-            members.reachable().find(|(_, member)| member.entries.summary.vote.is_none())
-        {
-            let peer = &member.nickname;
-            let reason =
-                format!("{peer} has joined a cluster before, and no reachable peer has that cluster's ring");
-            return IpamState::Joining(reason);
-        }
-        let needed = voters / 2 + 1;
-        IpamState::Waiting(format!(
-            "{here} of {voters} expected peers are reachable, but ring bootstrap needs {needed}{other_ranges}"
-        ))
+        IpamState::Waiting(
+            match members.reachable().find(|(_, member)| member.entries.summary.vote.is_none()) {
+                Some((_, member)) => Obstacle::PeerHasNoRing(member.nickname.clone()),
+                None => Obstacle::NoQuorum { reachable, voters },
+            },
+        )
     }
 
-    /// Returns an error message if the ring bootstrap must wait for this router to join an existing ring, or for any
-    /// router to reach its configured targets.
+    fn existing_ring(&self, members: &Members) -> Option<Obstacle> {
+        self.with_ring(members).next().map(|(member, _)| Obstacle::AwaitsRing(member.nickname.clone()))
+    }
+
+    /// Returns an obstacle if the ring bootstrap must wait for this router to join an existing ring, or for any router
+    /// to reach its configured targets.
     ///
     /// Without the second check, the hosts of a new site would form a quorum among themselves and found a second
     /// cluster. It is skipped if the number of voters is configured explicitly.
-    pub(super) fn pending_join(&self, members: &Members) -> Option<String> {
-        if let Some((member, _)) = self.with_ring(members).next() {
-            return Some(format!("waiting to join the existing ring of {}", member.nickname));
+    fn pending_join(&self, members: &Members) -> Option<Obstacle> {
+        if let Some(obstacle) = self.existing_ring(members) {
+            return Some(obstacle);
         }
         if self.given_voters.is_some() {
             return None;
         }
-        let others = members.iter().map(|(_, member)| (&member.nickname, &member.entries.summary.awaited));
-        let mut all = [(&self.nickname, &self.awaited)].into_iter().chain(others);
-        let (router, targets) = all.find(|(_, targets)| !targets.is_empty())?;
-        Some(format!(
-            "{router} is waiting for {}; to bootstrap a separate cluster, which can never join an existing one, run `weft peer forget {}` on {router}",
-            targets.join(" and "),
-            targets.join(" "),
-        ))
-    }
-
-    /// Lists the peers that are ignored because they use another range, as a suffix for an error message.
-    fn other_ranges(&self, members: &Members) -> String {
-        let named = members.with_other_range().take(NAMED_PEER_LIMIT).map(|(_, member)| {
-            let (peer, theirs, ours) = (&member.nickname, member.entries.summary.range, self.range);
-            format!("; {peer} is ignored because it uses the range {theirs}, not {ours}")
-        });
-        named.collect()
+        let others =
+            members.iter().map(|(name, member)| (name, &member.nickname, &member.entries.summary.awaited));
+        let mut all = [(self.me, &self.nickname, &self.awaited)].into_iter().chain(others);
+        let (router, nickname, targets) = all.find(|(.., targets)| !targets.is_empty())?;
+        Some(Obstacle::AwaitsTargets { router, nickname: nickname.clone(), targets: targets.clone() })
     }
 }
 

@@ -79,6 +79,6 @@ pub mod space;
 mod tests;
 
 pub use allocator::Allocator;
-pub use contract::{AllocatorConfig, IpamError, IpamState, IpamStatus, Snapshot};
+pub use contract::{AllocatorConfig, IpamError, IpamState, IpamStatus, Obstacle, RestoreError, Snapshot};
 pub use members::Member;
 pub use published::AllocatorEntries;

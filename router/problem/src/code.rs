@@ -42,6 +42,8 @@ codes! {
     // The router and its configuration.
 
     // The state and the identity.
+    /// The state directory is full or read-only. Running containers keep working, but new ones are refused.
+    StateUnwritable = "state-unwritable" [],
 
     // The kernel and the host.
 
@@ -50,8 +52,43 @@ codes! {
     // Peers and sites.
 
     // Addresses.
+    /// A new cluster gives out no address until a majority of its configured peers are connected.
+    NoQuorum = "no-quorum" [unready],
+    /// The host belongs to an existing cluster, and no reachable peer has sent it that cluster's address ring.
+    NoRing = "no-ring" [unready],
+    /// Part of the range belongs to no router, or to one of which this router has no record.
+    AddressesUnowned = "addresses-unowned" [commands],
+    /// Addresses cannot be used, because unreachable hosts own them, or a host has not confirmed their new owner.
+    AddressesStranded = "addresses-stranded" [],
+    /// No reachable host has a free address, so new containers get none.
+    RangeFull = "range-full" [],
+    /// Two hosts have leased the same address, and the older lease keeps it. The container that has lost its address,
+    /// or its gateway, must be attached again.
+    DuplicateAddress = "duplicate-address" [commands],
+    /// Containers on two hosts have the same MAC address, so only one of them gets its traffic.
+    DuplicateMac = "duplicate-mac" [],
 
     // Cluster entries and network policies.
+    /// Cluster entries are in force that the current CA key has not signed.
+    EntriesUnsigned = "entries-unsigned" [],
+    /// The cluster entries are close to their size limit, at which changes to policies and VIPs are refused.
+    EntriesFull = "entries-full" [],
+    /// Two hosts have changed the same policy, VIP or static IP at the same time, and one change was discarded.
+    EntryConflict = "entry-conflict" [commands],
+    /// The router lacks the cluster's network policies, so it attaches no container.
+    PoliciesUnknown = "policies-unknown" [],
+    /// A later version of Weft has written a policy that this router cannot read.
+    PolicyUnreadable = "policy-unreadable" [],
+    /// A policy has a rule that Weft does not understand, or exceeds a size limit. That part allows no traffic.
+    PolicyInvalid = "policy-invalid" [],
+    /// The kernel has rejected the rules for the network policies.
+    PoliciesRejected = "policies-rejected" [],
+    /// A host may not enforce the current network policies, because it is cut off or cannot apply them.
+    PoliciesStale = "policies-stale" [],
+    /// An isolated container has another interface, on which its policies are not enforced.
+    PolicyBypassed = "policy-bypassed" [],
+    /// All traffic of a container is dropped, because the router cannot tell which policies apply to it.
+    ContainerClosed = "container-closed" [],
 
     // Containers, Docker and Kubernetes.
 

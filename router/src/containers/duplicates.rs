@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
 
-use weft_api::{Code, Duplicate, Finding, Settlement};
+use weft_api::{Code, Command, Duplicate, Problem, Remedy, Settlement, split_name};
 use weft_gossip::PeerName;
 use weft_ipam::arbiter::{Claim, Lessee, Presence};
 
+use super::attachments::Attachment;
+use super::{Containers, names};
 use crate::peers::network::Network;
 
 /// How many duplicates are remembered after they have ended.
@@ -55,37 +57,131 @@ impl Duplicates {
     pub(crate) fn count(&self, settlement: Settlement) -> u64 {
         self.counts.get(settlement.as_str()).copied().unwrap_or(0)
     }
+}
 
-    /// Returns a line of `weft doctor` for each current duplicate.
-    pub(crate) fn lines(&self, me: PeerName) -> impl Iterator<Item = Finding> {
-        self.current.iter().map(move |((_, _, lost_by), duplicate)| {
-            let Duplicate { address, winner, loser, settlement, .. } = duplicate;
-            let (outcome, advice) = match settlement {
-                Settlement::Disconnected => (
-                    format!("the container on {loser} is disconnected"),
-                    format!("restart that container, or detach and attach it; on {loser}, `weft status attachments` names it"),
-                ),
-                Settlement::Replaced => (
-                    format!("the bridge of {loser} has given it up"),
-                    format!("check `weft status` on {loser}"),
-                ),
-                Settlement::Unwired => (
-                    format!("Weft cannot disconnect its user on {loser}"),
-                    format!("on {loser}, stop the user of that address and release it"),
-                ),
-                Settlement::Unreachable => (
-                    format!("{loser} is unreachable"),
-                    format!("restore the connection to {loser}; or remove that peer, but only if it is gone for good"),
-                ),
-            };
-            let text = format!("duplicate address {address}: {winner} keeps it, and {outcome}");
-            if *lost_by == me && *settlement != Settlement::Replaced {
-                Finding::error(Code::Other, "addresses", text, advice)
-            } else {
-                Finding::warning(Code::Other, "addresses", text, advice)
-            }
-        })
+impl Containers {
+    /// Reports the current duplicates, and what this host still lacks after its bridge has lost one.
+    pub(crate) fn duplicate_problems(&self, network: &Network) -> impl Iterator<Item = Problem> {
+        let current = self.duplicates.current.iter();
+        let current =
+            current.map(|(dispute, duplicate)| self.duplicate_problem(*dispute, duplicate, network));
+        let unreplaced = self.host.to_replace.iter().map(|lost| {
+            let text = format!("the bridge has given up {}, and has no new address yet", lost.addr());
+            Problem::error(
+                Code::DuplicateAddress,
+                lost.addr(),
+                text,
+                "it takes the next address that is free",
+            )
+        });
+        let stranded = self.connected().filter(|one| one.has_lost_gateway).filter_map(|one| {
+            let text = format!("the gateway of {} is an address that this host has given up", one.name());
+            Some(Problem::error(
+                Code::DuplicateAddress,
+                one.addresses.first()?.addr(),
+                text,
+                self.reattach(one),
+            ))
+        });
+        current.chain(unreplaced).chain(stranded)
     }
+
+    fn duplicate_problem(&self, dispute: Dispute, duplicate: &Duplicate, network: &Network) -> Problem {
+        let (address, _, lost_by) = dispute;
+        let Duplicate { winner, loser, settlement, .. } = duplicate;
+        let is_lost_here = lost_by == self.settings.me;
+        let container =
+            self.iter().find(|one| is_lost_here && one.addresses.iter().any(|net| net.addr() == address));
+        let (outcome, remedy) = match (settlement, container) {
+            (Settlement::Disconnected, Some(one)) => {
+                (format!("{} is disconnected", one.name()), self.reattach(one))
+            }
+            (Settlement::Disconnected, None) => (
+                format!("the container on {loser} is disconnected"),
+                format!("follow the remedy in the status of {loser}").into(),
+            ),
+            (Settlement::Replaced, _) => (
+                format!("the bridge of {loser} has given it up"),
+                "this ends by itself within seconds".into(),
+            ),
+            (Settlement::Unwired, _) => {
+                let lessee = network.arbiter().claims(address).find(|claim| claim.peer == lost_by);
+                let release = match lessee.map(|claim| &claim.lease.lessee) {
+                    Some(Lessee::External(Some(id))) => {
+                        let words = ["ipam", "release", &format!("--id={id}"), &duplicate.address];
+                        format!("run `{}`", network.host(lost_by).weft(words))
+                    }
+                    Some(_) | None => "release it".to_owned(),
+                };
+                (
+                    format!("Weft cannot disconnect its user on {loser}"),
+                    format!("on {loser}, stop the user of that address, and then {release}").into(),
+                )
+            }
+            (Settlement::Unreachable, _) => (
+                format!("{loser} is unreachable"),
+                format!("this ends with the problem about {loser} above").into(),
+            ),
+        };
+        let text = format!("duplicate address {address}: {winner} keeps it, and {outcome}");
+        if is_lost_here && *settlement != Settlement::Replaced {
+            Problem::error(Code::DuplicateAddress, address, text, remedy)
+        } else {
+            Problem::warning(Code::DuplicateAddress, address, text, remedy)
+        }
+    }
+
+    /// Returns what gives a container a new link, with a free address and the current gateway.
+    fn reattach(&self, container: &Attachment) -> Remedy {
+        let host = &self.settings.host;
+        if let Some(pod) = container.pod_name() {
+            let delete = host.run(["kubectl", "-n", &pod.namespace, "delete", "pod", &pod.name]);
+            return Remedy::new("recreate the pod; if no controller owns it, save its manifest first")
+                .with(delete);
+        }
+        let text = "restart that container; if its address is static, choose another";
+        if container.is_docker() && !container.names.is_empty() {
+            // The plugin names a container by its short ID too, which comes last.
+            let names = weft_api::best_name_first(&container.names);
+            let id = names.last().map(|name| split_name(name).0).filter(|name| is_short_id(name));
+            return Remedy {
+                text: text.to_owned(),
+                commands: Vec::from_iter(id.map(|id| host.run(["docker", "restart", id]))),
+            };
+        }
+        match self.attach_commands(container) {
+            Some(commands) => {
+                Remedy { text: "attach it again, which gives it a free address".to_owned(), commands }
+            }
+            None => Remedy::new(text),
+        }
+    }
+
+    /// Returns the commands that detach a namespace and attach it as it was. Returns `None` if the router lacks an
+    /// argument, or if they would cost the container another interface or address.
+    fn attach_commands(&self, container: &Attachment) -> Option<Vec<Command>> {
+        let Attachment { key, netns, addresses, .. } = container;
+        let is_allocated = |net: &ipnet::Ipv4Net| self.settings.range == Some(net.trunc());
+        let is_simple = matches!(&addresses[..], [only] if is_allocated(only))
+            && self.iter().filter(|other| other.key.id == key.id).count() == 1;
+        if !is_simple || !netns.starts_with('/') || container.pod.is_some() || container.is_docker() {
+            return None;
+        }
+        let id = format!("--id={}", key.id);
+        let mut words = vec!["attach".to_owned(), id.clone()];
+        words.extend((key.ifname != "eth0").then(|| format!("--ifname={}", key.ifname)));
+        words.extend(container.names.iter().map(|name| format!("--name={}", split_name(name).0)));
+        words.extend(names::group(&container.names).map(|group| format!("--group={group}")));
+        words.extend(container.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
+        words.extend((!container.default_route).then(|| "--no-default-route".to_owned()));
+        words.extend((!container.spoof_check).then(|| "--no-spoof-check".to_owned()));
+        words.push(netns.clone());
+        Some(vec![self.settings.host.weft(["detach", &id, netns]), self.settings.host.weft(words)])
+    }
+}
+
+fn is_short_id(name: &str) -> bool {
+    name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Returns the duplicates that `me` has won or lost.

@@ -59,6 +59,11 @@ impl Containers {
         self.retired.values().map(|(_, until)| *until).min()
     }
 
+    /// Returns `now` on the clock that dates leases.
+    pub(crate) fn unix_time(&self, now: Instant) -> Timestamp {
+        self.clock.at(now)
+    }
+
     /// Returns the time at which an address was leased, which is `now` unless it is listed already.
     pub(super) fn leased_at(&self, address: Ipv4Addr, now: Instant) -> Timestamp {
         self.host.listed.get(&address).map_or(self.clock.at(now), |lease| lease.since)

@@ -90,6 +90,7 @@ impl Calls<'_> {
             Request::PrepareSignature { authorizes } => self.prepare_signature(*authorizes),
             Request::ClusterEntries => self.list_cluster_entries(),
             Request::RenewClusterEntries { entries, force } => self.renew_cluster_entries(entries, *force),
+            Request::KeepClusterEntry { name } => self.keep_cluster_entry(name),
             Request::Attach(_) | Request::CniAdd(_) => reject("only `Node` can attach a container"),
             Request::Detach { id, netns, netns_inode } => self.detach(id.clone(), netns, *netns_inode),
             Request::SetNames { id, names, labels } => self.set_names(id, names, labels),
@@ -215,7 +216,7 @@ impl Calls<'_> {
     }
 
     fn check_takes_pods(&self, with_addresses: bool) -> Attempt {
-        self.overview().takes_pods(with_addresses).map_err(ApiError::not_now)?;
+        self.overview().takes_pods(with_addresses)?;
         Ok(Success::Now(done()))
     }
 

@@ -9,7 +9,7 @@ use weft_gossip::{ClusterEntry, ClusterId, EntryError, Stage};
 
 use super::calls::{Attempt, Calls, Success};
 use crate::api::{Failure, done};
-use crate::entries::{author, conflict};
+use crate::entries::{self, author, conflict, unreachable_peer};
 use crate::peers::network::joining;
 use crate::policy::entries::PolicySet;
 use crate::reconcile::Pending;
@@ -139,9 +139,8 @@ impl Calls<'_> {
 
     /// Replaces all cluster entries. Unless `force` is set, it waits for every peer, whose changes would be lost.
     pub(super) fn renew_cluster_entries(&mut self, texts: &[String], force: bool) -> Attempt {
+        let lost = unreachable_peer(&self.peers.network).map(str::to_owned);
         let mesh = &mut self.peers.network.mesh;
-        let lost =
-            mesh.records().find(|record| !mesh.reaches(record.name)).map(|record| record.nickname.clone());
         let unsynced = || joining::first_silent(mesh).filter(|_| !mesh.startup().stage.has_entries());
         if let Some(silent) = lost.or_else(unsynced).filter(|_| !force) {
             return Err(Failure::NotYet(format!(
@@ -153,6 +152,34 @@ impl Calls<'_> {
         mesh.renew_cluster_entries(&entries, self.now).map_err(refused)?;
         tracing::info!(entries = entries.len() - 1, "renewed the cluster entries");
         Ok(Success::applied(done()))
+    }
+
+    /// Ends the conflict about one entry, by writing it again as it is in force. The write could outrank a change that
+    /// this router has not seen, so it waits for every peer. Without a conflict, it writes nothing.
+    pub(super) fn keep_cluster_entry(&mut self, name: &str) -> Attempt {
+        self.wait_for_sync()?;
+        let network = &mut self.peers.network;
+        let replica = network.mesh.cluster_entries();
+        let Some(entry) = replica.in_force().find(|entry| entries::name(entry) == name).cloned() else {
+            return Err(ApiError::failed(format!(
+                "no cluster entry is called {name}; `weft entries` lists them"
+            ))
+            .into());
+        };
+        if conflict(&entry).is_none() {
+            return Ok(Success::Now(Response::Done(vec![format!("nothing to do: {name} has no conflict")])));
+        }
+        if replica.has_ca() {
+            let text = format!("only the CA can write {name}: apply or remove it again with --key-file");
+            return Err(ApiError::failed(text).into());
+        }
+        if let Some(silent) = unreachable_peer(network) {
+            return Err(Failure::NotYet(format!(
+                "{silent} does not answer, and may have a later change: start its router, or remove the peer"
+            )));
+        }
+        network.mesh.set_cluster_entry(entry, self.now).map_err(refused)?;
+        Ok(Success::applied(Response::Done(vec![format!("kept {name} as it is in force")])))
     }
 
     fn wait_for_sync(&self) -> Result<(), Failure> {

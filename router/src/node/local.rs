@@ -131,7 +131,7 @@ impl LocalHost {
             if let Some(allocator) = &mut peers.addresses.allocator {
                 allocator.prime(now)?;
             }
-            return Err(Failure::NotYet(format!("{}; {}", wait.reason(), wait.advice())));
+            return Err(Failure::NotYet(format!("{}; {}", wait.reason(), wait.advice(&peers.network))));
         }
         // The policies may have changed while this router was stopped, and inherited rules admit no new container.
         if peers.network.is_catching_up() || self.policies.may_inherit() {
@@ -344,6 +344,7 @@ impl LocalHost {
             updates,
             observed,
             cannot_save,
+            is_inheritance_overdue: peers.addresses.is_inheritance_overdue(now),
             now,
         }
     }

@@ -14,6 +14,8 @@ use crate::api::Failure;
 /// Membership changes are batched for this long per known peer. Without batching, the allocator would scan all peers a
 /// thousand times when a thousand peers start together.
 const DELAY_PER_PEER: Duration = Duration::from_micros(100);
+/// An inheritance takes a disk write on each router, which can take seconds on a busy host.
+const INHERITANCE_TIME: Duration = Duration::from_secs(10);
 
 /// Why a cloned router allocates no addresses, and the cure.
 pub(crate) const CLONE_REASON: &str = "cloned machine: another running router has this identity";
@@ -22,10 +24,11 @@ pub(crate) const CLONE_ADVICE: &str = "run `weft reset --force` on this host, an
 impl From<IpamError> for Failure {
     fn from(error: IpamError) -> Self {
         match error {
-            IpamError::NotReady(reason) => Self::IpamNotReady(reason),
+            IpamError::NotReady(obstacle) => Self::IpamNotReady(obstacle),
+            IpamError::InUseHere(address, id) => Self::InUseHere(address, id),
             IpamError::Waiting(_) => Self::NotYet(error.to_string()),
             IpamError::Exhausted(_) => Self::Exhausted(error.to_string()),
-            IpamError::InUseHere(..) | IpamError::Refused(_) => ApiError::failed(error.to_string()).into(),
+            IpamError::Refused(_) => ApiError::failed(error.to_string()).into(),
         }
     }
 }
@@ -46,6 +49,8 @@ pub(crate) struct Addresses {
     has_unpublished: bool,
     /// The allocator's record entries that are being written to disk. They are published when the write completes.
     being_saved: Option<AllocatorEntries>,
+    /// Since when addresses of departed routers have been on the way to their heirs.
+    inheriting_since: Option<Instant>,
 }
 
 impl Addresses {
@@ -61,6 +66,7 @@ impl Addresses {
             published: AllocatorEntries::default(),
             has_unpublished: true,
             being_saved: None,
+            inheriting_since: None,
         };
         addresses.update_members(network, now);
         addresses.publish_saved(&mut network.mesh, now);
@@ -165,8 +171,14 @@ impl Addresses {
         if !allocator.advance(now) {
             return false;
         }
+        self.inheriting_since = allocator.is_inheriting().then(|| self.inheriting_since.unwrap_or(now));
         self.has_unpublished = true;
         true
+    }
+
+    /// Whether an inheritance has taken longer than healthy routers need to save and acknowledge it.
+    pub(crate) fn is_inheritance_overdue(&self, now: Instant) -> bool {
+        self.inheriting_since.is_some_and(|since| since + INHERITANCE_TIME <= now)
     }
 
     /// Snapshots the allocator's record entries when a state write starts, to publish them once the write completes.

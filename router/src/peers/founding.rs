@@ -5,8 +5,8 @@ use std::time::Instant;
 use weft_api::Response;
 use weft_gossip::ClusterId;
 
-use super::network::joining;
-use super::{FOUND_ADVICE, Peers};
+use super::Peers;
+use super::network::{Network, joining};
 use crate::api::Failure;
 
 impl Peers {
@@ -34,7 +34,8 @@ impl Peers {
     /// Checks that this router may found a cluster without `weft found`. One that has lost its state only joins.
     pub(crate) fn check_may_found(&self) -> Result<(), Failure> {
         if !self.network.mesh.startup().stage.may_vote() {
-            return Err(Failure::NotYet(format!("this host has lost its state: {FOUND_ADVICE}")));
+            let advice = self.network.founding_advice();
+            return Err(Failure::NotYet(format!("this host has lost its state: {advice}")));
         }
         Ok(())
     }
@@ -44,5 +45,25 @@ impl Peers {
     pub(crate) fn found(&mut self, now: Instant) -> (ClusterId, u64) {
         let id = self.network.mesh.found_cluster(now);
         (id, self.addresses.found(id, &self.network, now))
+    }
+}
+
+impl Network {
+    /// Says how a router gets what only the members of its cluster have.
+    ///
+    /// The last resort, such as `weft found`, is never a command, because no router can rule out a member that it has
+    /// not heard of. It is not even mentioned while a known peer or a dial target is silent.
+    pub(crate) fn joining_advice(&self, last_resort: &str) -> String {
+        match joining::first_silent(&self.mesh) {
+            Some(silent) => format!("connect this host to {silent}, or to another member of the cluster"),
+            None => format!(
+                "connect this host to a member of the cluster; only if every host has lost its state, {last_resort}"
+            ),
+        }
+    }
+
+    /// Returns [`Self::joining_advice`] for a router that lacks the ring or the cluster entries.
+    pub(crate) fn founding_advice(&self) -> String {
+        self.joining_advice(&format!("run `{}`", self.host(self.mesh.name()).weft(["found"])))
     }
 }

@@ -325,11 +325,13 @@ impl Network {
         })
     }
 
-    /// Describes each MAC address that a local container shares with a container on another host.
-    pub(crate) fn shared_macs(&self) -> impl Iterator<Item = String> + '_ {
-        let shared = self.locator.locations.shared(self.settings.me);
-        shared.map(|(mac, peer)| {
-            format!("{mac} is used by containers on this host and on {}", self.nickname(peer))
+    /// Reports each MAC address that a local container shares with a container on another host.
+    pub(crate) fn shared_macs(&self) -> impl Iterator<Item = weft_api::Problem> + '_ {
+        self.locator.locations.shared(self.settings.me).map(|(mac, peer)| {
+            let text = format!("{mac} is used by containers on this host and on {}", self.nickname(peer));
+            let advice =
+                "if the same container runs on both hosts, stop one copy; otherwise give one another address";
+            weft_api::Problem::warning(weft_api::Code::DuplicateMac, mac, text, advice).about([peer])
         })
     }
 

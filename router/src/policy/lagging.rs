@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_api::{Code, Finding, PolicyVerdict};
+use weft_api::{Code, PolicyVerdict, Problem};
 use weft_gossip::PeerName;
 
 use super::entries::{PolicyHash, PolicyState};
@@ -76,9 +76,12 @@ impl Lagging {
         PolicyVerdict { reason, lagging: self.nicknames(), ..verdict }
     }
 
-    pub(super) fn doctor(&self) -> Option<Finding> {
-        let advice = "run `weft doctor` there; a host that is stopped or cut off catches up when it returns";
+    pub(super) fn problem(&self) -> Option<Problem> {
         let text = format!("the current network policies are {}", self.describe()?);
-        Some(Finding::warning(Code::Other, "policies", text, advice))
+        let advice = match self.may_catch_up() {
+            true => "if this lasts, solve the problems in the status of those hosts",
+            false => "a host that is stopped or cut off catches up when it returns",
+        };
+        Some(Problem::warning(Code::PoliciesStale, self.nicknames().join(", "), text, advice))
     }
 }

@@ -11,7 +11,7 @@ use super::LocalContainer;
 /// An interface of an isolated container on which its policies are not enforced.
 #[derive(Debug)]
 pub(super) struct Gap {
-    container: String,
+    pub(super) container: String,
     /// The container's addresses on the Weft network.
     pub(super) addresses: BTreeSet<IpAddr>,
     interface: String,

@@ -3,15 +3,16 @@
 //! [`permit`] is the only function that makes one. Its two arguments are proofs that only this module can construct:
 //! that the container's identity is final, and that the policies for it are known.
 
-use weft_api::{Code, Finding};
+use weft_api::{Code, Installation, Problem};
 use weft_fastpath::Member;
 
 use super::LocalContainer;
 use super::kubernetes::Kubernetes;
 use super::sets::PolicySets;
 use crate::containers::names;
+use crate::peers::network::Network;
 
-/// The most containers that one line of `weft doctor` names.
+/// The most containers that one message names.
 const NAMED: usize = 3;
 
 /// How much of a container's identity (its names, group and labels) the router has.
@@ -58,27 +59,37 @@ impl Wait {
         }
     }
 
-    pub(crate) fn advice(self) -> &'static str {
-        match self {
-            Self::Peer => {
-                "connect this host to a member of the cluster; only if every host has lost its state, run `weft found` on one of them"
+    /// Says what ends the wait. Only the owner of a container knows its names, and a guess could open it.
+    pub(crate) fn advice(self, network: &Network) -> String {
+        let host = network.host(network.mesh.name());
+        match (self, &host.installation) {
+            (Self::Peer, _) => network.founding_advice(),
+            (Self::LostPolicies, _) => {
+                network.joining_advice("run `weft policy apply` for each policy again")
             }
-            Self::LostPolicies => {
-                "connect this host to a peer that has them, or run `weft policy apply` again"
+            (Self::Readable, _) => "upgrade Weft on this host".to_owned(),
+            (Self::Kubernetes, Installation::DaemonSet { namespace, pod }) => {
+                format!("`kubectl -n {namespace} logs {pod} -c kube` shows what weft-kube waits for")
             }
-            Self::Readable => "upgrade Weft on this host, or apply the policy again from this host",
-            Self::Kubernetes => "check that weft-kube is running on this node, and read its log",
-            Self::Docker => "check that weft-docker is running on this host, and read its log",
-            Self::Attach => "run `weft attach` for each container again, with its names, or restart it",
+            (Self::Kubernetes, _) => {
+                "check that weft-kube is running on this node, and read its log".to_owned()
+            }
+            (Self::Docker, _) => {
+                "check that weft-docker is running on this host, and read its log".to_owned()
+            }
+            (Self::Attach, _) => {
+                "restart each container, or repeat its `weft attach` with the same names and labels"
+                    .to_owned()
+            }
         }
     }
 
-    /// Returns the line of `weft doctor` about the containers that wait for this.
-    pub(super) fn line(self, containers: &[String]) -> Finding {
+    /// Reports the containers that wait for this.
+    pub(super) fn problem(self, containers: &[String], network: &Network) -> Problem {
         let (named, more) = containers.split_at(containers.len().min(NAMED));
         let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
         let text = format!("all traffic of {}{more} is dropped: {}", named.join(", "), self.reason());
-        Finding::error(Code::Other, "policies", text, self.advice())
+        Problem::error(Code::ContainerClosed, containers.join(", "), text, self.advice(network))
     }
 }
 

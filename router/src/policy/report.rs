@@ -1,6 +1,7 @@
 //! What `weft status` and `weft doctor` say about network policies.
 
-use weft_api::{Code, Finding, PolicyStatus};
+use weft_api::{Code, Finding, PolicyStatus, Problem};
+use weft_ipam::arbiter::Timestamp;
 
 use super::PolicyEngine;
 use crate::peers::network::Network;
@@ -21,17 +22,15 @@ impl PolicyEngine {
         &self,
         result: Option<Result<(), String>>,
         is_ready: bool,
+        now: Timestamp,
         network: &Network,
     ) -> Vec<Finding> {
-        let mut lines = Vec::from_iter(self.kernel_line(result));
         // A router that cannot attach containers yet already reports the peers that it waits for.
-        if is_ready || self.had_policy {
-            lines.extend(self.knowledge_line(network));
-        }
-        lines.extend(self.sets.doctor());
-        lines.extend(self.resolved.warnings());
-        lines.extend(self.lagging(network).doctor().filter(|_| self.missing_sets.is_none()));
-        lines
+        let knowledge = self.knowledge_problem(network).filter(|_| is_ready || self.had_policy);
+        let lagging = self.lagging(network).problem().filter(|_| self.missing_sets.is_none());
+        let problems = knowledge.into_iter().chain(self.sets.problems());
+        let problems = problems.chain(self.resolved.problems(network, now)).chain(lagging);
+        self.kernel_line(result).into_iter().chain(problems.map(Finding::from)).collect()
     }
 
     /// Reports whether the kernel has accepted the rules.
@@ -39,7 +38,7 @@ impl PolicyEngine {
         let (all, here) = (self.resolved.policies().policies.len(), self.enforcement.count());
         Some(match result {
             Some(Err(error)) => Finding::error(
-                Code::Other,
+                Code::PoliciesRejected,
                 "policies",
                 format!("{all} network policies are not in force: {error}"),
                 "until this is fixed, containers that these policies isolate cannot be attached; the router keeps trying",
@@ -57,21 +56,21 @@ impl PolicyEngine {
     }
 
     /// Reports policy sets that are unknown or may be out of date.
-    fn knowledge_line(&self, network: &Network) -> Option<Finding> {
+    fn knowledge_problem(&self, network: &Network) -> Option<Problem> {
         if network.is_catching_up() {
             return None;
         }
         if let Some(wait) = self.missing_sets {
             let text = format!("containers cannot be attached: {}", wait.reason());
-            return Some(Finding::error(Code::Other, "policies", text, wait.advice()));
+            return Some(Problem::error(Code::PoliciesUnknown, "policies", text, wait.advice(network)));
         }
         let has_peers = network.mesh.records().next().is_some();
         let is_cut_off = has_peers && network.reachable().next().is_none();
         let has_sets = self.had_policy && !(self.kubernetes.is_in_use() && self.sets.is_empty());
         (has_sets && is_cut_off).then(|| {
-            Finding::warning(
-                Code::Other,
-                "policies",
+            Problem::warning(
+                Code::PoliciesStale,
+                network.nickname(network.mesh.name()),
                 "using the last saved network policies, because no peer is reachable",
                 "restore the connection to a peer; changes made elsewhere do not apply here until then",
             )

@@ -5,15 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use weft_api::{ApiError, Code, Finding, PodName, PolicyVerdict, PolicyView};
+use weft_api::{ApiError, Code, PodName, PolicyVerdict, PolicyView, Problem};
+use weft_ipam::arbiter::Timestamp;
 use weft_policy::{Connection, Direction, Policies, Protocol, describe};
 
 use super::others::Gap;
 use super::permits::Wait;
 use super::{Listed, LocalContainer, Workloads};
+use crate::peers::network::Network;
 
 /// The most pairs of containers that one `weft policy test` evaluates, because the control plane waits for it.
 const PAIR_LIMIT: usize = 1024;
+/// Every Docker container is closed until its names arrive. That is a problem only after this many milliseconds.
+const NAMING_TIME: u64 = 3_000;
 
 /// The policies from which the kernel's rules were built, and the gaps in their enforcement.
 #[derive(Debug, Default)]
@@ -32,6 +36,8 @@ pub(super) struct Closed {
     pub(super) host_veth: String,
     pub(super) addresses: BTreeSet<IpAddr>,
     pub(super) wait: Wait,
+    /// When it was attached.
+    pub(super) since: Timestamp,
 }
 
 impl Resolved {
@@ -89,34 +95,31 @@ impl Resolved {
         self.policies.too_large.iter().cloned().chain(self.gaps.iter().map(ToString::to_string)).collect()
     }
 
-    /// Returns the lines of `weft doctor` about policies that are not enforced as written.
-    pub(super) fn warnings(&self) -> Vec<Finding> {
+    /// Reports the policies that are not enforced as written, and the closed containers.
+    pub(super) fn problems(&self, network: &Network, now: Timestamp) -> Vec<Problem> {
         let Self { policies, gaps, closed } = self;
-        let mut lines = Vec::new();
-        lines.extend(policies.problems.iter().map(|problem| {
+        let mut problems = Vec::new();
+        problems.extend(policies.problems.iter().map(|text| {
             let advice =
-                "correct the policy, or update Weft; a rule that Weft does not understand allows no traffic";
-            Finding::warning(Code::Other, "policies", problem.clone(), advice)
+                "correct the policy, or upgrade Weft; a rule that Weft does not understand allows no traffic";
+            Problem::warning(Code::PolicyInvalid, "policies", text, advice)
         }));
-        lines.extend(policies.too_large.iter().map(|text| {
-            Finding::warning(
-                Code::Other,
-                "policies",
-                text.clone(),
-                "use fewer rules, selectors and ports; docs/network-policy.md has the limits",
-            )
+        problems.extend(policies.too_large.iter().map(|text| {
+            let advice = "use fewer rules, selectors and ports; docs/network-policy.md has the limits";
+            Problem::warning(Code::PolicyInvalid, "policies", text, advice)
         }));
-        lines.extend(gaps.iter().map(|gap| {
-            Finding::warning(Code::Other,
-                "policies",
-                gap.to_string(),
-                "remove that interface or filter it yourself; docs/network-policy.md says where policies are enforced",
-            )
+        problems.extend(gaps.iter().map(|gap| {
+            let advice = "remove that interface or filter it yourself; docs/network-policy.md says where policies are enforced";
+            Problem::warning(Code::PolicyBypassed, &gap.container, gap.to_string(), advice)
         }));
+        let is_starting =
+            |one: &Closed| one.wait == Wait::Docker && now.0.abs_diff(one.since.0) < NAMING_TIME;
         let mut waiting = BTreeMap::<Wait, Vec<String>>::new();
-        closed.iter().for_each(|one| waiting.entry(one.wait).or_default().push(one.name.clone()));
-        lines.extend(waiting.iter().map(|(wait, containers)| wait.line(containers)));
-        lines
+        for one in closed.iter().filter(|one| !is_starting(one)) {
+            waiting.entry(one.wait).or_default().push(one.name.clone());
+        }
+        problems.extend(waiting.iter().map(|(wait, containers)| wait.problem(containers, network)));
+        problems
     }
 
     /// Computes the verdict that the client's and server's hosts would give a connection. Either end may be remote.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use blake2::{Blake2s256, Digest as _};
-use weft_api::{ApiError, Code, ContainerLabels, DEFAULT_POLICY_SET, Finding, container_name, split_name};
+use weft_api::{ApiError, Code, ContainerLabels, DEFAULT_POLICY_SET, Problem, container_name, split_name};
 use weft_gossip::{ClusterEntries, ClusterEntry, RecordEntry as _};
 use weft_policy::{Kind, Object, Objects, Pod, Policies, is_namespace, namespace_of};
 
@@ -99,22 +99,22 @@ impl PolicySets {
     }
 
     /// Returns an error for each unreadable entry.
-    pub(super) fn doctor(&self) -> impl Iterator<Item = Finding> {
+    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.unreadable.iter().map(|(id, error)| {
             let effect = if self.in_force.contains_key(id) {
                 "its previous version stays in force"
             } else {
                 "the containers that it could select have no network"
             };
-            Finding::error(
-                Code::Other,
-                "policies",
+            Problem::error(
+                Code::PolicyUnreadable,
+                format!("policy/{}", id.escape_debug()),
                 format!(
                     "cannot read policy/{} ({:.200}); {effect}",
                     id.escape_debug(),
                     error.replace(char::is_control, " ")
                 ),
-                "upgrade Weft on this host, or apply the policy again from this host",
+                "upgrade Weft on this host",
             )
         })
     }

@@ -30,6 +30,12 @@ pub(crate) struct Signing {
 pub(crate) enum EntriesCommand {
     /// Write the listed entries again, and discard everything else
     Renew(Renew),
+    /// End a conflict by keeping one entry as it is in force
+    Keep {
+        /// The entry that 'weft status' names, such as policy/default/web
+        #[arg(value_name = "ENTRY")]
+        name: String,
+    },
 }
 
 #[derive(Debug, Group)]

@@ -35,6 +35,13 @@ impl Allocator {
         peers.map(|(name, _)| name).max_by_key(|name| owners.get(name))
     }
 
+    /// Whether any address of a departed router has yet to be claimed by its heir, or acknowledged by all routers.
+    pub fn is_inheriting(&self) -> bool {
+        let Some(ownership) = &self.ownership else { return false };
+        !ownership.ring().pending_in(Span::ALL).is_empty()
+            || !self.heirs.0.is_empty() && self.owners().into_keys().any(|owner| self.has_departed(owner))
+    }
+
     /// The number of inherited addresses that cannot be used yet, and the routers whose acknowledgement is missing.
     pub fn pending(&self) -> (u64, BTreeSet<PeerName>) {
         let pending = self.ownership.iter().flat_map(|ownership| ownership.ring().pending_in(Span::ALL));

@@ -8,7 +8,7 @@ use super::Allocator;
 use crate::ownership::Ownership;
 use crate::queries::DEMAND_TIMEOUT;
 use crate::ring::Segment;
-use crate::{IpamError, IpamState};
+use crate::{IpamError, IpamState, Obstacle};
 
 impl Allocator {
     /// Whether this router takes part in the ring bootstrap. Otherwise it has a ring, or only joins one.
@@ -73,8 +73,8 @@ impl Allocator {
             self.due = now;
         }
         IpamError::NotReady(match self.bootstrap_state() {
-            IpamState::Joining(reason) | IpamState::Waiting(reason) => reason,
-            IpamState::Ready => "the ring bootstrap has not reached consensus yet".to_owned(),
+            IpamState::Waiting(obstacle) => obstacle,
+            IpamState::Ready => Obstacle::Undecided,
         })
     }
 

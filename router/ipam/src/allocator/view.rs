@@ -40,11 +40,6 @@ impl Allocator {
         self.members.with_other_range().map(|(name, member)| (name, member.entries.summary.range))
     }
 
-    /// Whether the ring bootstrap is blocked because this router or a peer has yet to join its configured targets.
-    pub fn awaits_join(&self) -> bool {
-        self.ownership.is_none() && self.election.pending_join(&self.members).is_some()
-    }
-
     /// Whether addresses can be allocated.
     pub fn state(&self) -> IpamState {
         if self.ownership.is_none() { self.bootstrap_state() } else { IpamState::Ready }

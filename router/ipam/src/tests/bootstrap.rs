@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use weft_gossip::{ClusterId, Stage};
 
 use super::world::{Reply, World, name};
-use crate::{IpamError, IpamState};
+use crate::{IpamError, IpamState, Obstacle};
 
 const RANGE: &str = "10.32.0.0/26";
 
@@ -28,10 +28,9 @@ fn without_a_quorum_commands_end_at_their_deadline() {
     let mut world = World::new(6);
     world.launch("10.32.0.0/24", None, 2, 0);
     world.run(100);
-    let IpamState::Waiting(reason) = world.state(0) else { panic!("not waiting") };
-    assert!(reason.contains("1 of 3"), "{reason}");
-    let result = world.get(0, "a");
-    assert!(matches!(&result, Err(IpamError::NotReady(reason)) if reason.contains("1 of 3")), "{result:?}");
+    let obstacle = Obstacle::NoQuorum { reachable: 1, voters: 3 };
+    assert_eq!(world.state(0), IpamState::Waiting(obstacle.clone()));
+    assert_eq!(world.get(0, "a"), Err(IpamError::NotReady(obstacle)));
     let outside = world.claim(0, "b", "192.168.1.1");
     assert_eq!(outside, Ok(Reply::Address(Ipv4Addr::new(192, 168, 1, 1))));
     world.launch("10.32.0.0/24", None, 2, 0);
@@ -76,14 +75,12 @@ fn peers_with_another_range_are_reported_and_do_not_count() {
 }
 
 #[test]
-fn a_reason_names_the_peers_that_do_not_count_because_of_their_range() {
+fn a_peer_with_another_range_gives_no_vote() {
     let mut world = World::new(38);
     world.launch("10.77.0.0/16", None, 1, 0);
     world.launch("10.78.0.0/16", None, 1, 0);
     world.run(500);
-    let IpamState::Waiting(reason) = world.state(0) else { panic!("not waiting") };
-    let expected = "host1 is ignored because it uses the range 10.78.0.0/16, not 10.77.0.0/16";
-    assert!(reason.contains(expected), "{reason}");
+    assert_eq!(world.state(0), IpamState::Waiting(Obstacle::NoQuorum { reachable: 1, voters: 2 }));
     world.kill(1);
     world.hosts[1].config.range = "10.77.0.0/16".parse().unwrap();
     world.start(1);
@@ -98,7 +95,7 @@ fn a_peers_pending_join_blocks_ring_bootstrap() {
     world.allocator(2).set_expectations(2, vec!["quic://192.0.2.1:6783".to_owned()], now);
     world.run(100);
     assert!(
-        matches!(world.get(0, "a"), Err(IpamError::NotReady(why)) if why.contains("host2 is waiting for quic://"))
+        matches!(world.get(0, "a"), Err(IpamError::NotReady(Obstacle::AwaitsTargets { router, .. })) if router == name(2))
     );
     let now = world.now;
     world.allocator(2).set_expectations(2, Vec::new(), now);
@@ -140,7 +137,7 @@ fn the_first_host_founds_no_second_cluster_after_losing_its_state_in_a_partition
         world.partition(&[1, 0, 0]);
         lose_state(&mut world, 0);
         assert!(matches!(world.get(0, "new"), Err(IpamError::NotReady(_))));
-        assert!(matches!(world.state(0), IpamState::Joining(_)));
+        assert!(matches!(world.state(0), IpamState::Waiting(Obstacle::NoRing | Obstacle::AwaitsRing(_))));
         world.heal();
         world.get(0, "new").unwrap();
         world.run(1_000);
@@ -184,7 +181,7 @@ fn a_new_host_and_one_that_lost_its_state_are_no_majority() {
     lose_state(&mut world, 0);
     let new = world.launch(RANGE, None, 1, 1);
     assert!(matches!(world.get(new, "new"), Err(IpamError::NotReady(_))));
-    assert!(matches!(world.state(new), IpamState::Joining(reason) if reason.contains("host0")));
+    assert!(matches!(world.state(new), IpamState::Waiting(Obstacle::PeerHasNoRing(peer)) if peer == "host0"));
 }
 
 #[test]
@@ -209,7 +206,12 @@ fn after_every_host_has_lost_its_state_one_request_founds_the_cluster_around_the
     (0..3).for_each(|at| lose_state(&mut world, at));
     world.heal();
     world.run(10_000);
-    assert!((0..3).all(|at| matches!(world.state(at), IpamState::Joining(_))));
+    assert!(
+        (0..3).all(|at| matches!(
+            world.state(at),
+            IpamState::Waiting(Obstacle::NoRing | Obstacle::AwaitsRing(_))
+        ))
+    );
     let (id, now) = (ClusterId::from_bytes([2; 16]), world.now);
     assert_eq!(world.allocator(1).found(id, now), 64);
     world.run(3_000);

@@ -1,6 +1,7 @@
 //! Restarts: after a crash, after the state was lost, and with another range.
 
 use super::world::{Command, Reply, World, name};
+use crate::RestoreError;
 use crate::address::Span;
 
 #[test]
@@ -46,7 +47,7 @@ fn a_damaged_ring_on_disk_is_reported_and_learned_anew() {
     world.hosts[0].disk.as_mut().unwrap().ring[0].span = Span::ALL;
     world.hosts[0].acknowledged.clear();
     world.start(0);
-    assert!(world.hosts[0].discarded.clone().unwrap().contains("damaged"));
+    assert_eq!(world.hosts[0].discarded, Some(RestoreError::Damaged));
     world.run(12_000);
     world.assert_agreement();
 }
@@ -61,7 +62,7 @@ fn a_restart_keeps_ring_and_addresses_and_another_range_drops_the_ring() {
     world.start(0);
     assert_eq!(world.get(0, "a"), Ok(address));
     assert_eq!(world.live(0).lookup("a").count(), 2);
-    assert_eq!(world.hosts[0].discarded.clone(), None);
+    assert_eq!(world.hosts[0].discarded, None);
     world.run(200);
     assert!(world.get(0, "b").is_ok());
     world.kill(0);
@@ -71,7 +72,7 @@ fn a_restart_keeps_ring_and_addresses_and_another_range_drops_the_ring() {
         world.start(at);
     }
     world.run(300);
-    assert!(world.hosts[0].discarded.clone().unwrap().contains("10.32.0.0/24"));
+    assert!(matches!(world.hosts[0].discarded, Some(RestoreError::OtherRange { .. })));
     assert_eq!(world.get(0, "a").unwrap().octets()[1], 99);
 }
 
@@ -133,8 +134,7 @@ fn leases_survive_a_narrower_range_and_are_claimed_in_the_new_ring() {
             world.claim(at, id, &format!("10.32.0.{address}")).unwrap();
         }
         relaunch(&mut world, &[0, 1], "10.32.0.0/25");
-        let discarded = world.hosts[0].discarded.clone().unwrap();
-        assert!(discarded.contains("10.32.0.0/24") && discarded.contains("10.32.0.0/25"), "{discarded}");
+        assert!(matches!(world.hosts[0].discarded, Some(RestoreError::OtherRange { .. })));
         let requests: Vec<u64> = (0..123).map(|at| world.allocate(at % 2, &format!("c{at}"))).collect();
         for request in requests {
             assert_eq!(world.outcome(request).err(), None, "seed {seed}");
@@ -197,6 +197,6 @@ fn the_state_of_another_peer_is_not_taken_over_with_its_leases() {
     world.lenient = true;
     world.hosts[1].disk = world.hosts[0].disk.clone();
     relaunch(&mut world, &[1], "10.99.0.0/26");
-    assert!(world.hosts[1].discarded.clone().unwrap().contains("belongs to peer"));
+    assert!(matches!(world.hosts[1].discarded, Some(RestoreError::OtherPeer(_))));
     assert_eq!(world.live(1).lookup("a").count(), 0);
 }

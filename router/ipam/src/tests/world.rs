@@ -72,7 +72,7 @@ pub(super) struct Host {
     pub(super) acknowledged: BTreeSet<(String, Ipv4Addr)>,
     pub(super) conflicts: Vec<(String, Ipv4Addr)>,
     /// Why a part of the saved state was not used.
-    pub(super) discarded: Option<String>,
+    pub(super) discarded: Option<crate::RestoreError>,
     /// Whether an anti-entropy exchange has completed since the start.
     has_exchanged: bool,
     /// Whether the host publishes forged entries in place of its allocator's.
