@@ -78,7 +78,7 @@ use traffic::Traffic;
 use workload::Operation;
 
 pub use alone::{Sabotage, booted_alone};
-pub use duplicates::removed_while_running;
+pub use duplicates::{removed_while_running, restarted_with_stale_records};
 pub use figures::blocked_udp;
 pub use fleet::{
     deleted_node_and_partition, partition_beyond_remove_after, replaced_machines, replaced_plain_hosts,

@@ -12,7 +12,8 @@ use anyhow::{Result, anyhow, ensure};
 use rayon::prelude::*;
 use weft_tests::world::{
     Policies, Sabotage, Shape, blocked_udp, booted_alone, deleted_node_and_partition,
-    partition_beyond_remove_after, removed_while_running, replaced_machines, replaced_plain_hosts, run,
+    partition_beyond_remove_after, removed_while_running, replaced_machines, replaced_plain_hosts,
+    restarted_with_stale_records, run,
 };
 
 #[global_allocator]
@@ -152,6 +153,11 @@ fn a_host_that_causes_its_own_outage_is_detected() -> Result<()> {
 fn duplicates_are_settled_for_the_older_lease_within_five_seconds_of_contact() -> Result<()> {
     seeds(12)
         .try_for_each(|seed| removed_while_running(seed).map_err(|error| anyhow!("seed {seed}: {error}")))
+}
+
+#[test]
+fn a_cached_lease_that_has_ended_costs_no_container_its_address() -> Result<()> {
+    restarted_with_stale_records().map_err(|error| anyhow!(error))
 }
 
 #[test]

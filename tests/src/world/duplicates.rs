@@ -102,6 +102,47 @@ pub fn removed_while_running(seed: u64) -> Result<(), String> {
     world.recover(TIMEOUT).map(drop)
 }
 
+/// A host takes over the address of a container that has ended on a peer. It then restarts, and boots, cut off from
+/// that peer and with a directory file that still lists the peer's lease.
+///
+/// # Errors
+/// When the host sees a duplicate, or cannot use all its addresses.
+pub fn restarted_with_stale_records() -> Result<(), String> {
+    const FORMER: HostId = 0;
+    const RESTARTED: HostId = 1;
+    let count = 3;
+    let mut world = machines(count, RANGE);
+    for host in 0..count {
+        world.hosts[host].launch.peers = (0..count).filter(|other| *other != host).collect();
+        world.power_on(host);
+    }
+    world.create(&[FORMER])?;
+    world.run_for(SETTLED_WITHIN)?;
+    let stale = world.hosts[RESTARTED].router.as_ref().ok_or("the router has ended")?.node.directory();
+    world.run_operation(Operation::Finish { container: 0, namespace_first: false });
+    world.create(&[RESTARTED; USABLE])?;
+    for path in pairs(count).filter(|(from, to)| [*from, *to].contains(&FORMER)) {
+        world.network.paths.block(path, Traffic::ALL);
+    }
+
+    world.stop(RESTARTED, true);
+    world.hosts[RESTARTED].disk.directory.clone_from(&stale);
+    world.start(RESTARTED);
+    world.run_for(SETTLED_WITHIN)?;
+    let duplicates = world.status(RESTARTED).ok_or("the router has ended")?.ipam.duplicates;
+    if !duplicates.is_empty() {
+        return Err(format!("a lease that has ended is taken for a duplicate: {duplicates:?}"));
+    }
+
+    world.power_off(RESTARTED);
+    world.hosts[RESTARTED].disk.directory = stale;
+    for path in pairs(count) {
+        world.network.paths.block(path, Traffic::ALL);
+    }
+    world.power_on(RESTARTED);
+    world.create(&[RESTARTED; USABLE])
+}
+
 impl World {
     /// Starts one container on each of these hosts, one after the other.
     pub(super) fn create(&mut self, hosts: &[HostId]) -> Result<(), String> {
