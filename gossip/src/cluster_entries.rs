@@ -32,6 +32,7 @@ pub use local::EntryError;
 use crate::cluster_id::ClusterId;
 use crate::codec;
 use crate::directory::Merge;
+use crate::error::Refusal;
 use crate::identity::{Psk, Scheme};
 use crate::peer::PeerName;
 use crate::record_entries::{EntryKey, RecordEntry};
@@ -462,20 +463,15 @@ impl ClusterEntries {
             .then_some(signer.cluster)
     }
 
-    /// Returns why the router with this signing key is not authorized, and how to fix that; `None` if it is.
-    pub fn denial_reason(&self, router: &PublicKey) -> Option<String> {
+    /// Returns why the router with this signing key is not authorized; `None` if it is.
+    pub fn denial_reason(&self, router: &PublicKey) -> Option<Refusal> {
         if self.authorizes(router) {
-            return None;
+            None
+        } else if self.is_revoked(router) {
+            Some(Refusal::Revoked(PeerName::of_key(router)))
+        } else {
+            Some(Refusal::NotAuthorized(*router))
         }
-        let name = PeerName::of_key(router);
-        if self.is_revoked(router) {
-            return Some(EntryError::Revoked(name).to_string());
-        }
-        let key = hex::encode(router);
-        Some(format!(
-            "the cluster's CA has not authorized the router {name}: run `weft peer authorize {key}` with \
-             the CA key on a host of the cluster"
-        ))
     }
 
     /// The authorizations that this router presents to peers, its own CA's first. A peer may have another CA key.

@@ -40,7 +40,7 @@ impl fmt::Debug for ClusterId {
 
 /// The error for a string that is not a valid cluster ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("expected the 32 hex digits that `weft status` shows on a member of the cluster")]
+#[error("expected the 32 hex digits of a cluster ID")]
 pub struct ClusterIdError;
 
 impl FromStr for ClusterId {

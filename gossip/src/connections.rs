@@ -12,7 +12,7 @@
 mod accept_limiter;
 mod clones;
 mod connector;
-mod splits;
+mod refusals;
 mod view;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,8 +25,9 @@ pub(crate) use connector::Connector;
 pub use view::{ConnectionState, ConnectionView};
 
 use crate::dialer::Key;
+use crate::error::{ConnectionError, Refusal};
 use crate::event::{Connected, ConnectionId, Input, Output};
-use crate::hello::{Introduction, RefusalCode, SessionRefusal};
+use crate::hello::{Introduction, SessionRefusal};
 use crate::liveness::{Liveness, VERIFY_TIMEOUT, Verdict};
 use crate::mesh::Counters;
 use crate::peer::{BootId, PeerName};
@@ -36,10 +37,6 @@ use crate::timers::Timers;
 use crate::wire::{Message, Relayed};
 use clones::Clones;
 use connector::{HANDSHAKE_TIMEOUT, PendingConnection};
-
-/// The reasons for the end of a session that are not faults.
-const CLOSED_BY_PEER: &str = "closed by the other side";
-const REMOVED: &str = "removed from the mesh";
 
 /// High watermark of a send queue, in bytes. Above it, the peer is marked slow and gets no more updates.
 const SLOW_AT: usize = 512 << 10;
@@ -151,7 +148,7 @@ impl Connections {
             Input::Received { connection, bytes } => self.receive(connection, &bytes, now),
             Input::Writable { connection, queued } => self.writable(connection, queued),
             Input::Migrated { connection, remote } => self.migrated(connection, remote),
-            Input::Closed { connection, error } => self.closed(connection, error.as_deref(), now),
+            Input::Closed { connection, error } => self.closed(connection, error, now),
             Input::Dialed { connection, connected } => self.dialed(connection, connected, now),
             Input::DialFailed { connection, error } => self.dial_failed(connection, &error, now),
         }
@@ -160,7 +157,11 @@ impl Connections {
     /// Decrypts received bytes and queues the resulting messages as events. Pings are answered without an event.
     fn receive(&mut self, connection: ConnectionId, bytes: &[u8], now: Instant) {
         let Some(link) = self.links.get_mut(&connection) else {
-            if self.connector.receive(connection, bytes, &mut self.reports, now) == Some(RefusalCode::Clone) {
+            if self
+                .connector
+                .receive(connection, bytes, &mut self.reports, now)
+                .is_some_and(|refusal| refusal.is_of_clone())
+            {
                 self.refused_as_clone();
             }
             return;
@@ -178,7 +179,7 @@ impl Connections {
             }
         }
         if let Err(error) = result {
-            self.end(connection, &error.to_string(), now);
+            self.end(connection, &error.into(), now);
         }
     }
 
@@ -192,8 +193,8 @@ impl Connections {
     fn refused(&mut self, connection: ConnectionId, refusal: &SessionRefusal, now: Instant) {
         let Some(link) = self.links.get(&connection) else { return };
         self.connector.note_refusal(link.connected.remote, refusal, &mut self.reports, now);
-        self.end(connection, &refusal.reason(), now);
-        if refusal.code == RefusalCode::Clone {
+        self.end(connection, &refusal.error(), now);
+        if refusal.is_of_clone() {
             self.refused_as_clone();
         }
     }
@@ -215,15 +216,15 @@ impl Connections {
         }
     }
 
-    fn closed(&mut self, connection: ConnectionId, error: Option<&str>, now: Instant) {
-        self.end(connection, error.unwrap_or(CLOSED_BY_PEER), now);
+    fn closed(&mut self, connection: ConnectionId, error: Option<String>, now: Instant) {
+        self.end(connection, &error.map_or(ConnectionError::Closed, ConnectionError::Other), now);
     }
 
     fn dialed(&mut self, connection: ConnectionId, connected: Connected, now: Instant) {
         self.connector.dialed(connection, connected, &mut self.reports, now);
     }
 
-    fn dial_failed(&mut self, connection: ConnectionId, error: &str, now: Instant) {
+    fn dial_failed(&mut self, connection: ConnectionId, error: &ConnectionError, now: Instant) {
         self.connector.dialer.window.widen(); // A failed dial costs no handshake CPU time.
         self.end(connection, error, now);
     }
@@ -320,12 +321,12 @@ impl Connections {
         &mut self,
         id: ConnectionId,
         who: Introduction,
-        denial_reason: Option<String>,
+        denial_reason: Option<Refusal>,
         now: Instant,
     ) {
         if let Some(refusal) = self.connector.introduction().refusal_of(&who, denial_reason) {
             // Of two machines with one identity that meet directly, the one that has dialled is the newcomer.
-            if refusal.code == RefusalCode::Clone && self.connector.is_outbound(id) {
+            if refusal.is_of_clone() && self.connector.is_outbound(id) {
                 self.refused_as_clone();
             }
             return self.connector.refuse(id, &refusal, &mut self.reports, now);
@@ -363,6 +364,7 @@ impl Connections {
         let fresh = PeerSessions { boot: who.boot, connections: Vec::new(), reported: None };
         // Insert at the front: an older session stays active until this one has answered a ping.
         self.peers.entry(handle.peer).or_insert(fresh).connections.insert(0, connection);
+        self.connector.set_alone(false);
         self.reports.events.push_back(Event::Opened(handle, connected.local));
         self.ask(connection, |liveness| liveness.measure(now));
         self.receive(connection, &[], now); // Process bytes buffered before the accept.
@@ -430,8 +432,9 @@ impl Connections {
                 self.report_established(from.peer);
             }
             if self.me < from.peer {
-                older
-                    .for_each(|other| self.end(other, "replaced by a newer session with the same peer", now));
+                older.for_each(|other| {
+                    self.end(other, &"replaced by a newer session with the same peer".into(), now)
+                });
             }
         }
         for (held, who) in self.connector.held(from.peer) {
@@ -462,31 +465,31 @@ impl Connections {
     fn check_link(&mut self, connection: ConnectionId, now: Instant) {
         let Some(link) = self.links.get_mut(&connection) else { return };
         if link.deadline.is_some_and(|deadline| deadline <= now) {
-            return self.end(connection, "timed out waiting for the peer's record", now);
+            return self.end(connection, &"timed out waiting for the peer's record".into(), now);
         }
         match link.liveness.handle_timeout(now) {
             Verdict::Fine => {}
             Verdict::Ping(nonce) => self.send(connection, &Message::Ping(nonce)),
             Verdict::Silent => {
                 self.reports.counters.sessions_silent += 1;
-                self.end(connection, "ping timed out", now);
+                self.end(connection, &"ping timed out".into(), now);
             }
         }
     }
 
     pub(crate) fn forget_target(&mut self, target: &Target, now: Instant) {
         if let Some(attempt) = self.connector.dialer.drop_target(target) {
-            self.end(attempt, "the target was removed", now);
+            self.end(attempt, &"the target was removed".into(), now);
         }
     }
 
     /// Closes the sessions with a removed peer, and drops its dial targets.
     pub(crate) fn forget_peer(&mut self, peer: PeerName, dial_targets: &[Target], now: Instant) {
         for connection in self.all_sessions(peer) {
-            self.end(connection, REMOVED, now);
+            self.end(connection, &ConnectionError::Removed, now);
         }
         if let Some(attempt) = self.connector.dialer.forget_peer(peer, dial_targets, now) {
-            self.end(attempt, REMOVED, now);
+            self.end(attempt, &ConnectionError::Removed, now);
         }
     }
 
@@ -494,17 +497,17 @@ impl Connections {
     pub(crate) fn close_after_retirement(&mut self, peers: &[PeerName], now: Instant) {
         let sessions = peers.iter().flat_map(|peer| self.all_sessions(*peer));
         for connection in self.connector.ids().chain(sessions).collect::<Vec<_>>() {
-            self.end(connection, "the cluster secret was retired", now);
+            self.end(connection, &"the cluster secret was retired".into(), now);
         }
     }
 
     pub(crate) fn close_all(&mut self, reason: &str, now: Instant) {
         let all: Vec<_> = self.links.keys().copied().chain(self.connector.ids()).collect();
-        all.into_iter().for_each(|connection| self.end(connection, reason, now));
+        all.into_iter().for_each(|connection| self.end(connection, &reason.into(), now));
     }
 
     /// Closes a connection in any state.
-    fn end(&mut self, connection: ConnectionId, reason: &str, now: Instant) {
+    fn end(&mut self, connection: ConnectionId, reason: &ConnectionError, now: Instant) {
         let Some(link) = self.links.remove(&connection) else {
             return self.connector.end(connection, reason, &mut self.reports, now);
         };
@@ -521,13 +524,13 @@ impl Connections {
             return;
         }
         self.peers.remove(&name);
+        self.connector.set_alone(self.peers.is_empty());
         self.clones.last_session_ended(name, now);
         self.connector.dialer.peer_lost(name, &mut self.connector.entropy, now);
         if was_reported {
             self.reports.counters.sessions_lost += 1;
             self.reports.events.push_back(Event::Lost(name));
-            let is_orderly = matches!(reason, CLOSED_BY_PEER | REMOVED);
-            self.reports.output(Output::Lost { peer: name, reason: reason.to_owned(), is_orderly });
+            self.reports.output(Output::Lost { peer: name, reason: reason.clone() });
         }
         for (held, who) in self.connector.held(name) {
             self.reports.events.push_back(Event::Introduced(held, Box::new(who)));

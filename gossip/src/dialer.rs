@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use crate::error::{ConnectionError, Refusal};
 use crate::event::ConnectionId;
 use crate::identity::Entropy;
 use crate::peer::PeerName;
@@ -55,11 +56,11 @@ pub(crate) struct Candidate {
     target_index: usize,
     pub(crate) attempt: Option<ConnectionId>,
     backoff: Backoff,
-    pub(crate) error: Option<String>,
+    pub(crate) error: Option<ConnectionError>,
     /// When the current series of dial attempts began. A successful session ends the series.
     tried_since: Option<Instant>,
     /// The last dial error that was reported to the application. It is cleared when a session is established.
-    pub(crate) reported: Option<String>,
+    pub(crate) reported: Option<ConnectionError>,
     /// The name of the peer behind this candidate, if known.
     pub(crate) peer: Option<PeerName>,
     address: Option<SocketAddr>,
@@ -244,7 +245,13 @@ impl Dialer {
     }
 
     /// Schedules a retry after a failed dial or handshake. Returns whether the failure should be reported.
-    pub(crate) fn failed(&mut self, key: &Key, error: String, entropy: &mut Entropy, now: Instant) -> bool {
+    pub(crate) fn failed(
+        &mut self,
+        key: &Key,
+        error: ConnectionError,
+        entropy: &mut Entropy,
+        now: Instant,
+    ) -> bool {
         let has_few_targets = !matches!(self.candidates.keys().nth(FEW_TARGETS), Some(Key::Target(_)));
         let Some(candidate) = self.end_attempt(key) else { return false };
         let is_urgent = has_few_targets && matches!(key, Key::Target(_)) && candidate.peer.is_some();
@@ -290,7 +297,7 @@ impl Dialer {
             return self.address_moved(*peer, address, now);
         }
         candidate.ourselves = true;
-        candidate.error = Some("the target is this router itself".into());
+        candidate.error = Some(ConnectionError::Refused(Refusal::Ourselves));
         self.waiting.set(key.clone(), Some(now + OURSELVES_INTERVAL));
     }
 

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use crate::cluster_entries::EntryChange;
 use crate::cluster_id::ClusterId;
+use crate::error::ConnectionError;
 use crate::peer::PeerName;
 use crate::target::{Target, TransportKind};
 
@@ -46,7 +47,7 @@ pub enum Input {
     /// A dial succeeded.
     Dialed { connection: ConnectionId, connected: Connected },
     /// A dial failed.
-    DialFailed { connection: ConnectionId, error: String },
+    DialFailed { connection: ConnectionId, error: ConnectionError },
     /// Bytes arrived, in order.
     Received { connection: ConnectionId, bytes: Vec<u8> },
     /// The remote end of a QUIC connection has a new address or port.
@@ -69,8 +70,8 @@ pub enum Output {
     Close { connection: ConnectionId },
     /// A session with a peer is open and its record has arrived. Emitted again if it migrates or is replaced.
     Established { peer: PeerName, connected: Connected, outbound: bool },
-    /// The last session with a peer ended. `is_orderly` says that the peer closed it or was removed.
-    Lost { peer: PeerName, reason: String, is_orderly: bool },
+    /// The last session with a peer ended.
+    Lost { peer: PeerName, reason: ConnectionError },
     /// The cluster entries have changed, or the [`Stage`](crate::Stage) that is saved with them.
     ClusterEntriesChanged(Vec<EntryChange>),
     /// The router has founded or joined a cluster. The caller persists the ID.
@@ -83,7 +84,7 @@ pub enum Output {
     /// The result of [`Mesh::reaches`](crate::Mesh::reaches) has changed for this peer.
     ReachabilityChanged { peer: PeerName },
     /// A connection was refused by either side. Reported at most once a minute per remote address.
-    Refused { remote: SocketAddr, reason: String },
+    Refused { remote: SocketAddr, reason: ConnectionError },
     /// A dial target is unreachable. Reported once per outage, and again if the reason changes.
-    TargetUnreachable { target: Target, reason: String },
+    TargetUnreachable { target: Target, reason: ConnectionError },
 }

@@ -178,7 +178,7 @@ impl Harness {
                 match output {
                     Output::Send { bytes, .. } => self.peer.receive(&bytes),
                     Output::Dial { connection, .. } => {
-                        let error = "connection refused".to_owned();
+                        let error = "connection refused".into();
                         self.mesh.handle_input(Input::DialFailed { connection, error }, self.now);
                     }
                     Output::Close { connection } if Some(connection) == self.connection => {

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster_entries::ClusterEntry;
 use crate::cluster_id::ClusterId;
+use crate::error::{ConnectionError, Party, Refusal};
 use crate::identity::{Identity, Scheme};
 use crate::peer::{BootId, PeerName};
 use crate::record::{Location, Record, Signature, keep_session};
@@ -23,7 +24,7 @@ use crate::record::{Location, Record, Signature, keep_session};
 pub(crate) const HELLO_LENGTH: usize = 12;
 const MAGIC: [u8; 4] = *b"WEFT";
 /// The version of the protocol that this build speaks.
-pub(crate) const VERSION: u16 = 9;
+pub(crate) const VERSION: u16 = 10;
 
 /// The plaintext hello: the protocol versions and features of one side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,17 +37,26 @@ pub(crate) struct Hello {
 
 /// Why a hello is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum HelloError {
+pub enum HelloError {
+    /// The remote side speaks another protocol.
     #[error("the remote side is not a weft router")]
     Magic,
-    #[error(
-        "the other router runs an older weft (protocol {theirs}, minimum supported is {ours}): upgrade the other host"
-    )]
-    Older { theirs: u16, ours: u16 },
-    #[error(
-        "the other router runs a newer weft (protocol {theirs} or higher, maximum supported is {ours}): upgrade this host"
-    )]
-    Newer { theirs: u16, ours: u16 },
+    /// The remote router is too old.
+    #[error("the other router runs an older weft (protocol {theirs}, minimum supported is {ours})")]
+    Older {
+        /// Its highest version.
+        theirs: u16,
+        /// This router's lowest version.
+        ours: u16,
+    },
+    /// The remote router is too new.
+    #[error("the other router runs a newer weft (protocol {theirs} or higher, maximum supported is {ours})")]
+    Newer {
+        /// Its lowest version.
+        theirs: u16,
+        /// This router's highest version.
+        ours: u16,
+    },
 }
 
 impl Hello {
@@ -110,6 +120,8 @@ pub(crate) struct Introduction {
     pub(crate) cluster_id: Option<ClusterId>,
     /// The sender's nickname, for error messages.
     nickname: String,
+    /// Whether the sender has no session. Of two routers of different clusters, such a one is the stray.
+    pub(crate) is_alone: bool,
 }
 
 impl Introduction {
@@ -125,6 +137,7 @@ impl Introduction {
             authorizations: Vec::new(),
             cluster_id: None,
             nickname: record.nickname.clone(),
+            is_alone: true,
         }
     }
 
@@ -140,34 +153,32 @@ impl Introduction {
         (&self.site, self.gateway)
     }
 
-    /// Returns the reason to refuse the peer `other`, if any. `denial_reason` is set if it lacks CA authorization.
-    pub(crate) fn refusal_of(&self, other: &Self, denial_reason: Option<String>) -> Option<SessionRefusal> {
-        let refusal = |code, text| Some(SessionRefusal { code, text, cluster_id: self.cluster_id });
+    /// Returns the reason to refuse the peer `other`, if any. `denial` is set if it lacks CA authorization.
+    pub(crate) fn refusal_of(&self, other: &Self, denial: Option<Refusal>) -> Option<SessionRefusal> {
+        let refusal = |reason| Some(SessionRefusal { reason, cluster_id: self.cluster_id });
         if other.name() == self.name() && other.boot == self.boot {
-            return refusal(RefusalCode::Ourselves, "the target is this router itself".to_owned());
+            return refusal(Refusal::Ourselves);
         }
         if other.name() == self.name() {
             return Some(SessionRefusal::of_clone(other.name()));
         }
-        if let Some(text) = denial_reason {
-            return refusal(RefusalCode::NotAuthorized, text);
+        if let Some(denial) = denial {
+            return refusal(denial);
         }
         if !keep_session(other.location(), self.location()) {
-            let (one, two) = (&self.site, &other.site);
-            let text = format!(
-                "the sites {one:?} and {two:?} are joined only by gateways: launch one router of each site with \
-                 --gateway, and configure one gateway with the other's address as a quic:// peer"
-            );
-            return refusal(RefusalCode::OtherSite, text);
+            return refusal(Refusal::OtherSite(self.site.clone(), other.site.clone()));
         }
         if self.cluster_id? == other.cluster_id? {
             return None;
         }
-        // The names are sorted, so that the text is the same whichever router has dialled.
-        let (one, two) = (&self.nickname, &other.nickname);
-        let (one, two) = (one.min(two), one.max(two));
-        let text = format!("{one} and {two} belong to different clusters, which cannot be joined");
-        refusal(RefusalCode::OtherCluster, text)
+        let mut parties = [self.party(), other.party()];
+        parties.sort();
+        let [one, two] = parties;
+        refusal(Refusal::OtherCluster(one, two))
+    }
+
+    fn party(&self) -> Party {
+        Party { nickname: self.nickname.clone(), name: self.name(), is_alone: self.is_alone }
     }
 
     /// Verifies that the signing key has signed this Noise key.
@@ -181,26 +192,10 @@ fn session_key(noise_key: &[u8; 32]) -> Vec<u8> {
     [b"weft session key", &noise_key[..]].concat()
 }
 
-/// Why a router is refused although it knows the cluster secret.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum RefusalCode {
-    /// The router has dialled its own address.
-    Ourselves,
-    /// Another machine uses the identity of the refused router.
-    Clone,
-    /// The two routers are in different sites, and at least one of them is not a gateway.
-    OtherSite,
-    /// The two routers belong to different clusters.
-    OtherCluster,
-    /// The cluster's CA has not authorized the router, or has revoked it.
-    NotAuthorized,
-}
-
-/// Why a session is refused: a machine-readable code and a human-readable text.
+/// The message that refuses a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SessionRefusal {
-    pub(crate) code: RefusalCode,
-    pub(crate) text: String,
+    pub(crate) reason: Refusal,
     /// The cluster of the refusing router, for which the refused one needs an authorization.
     pub(crate) cluster_id: Option<ClusterId>,
 }
@@ -208,16 +203,15 @@ pub(crate) struct SessionRefusal {
 impl SessionRefusal {
     /// The refusal for a clone: a machine that uses the identity of a running router.
     pub(crate) fn of_clone(name: PeerName) -> Self {
-        let text = format!(
-            "cloned machine: the identity {name} is in use by a running router; \
-             run `weft reset --force` on the copy, and start it again"
-        );
-        Self { code: RefusalCode::Clone, text, cluster_id: None }
+        Self { reason: Refusal::Clone(name), cluster_id: None }
     }
 
-    /// The close reason to report.
-    pub(crate) fn reason(&self) -> String {
-        format!("refused: {}", self.text)
+    pub(crate) fn is_of_clone(&self) -> bool {
+        matches!(self.reason, Refusal::Clone(_))
+    }
+
+    pub(crate) fn error(&self) -> ConnectionError {
+        ConnectionError::Refused(self.reason.clone())
     }
 }
 
@@ -244,12 +238,10 @@ mod tests {
     }
 
     #[test]
-    fn without_a_common_version_both_ends_say_which_host_to_upgrade() {
+    fn without_a_common_version_both_ends_know_which_is_older() {
         let old = speaks(1, 1);
-        let here = Hello::OURS.common(old).unwrap_err().to_string();
-        assert!(here.contains("older weft (protocol 1") && here.contains("upgrade the other host"), "{here}");
-        let there = old.common(Hello::OURS).unwrap_err().to_string();
-        assert!(there.contains("newer weft (protocol") && there.contains("upgrade this host"), "{there}");
+        assert_eq!(Hello::OURS.common(old), Err(HelloError::Older { theirs: 1, ours: VERSION }));
+        assert_eq!(old.common(Hello::OURS), Err(HelloError::Newer { theirs: VERSION, ours: 1 }));
     }
 
     #[test]

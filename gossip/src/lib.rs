@@ -39,6 +39,7 @@ pub mod codec;
 mod connections;
 mod dialer;
 mod directory;
+mod error;
 mod event;
 #[cfg(feature = "sim")]
 pub mod fuzz;
@@ -74,7 +75,9 @@ pub use cluster_entries::{
 pub use cluster_id::{ClusterId, ClusterIdError};
 pub use connections::{ConnectionState, ConnectionView};
 pub use directory::MemberChange;
+pub use error::{ConnectionError, Party, Refusal};
 pub use event::{Connected, ConnectionId, Input, Output, WRITE_REPORT_BYTES};
+pub use hello::HelloError;
 pub use identity::{Entropy, Identity, Psk};
 pub use mesh::{Counters, Mesh, MeshConfig, PeerSecret};
 pub use peer::{BootId, Incarnation, PeerName, PeerNameError};

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use snow::TransportState;
 
 use crate::codec;
+use crate::error::ConnectionError;
 use crate::hello::{HELLO_LENGTH, Hello, HelloError, Introduction, SessionRefusal};
 use crate::identity::{Identity, Psk};
 use crate::noise::{self, DecryptError, Handshake, Pattern, TAG};
@@ -80,6 +81,16 @@ pub(crate) enum SessionError {
     Protocol(&'static str),
     #[error("protocol violation: {0}")]
     Framing(&'static str),
+}
+
+impl From<SessionError> for ConnectionError {
+    fn from(error: SessionError) -> Self {
+        match error {
+            SessionError::Hello(error) => Self::Hello(error),
+            SessionError::Secret => Self::Secret,
+            SessionError::Protocol(_) | SessionError::Framing(_) => Self::Other(error.to_string()),
+        }
+    }
 }
 
 enum State {

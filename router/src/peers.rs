@@ -33,10 +33,6 @@ use ping::Pings;
 pub(crate) use removals::Electorate;
 use removals::Removals;
 
-/// The advice shown when this router is connected to a different cluster.
-pub const SPLIT_ADVICE: &str = "on every host of one cluster, run `weft uninstall` and then `weft join` with a token of the other; \
-     for a router that was launched by hand, run `weft reset` and launch it with a peer of the other";
-
 /// An effect that [`Peers`] requests.
 #[derive(Debug)]
 pub(crate) enum Output {
@@ -139,7 +135,8 @@ impl Peers {
         let dialled = |target: &&Target| target.transport() == TransportKind::Tcp || self.settings.gateway;
         if let Some(target) = targets.iter().find(|target| !dialled(target)) {
             return Err(ApiError::failed(format!(
-                "{target}: only a gateway can dial QUIC targets, and this router is not one: launch it with --gateway"
+                "{target}: only a gateway can dial QUIC targets, and this router is not one: set {}",
+                self.settings.host.setting("gateway")
             )));
         }
         let mut replaced = self.network.mesh.targets();
@@ -202,7 +199,8 @@ impl Peers {
         }
         let who = format!("{} ({peer})", self.network.nickname(peer));
         let mesh = &mut self.network.mesh;
-        mesh.set_cluster_entry(entry.clone(), now).map_err(|error| ApiError::failed(error.to_string()))?;
+        mesh.set_cluster_entry(entry.clone(), now)
+            .map_err(|error| ApiError::failed(crate::entries::explain(&error)))?;
         if mesh.cluster_entries().awaits_signature(entry) {
             return Ok(Response::Done(vec![format!("authorized {who} for a CA key that is not in use yet")]));
         }

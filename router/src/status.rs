@@ -14,14 +14,13 @@ use weft_api::{
     Report, Status, ThisPeer,
 };
 use weft_fastpath::Component;
-use weft_gossip::{PeerName, Psk};
+use weft_gossip::PeerName;
 use weft_ipam::Allocator;
 
 use crate::config::Settings;
 use crate::containers::Containers;
 use crate::containers::docker::DockerPlugin;
 use crate::containers::names::{self, NameIndex};
-use crate::peers::SPLIT_ADVICE;
 use crate::peers::addresses::CLONE_REASON;
 use crate::peers::network::{Network, status};
 use crate::policy::{Denials, PolicyEngine};
@@ -29,14 +28,6 @@ use crate::reconcile::UpdateTracker;
 use crate::vip::VipController;
 use counters::Observations;
 use drops::ByContainer;
-
-/// Explains why routers without a secret can join, for use in warnings.
-pub(crate) fn without_secret(psk: &Psk) -> &'static str {
-    match psk.is_rotating() {
-        true => "the list of secrets still contains the line 'none'",
-        false => "no secret is set",
-    }
-}
 
 /// A read-only view of the control plane at one instant.
 pub(crate) struct Overview<'a> {
@@ -127,11 +118,14 @@ impl Overview<'_> {
     }
 
     /// Returns a warning for each peer whose IPAM range or IPv6 prefix differs from this router's.
-    fn faults(&self) -> Vec<String> {
+    fn mismatches(&self) -> Vec<Problem> {
         let ours = self.settings.range.unwrap_or_default();
         let ranges = self.allocator.into_iter().flat_map(Allocator::other_ranges);
         let ranges = ranges.map(|(peer, theirs)| {
-            format!("{}: uses the range {theirs}, but this router uses {ours}", self.network.nickname(peer))
+            let name = self.network.nickname(peer);
+            let text = format!("{name}: uses the range {theirs}, but this router uses {ours}");
+            let remedy = format!("give all routers the same {}", self.settings.host.setting("range"));
+            Problem::warning(Code::SettingMismatch, name, text, remedy).about([peer])
         });
         ranges.chain(status::other_prefixes(self.network)).collect()
     }
@@ -177,11 +171,11 @@ impl Overview<'_> {
             };
         };
         let status = ipam.status();
-        let (state, reason) = match (self.split(), ipam.state()) {
+        let (state, reason) = match (self.network.split_problem(), ipam.state()) {
             _ if self.network.mesh.is_refused_as_clone() => {
                 (IpamState::Waiting, Some(CLONE_REASON.to_owned()))
             }
-            (Some(split), _) => (IpamState::Split, Some(format!("{}: {SPLIT_ADVICE}", split.message))),
+            (Some(split), _) => (IpamState::Split, Some(format!("{}: {}", split.message, split.remedy))),
             (None, weft_ipam::IpamState::Waiting(obstacle)) => {
                 (IpamState::Waiting, Some(self.waiting_reason(&obstacle)))
             }
@@ -199,19 +193,6 @@ impl Overview<'_> {
             unowned: status.unowned,
             duplicates: self.containers.duplicates().all(),
         }
-    }
-
-    /// Reports the routers of other clusters that this router reaches, or that it has recently had a refusal with.
-    fn split(&self) -> Option<Problem> {
-        let peers: Vec<PeerName> =
-            self.network.reachable().filter(|peer| self.network.is_other_cluster(*peer)).collect();
-        let names: Vec<String> = peers.iter().map(|peer| self.network.nickname(*peer)).collect();
-        let text = match names.as_slice() {
-            [] => self.network.mesh.split_refusals().first()?.to_string(),
-            [one] => format!("{one} belongs to another cluster; the two cannot be joined"),
-            many => format!("{} belong to another cluster; the two cannot be joined", many.join(", ")),
-        };
-        Some(Problem::error(Code::Other, "addresses", text, SPLIT_ADVICE).about(peers))
     }
 
     fn owner(&self, name: PeerName, addresses: u64) -> Owner {

@@ -362,7 +362,7 @@ impl World {
 
     fn dial_failed(&mut self, host: HostId, connection: ConnectionId, error: &str) {
         self.network.forget(host, connection);
-        self.transport(host, Input::DialFailed { connection, error: error.to_owned() });
+        self.transport(host, Input::DialFailed { connection, error: error.into() });
     }
 
     /// Delivers what has arrived at one end of a TCP connection.

@@ -14,10 +14,10 @@ const SKIP_LIMIT: u64 = 1 << 20;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
     /// The router's CA has not signed the entry.
-    #[error("this cluster accepts only changes signed by its CA: pass the CA key with --key-file")]
+    #[error("this cluster accepts only changes signed by its CA")]
     Untrusted,
     /// The signature names another cluster.
-    #[error("the entry was signed for the cluster {theirs}, but this is the cluster {ours}: sign it again")]
+    #[error("the entry was signed for the cluster {theirs}, but this is the cluster {ours}")]
     OtherCluster {
         /// The cluster that the signature names.
         theirs: ClusterId,
@@ -25,52 +25,40 @@ pub enum EntryError {
         ours: ClusterId,
     },
     /// The entry is signed, but the router has no cluster ID to compare.
-    #[error("this router has not joined a cluster yet: submit the signed entry on a member")]
+    #[error("this router has not joined a cluster yet")]
     NoCluster,
     /// The signature is invalid.
-    #[error("the signature of the cluster entry is invalid: sign it again")]
+    #[error("the signature of the cluster entry is invalid")]
     Signature,
     /// The entry's ID is too long, or its content is invalid.
     #[error("the cluster entry is malformed, or its name is longer than {ID_LIMIT} bytes")]
     Malformed,
     /// A signed entry has too low a version. The field is the right one.
-    #[error("the cluster has a newer entry than this one: sign it again, offline with --entry-version {0}")]
+    #[error("the cluster has a newer entry than this one")]
     Outdated(u64),
     /// A signed entry has too high a version. The field is the right one.
-    #[error("the entry's version is far ahead of the cluster's: sign it again with --entry-version {0}")]
+    #[error("the entry's version is far ahead of the cluster's")]
     Ahead(u64),
     /// An entry has changed since the renewal was prepared.
-    #[error("the cluster entries have changed meanwhile: run `weft entries renew` again")]
+    #[error("the cluster entries have changed meanwhile")]
     Changed,
     /// A signed renewal was submitted to a router without a CA.
-    #[error("this router has no CA: restart it with --ca first, or renew the entries without --key-file")]
+    #[error("this router has no CA")]
     NoCa,
     /// The entry authorizes a revoked router.
-    #[error(
-        "the cluster's CA has revoked the router {0}; `weft reset --force` gives its host a new identity, which must \
-         then be authorized"
-    )]
+    #[error("the cluster's CA has revoked the router {0}")]
     Revoked(PeerName),
     /// The size limit is reached.
-    #[error(
-        "the cluster entries would exceed their size limit: `weft entries renew` frees the room of deleted ones"
-    )]
+    #[error("the cluster entries would exceed their size limit")]
     Full,
     /// The stored entry has the highest possible version.
-    #[error(
-        "a member has given this entry the highest version: remove the member, then run `weft entries renew`"
-    )]
+    #[error("a member has given this entry the highest version")]
     VersionsExhausted,
     /// The current epoch has the highest possible number.
-    #[error(
-        "a member has used up the epochs of the cluster entries: rotate the cluster secret, then try again"
-    )]
+    #[error("a member has used up the epochs of the cluster entries")]
     EpochsExhausted,
     /// A renewal without a CA was submitted while the routers do not all have the same secret.
-    #[error(
-        "the cluster secret is being rotated, so the hosts would not agree on the renewal: finish or undo the rotation \
-         on all hosts, then try again"
-    )]
+    #[error("the cluster secret is being rotated, so the hosts would not agree on the renewal")]
     Rotating,
 }
 

@@ -111,7 +111,7 @@ fn fill(entries: &mut ClusterEntries, ca: Option<u8>) {
 #[test]
 fn only_routers_that_the_ca_has_authorized_belong_to_the_cluster() {
     let mut entries = founder(Some(NEW));
-    assert!(entries.denial_reason(&ROUTER).unwrap().contains("weft peer authorize"));
+    assert_eq!(entries.denial_reason(&ROUTER), Some(Refusal::NotAuthorized(ROUTER)));
     let mut forged = membership(Membership::Authorized, OLD);
     assert_eq!(entries.submit(forged.clone()), Err(EntryError::Untrusted));
     inject(&mut entries, vec![forged.clone()]);
@@ -132,7 +132,7 @@ fn a_revocation_is_final_in_whatever_order_the_entries_arrive() {
         let empty: Vec<_> =
             ClusterEntry::renewal([], 5).into_iter().map(|one| sign(one, Some(OLD))).collect();
         entries.submit_renewal(&empty, 0).unwrap();
-        assert!(entries.denial_reason(&ROUTER).unwrap().contains("revoked"));
+        assert!(matches!(entries.denial_reason(&ROUTER), Some(Refusal::Revoked(_))));
     }
 }
 

@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::accept_limiter::AcceptLimiter;
-use super::splits::Splits;
+use super::refusals::Refusals;
 use super::{Event, Reports};
 use crate::cluster_id::ClusterId;
 use crate::dialer::{Dialer, Key};
+use crate::error::{ConnectionError, Refusal};
 use crate::event::{Connected, ConnectionId, Output};
-use crate::hello::{Introduction, RefusalCode, SessionRefusal};
+use crate::hello::{Introduction, SessionRefusal};
 use crate::identity::{Entropy, Psk};
 use crate::peer::PeerName;
 use crate::record::Record;
@@ -54,7 +55,7 @@ pub(crate) struct Connector {
     /// Whether to dial peers learned by gossip, in addition to the configured targets.
     discovery: bool,
     pub(crate) dialer: Dialer,
-    pub(crate) splits: Splits,
+    pub(crate) refusals: Refusals,
     /// The cluster named in the latest refusal.
     pub(crate) refusing_cluster: Option<ClusterId>,
     limiter: AcceptLimiter,
@@ -72,7 +73,7 @@ impl Connector {
             credentials: Arc::new(credentials),
             entropy,
             discovery,
-            splits: Splits::default(),
+            refusals: Refusals::default(),
             refusing_cluster: None,
             limiter: AcceptLimiter::default(),
             dials: BTreeMap::new(),
@@ -89,6 +90,12 @@ impl Connector {
 
     pub(crate) fn introduction_mut(&mut self) -> &mut Introduction {
         &mut Arc::make_mut(&mut self.credentials).introduction
+    }
+
+    pub(super) fn set_alone(&mut self, is_alone: bool) {
+        if self.introduction().is_alone != is_alone {
+            self.introduction_mut().is_alone = is_alone;
+        }
     }
 
     /// Sets the pre-shared keys of new sessions.
@@ -164,12 +171,12 @@ impl Connector {
             .insert(id, PendingConnection { connected, session, dial: None, since: now, held: None });
         if let Some(oldest) = self.limiter.enter(source, id, now) {
             out.counters.half_open_refused += 1;
-            self.end(oldest, "too many handshakes in progress", out, now);
+            self.end(oldest, &"too many handshakes in progress".into(), out, now);
         }
         Some(id)
     }
 
-    /// Handles handshake bytes. The handshake ends with the peer's introduction or refusal. Returns the code
+    /// Handles handshake bytes. The handshake ends with the peer's introduction or refusal. Returns the refusal
     /// with which the peer has refused a dial, if it has.
     pub(super) fn receive(
         &mut self,
@@ -177,7 +184,7 @@ impl Connector {
         bytes: &[u8],
         out: &mut Reports,
         now: Instant,
-    ) -> Option<RefusalCode> {
+    ) -> Option<SessionRefusal> {
         let pending = self.handshakes.get_mut(&id)?;
         let mut refused = None;
         let result = pending.session.handle_bytes(bytes);
@@ -189,7 +196,7 @@ impl Connector {
             }
             Some(Received::Message(Message::Refused(refusal))) => {
                 self.handshake_ended(id, now);
-                refused = self.is_outbound(id).then_some(refusal.code);
+                refused = self.is_outbound(id).then(|| refusal.clone());
                 self.end_refused(id, &refusal, out, now);
             }
             Some(Received::Message(_) | Received::Unreadable) | None => {}
@@ -221,9 +228,9 @@ impl Connector {
             self.dialer.wrong_secret(&dial.key);
         }
         if pending.dial.is_none() || matches!(error, SessionError::Hello(_)) {
-            self.report(pending.connected.remote, error.to_string(), out, now);
+            self.report(pending.connected.remote, error.clone().into(), out, now);
         }
-        self.end(id, &error.to_string(), out, now);
+        self.end(id, &error.clone().into(), out, now);
     }
 
     /// Keeps a connection pending while an older session with the same identity is pinged. If the connection is still
@@ -259,7 +266,7 @@ impl Connector {
             Some(key) => self.dialer.succeeded(key, peer),
             None => self.limiter.leave(ip, id, true),
         }
-        self.splits.remove(ip);
+        self.refusals.remove(ip);
         self.dialer.peer_connected(peer, now);
         let address = SocketAddr::new(ip.to_canonical(), who.listen_port);
         let dial_target = Target::of_router(address, who.location(), &self.introduction().site);
@@ -292,16 +299,16 @@ impl Connector {
     fn end_refused(&mut self, id: ConnectionId, refusal: &SessionRefusal, out: &mut Reports, now: Instant) {
         let Some(pending) = self.handshakes.get_mut(&id) else { return };
         let remote = pending.connected.remote;
-        if let Some(dial) = pending.dial.take_if(|_| refusal.code == RefusalCode::Ourselves) {
+        if let Some(dial) = pending.dial.take_if(|_| refusal.reason == Refusal::Ourselves) {
             out.counters.ourselves += 1;
             self.dialer.ourselves(&dial.key, now);
         }
-        let is_curable = matches!(refusal.code, RefusalCode::NotAuthorized | RefusalCode::OtherCluster);
+        let is_curable = !matches!(refusal.reason, Refusal::Ourselves | Refusal::Clone(_));
         if let Some(dial) = pending.dial.as_ref().filter(|_| is_curable) {
             self.dialer.expect_soon(&dial.key, now);
         }
         self.note_refusal(remote, refusal, out, now);
-        self.end(id, &refusal.reason(), out, now);
+        self.end(id, &refusal.error(), out, now);
     }
 
     /// Counts and reports a refused session. Both routers report it, because an administrator may read either log.
@@ -313,24 +320,30 @@ impl Connector {
         now: Instant,
     ) {
         self.refusing_cluster = refusal.cluster_id.or(self.refusing_cluster);
-        out.counters.clones += u64::from(refusal.code == RefusalCode::Clone);
-        if refusal.code == RefusalCode::OtherCluster {
-            self.splits.insert(remote.ip(), &refusal.text, now);
+        out.counters.clones += u64::from(refusal.is_of_clone());
+        if matches!(refusal.reason, Refusal::OtherCluster(..) | Refusal::OtherSite(..)) {
+            self.refusals.insert(remote.ip(), refusal.reason.clone(), now);
         }
-        if refusal.code != RefusalCode::Ourselves {
-            self.report(remote, refusal.text.clone(), out, now);
+        if refusal.reason != Refusal::Ourselves {
+            self.report(remote, refusal.error(), out, now);
         }
     }
 
     /// Reports a refusal, unless the same source was reported recently.
-    fn report(&mut self, remote: SocketAddr, reason: String, out: &mut Reports, now: Instant) {
+    fn report(&mut self, remote: SocketAddr, reason: ConnectionError, out: &mut Reports, now: Instant) {
         if self.limiter.should_report(remote.ip(), now) {
             out.output(Output::Refused { remote, reason });
         }
     }
 
     /// Aborts a dial or a handshake. If its target has been failing for a while, emits `Output::TargetUnreachable`.
-    pub(super) fn end(&mut self, id: ConnectionId, reason: &str, out: &mut Reports, now: Instant) {
+    pub(super) fn end(
+        &mut self,
+        id: ConnectionId,
+        reason: &ConnectionError,
+        out: &mut Reports,
+        now: Instant,
+    ) {
         let (dial, source) = match (self.dials.remove(&id), self.handshakes.remove(&id)) {
             (Some(dial), _) => (Some(dial), None),
             (_, Some(pending)) => (pending.dial, Some(pending.connected.remote.ip())),
@@ -342,28 +355,28 @@ impl Connector {
             self.limiter.leave(source, id, false);
         }
         if let Some(Dial { key, .. }) = dial
-            && self.dialer.failed(&key, reason.to_owned(), &mut self.entropy, now)
+            && self.dialer.failed(&key, reason.clone(), &mut self.entropy, now)
             && let Key::Target(target) = key
             && source.is_none_or(|source| self.limiter.should_report(source, now))
         {
-            out.output(Output::TargetUnreachable { target, reason: reason.to_owned() });
+            out.output(Output::TargetUnreachable { target, reason: reason.clone() });
         }
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
-        [self.deadlines.next(), self.dialer.due(), self.splits.due()].into_iter().flatten().min()
+        [self.deadlines.next(), self.dialer.due(), self.refusals.due()].into_iter().flatten().min()
     }
 
     /// Aborts the dials and handshakes that have timed out.
     pub(super) fn handle_timeout(&mut self, out: &mut Reports, now: Instant) {
-        self.splits.handle_timeout(now);
+        self.refusals.handle_timeout(now);
         while let Some(id) = self.deadlines.take_due(now) {
             match self.handshakes.get(&id).map(|pending| &pending.held) {
-                None => self.end(id, "the dial timed out", out, now),
+                None => self.end(id, &"the dial timed out".into(), out, now),
                 Some(None) => {
                     out.counters.handshakes_failed += 1;
                     self.handshake_ended(id, now);
-                    self.end(id, "handshake timed out after 5 s", out, now);
+                    self.end(id, &"handshake timed out after 5 s".into(), out, now);
                 }
                 Some(Some(who)) => self.refuse(id, &SessionRefusal::of_clone(who.name()), out, now),
             }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::Link;
 use crate::dialer::{Candidate, Dialer, Key};
+use crate::error::ConnectionError;
 use crate::event::ConnectionId;
 use crate::peer::PeerName;
 use crate::target::TransportKind;
@@ -42,7 +43,7 @@ pub struct ConnectionView {
     /// The latest RTT sample.
     pub rtt: Option<Duration>,
     /// The latest error.
-    pub error: Option<String>,
+    pub error: Option<ConnectionError>,
     /// Whether dials have been failing for more than a second. The delay allows for a router that is still starting.
     pub unreachable: bool,
     /// When the next attempt is due.

@@ -35,6 +35,7 @@ use super::connection::{NewConnection, WriteHalf, canonical};
 use super::resolve::try_addresses;
 use super::transport::Report;
 use crate::connections::source_key;
+use crate::error::ConnectionError;
 use crate::event::Connected;
 use crate::identity::Identity;
 use crate::target::Target;
@@ -163,27 +164,29 @@ pub(super) struct QuicDialer {
 }
 
 impl QuicDialer {
-    pub(super) async fn dial(self, target: Target, limit: Duration) -> Result<NewConnection, String> {
+    pub(super) async fn dial(
+        self,
+        target: Target,
+        limit: Duration,
+    ) -> Result<NewConnection, ConnectionError> {
         try_addresses(&target, limit, |address| self.connect(address)).await
     }
 
-    async fn connect(&self, address: SocketAddr) -> Result<NewConnection, String> {
+    async fn connect(&self, address: SocketAddr) -> Result<NewConnection, ConnectionError> {
         tokio::select! {
-            result = self.connect_from(&self.endpoint, address) => result,
+            result = self.connect_from(&self.endpoint, address) => Ok(result?),
             Ok(connection) = self.connect_from_spare_port(address) => Ok(connection),
             Some(error) = self.diagnose(address) => Err(error),
         }
     }
 
     /// Returns an error if a dial is unanswered because the path is too small.
-    async fn diagnose(&self, address: SocketAddr) -> Option<String> {
+    async fn diagnose(&self, address: SocketAddr) -> Option<ConnectionError> {
         sleep(SPARE_PORT_AFTER).await;
         let local = source_towards(address, self.local.ip())?;
         let needs = LARGEST_DATAGRAM + if address.is_ipv4() { 28 } else { 48 }; // the IP and UDP headers
         let is_too_small = echo::is_path_too_small(local, address).await.ok()?;
-        is_too_small.then(|| {
-            format!("the gateway answers, but the path MTU is below the {needs} bytes that QUIC needs")
-        })
+        is_too_small.then_some(ConnectionError::PathTooSmall(needs))
     }
 
     async fn connect_from_spare_port(&self, address: SocketAddr) -> Result<NewConnection, String> {

@@ -1,11 +1,11 @@
 //! Resolves a target on every dial, and tries its addresses in sequence.
 
-use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::timeout;
 
+use crate::error::ConnectionError;
 use crate::target::{Target, TransportKind};
 
 /// DNS timeout. It is shorter than the dial timeout, so that a slow name server is reported as a DNS error.
@@ -17,23 +17,23 @@ pub(super) async fn try_addresses<C, F>(
     target: &Target,
     limit: Duration,
     connect: impl Fn(SocketAddr) -> F,
-) -> Result<C, String>
+) -> Result<C, ConnectionError>
 where
-    F: Future<Output = Result<C, String>>,
+    F: Future<Output = Result<C, ConnectionError>>,
 {
-    let addresses = resolve(target).await?;
+    let addresses = resolve(target).await.map_err(ConnectionError::Unresolved)?;
     let share = limit / u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
     let over = if target.transport() == TransportKind::Quic { " over QUIC" } else { "" };
-    let mut last = String::new();
+    let mut last = None;
     for address in addresses {
         match timeout(share, connect(address)).await {
             Ok(Ok(connection)) => return Ok(connection),
-            Ok(Err(error)) => last = error,
-            Err(_) if !last.is_empty() => {} // A timeout says no more than an earlier error.
-            Err(_) => last = format!("connection to {address}{over} timed out"),
+            Ok(Err(error)) => last = Some(error),
+            Err(_) if last.is_some() => {} // A timeout says no more than an earlier error.
+            Err(_) => last = Some(format!("connection to {address}{over} timed out").into()),
         }
     }
-    Err(last)
+    Err(last.expect("a resolved target has an address"))
 }
 
 /// Resolves a target. IPv4 addresses come first: frames use the same underlay as the session, and VXLAN over IPv6
@@ -47,13 +47,7 @@ async fn resolve(target: &Target) -> Result<Vec<SocketAddr>, String> {
     let answer =
         answer.map_err(|_| format!("the name {name} cannot be resolved: the DNS query timed out"))?;
     let mut addresses: Vec<SocketAddr> =
-        answer.map_err(|error| format!("the name {name} cannot be resolved: {}", cause(&error)))?.collect();
+        answer.map_err(|error| format!("the name {name} cannot be resolved ({error})"))?.collect();
     addresses.sort_by_key(SocketAddr::is_ipv6);
     if addresses.is_empty() { Err(format!("host name {name} has no IP address")) } else { Ok(addresses) }
-}
-
-/// The resolver's error without the standard library's prefix.
-fn cause(error: &io::Error) -> String {
-    let text = error.to_string();
-    text.split_once("address information: ").map_or(text.as_str(), |(_, cause)| cause).to_owned()
 }

@@ -11,6 +11,7 @@ use tokio::sync::mpsc::Sender;
 use super::connection::{NewConnection, WriteHalf, canonical};
 use super::resolve::try_addresses;
 use super::transport::Report;
+use crate::error::ConnectionError;
 use crate::event::Connected;
 use crate::target::Target;
 
@@ -20,8 +21,13 @@ const PAUSE: Duration = Duration::from_millis(100);
 const RESERVED_DESCRIPTORS: RawFd = 12;
 
 /// Connects to a target over TCP. The socket is bound to `source`, unless that is the wildcard address.
-pub(super) async fn dial(target: Target, source: IpAddr, limit: Duration) -> Result<NewConnection, String> {
-    let attempt = |address| async move { connect(address, source).await.map_err(|error| in_words(&error)) };
+pub(super) async fn dial(
+    target: Target,
+    source: IpAddr,
+    limit: Duration,
+) -> Result<NewConnection, ConnectionError> {
+    let attempt =
+        |address| async move { connect(address, source).await.map_err(|error| in_words(&error).into()) };
     try_addresses(&target, limit, attempt).await
 }
 

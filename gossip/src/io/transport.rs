@@ -25,6 +25,7 @@ use super::connection::{NewConnection, ReadHalf, WriteHalf, read_failure, reason
 use super::quic::port::{OpenPort, Port, QuicInbox};
 use super::quic::{Quic, QuicConnection};
 use super::tcp;
+use crate::error::ConnectionError;
 use crate::event::{Connected, ConnectionId, Input, Output, WRITE_REPORT_BYTES};
 use crate::identity::Identity;
 use crate::target::{Target, TransportKind};
@@ -267,7 +268,7 @@ impl Transport {
                 quic.runtime.spawn(dial(connection, quic.dialer.clone().dial(target, DIAL_TIMEOUT), reports))
             }
             (TransportKind::Quic, None) => {
-                let error = "cannot dial over QUIC: this router is not a gateway".to_owned();
+                let error = ConnectionError::NotGateway;
                 return self.own.push_back(Input::DialFailed { connection, error });
             }
         };
@@ -428,10 +429,10 @@ async fn write(
 /// Waits for the result of a dial, and reports it.
 async fn dial(
     connection: ConnectionId,
-    dialling: impl Future<Output = Result<NewConnection, String>>,
+    dialling: impl Future<Output = Result<NewConnection, ConnectionError>>,
     reports: Sender<Report>,
 ) {
-    let late = |_| Err(format!("connection timed out after {} s", DIAL_TIMEOUT.as_secs()));
+    let late = |_| Err(format!("connection timed out after {} s", DIAL_TIMEOUT.as_secs()).into());
     let report = match timeout(DIAL_TIMEOUT, dialling).await.unwrap_or_else(late) {
         Ok(new) => Report::Dialed { connection, new },
         Err(error) => Report::Input(Input::DialFailed { connection, error }),

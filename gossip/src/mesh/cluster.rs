@@ -4,12 +4,13 @@
 //! afterwards. Routers with different IDs refuse each other. If two routers get different IDs while they already have
 //! a session, the session stays open, and their records show the split.
 
-use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Instant;
 
 use super::Mesh;
 use crate::cluster_id::ClusterId;
 use crate::connections::ConnectionState;
+use crate::error::Refusal;
 use crate::event::Output;
 use crate::hello::Introduction;
 use crate::peer::PeerName;
@@ -110,10 +111,10 @@ impl Mesh {
             || self.cluster_id().zip(self.cluster_of(peer)).is_some_and(|(ours, theirs)| ours != theirs)
     }
 
-    /// The recent refusals between this router and routers of other clusters, in either direction. Each text names
-    /// the two routers.
-    pub fn split_refusals(&self) -> BTreeSet<&str> {
-        self.connections.connector.splits.texts().collect()
+    /// The recent refusals between this router and routers of other clusters or sites, in either direction, each with
+    /// the remote address.
+    pub fn refusals(&self) -> impl Iterator<Item = (IpAddr, &Refusal)> {
+        self.connections.connector.refusals.iter()
     }
 
     /// Joins the cluster of an authorized router that has introduced itself, or notes that it is in another. Its stored

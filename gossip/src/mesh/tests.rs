@@ -155,6 +155,6 @@ fn a_dial_that_was_abandoned_or_never_answered_leaves_nothing_behind() {
     let due = mesh.poll_timeout().unwrap();
     mesh.handle_timeout(due);
     let view = mesh.connections().next().unwrap();
-    assert_eq!(view.error.as_deref(), Some("the dial timed out"));
+    assert_eq!(view.error, Some("the dial timed out".into()));
     assert_eq!(view.state, ConnectionState::Retrying);
 }

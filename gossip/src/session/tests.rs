@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::hello::RefusalCode;
 use crate::peer::BootId;
 use crate::record::Record;
 use crate::record::tests::record;
@@ -128,7 +127,7 @@ fn a_session_does_not_pass_from_one_connection_to_another() {
 #[test]
 fn a_refusal_arrives_with_its_reason() {
     let (mut one, mut two) = pair();
-    let refusal = SessionRefusal { code: RefusalCode::Clone, text: "cloned".into(), cluster_id: None };
+    let refusal = SessionRefusal::of_clone(crate::PeerName::from_u64(1));
     for _ in 0..3 {
         if let Some(bytes) = one.take_output() {
             two.handle_bytes(&bytes).unwrap();

@@ -137,7 +137,7 @@ impl Sim {
         let (node, connection) = (dialler.node, dialler.connection);
         self.network.forget_end(wire, 0);
         if let Some(connection) = connection {
-            let input = Input::DialFailed { connection, error: error.to_owned() };
+            let input = Input::DialFailed { connection, error: error.into() };
             self.act(node, |mesh, now| mesh.handle_input(input, now));
         }
     }

@@ -9,6 +9,7 @@ mod sites;
 use super::*;
 use crate::connections::ConnectionState;
 use crate::script::SampleEntry;
+use crate::{ConnectionError, Refusal};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -333,9 +334,9 @@ fn a_copied_machine_is_refused_and_the_first_does_not_notice() {
     let told = |node: NodeId| {
         let refusals = reports.iter().filter(|(at, _)| *at == node);
         refusals
-            .filter(
-                |(_, output)| matches!(output, Output::Refused { reason, .. } if reason.contains("cloned")),
-            )
+            .filter(|(_, output)| {
+                matches!(output, Output::Refused { reason: ConnectionError::Refused(Refusal::Clone(_)), .. })
+            })
             .count()
     };
     assert!(told(copy) > 0 && told(0) == 1 && told(2) == 1, "both ends say so, once a minute");
@@ -486,6 +487,6 @@ fn a_wrong_secret_or_a_self_dial_gives_no_session() {
     let view = sim.mesh(first).connections().next().unwrap();
     assert_eq!((view.state, sim.mesh(first).counters().ourselves), (ConnectionState::Failed, 1));
     let view = sim.mesh(second).connections().next().unwrap();
-    assert!(view.error.is_some_and(|error| error.contains("cluster secrets differ")));
+    assert_eq!(view.error, Some(ConnectionError::Secret));
     assert!(sim.mesh(first).counters().secret_mismatches > 1);
 }

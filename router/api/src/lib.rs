@@ -61,8 +61,8 @@ pub use reach::{Endpoint, Pong};
 pub use report::{CallTimes, Counter, Metrics, Report};
 pub use request::{Attach, Request, attachment_id};
 pub use status::{
-    Attachment, AttachmentState, BadLink, Connection, ConnectionState, ContainerDrops, Datapath, Direction,
-    Duplicate, Ipam, IpamState, Owner, Peer, Settlement, Status, ThisPeer, Transport,
+    Attachment, AttachmentState, BadLink, Connection, ConnectionState, ContainerDrops, Datapath, DialError,
+    Direction, Duplicate, Ipam, IpamState, Owner, Peer, Settlement, Status, ThisPeer, Transport,
 };
 pub use sys::receive;
 pub use token::{Token, TokenError};

@@ -134,8 +134,49 @@ pub struct Connection {
     pub rtt_us: Option<u64>,
     /// Why the last connection attempt or datapath failed.
     pub error: Option<String>,
+    /// The kind of `error`.
+    #[serde(default)]
+    pub error_code: Option<DialError>,
     /// The time until the next attempt, in milliseconds.
     pub retry_in_ms: Option<u64>,
+}
+
+/// Why a connection attempt has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DialError {
+    /// The host name has no address.
+    Unresolved,
+    /// No router answers at the address.
+    NoAnswer,
+    /// The path MTU is too small for QUIC.
+    PathTooSmall,
+    /// The address leads to this router.
+    Ourselves,
+    /// The routers have no protocol version in common.
+    OtherVersion,
+    /// The routers have no cluster secret in common.
+    OtherSecret,
+    /// The routers belong to different clusters.
+    OtherCluster,
+    /// The routers are in different sites, and one of them is not a gateway.
+    NoGateway,
+    /// Two machines have the same identity.
+    Cloned,
+    /// The CA has not authorized one of the routers.
+    NotAuthorized,
+    /// The CA has revoked one of the routers.
+    Revoked,
+    /// A code of a later version.
+    #[serde(other)]
+    Unknown,
+}
+
+impl DialError {
+    /// Whether the attempt was rejected, so that waiting does not help.
+    pub fn is_refusal(self) -> bool {
+        !matches!(self, Self::Unresolved | Self::NoAnswer | Self::PathTooSmall | Self::Unknown)
+    }
 }
 
 /// Another peer of the cluster.

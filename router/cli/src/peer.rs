@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use weft_api::{ApiError, ConnectionState, ErrorCode, Request, Response, Status};
+use weft_api::{
+    ApiError, Code, Connection, ConnectionState, DialError, ErrorCode, Request, Response, Status,
+};
 use weft_gossip::Target;
 
 use super::{
@@ -13,14 +15,11 @@ use super::{
 };
 use crate::exit_code::ExitCode;
 use weft_router::io::clock;
-use weft_router::peers::SPLIT_ADVICE;
 
 /// How long `weft peer add` waits for a peer to respond.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between status polls while `weft peer add` waits for its dials.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// The text that identifies a dial error caused by a peer from another cluster.
-const OTHER_CLUSTER: &str = "cannot be joined";
 
 pub(super) fn run(context: &mut Context<'_>, command: PeerCommand) -> Result<ExitCode, CliError> {
     match command {
@@ -39,12 +38,15 @@ pub(super) fn add(context: &mut Context<'_>, arguments: &PeerAdd) -> Result<Exit
     let before = status(context)?.targets;
     let request = Request::PeerAdd { peers: targets.clone(), replace: arguments.replace };
     context.call(&request)?;
-    let results = wait(context, &targets)?;
-    if results.iter().any(is_other_cluster) {
-        let added = targets.into_iter().zip(&results).filter(|(_, result)| !is_other_cluster(result));
-        let added = added.map(|(target, _)| target).filter(|_| !arguments.replace);
+    let (status, mut results) = wait(context, &targets)?;
+    let is_foreign = |target: &String| dial_error(&status, target) == Some(DialError::OtherCluster);
+    if targets.iter().any(is_foreign) {
+        let added = targets.iter().filter(|target| !arguments.replace && !is_foreign(target)).cloned();
         let peers = before.into_iter().chain(added).collect();
         context.call(&Request::PeerAdd { peers, replace: true })?;
+        for (target, result) in targets.iter().zip(&mut results).filter(|(target, _)| is_foreign(target)) {
+            *result = Err(other_cluster(&status, target));
+        }
     }
     let connected = results.iter().filter_map(|result| result.as_ref().ok()).cloned();
     context.show(Response::Done(connected.collect()))?;
@@ -61,40 +63,45 @@ pub(super) fn status(context: &Context<'_>) -> Result<Status, CliError> {
     Ok(*status)
 }
 
-/// Waits for the results of all dials. The error code is `Failed` if a peer rejects the handshake, and `NotNow` if it
-/// does not respond.
-fn wait(context: &Context<'_>, targets: &[String]) -> Result<Vec<Result<String, ApiError>>, CliError> {
+/// A success message, or the reason why a dial has not connected. The error code is `Failed` if the peer refuses the
+/// session, and `NotNow` if it does not respond.
+type DialResult = Result<String, ApiError>;
+
+/// Waits for the results of all dials. Returns them with the status that shows them.
+fn wait(context: &Context<'_>, targets: &[String]) -> Result<(Status, Vec<DialResult>), CliError> {
     let deadline = clock::now() + ANSWER_TIMEOUT;
     loop {
         let status = status(context)?;
         let results: Vec<_> = targets.iter().map(|target| result(&status, target)).collect();
-        let open =
-            |result: &Result<_, ApiError>| matches!(result, Err(error) if error.code == ErrorCode::NotNow);
+        let open = |result: &DialResult| matches!(result, Err(error) if error.code == ErrorCode::NotNow);
         if clock::now() >= deadline || !results.iter().any(open) {
-            return Ok(results);
+            return Ok((status, results));
         }
         clock::pause(INTERVAL);
     }
 }
 
-/// Returns the current result of a dial: a success message, or the reason why it has not connected.
-pub(super) fn result(status: &Status, target: &str) -> Result<String, ApiError> {
-    // If the target's peer was already connected, the status has no connection with this address.
-    let dialled = status.connections.iter().find(|connection| connection.address == target);
+/// Returns the dial to a target; `None` if the target's peer was already connected.
+pub(super) fn dial<'a>(status: &'a Status, target: &str) -> Option<&'a Connection> {
+    status.connections.iter().find(|connection| connection.address == target)
+}
+
+pub(super) fn dial_error(status: &Status, target: &str) -> Option<DialError> {
+    dial(status, target)?.error_code
+}
+
+/// Returns the current result of a dial.
+pub(super) fn result(status: &Status, target: &str) -> DialResult {
+    let dialled = dial(status, target);
     let error = dialled.and_then(|connection| connection.error.as_deref()).unwrap_or_default();
     match dialled.map(|connection| connection.state) {
-        Some(ConnectionState::Connecting | ConnectionState::Retrying) if error.is_empty() => {
-            Err(ApiError::not_now(format!("{target} has not responded yet; the router keeps trying")))
-        }
-        Some(ConnectionState::Connecting | ConnectionState::Retrying) if error.contains(OTHER_CLUSTER) => {
-            Err(ApiError::failed(format!(
-                "{target}: {error}. Nothing was changed. To join them, {SPLIT_ADVICE}"
-            )))
-        }
         Some(ConnectionState::Connecting | ConnectionState::Retrying) => {
             let text = format!("{target}: {error}; the router keeps trying");
-            let refused = ["secrets differ", "refused: "].iter().any(|reason| error.contains(reason));
-            Err(if refused { ApiError::failed(text) } else { ApiError::not_now(text) })
+            Err(match dial_error(status, target) {
+                None => ApiError::not_now(format!("{target} has not responded yet; the router keeps trying")),
+                Some(code) if code.is_refusal() => ApiError::failed(text),
+                Some(_) => ApiError::not_now(text),
+            })
         }
         Some(ConnectionState::Failed) => Ok(format!("{target} is this router itself")),
         Some(ConnectionState::Established) | None => {
@@ -107,9 +114,12 @@ pub(super) fn result(status: &Status, target: &str) -> Result<String, ApiError> 
     }
 }
 
-/// Whether the dial reached another cluster, which cannot be merged with this one.
-fn is_other_cluster(result: &Result<String, ApiError>) -> bool {
-    matches!(result, Err(error) if error.message.contains(OTHER_CLUSTER))
+/// The error for a dial that has reached another cluster, which cannot be merged with this one.
+fn other_cluster(status: &Status, target: &str) -> ApiError {
+    let error = dial(status, target).and_then(|connection| connection.error.as_deref()).unwrap_or_default();
+    let split = status.problems.iter().find(|one| matches!(one.code, Code::StrayHost | Code::OtherCluster));
+    let remedy = split.map_or_else(String::new, |split| format!("; {}", split.remedy));
+    ApiError::failed(format!("{target}: {error}. Nothing was changed{remedy}"))
 }
 
 pub(super) fn forget(context: &mut Context<'_>, arguments: &PeerForget) -> Result<ExitCode, CliError> {

@@ -42,6 +42,9 @@ codes! {
     // The router and its configuration.
 
     // The state and the identity.
+    /// Another running router has this router's identity, because a disk was copied with the state directory. The
+    /// peers keep the machine that connected first.
+    ClonedIdentity = "cloned-identity" [commands, unready],
     /// The state directory is full or read-only. Running containers keep working, but new ones are refused.
     StateUnwritable = "state-unwritable" [],
 
@@ -50,6 +53,38 @@ codes! {
     // The host's other firewalls.
 
     // Peers and sites.
+    /// Another router runs a version of Weft that has no protocol version in common with this one.
+    VersionMismatch = "version-mismatch" [],
+    /// Another router answers, but has no cluster secret in common with this one.
+    SecretMismatch = "secret-mismatch" [],
+    /// The cluster's CA has not authorized this router or one that it dials, or has revoked it.
+    NotAuthorized = "not-authorized" [],
+    /// This router is alone in its cluster, and meets the routers of another. Clusters cannot be merged.
+    StrayHost = "stray-host" [commands],
+    /// A router of another cluster dials this one, or answers its dials. No frames pass between the two.
+    OtherCluster = "other-cluster" [],
+    /// Two routers of different sites try to connect, but one of them is not a gateway.
+    NoGateway = "no-gateway" [],
+    /// A peer has another address range, IPv6 prefix, VNI or cipher, or no datapath that this router has too.
+    SettingMismatch = "setting-mismatch" [],
+    /// The path to another router drops packets of the size that VXLAN or QUIC needs.
+    PathTooSmall = "path-too-small" [],
+    /// No router answers at an address that this router was told to dial, and no known peer has that address.
+    TargetUnreachable = "target-unreachable" [commands],
+    /// No router of another site is reachable. They probably still run, behind a failed link.
+    SiteUnreachable = "site-unreachable" [],
+    /// A peer does not answer, either directly or through a relay. It is a warning while the peer's kernel still
+    /// forwards frames. Each command removes one peer, and is only for a host that is gone for good.
+    PeerUnreachable = "peer-unreachable" [commands],
+    /// A peer is connected, but a datapath to it does not work, usually because a UDP port is blocked. It is a
+    /// warning while frames take a relay or a slower datapath.
+    DatapathFailed = "datapath-failed" [],
+    /// A link between two sites loses packets, or is much slower than another.
+    LinkDegraded = "link-degraded" [],
+    /// Routers without a secret can join, and frames are unencrypted.
+    NoSecret = "no-secret" [],
+    /// This router still accepts an old cluster secret.
+    RotationUnfinished = "rotation-unfinished" [commands],
 
     // Addresses.
     /// A new cluster gives out no address until a majority of its configured peers are connected.

@@ -18,7 +18,7 @@ use weft_sleeve::suite::{Suite, Suites};
 use crate::config::{Capture, Cipher, Config, ConfigError, KernelConfig, Secret};
 use crate::node::NodeConfig;
 use crate::peers::datapath::{DatapathConfig, Plaintext};
-use crate::status::without_secret;
+use crate::peers::network::without_secret;
 use crate::store::State;
 use crate::store::io::{self as store, Loaded, Store};
 

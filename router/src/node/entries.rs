@@ -204,5 +204,5 @@ fn unreadable() -> ApiError {
 
 #[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
 fn refused(error: EntryError) -> Failure {
-    ApiError::failed(error.to_string()).into()
+    ApiError::failed(entries::explain(&error)).into()
 }

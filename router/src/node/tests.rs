@@ -477,12 +477,12 @@ fn one_failed_dial_is_not_reported_as_a_problem() {
     while dials < 3 {
         for output in bench.drain() {
             let Output::Transport(weft_gossip::Output::Dial { connection, .. }) = output else { continue };
-            let error = "Connection refused".to_owned();
+            let error = "Connection refused".into();
             bench.node.handle_transport(Input::DialFailed { connection, error }, bench.now);
             dials += 1;
-            let lines = bench.node.overview(bench.now).doctor();
-            let line = lines.problems.iter().find(|line| line.message.contains("10.99.0.2")).unwrap();
-            assert!(dials == 2 || line.is_error() != (dials == 1), "after {dials} dials: {line:?}");
+            let problems = bench.node.status(bench.now).problems;
+            let is_reported = problems.iter().any(|problem| problem.code == Code::TargetUnreachable);
+            assert!(dials == 2 || is_reported != (dials == 1), "after {dials} dials: {problems:?}");
         }
         bench.now = bench.node.poll_timeout().unwrap().max(bench.now);
         bench.node.handle_timeout(bench.now);

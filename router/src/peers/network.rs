@@ -14,6 +14,7 @@ pub(crate) mod joining;
 mod locations;
 mod locator;
 pub(crate) mod naming;
+pub(crate) mod refusals;
 mod secrets;
 pub(crate) mod status;
 
@@ -24,7 +25,9 @@ use std::time::Instant;
 
 use weft_api::Host;
 use weft_fastpath::{MacAddr, Remote, Uplink};
-use weft_gossip::{CatchUp, ClusterId, Connected, Input, Mesh, PeerName, Record, RecordEntries};
+use weft_gossip::{
+    CatchUp, ClusterId, Connected, ConnectionError, Input, Mesh, PeerName, Record, RecordEntries,
+};
 use weft_ipam::arbiter::{Arbiter, Lease, LeaseList, Lessee};
 use weft_ipam::published::AllocatorSummary;
 use weft_sleeve::dataplane::Command;
@@ -37,6 +40,7 @@ use crate::reconcile::UpdateTracker;
 pub(crate) use forwarding::Forwarding;
 use joining::Joining;
 use locator::Locator;
+pub(crate) use secrets::without_secret;
 
 /// What has changed since [`Network::advance`] was last called.
 #[derive(Debug, Default)]
@@ -176,11 +180,11 @@ impl Network {
                 self.established(peer, connected, outbound, now);
             }
             // A planned restart is no cause for alarm. A target that stays away gets its own warning.
-            Mesh::Lost { peer, reason, is_orderly: true } => {
-                tracing::info!(%peer, nickname = self.nickname(peer), reason, "session lost");
+            Mesh::Lost { peer, reason: reason @ (ConnectionError::Closed | ConnectionError::Removed) } => {
+                tracing::info!(%peer, nickname = self.nickname(peer), %reason, "session lost");
             }
-            Mesh::Lost { peer, reason, is_orderly: false } => {
-                tracing::warn!(%peer, nickname = self.nickname(peer), reason, "session lost");
+            Mesh::Lost { peer, reason } => {
+                tracing::warn!(%peer, nickname = self.nickname(peer), %reason, "session lost");
             }
             Mesh::RecordChanged { peer } => self.record_changed(peer, now),
             Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, now),
@@ -193,13 +197,13 @@ impl Network {
             }
             Mesh::Joined { cluster } => self.joined(cluster, now),
             Mesh::Refused { remote, reason } => {
-                tracing::warn!(%remote, reason, "connection refused");
+                tracing::warn!(%remote, reason = self.explain(&reason), "connection refused");
                 if self.mesh.is_refused_as_clone() {
                     self.forwarding.cancel_handshakes(&self.mesh);
                 }
             }
             Mesh::TargetUnreachable { target, reason } => {
-                tracing::warn!(%target, reason, "cannot connect to a peer; the router keeps trying");
+                tracing::warn!(%target, reason = self.explain(&reason), "cannot connect to a peer; the router keeps trying");
             }
         }
     }

@@ -5,11 +5,10 @@
 use weft_api::{Code, Diagnosis, Finding};
 use weft_fastpath::Component;
 
-use super::{Overview, without_secret};
+use super::Overview;
 use crate::containers::names::unpublished_lines;
 use crate::entries;
 use crate::peers::Electorate;
-use crate::peers::addresses::{CLONE_ADVICE, CLONE_REASON};
 use crate::peers::datapath::Peer;
 use crate::peers::network;
 use crate::reconcile::KernelStatus;
@@ -31,21 +30,14 @@ impl Overview<'_> {
             return lines;
         }
         lines.extend([self.ipam_line(), self.encryption_line()]);
-        lines.extend(self.split().map(Finding::from));
+        lines.extend(self.network.split_problem().map(Finding::from));
         lines.extend(self.observed.reload_problem.clone());
-        lines.extend(self.network.rotation_line());
+        lines.extend(self.network.rotation_problem().map(Finding::from));
         lines.extend(self.unusable_addresses().map(Finding::from));
         lines.extend(self.containers.duplicate_problems(self.network).map(Finding::from));
         lines.extend(self.docker.line(self.containers, self.now));
         lines.extend(unpublished_lines(self.containers));
-        lines.extend(self.faults().into_iter().map(|fault| {
-            Finding::warning(
-                Code::Other,
-                "addresses",
-                fault,
-                "launch every router of a cluster with the same --range, --ipv6-prefix and version",
-            )
-        }));
+        lines.extend(self.mismatches().into_iter().map(Finding::from));
         lines.extend(self.network.shared_macs().map(Finding::from));
         lines.extend(self.observed.kube_problems.iter().cloned().map(Finding::from));
         lines.extend(self.observed.kube_errors.iter().map(|text| {
@@ -76,7 +68,7 @@ impl Overview<'_> {
     /// Checks what every attachment needs, apart from an address.
     pub(super) fn prerequisites(&self) -> Vec<Finding> {
         if self.network.mesh.is_refused_as_clone() {
-            return vec![Finding::error(Code::Other, "identity", CLONE_REASON, CLONE_ADVICE)];
+            return vec![self.network.clone_problem().into()];
         }
         [self.bridge_line()].into_iter().chain(self.state_line()).collect()
     }
@@ -130,19 +122,8 @@ impl Overview<'_> {
     }
 
     fn encryption_line(&self) -> Finding {
-        if self.network.mesh.psk().is_open() {
-            let reason = without_secret(self.network.mesh.psk());
-            return Finding::warning(
-                Code::Other,
-                "encryption",
-                format!("{reason}: anyone who reaches the mesh port can join, and frames are unencrypted"),
-                match self.network.mesh.psk().is_rotating() {
-                    true => "when every router has the secret, remove the line 'none' and reload the routers",
-                    false => {
-                        "create a secret with `weft secret generate`, and launch every router with --secret-file"
-                    }
-                },
-            );
+        if let Some(problem) = self.network.no_secret_problem() {
+            return problem.into();
         }
         let trusted = self.network.mesh.records().filter(|record| {
             self.network.forwarding.datapaths.peer(record.name).is_some_and(Peer::is_probed)
@@ -152,7 +133,7 @@ impl Overview<'_> {
             return Finding::passed("encryption", "a secret is set: frames to all peers are encrypted");
         }
         let text = format!(
-            "a secret is set, but frames to and from {} may be unencrypted (--trusted-subnets on both hosts)",
+            "a secret is set, but frames to and from {} may be unencrypted (trusted subnets on both hosts)",
             trusted.join(", ")
         );
         Finding::passed("encryption", text)

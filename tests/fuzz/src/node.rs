@@ -164,7 +164,7 @@ impl World {
                 self.stranger.take_if(|stranger| *stranger == connection);
             }
             Output::Transport(Wants::Dial { connection, .. }) => {
-                let error = "refused".to_owned();
+                let error = "refused".into();
                 self.node.handle_transport(Input::DialFailed { connection, error }, self.now);
             }
             Output::Persist => {
@@ -211,7 +211,7 @@ impl World {
                 self.peer.handle_input(dialed, self.now);
             }
             Wants::Dial { connection, .. } => {
-                let error = "refused".to_owned();
+                let error = "refused".into();
                 self.peer.handle_input(Input::DialFailed { connection, error }, self.now);
             }
             Wants::Send { connection, bytes } => {

@@ -110,6 +110,7 @@ fn status_has_every_field_of_the_contract() -> Result<()> {
                 ("mtu", Kind::Number),
                 ("rtt_us", Kind::Number),
                 ("error", Kind::TextOrNull),
+                ("error_code", Kind::TextOrNull),
                 ("retry_in_ms", Kind::NumberOrNull),
             ],
         )?;

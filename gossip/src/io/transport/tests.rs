@@ -247,7 +247,8 @@ async fn a_failed_dial_reports_the_reason() {
         let TransportEvent::Input(Input::DialFailed { connection: failed, error }) = event else {
             panic!("{event:?}")
         };
-        assert!(failed == connection && !error.is_empty());
+        assert_eq!(failed, connection);
+        assert_eq!(matches!(error, crate::ConnectionError::Unresolved(_)), number == 1, "{error}");
     }
 }
 

@@ -32,7 +32,10 @@ fn a_router_with_the_secret_gets_no_session_until_the_ca_authorizes_it() {
     assert_eq!(sessions(&sim, late), 0);
     assert!(nodes.iter().all(|node| sim.mesh(*node).record(sim.name(late)).is_none()));
     let errors: Vec<_> = sim.mesh(late).connections().filter_map(|view| view.error).collect();
-    assert!(errors.iter().any(|error| error.contains("weft peer authorize")), "{errors:?}");
+    assert!(
+        errors.iter().any(|error| matches!(error, ConnectionError::Refused(Refusal::NotAuthorized(_)))),
+        "{errors:?}"
+    );
     // The authorization is submitted at a different router than the one that the new node dials.
     submit(&mut sim, 3, late, true);
     nodes.push(late);

@@ -42,13 +42,14 @@ fn two_clusters_refuse_each_other_and_both_report_it_until_the_dials_end() {
     assert_ne!(sim.act(one, Mesh::found_cluster), sim.act(two, Mesh::found_cluster));
     for _ in 0..30 {
         sim.run_for(10 * SECOND);
-        assert_eq!(sim.mesh(one).split_refusals().len(), 1);
-        assert_eq!(sim.mesh(one).split_refusals(), sim.mesh(two).split_refusals());
+        let refusals = |node| sim.mesh(node).refusals().map(|(_, refusal)| refusal).collect::<Vec<_>>();
+        assert!(matches!(refusals(one)[..], [Refusal::OtherCluster(..)]));
+        assert_eq!(refusals(one), refusals(two));
         assert_eq!(sim.mesh(one).records().count() + sim.mesh(two).records().count(), 0);
     }
     sim.kill(two);
     sim.run_for(20 * SECOND);
-    assert!(sim.mesh(one).split_refusals().is_empty());
+    assert_eq!(sim.mesh(one).refusals().count(), 0);
 }
 
 #[test]

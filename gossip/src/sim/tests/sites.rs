@@ -86,7 +86,9 @@ fn a_peer_of_another_site_is_refused_unless_both_are_gateways() {
     assert!(!connected(&sim, &[first, second]));
     for at in [first, second] {
         let refusals = reports.iter().filter(|(node, _)| *node == at);
-        let says = |output: &Output| matches!(output, Output::Refused { reason, .. } if reason.contains("--gateway"));
+        let says = |output: &Output| {
+            matches!(output, Output::Refused { reason: ConnectionError::Refused(Refusal::OtherSite(..)), .. })
+        };
         assert_eq!(refusals.filter(|(_, output)| says(output)).count(), 1);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_api::{ApiError, ConnectionState, ErrorCode, Request, Status};
+use weft_api::{ApiError, Code, ConnectionState, DialError, ErrorCode, Request, Status};
 use weft_gossip::Target;
 use weft_router::io::clock;
 
@@ -17,8 +17,6 @@ const GRACE: Duration = Duration::from_secs(2);
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval between status polls.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The text that identifies a refusal by the CA.
-const NOT_AUTHORIZED: &str = "has not authorized";
 
 /// An outcome after which the router keeps running.
 pub(super) enum Answer {
@@ -93,14 +91,22 @@ pub(super) fn join(context: &Context<'_>, peers: &[String], are_guessed: bool) -
     if !is_connected(&status) {
         let errors = errors(&status);
         let Some((target, refusal)) = errors.iter().find(|error| is_refusal(error)) else {
-            let reason = errors.first().map_or("the router keeps trying", |(_, error)| &error.message);
+            let cause = status
+                .problems
+                .iter()
+                .find(|problem| matches!(problem.code, Code::PathTooSmall | Code::TargetUnreachable));
+            let reason = match (cause, errors.first()) {
+                (Some(cause), _) => format!("{}; {}. The router keeps trying", cause.message, cause.remedy),
+                (None, Some((_, error))) => error.message.clone(),
+                (None, None) => "the router keeps trying".to_owned(),
+            };
             return Ok(Answer::Pending(ApiError::not_now(format!("no peer answers yet: {reason}"))));
         };
         // The CA authorizes this router by its key, so the router must stay.
-        if refusal.message.contains(NOT_AUTHORIZED) {
+        if peer::dial_error(&status, target) == Some(DialError::NotAuthorized) {
             return Ok(Answer::Pending(refusal.clone()));
         }
-        let dialled = status.connections.iter().find(|connection| connection.address == *target);
+        let dialled = peer::dial(&status, target);
         let reason = dialled.and_then(|connection| connection.error.as_deref()).unwrap_or(&refusal.message);
         return Err(ApiError::failed(format!("cannot join through {target}: {reason}")).into());
     }

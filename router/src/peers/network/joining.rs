@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_gossip::{ConnectionState, ConnectionView, Mesh, Record, Target, TransportKind};
-
-use super::doctor::is_secret;
+use weft_gossip::{ConnectionError, ConnectionState, ConnectionView, Mesh, Record, Target, TransportKind};
 
 /// The command-line dial targets through which this router joins the cluster.
 #[derive(Debug)]
@@ -51,7 +49,7 @@ pub(crate) fn waiting_reason(mesh: &Mesh, reason: String) -> String {
     let mut silent = mesh.connections().filter(is_unanswered);
     match (silent.next(), silent.count()) {
         (None, _) => reason,
-        (Some(one), 0) if one.error.as_deref().is_some_and(is_secret) => {
+        (Some(one), 0) if one.error == Some(ConnectionError::Secret) => {
             format!("waiting for {}, which has a different secret", one.address)
         }
         (Some(one), 0) => format!("waiting for {}, which has not answered", one.address),

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weft_api::{BadLink, Connection, ConnectionState, Datapath, Direction, Peer, Transport};
+use weft_api::{BadLink, Code, Connection, ConnectionState, Datapath, Direction, Peer, Problem, Transport};
 use weft_gossip::{ConnectionView, PeerName, Record, TransportKind};
 use weft_sleeve::dataplane::Counters;
 
-use super::Network;
+use super::{Network, refusals};
 use crate::peers::datapath::{self, Datapaths};
 use crate::peers::entries::{Endpoint, LinkQuality, RelayedPeer};
 
@@ -77,7 +77,8 @@ fn connection(network: &Network, view: ConnectionView, now: Instant) -> Connecti
         encrypted: datapath == Some(Datapath::Sleeve),
         mtu,
         rtt_us: round_trip.or(view.rtt).map(microseconds),
-        error: view.error,
+        error: view.error.as_ref().map(|error| network.explain(error)),
+        error_code: view.error.as_ref().map(refusals::dial_error),
         retry_in_ms: view.retry_at.map(|at| milliseconds(at.saturating_duration_since(now))),
     }
 }
@@ -159,12 +160,12 @@ pub(super) fn bad_links_here(network: &Network) -> impl Iterator<Item = (PeerNam
 
 /// Describes each reachable peer that uses a different IPv6 prefix. Prefixes are not gossiped, so this compares the
 /// addresses of the peer's endpoints.
-pub(crate) fn other_prefixes(network: &Network) -> Vec<String> {
+pub(crate) fn other_prefixes(network: &Network) -> Vec<Problem> {
     let reachable = network.mesh.records().filter(|record| network.mesh.reaches(record.name));
     reachable.filter_map(|record| other_prefix(network, record)).collect()
 }
 
-fn other_prefix(network: &Network, record: &Record) -> Option<String> {
+fn other_prefix(network: &Network, record: &Record) -> Option<Problem> {
     let range = network.settings.range?;
     let given_out = |address: &IpAddr| match address {
         IpAddr::V4(four) => Some(*four).filter(|four| range.contains(four)),
@@ -178,7 +179,10 @@ fn other_prefix(network: &Network, record: &Record) -> Option<String> {
     let word = |six: Option<IpAddr>| six.map_or_else(|| "none".to_owned(), |six| six.to_string());
     (there != here).then(|| {
         let (there, here) = (word(there), word(here));
-        format!("{}: the IPv6 address of {four} is {there} there, but {here} here", record.nickname)
+        let text =
+            format!("{}: the IPv6 address of {four} is {there} there, but {here} here", record.nickname);
+        let remedy = format!("give all routers the same {}", network.settings.host.setting("ipv6-prefix"));
+        Problem::warning(Code::SettingMismatch, &record.nickname, text, remedy).about([record.name])
     })
 }
 

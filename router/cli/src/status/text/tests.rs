@@ -23,6 +23,7 @@ fn connection(nickname: Option<&str>, address: &str) -> Connection {
         mtu: Some(1424),
         rtt_us: Some(210),
         error: None,
+        error_code: None,
         retry_in_ms: None,
     }
 }
@@ -298,7 +299,7 @@ fn the_document_has_the_keys_of_the_contract() {
     assert_eq!(keys(&document["peer"]), "gateway incarnation name nickname site");
     assert_eq!(
         keys(&document["connections"][0]),
-        "address datapath direction encrypted error mtu nickname peer reason remote retry_in_ms rtt_us state transport"
+        "address datapath direction encrypted error error_code mtu nickname peer reason remote retry_in_ms rtt_us state transport"
     );
     assert_eq!(document["connections"][2]["datapath"], serde_json::Value::Null);
     assert_eq!(document["connections"][0]["datapath"], "sleeve");

@@ -1,25 +1,24 @@
-//! Remembers which routers of other clusters this router has met, so that both sides can report the split.
+//! Remembers the refusals between routers of different clusters or sites, so that both sides can report them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use crate::error::Refusal;
+
 /// How long a refusal is reported. The refused router dials again within 5 s, and a dial can take as long again.
 const MEMORY: Duration = Duration::from_secs(15);
-/// The maximum number of refusals that are remembered. One is enough to report the split.
+/// The maximum number of refusals that are remembered.
 const LIMIT: usize = 8;
-/// The maximum length of a remembered text, in bytes. The remote router may have written it.
-const TEXT_LIMIT: usize = 640;
 
 /// The latest refusal for each remote address, and when it expires.
 #[derive(Debug, Default)]
-pub(crate) struct Splits(BTreeMap<IpAddr, (String, Instant)>);
+pub(crate) struct Refusals(BTreeMap<IpAddr, (Refusal, Instant)>);
 
-impl Splits {
-    pub(super) fn insert(&mut self, remote: IpAddr, text: &str, now: Instant) {
+impl Refusals {
+    pub(super) fn insert(&mut self, remote: IpAddr, refusal: Refusal, now: Instant) {
         if self.0.len() < LIMIT || self.0.contains_key(&remote.to_canonical()) {
-            let text = text[..text.floor_char_boundary(TEXT_LIMIT)].to_owned();
-            self.0.insert(remote.to_canonical(), (text, now + MEMORY));
+            self.0.insert(remote.to_canonical(), (refusal, now + MEMORY));
         }
     }
 
@@ -28,8 +27,8 @@ impl Splits {
         self.0.remove(&remote.to_canonical());
     }
 
-    pub(crate) fn texts(&self) -> impl Iterator<Item = &str> {
-        self.0.values().map(|(text, _)| text.as_str())
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (IpAddr, &Refusal)> {
+        self.0.iter().map(|(remote, (refusal, _))| (*remote, refusal))
     }
 
     pub(super) fn due(&self) -> Option<Instant> {

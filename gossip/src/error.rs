@@ -1,0 +1,91 @@
+//! Why a dial, a handshake or a session has ended. The texts state facts; the application adds advice.
+
+use serde::{Deserialize, Serialize};
+
+use crate::hello::HelloError;
+use crate::peer::PeerName;
+
+/// Why a dial or a handshake has failed, or a session has ended.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConnectionError {
+    /// The target's host name has no address. Holds the resolver's error, with the name.
+    #[error("{0}")]
+    Unresolved(String),
+    /// The gateway returns small datagrams, but none of the size that QUIC needs. Holds that size as an IP packet, in bytes.
+    #[error("the gateway answers, but the path MTU is below the {0} bytes that QUIC needs")]
+    PathTooSmall(u16),
+    /// The target needs QUIC, which only gateways speak.
+    #[error("cannot dial over QUIC: this router is not a gateway")]
+    NotGateway,
+    /// The two sides have no protocol version in common.
+    #[error(transparent)]
+    Hello(#[from] HelloError),
+    /// The handshake could not be decrypted.
+    #[error("the cluster secrets differ, or a message was corrupt")]
+    Secret,
+    /// One router has refused the other, although both know the cluster secret.
+    #[error("refused: {0}")]
+    Refused(Refusal),
+    /// The other side has closed the connection.
+    #[error("closed by the other side")]
+    Closed,
+    /// The peer has left the mesh, or was removed.
+    #[error("removed from the mesh")]
+    Removed,
+    /// A timeout, an error of the network, or a protocol violation.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<String> for ConnectionError {
+    fn from(text: String) -> Self {
+        Self::Other(text)
+    }
+}
+
+impl From<&str> for ConnectionError {
+    fn from(text: &str) -> Self {
+        Self::Other(text.to_owned())
+    }
+}
+
+/// Why a router refuses another that knows the cluster secret. Both routers get the same value, and the remote one may
+/// have chosen its strings.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Refusal {
+    /// The router has dialled its own address.
+    #[error("the target is this router itself")]
+    Ourselves,
+    /// Two machines use this identity.
+    #[error("cloned machine: the identity {0} is in use by a running router")]
+    Clone(PeerName),
+    /// The routers are in these two sites, and at least one of them is not a gateway.
+    #[error("the sites \"{0:.255}\" and \"{1:.255}\" are joined only by gateways")]
+    OtherSite(String, String),
+    /// These two routers belong to different clusters. They are sorted by nickname.
+    #[error("{0} and {1} belong to different clusters, which cannot be joined")]
+    OtherCluster(Party, Party),
+    /// The cluster's CA has not authorized the router with this public key.
+    #[error("the cluster's CA has not authorized the router {}", PeerName::of_key(.0))]
+    NotAuthorized([u8; 32]),
+    /// The cluster's CA has revoked this router.
+    #[error("the cluster's CA has revoked the router {0}")]
+    Revoked(PeerName),
+}
+
+/// One of two routers that belong to different clusters.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Party {
+    /// Its nickname.
+    pub nickname: String,
+    /// Its name.
+    pub name: PeerName,
+    /// Whether it has no session with any router.
+    pub is_alone: bool,
+}
+
+impl std::fmt::Display for Party {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:.255}", self.nickname)
+    }
+}

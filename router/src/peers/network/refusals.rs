@@ -1,0 +1,180 @@
+//! What to do when a router answers, but one of the two refuses the other.
+
+use weft_api::{Code, DialError, Installation, Problem, Remedy, Severity};
+use weft_gossip::{ConnectionError, HelloError, PeerName, Refusal};
+
+use super::Network;
+use super::doctor::list;
+use crate::peers::addresses::CLONE_REASON;
+
+/// The advice for a revoked router.
+pub(crate) const NEW_IDENTITY: &str =
+    "`weft reset --force` gives its host a new identity, which must then be authorized";
+
+/// Returns the code under which the API shows an error.
+pub(super) fn dial_error(error: &ConnectionError) -> DialError {
+    match error {
+        ConnectionError::Unresolved(_) => DialError::Unresolved,
+        ConnectionError::PathTooSmall(_) => DialError::PathTooSmall,
+        ConnectionError::Hello(HelloError::Older { .. } | HelloError::Newer { .. }) => {
+            DialError::OtherVersion
+        }
+        ConnectionError::Secret => DialError::OtherSecret,
+        ConnectionError::NotGateway | ConnectionError::Refused(Refusal::OtherSite(..)) => {
+            DialError::NoGateway
+        }
+        ConnectionError::Refused(Refusal::Ourselves) => DialError::Ourselves,
+        ConnectionError::Refused(Refusal::Clone(_)) => DialError::Cloned,
+        ConnectionError::Refused(Refusal::OtherCluster(..)) => DialError::OtherCluster,
+        ConnectionError::Refused(Refusal::NotAuthorized(_)) => DialError::NotAuthorized,
+        ConnectionError::Refused(Refusal::Revoked(_)) => DialError::Revoked,
+        ConnectionError::Hello(HelloError::Magic)
+        | ConnectionError::Closed
+        | ConnectionError::Removed
+        | ConnectionError::Other(_) => DialError::NoAnswer,
+    }
+}
+
+impl Network {
+    /// Describes an error for the log and for the list of connections, with advice if a router was refused.
+    pub(super) fn explain(&self, error: &ConnectionError) -> String {
+        match (error, self.refusal_advice(error)) {
+            (ConnectionError::Refused(Refusal::Clone(_)), _) => {
+                format!("{error}; run `weft reset --force` on the copy, and start it again")
+            }
+            (ConnectionError::Secret, _) | (_, None) => error.to_string(),
+            (_, Some((_, advice))) => format!("{error}: {advice}"),
+        }
+    }
+
+    /// Returns the code and the remedy for an error that waiting does not end. Clones and splits have their own
+    /// problems.
+    pub(super) fn refusal_advice(&self, error: &ConnectionError) -> Option<(Code, String)> {
+        let host = &self.settings.host;
+        Some(match error {
+            ConnectionError::Hello(HelloError::Older { .. }) => {
+                (Code::VersionMismatch, "upgrade the other host".to_owned())
+            }
+            ConnectionError::Hello(HelloError::Newer { .. }) => {
+                (Code::VersionMismatch, "upgrade this host".to_owned())
+            }
+            ConnectionError::Secret => (Code::SecretMismatch, self.same_secret()),
+            ConnectionError::PathTooSmall(_) => {
+                let advice =
+                    "raise the MTU of the path between the gateways to at least 1280 bytes; the port is open";
+                (Code::PathTooSmall, advice.to_owned())
+            }
+            ConnectionError::NotGateway => {
+                (Code::NoGateway, format!("set {}, and restart the router", host.setting("gateway")))
+            }
+            ConnectionError::Refused(Refusal::OtherSite(..)) => {
+                let advice = format!(
+                    "set {} on one router of each site, and give one of them the other's address as a quic:// peer; or, if both hosts are in one site, give them the same {}",
+                    host.setting("gateway"),
+                    host.setting("site")
+                );
+                (Code::NoGateway, advice)
+            }
+            ConnectionError::Refused(Refusal::NotAuthorized(key)) => {
+                let key = hex::encode(key);
+                let advice =
+                    format!("run `weft peer authorize {key}` with the CA key on a host of the cluster");
+                (Code::NotAuthorized, advice)
+            }
+            ConnectionError::Refused(Refusal::Revoked(_)) => (Code::NotAuthorized, NEW_IDENTITY.to_owned()),
+            ConnectionError::Refused(Refusal::Ourselves | Refusal::Clone(_) | Refusal::OtherCluster(..))
+            | ConnectionError::Hello(HelloError::Magic)
+            | ConnectionError::Unresolved(_)
+            | ConnectionError::Closed
+            | ConnectionError::Removed
+            | ConnectionError::Other(_) => return None,
+        })
+    }
+
+    /// The remedy for different secrets. It leaves the secret of a host with peers as it is.
+    pub(super) fn same_secret(&self) -> String {
+        let place = self.secret_place();
+        match self.mesh.connections().any(|view| view.session.is_some()) {
+            true => {
+                format!("put this cluster's secret into {place} of the other host, and restart its router")
+            }
+            false => format!("compare {place} on both hosts, correct the wrong one, and restart its router"),
+        }
+    }
+
+    /// Reports a router of another site that has recently dialled this one in vain.
+    pub(super) fn refused_site_problem(&self) -> Option<Problem> {
+        let mut refusals = self.mesh.refusals();
+        let (remote, refusal) = refusals.find(|(_, refusal)| matches!(refusal, Refusal::OtherSite(..)))?;
+        let (code, remedy) = self.refusal_advice(&ConnectionError::Refused(refusal.clone()))?;
+        Some(Problem::warning(code, remote, format!("{remote} cannot connect: {refusal}"), remedy))
+    }
+
+    /// Describes the problem of a router that its peers refuse as a clone.
+    pub(crate) fn clone_problem(&self) -> Problem {
+        let remedy = self.start_afresh("if the other machine is the copy, stop its router. If this one is");
+        Problem::error(Code::ClonedIdentity, &self.settings.nickname, CLONE_REASON, remedy)
+    }
+
+    /// Returns the remedy that erases this router's state under a condition, and starts it again.
+    fn start_afresh(&self, condition: &str) -> Remedy {
+        let host = &self.settings.host;
+        let text = format!("{condition}, reset it and start it again; its containers lose their network");
+        host.restart(Remedy::new(text).with(host.weft(["reset", "--force"])))
+    }
+
+    /// Reports the routers of other clusters that this router reaches, or has recently had a refusal with. Only a
+    /// router that is alone against several is told to give up its state.
+    pub(crate) fn split_problem(&self) -> Option<Problem> {
+        let (foreign, members): (Vec<PeerName>, Vec<PeerName>) =
+            self.reachable().partition(|peer| self.is_other_cluster(*peer));
+        let mut names: Vec<String> = foreign.iter().map(|peer| self.nickname(*peer)).collect();
+        let mut places = names.clone();
+        let mut are_several = foreign.len() > 1;
+        for (remote, refusal) in self.mesh.refusals() {
+            let Refusal::OtherCluster(one, two) = refusal else { continue };
+            let other = if one.name == self.settings.me { two } else { one };
+            if !foreign.contains(&other.name) {
+                names.push(other.to_string());
+                places.push(format!("{other} at {remote}"));
+                are_several |= !other.is_alone;
+            }
+        }
+        let verb = match names.len() {
+            0 => return None,
+            1 => "belongs",
+            _ => "belong",
+        };
+        let text = format!("{} {verb} to another cluster; the two cannot be joined", list(&places));
+        let host = &self.settings.host;
+        let move_host = match host.installation {
+            Installation::Service => {
+                "run `weft uninstall`, and then `weft join` with a token of the other cluster"
+            }
+            Installation::DaemonSet { .. } => {
+                "run `weft reset --force` in the Weft pod, and recreate the node's pods"
+            }
+            Installation::Manual { .. } => {
+                "run `weft reset`, and launch the router with a peer of the other cluster"
+            }
+        };
+        let condition = "if this host is meant to be in that cluster";
+        let error =
+            |code, remedy: Remedy| Problem::error(code, names.join(", "), text, remedy).about(&foreign);
+        Some(match (members.is_empty(), are_several) {
+            // The config of a service names its cluster, so a reset would not move it.
+            (true, true) if host.installation == Installation::Service => {
+                error(Code::StrayHost, format!("{condition}, {move_host}").into())
+            }
+            (true, true) => error(Code::StrayHost, self.start_afresh(condition)),
+            (false, false) => {
+                let remedy = format!("change nothing on this host; see the status of {}", list(&names));
+                Problem { severity: Severity::Warning, ..error(Code::OtherCluster, remedy.into()) }
+            }
+            (true, false) | (false, true) => {
+                let remedy = format!("to join them, give up one cluster: on each of its hosts, {move_host}");
+                error(Code::OtherCluster, remedy.into())
+            }
+        })
+    }
+}
