@@ -85,7 +85,6 @@ impl Overview<'_> {
     /// Whether the bridge is set up, and no problem has a code that makes the router unready.
     pub(crate) fn is_ready(&self) -> bool {
         matches!(self.updates.check(Component::Bridge), Some(Ok(())))
-            && !self.network.mesh.is_refused_as_clone()
             && !self.attach_problems(true).any(|problem| problem.code.makes_unready())
     }
 

@@ -61,10 +61,15 @@ impl Duplicates {
 
 impl Containers {
     /// Reports the current duplicates, and what this host still lacks after its bridge has lost one.
-    pub(crate) fn duplicate_problems(&self, network: &Network) -> impl Iterator<Item = Problem> {
+    /// `is_full` says that a container that is attached again would get no address.
+    pub(crate) fn duplicate_problems(
+        &self,
+        network: &Network,
+        is_full: bool,
+    ) -> impl Iterator<Item = Problem> {
         let current = self.duplicates.current.iter();
-        let current =
-            current.map(|(dispute, duplicate)| self.duplicate_problem(*dispute, duplicate, network));
+        let current = current
+            .map(move |(dispute, duplicate)| self.duplicate_problem(*dispute, duplicate, network, is_full));
         let unreplaced = self.host.to_replace.iter().map(|lost| {
             let text = format!("the bridge has given up {}, and has no new address yet", lost.addr());
             Problem::error(
@@ -74,19 +79,25 @@ impl Containers {
                 "it takes the next address that is free",
             )
         });
-        let stranded = self.connected().filter(|one| one.has_lost_gateway).filter_map(|one| {
+        let stranded = self.connected().filter(|one| one.has_lost_gateway).filter_map(move |one| {
             let text = format!("the gateway of {} is an address that this host has given up", one.name());
             Some(Problem::error(
                 Code::DuplicateAddress,
                 one.addresses.first()?.addr(),
                 text,
-                self.reattach(one),
+                self.reattach(one, is_full),
             ))
         });
         current.chain(unreplaced).chain(stranded)
     }
 
-    fn duplicate_problem(&self, dispute: Dispute, duplicate: &Duplicate, network: &Network) -> Problem {
+    fn duplicate_problem(
+        &self,
+        dispute: Dispute,
+        duplicate: &Duplicate,
+        network: &Network,
+        is_full: bool,
+    ) -> Problem {
         let (address, _, lost_by) = dispute;
         let Duplicate { winner, loser, settlement, .. } = duplicate;
         let is_lost_here = lost_by == self.settings.me;
@@ -94,7 +105,7 @@ impl Containers {
             self.iter().find(|one| is_lost_here && one.addresses.iter().any(|net| net.addr() == address));
         let (outcome, remedy) = match (settlement, container) {
             (Settlement::Disconnected, Some(one)) => {
-                (format!("{} is disconnected", one.name()), self.reattach(one))
+                (format!("{} is disconnected", one.name()), self.reattach(one, is_full))
             }
             (Settlement::Disconnected, None) => (
                 format!("the container on {loser} is disconnected"),
@@ -132,7 +143,10 @@ impl Containers {
     }
 
     /// Returns what gives a container a new link, with a free address and the current gateway.
-    fn reattach(&self, container: &Attachment) -> Remedy {
+    fn reattach(&self, container: &Attachment, is_full: bool) -> Remedy {
+        if is_full {
+            return Remedy::new("it needs a new address, so solve the problem about the range above first");
+        }
         let host = &self.settings.host;
         if let Some(pod) = container.pod_name() {
             let delete = host.run(["kubectl", "-n", &pod.namespace, "delete", "pod", &pod.name]);

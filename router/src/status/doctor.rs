@@ -29,12 +29,14 @@ impl Overview<'_> {
             // The other lines would only be symptoms, with misleading advice.
             return lines;
         }
-        lines.extend([self.ipam_line(), self.encryption_line()]);
+        let addresses = self.ipam_line();
+        let is_full = addresses.problem().is_some();
+        lines.extend([addresses, self.encryption_line()]);
         lines.extend(self.network.split_problem().map(Finding::from));
         lines.extend(self.observed.reload_problem.clone());
         lines.extend(self.network.rotation_problem().map(Finding::from));
         lines.extend(self.unusable_addresses().map(Finding::from));
-        lines.extend(self.containers.duplicate_problems(self.network).map(Finding::from));
+        lines.extend(self.containers.duplicate_problems(self.network, is_full).map(Finding::from));
         lines.extend(self.docker.line(self.containers, self.now));
         lines.extend(unpublished_lines(self.containers));
         lines.extend(self.mismatches().into_iter().map(Finding::from));
