@@ -1,12 +1,13 @@
 //! Real routers under random faults, in the manner of Jepsen.
 //!
 //! Clients keep a small range nearly full of containers, pods and bridge addresses, and record what they were promised.
-//! Meanwhile a schedule of faults runs. When it has ended, the cluster must converge and have kept every promise.
+//! Meanwhile a schedule of faults runs. When it has ended, an operator follows the routers' remedies. The cluster must
+//! then be healthy, and have kept every promise.
 //!
 //! ```text
 //!  schedule.rs ──► faults.rs ──► cluster.rs ◄── clients.rs ──► ledger.rs
 //!                  starts.rs          └──────► checks.rs ◄─────────┘
-//!                  witnesses.rs
+//!                  witnesses.rs              operator.rs
 //! ```
 //!
 //! The seed determines the cluster, the schedule and each client's random numbers, but not how the threads interleave.
@@ -16,6 +17,7 @@ mod clients;
 mod cluster;
 mod faults;
 mod ledger;
+mod operator;
 mod schedule;
 mod starts;
 mod witnesses;
@@ -45,12 +47,14 @@ pub fn run(fabric: &Fabric, seed: u64, length: Duration) -> Result<String> {
     let schedule = Schedule::draw(seed, setup, length);
     let plan = format!("seed {seed} for {length:?}, {setup:?}");
     let cluster = Cluster::start(fabric, setup).with_context(|| plan.clone())?;
-    let result =
-        cluster.guard().and_then(|()| disturb(&cluster, &schedule, seed)).and_then(|()| cluster.verify());
+    let result = cluster
+        .guard()
+        .and_then(|()| disturb(&cluster, &schedule, seed))
+        .and_then(|()| cluster.verify(schedule.faults()));
     let ledger = cluster.ledger();
     result
         .with_context(|| format!("the history:\n{}\nthe schedule:\n{schedule}\n{plan}", ledger.history()))?;
-    Ok(format!("{plan}: {} faults, {}", schedule.faults(), ledger.summary()))
+    Ok(format!("{plan}: {}, {}", schedule.summary(), ledger.summary()))
 }
 
 /// Runs the clients for as long as the schedule takes.

@@ -74,6 +74,8 @@ fn every_check_detects_its_sabotage() -> Result<()> {
         detects(cluster, Check::Leak, "no host can allocate", || {
             weft(2, &["ipam", "allocate", "--id", "lost"])
         })?;
+        cluster.guard()?;
+        detects(cluster, Check::Kept, "lacks the VIP", || weft(1, &["egress", "--remove", "nobody"]))?;
         let file = fabric.home().join("stray.yaml");
         std::fs::write(&file, POLICY)?;
         let apply = ["policy", "apply", "--name", "red", &file.to_string_lossy()];

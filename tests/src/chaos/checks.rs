@@ -9,8 +9,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use ipnet::Ipv4Net;
 use weft_api::{Request, Response};
 
-use super::clients::{POLICY_MARK, POLICY_SETS};
+use super::clients::{POLICY_MARK, POLICY_SETS, weft};
 use super::cluster::{Cluster, MACHINES, Machine, RANGE};
+use super::starts::{GUARDED, VIP};
 use crate::host::address_in;
 use crate::timing::Mode;
 use crate::traffic::silent_ones;
@@ -42,6 +43,8 @@ pub enum Check {
     Names,
     /// All routers have the same policies, and none that was replaced.
     Policies,
+    /// Every router has the policy and the VIP of [`Cluster::guard`], and the VIP has an owner.
+    Kept,
     /// Exactly the unused addresses can be allocated.
     Leak,
     /// After [`Cluster::clear`], no kernel has a link, an FDB entry, a neighbour or a rule of what is gone.
@@ -77,29 +80,29 @@ fn range() -> Ipv4Net {
 }
 
 impl Cluster<'_> {
-    /// Does what an administrator must do after the faults, and runs all checks.
-    pub(super) fn verify(&self) -> Result<()> {
+    /// Lets the operator heal this many faults, and runs all checks.
+    pub(super) fn verify(&self, faults: usize) -> Result<()> {
         self.ledger().note("all faults have ended");
         self.check(Check::Unique)?;
         self.wait_for_contact()?;
         self.wait_for(Check::Settled)?;
         self.members().try_for_each(|machine| self.find_bridge(&machine))?;
         self.wait_for(Check::Alive)?;
-        self.end_losers();
-        let remove =
-            || (0..MACHINES).filter(|at| self.machine(*at).is_member).try_for_each(|at| self.remove_lost(at));
-        deadline::until("the lost peers are removed", CONVERGE, || remove().map(Some))?;
-        self.wait_for_contact()?;
+        let losers = self.holders().iter().filter(|holder| !holder.is_connected()).count();
+        self.ledger().losers = losers;
+        self.make_room();
+        self.operate(faults)?;
         self.expose_all()?;
-        self.wait_for(Check::Policies)?;
-        // Now that all routers agree, a write replaces all others, and ends the warning about a conflict.
-        self.ledger().writes.clear();
-        for (machine, set) in self.members().zip(POLICY_SETS) {
-            self.write_policy(&machine, set, Some("name0"))?;
-        }
-        self.wait_for(Check::Policies)?;
-        self.reopen_all()?;
-        for check in [Check::Ring, Check::Healthy, Check::Alive, Check::Ping, Check::Names, Check::Leak] {
+        for check in [
+            Check::Policies,
+            Check::Kept,
+            Check::Ring,
+            Check::Healthy,
+            Check::Alive,
+            Check::Ping,
+            Check::Names,
+            Check::Leak,
+        ] {
             self.wait_for(check)?;
         }
         self.check(Check::Unique)?;
@@ -138,6 +141,7 @@ impl Cluster<'_> {
             Check::Ring => self.check_ring(),
             Check::Names => self.check_names(),
             Check::Policies => self.check_policies(),
+            Check::Kept => self.members().try_for_each(|machine| check_kept(&machine)),
             Check::Leak => self.check_leak(),
             Check::Kernel => self.members().try_for_each(|machine| self.check_kernel(&machine)),
         };
@@ -149,7 +153,15 @@ impl Cluster<'_> {
     /// # Errors
     /// When a bridge gets no address in time.
     pub fn expose_all(&self) -> Result<()> {
-        // The range may be full, so make room.
+        self.make_room();
+        for machine in self.members() {
+            deadline::until("a host is exposed", CONVERGE, || self.expose(&machine).map(Some))?;
+        }
+        Ok(())
+    }
+
+    /// Ends containers until the range has an address for every bridge. It is the clients who have filled it.
+    fn make_room(&self) {
         while self.holders().len() + MACHINES > range().hosts().count() {
             let Some(machine) = self.members().max_by_key(|machine| machine.tenants().containers.len())
             else {
@@ -159,53 +171,15 @@ impl Cluster<'_> {
             self.ledger().end(tenant.lease);
             self.discard(&machine, tenant, true);
         }
-        for machine in self.members() {
-            deadline::until("a host is exposed", CONVERGE, || self.expose(&machine).map(Some))?;
-        }
-        Ok(())
     }
 
-    /// Reopens the containers whose names were lost, until all routers are healthy. A router names only a few at a time.
-    fn reopen_all(&self) -> Result<()> {
-        // An error of `reopen` is a broken promise, so it ends the wait.
-        let round = || match self.members().try_for_each(|machine| self.reopen(&machine)) {
-            Ok(()) => self.check(Check::Healthy).map(|()| Some(Ok(()))),
-            Err(error) => Ok(Some(Err(error))),
-        };
-        deadline::until("the closed containers are reopened", CONVERGE, round)?.0
-    }
-
-    /// Ends the containers, and hides the bridges, that have lost their addresses to older leases.
-    fn end_losers(&self) {
-        let losers: Vec<usize> = self
-            .holders()
-            .iter()
-            .filter(|holder| !holder.is_connected())
-            .map(|holder| holder.lease)
-            .collect();
-        self.ledger().losers = losers.len();
-        for machine in self.members() {
-            let lost: Vec<_> = machine
-                .tenants()
-                .containers
-                .extract_if(.., |tenant| losers.contains(&tenant.lease))
-                .collect();
-            for tenant in lost {
-                self.ledger().end(tenant.lease);
-                self.discard(&machine, tenant, true);
-            }
-            if machine.tenants().bridge.is_some_and(|lease| losers.contains(&lease)) {
-                // If it is refused, the check `Healthy` shows what remains.
-                let _ = self.hide(&machine);
-            }
-        }
-    }
-
-    /// Removes all containers, bridge addresses and policies.
+    /// Removes all containers, bridge addresses, policies and the VIP.
     ///
     /// # Errors
     /// When a router refuses.
     pub fn clear(&self) -> Result<()> {
+        let first = self.members().next().context("there is no member")?;
+        weft(&first, &["egress", "--remove", VIP[0]])?;
         for machine in self.members() {
             let tenants = std::mem::take(&mut machine.tenants().containers);
             for tenant in tenants {
@@ -215,8 +189,7 @@ impl Cluster<'_> {
             }
             deadline::until("a host is hidden", CONVERGE, || self.hide(&machine).map(Some))?;
         }
-        let machine = self.members().next().context("there is no member")?;
-        policies(&machine)?.keys().try_for_each(|set| self.write_policy(&machine, set, None))
+        policies(&first)?.keys().try_for_each(|set| self.write_policy(&first, set, None))
     }
 
     fn holders(&self) -> Vec<Holder> {
@@ -411,6 +384,14 @@ impl Cluster<'_> {
         ensure!(left.is_empty(), "host{} still has {left:?}", machine.number);
         Ok(())
     }
+}
+
+fn check_kept(machine: &Machine) -> Result<()> {
+    ensure!(policies(machine)?.contains_key(GUARDED), "host{} lacks the policy {GUARDED}", machine.number);
+    let egress = machine.status()?.egress;
+    let has_vip = egress.iter().any(|one| one.address.to_string() == VIP[1] && one.host.is_some());
+    ensure!(has_vip, "host{} lacks the VIP or its owner: {egress:?}", machine.number);
+    Ok(())
 }
 
 /// The name of the policy in each set.

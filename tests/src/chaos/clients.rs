@@ -10,12 +10,12 @@ use anyhow::{Context as _, Result, ensure};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
-use weft_api::{Request, Response};
+use weft_api::{Code, Problem, Request, Response};
 
 use super::cluster::{Cluster, MACHINES, Machine, RANGE};
 use super::ledger::Write;
 use crate::cni::{self, Attachment, Conflist, Runtime};
-use crate::host::first_address;
+use crate::host::{address_in, first_address};
 use crate::{Container, Netns, deadline};
 
 /// The clients aim at a number of leases in this range. There are 30 addresses.
@@ -25,8 +25,6 @@ const BUSY_SECONDS: u64 = 5;
 pub(super) const POLICY_SETS: [&str; 3] = ["red", "green", "blue"];
 /// A network that only the policies mention.
 pub(super) const POLICY_MARK: &str = "203.0.113.";
-/// How a router reports the running containers that are missing from its state, while any policy exists.
-const NAMES_LOST: &str = "were lost with the saved state";
 
 /// How a container is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,34 +186,66 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Follows a router's advice for the containers that it keeps closed because it has lost their names: attaches them
-    /// again, or restarts them if they are pods. A container that the router must remember, or whose names a peer had,
-    /// stays closed and reported.
-    pub(super) fn reopen(&self, machine: &Machine) -> Result<()> {
-        let mut problems = machine.status()?.problems;
-        problems.retain(|problem| problem.message.contains(NAMES_LOST));
-        let is_closed = |tenant: &mut Tenant| {
+    /// Does what only the owner of a container can do, for those that a problem without commands names. A container
+    /// that the router must remember, or whose names a peer had, is left alone, so that its problem stays.
+    pub(super) fn restart_named(&self, machine: &Machine) -> Result<()> {
+        let problems = machine.status()?.problems;
+        let is_named = |code: Code, name: &str| {
+            let mut problems = problems.iter().filter(|one| one.is_error() && one.remedy.commands.is_empty());
+            problems.any(|one: &Problem| one.code == code && one.subject.split(", ").any(|word| word == name))
+        };
+        let is_forgotten = |tenant: &Tenant| {
             let ledger = self.ledger();
             let asked = tenant.name.as_ref().map_or(ledger.leases[tenant.lease].asked, |(_, asked)| *asked);
             !ledger.remembers(machine.number, asked)
-                && ledger.leases[tenant.lease].witnesses.is_empty()
-                && tenant.id().is_ok_and(|id| problems.iter().any(|line| line.message.contains(&id)))
         };
-        let closed: Vec<Tenant> = machine.tenants().containers.extract_if(.., is_closed).collect();
-        self.ledger().reopened += closed.len();
-        let mut result = Ok(());
-        for mut tenant in closed {
+        let needs_new_link = |tenant: &Tenant| {
+            let address = self.ledger().leases[tenant.lease].address;
+            is_named(Code::DuplicateAddress, &address.to_string())
+                && (tenant.interface == Interface::Cni || is_forgotten(tenant))
+        };
+        let is_closed = |tenant: &Tenant| {
+            let has_witness = !self.ledger().leases[tenant.lease].witnesses.is_empty();
+            !has_witness
+                && is_forgotten(tenant)
+                && tenant.id().is_ok_and(|id| is_named(Code::ContainerClosed, &id))
+        };
+        let named: Vec<Tenant> = machine
+            .tenants()
+            .containers
+            .extract_if(.., |one| needs_new_link(one) || is_closed(one))
+            .collect();
+        self.ledger().reopened += named.len();
+        for mut tenant in named {
+            let keeps_link = tenant.interface == Interface::Cli && !needs_new_link(&tenant);
             let name = tenant.name.take().map_or_else(|| "name0".to_owned(), |(name, _)| name);
-            if tenant.interface == Interface::Cli {
-                result = result.and(self.rename(machine, &mut tenant, name));
+            if keeps_link {
+                self.rename(machine, &mut tenant, name)?;
                 machine.tenants().containers.push(tenant);
             } else {
+                let interface = tenant.interface;
                 self.ledger().end(tenant.lease);
                 self.discard(machine, tenant, true);
-                result = result.and(self.try_start(machine, Interface::Cni, &name, &[]).map(drop));
+                self.try_start(machine, interface, &name, &[])?;
             }
         }
-        result
+        Ok(())
+    }
+
+    /// Records the new addresses that a remedy has given to the losers of duplicates since `asked`.
+    pub(super) fn follow_addresses(&self, machine: &Machine, asked: Duration) {
+        for tenant in &mut machine.tenants().containers {
+            if !self.ledger().may_have_lost(tenant.lease) {
+                continue;
+            }
+            let shown = tenant.container.netns().ip("-4 -brief addr show dev eth0").unwrap_or_default();
+            let address = shown.split_whitespace().last().and_then(|word| address_in(word).ok());
+            let mut ledger = self.ledger();
+            if let Some(address) = address.filter(|address| *address != ledger.leases[tenant.lease].address) {
+                ledger.end(tenant.lease);
+                tenant.lease = ledger.begin(address, machine.number, asked);
+            }
+        }
     }
 
     /// Removes a container whose lease has ended. Unless `is_orderly`, its namespace vanishes first.
@@ -324,7 +354,7 @@ impl Cluster<'_> {
     }
 }
 
-fn weft(machine: &Machine, arguments: &[&str]) -> Result<String> {
+pub(super) fn weft(machine: &Machine, arguments: &[&str]) -> Result<String> {
     machine.host.weft(arguments)?.success("weft")
 }
 

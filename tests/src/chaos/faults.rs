@@ -55,7 +55,7 @@ impl Cluster<'_> {
                 self.fabric.set_port(&machine.host, self.setup.site(machine.number), "down")
             }
             Step::Remove(machine) => {
-                // The router may refuse during a fault. Whatever remains is removed when all faults have ended.
+                // The router may refuse during a fault. Whatever remains is left to the operator.
                 let _ = self.remove_lost(machine);
                 Ok(())
             }
@@ -160,7 +160,7 @@ impl Cluster<'_> {
     }
 
     /// Removes the peers that are gone for good, if this router knows them.
-    pub(super) fn remove_lost(&self, number: usize) -> Result<()> {
+    fn remove_lost(&self, number: usize) -> Result<()> {
         let status = self.machine(number).status()?;
         let known = status
             .peers

@@ -5,6 +5,8 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
+use weft_api::Code;
+
 use crate::deadline;
 
 /// Two leases whose ages differ by less than this may be ranked either way.
@@ -66,8 +68,10 @@ pub(super) struct Ledger {
     pub(super) losers: usize,
     /// The number of hosts whose containers have talked after a boot without any peer.
     pub(super) boots_alone: usize,
-    /// The number of containers that had to be attached again or restarted.
+    /// The number of containers that their owners had to attach again or restart, because no command could.
     pub(super) reopened: usize,
+    /// For each command of the operator, the problem that named it.
+    pub(super) commands: Vec<Code>,
     history: Vec<String>,
 }
 
@@ -84,6 +88,7 @@ impl Ledger {
             losers: 0,
             boots_alone: 0,
             reopened: 0,
+            commands: Vec::new(),
             acknowledged_writes: 0,
             history,
         }
@@ -154,13 +159,15 @@ impl Ledger {
         let writes = self.acknowledged_writes;
         format!(
             "{} leases, {} duplicates, {} lost to older leases, {writes} changes of policies, {} boots alone, \
-             {} containers with names at peers after a loss of state, {} attached again",
+             {} containers with names at peers after a loss of state, {} restarted by their owners, {} commands {:?}",
             self.leases.len(),
             self.duplicates().count(),
             self.losers,
             self.boots_alone,
             self.leases.iter().filter(|lease| !lease.witnesses.is_empty()).count(),
-            self.reopened
+            self.reopened,
+            self.commands.len(),
+            self.commands
         )
     }
 }

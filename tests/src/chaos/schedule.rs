@@ -167,6 +167,15 @@ impl Schedule {
         Self { steps }
     }
 
+    /// Counts the faults that outlast the schedule.
+    pub(super) fn summary(&self) -> String {
+        let count =
+            |is_meant: fn(&Step) -> bool| self.steps.iter().filter(|(_, step)| is_meant(step)).count();
+        let dead = count(|step| matches!(step, Step::Die(_)));
+        let lost = count(|step| matches!(step, Step::Kill { disk, .. } if *disk != Disk::Intact));
+        format!("{} faults ({dead} dead hosts, {lost} losses of state)", self.faults())
+    }
+
     pub(super) fn faults(&self) -> usize {
         self.steps
             .iter()

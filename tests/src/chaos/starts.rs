@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use super::clients::{Interface, Tenant};
+use super::clients::{Interface, Tenant, weft};
 use super::cluster::{Cluster, MACHINES, Machine};
 use super::faults::read;
 use super::schedule::{Disk, Mistake};
@@ -14,7 +14,9 @@ use crate::deadline;
 use crate::traffic::{reaches, wait_reaches};
 
 /// The name of the containers that accept no connection, and of the policy set that says so.
-const GUARDED: &str = "guarded";
+pub(super) const GUARDED: &str = "guarded";
+/// An egress VIP in the first site, for a name that no container has.
+pub(super) const VIP: [&str; 2] = ["nobody", "10.99.0.200"];
 /// The names of the containers that a host is tested with. No policy drops pings to the first.
 const PROBES: [&str; 2] = ["name0", GUARDED];
 /// How often a wrong config is tried, as by a service manager that does not give up.
@@ -25,11 +27,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const EXIT: Duration = Duration::from_secs(30);
 
 impl Cluster<'_> {
-    /// Gives all routers the policy that a host must still enforce when it boots alone.
-    pub(super) fn guard(&self) -> Result<()> {
+    /// Gives all routers a VIP, and the policy that a host must still enforce when it boots alone. No client changes them.
+    ///
+    /// # Errors
+    /// When they do not arrive.
+    pub fn guard(&self) -> Result<()> {
         let spec = json!({"podSelector": {"matchLabels": {"name": GUARDED}}});
         self.apply(&self.machine(0), GUARDED, GUARDED, &spec)?;
-        self.wait_for(super::Check::Policies)
+        weft(&self.machine(0), &["egress", VIP[0], VIP[1]])?;
+        self.wait_for(super::Check::Kept)
     }
 
     /// Launches a router, and kills it after this percentage of the time that its last start took.
