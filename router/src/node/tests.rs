@@ -301,7 +301,7 @@ fn with_a_full_disk_attaching_is_refused_and_later_it_works_again() {
     let refused = refused.unwrap();
     assert_eq!(refused.code, ErrorCode::NotNow);
     assert!(refused.message.contains("No space left"), "{}", refused.message);
-    assert!(!bench.node.status(bench.now).problems.is_empty());
+    bench.assert_problem(Code::StateUnwritable);
     bench.quiet();
     bench.attached("late");
     assert_eq!(bench.held("late").len(), 1);

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use weft_api::{Client, CniAdd, CniName, Namespace, Request};
+use weft_tests::problems::{Code, follow_remedy, wait_ended, wait_problem};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Container, Host, deadline, host, scenario};
 
@@ -51,17 +53,80 @@ fn the_older_container_wins_without_its_state_and_the_younger_returns_when_it_en
         std::fs::remove_dir_all(first.state_dir())?;
         relaunch(first, second)?;
         for host in [&*first, &*second] {
-            let status = wait_duplicate(host, ["host1", "disconnected"], false)?;
-            ensure!(status["problems"].to_string().contains(&format!("duplicate address {address}")));
+            wait_duplicate(host, ["host1", "disconnected"], false)?;
+            ensure!(wait_problem(host, Code::DuplicateAddress)?.subject == address.to_string());
         }
         deadline::until_true("the younger is disconnected", LIMIT, || Ok(!has_carrier(&younger)?))?;
         wait_reaches(client.netns(), address, LIMIT)?;
         ensure!(has_carrier(&older)?);
 
         first.expect(&["detach", older.netns().name()])?;
-        let status = wait_duplicate(second, ["host1", "disconnected"], true)?;
-        ensure!(!status["problems"].to_string().contains("duplicate"), "{:#}", status["problems"]);
+        wait_duplicate(second, ["host1", "disconnected"], true)?;
+        wait_ended(second, Code::DuplicateAddress)?;
         wait_reaches(client.netns(), address, LIMIT).map(drop)
+    })
+}
+
+#[test]
+fn the_remedy_gives_the_younger_container_another_address_and_changes_nothing_else() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        host::mesh(&mut hosts, &FLAGS)?;
+        let [first, second] = &mut hosts[..] else { unreachable!() };
+        let mut older = fabric.container("older")?;
+        let mut younger = fabric.container("younger")?;
+        let address = first.attach(&mut older)?;
+        remove(first, second)?;
+        let options =
+            "--id web --ifname net0 --name web --name www --group shop --label tier=front --no-default-route";
+        let options = format!("{options} --address {address}/24");
+        second.attach_with(&mut younger, &Vec::from_iter(options.split(' ')))?;
+        let before = second.status()?["attachments"][0].take();
+        relaunch(first, second)?;
+
+        follow_remedy(second, &[], Code::DuplicateAddress)?;
+        wait_ended(first, Code::DuplicateAddress)?;
+        let mut after = second.status()?["attachments"][0].take();
+        for changed in ["addresses", "mac"] {
+            ensure!(after[changed] != before[changed], "{after}");
+            after[changed] = before[changed].clone();
+        }
+        ensure!(after == before, "{before} has become {after}");
+        wait_reaches(younger.netns(), address, LIMIT).map(drop)
+    })
+}
+
+#[test]
+fn a_mac_address_on_two_hosts_is_reported() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        host::mesh(&mut hosts, &FLAGS)?;
+        let pods = [fabric.container("one")?, fabric.container("two")?];
+        for (host, pod) in hosts.iter().zip(&pods) {
+            let namespace = Namespace::open(pod.netns().name())?;
+            let add = CniAdd {
+                name: CniName { container: "pod".to_owned(), ifname: "eth0".to_owned() },
+                network: "weft".to_owned(),
+                netns: namespace.path().display().to_string(),
+                bridge: None,
+                mtu: None,
+                mac: Some("02:00:00:00:00:01".to_owned()),
+                hairpin: true,
+                ports: Vec::new(),
+                addresses: Vec::new(),
+                subnet: None,
+                gateway: None,
+                routes: None,
+                ip_masq: false,
+                timeout_ms: 30_000,
+                pod: None,
+                pod_uid: None,
+                names: Vec::new(),
+            };
+            Client::new(host.socket())
+                .call_with(&Request::CniAdd(Box::new(add)), &namespace.into_descriptors()?)?;
+        }
+        hosts.iter().try_for_each(|host| wait_problem(host, Code::DuplicateMac).map(drop))
     })
 }
 

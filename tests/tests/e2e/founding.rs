@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use weft_tests::problems::{Code, follow_remedy, wait_problem};
 use weft_tests::{Host, host, scenario};
 
 const FLAGS: [&str; 2] = ["--range", "10.32.0.0/28"];
@@ -15,9 +16,10 @@ fn lose_state(host: &mut Host) -> Result<()> {
     Ok(std::fs::remove_dir_all(host.state_dir())?)
 }
 
-/// Whether a router has no ring, and names the command that founds its cluster again.
+/// Whether a router has no ring, and founds no cluster by itself.
 fn only_joins(status: &Value) -> bool {
-    status["ipam"]["state"] == "waiting" && status["problems"].to_string().contains("`weft found`")
+    let mut problems = status["problems"].as_array().into_iter().flatten();
+    status["ready"] == false && problems.any(|problem| problem["code"] == Code::NoRing.as_str())
 }
 
 /// The number of addresses that have an owner.
@@ -93,6 +95,41 @@ fn after_every_host_has_lost_its_state_one_command_founds_the_cluster_around_the
                 status["ready"] == true && owned(status) == 16
             })?;
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_new_host_whose_peer_is_silent_is_not_told_to_found_a_cluster() -> Result<()> {
+    scenario(|fabric| {
+        let [mut host, silent] = [fabric.host("host1")?, fabric.host("host2")?];
+        host.launch(&["--cluster-id", &"6e".repeat(16), &silent.address().to_string()])?;
+        host.wait_answers()?;
+        wait_problem(&host, Code::NoRing)?;
+        let said = format!("{} {}", host.status()?["problems"], host.allocate("new")?.stderr);
+        ensure!(!said.contains("weft found"), "{said}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_dead_owner_whose_record_is_lost_is_removed_by_its_name() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(3)?;
+        host::mesh(&mut hosts, &["--range", "10.32.0.0/24"])?;
+        hosts[0].allocated("first")?;
+        for host in &hosts {
+            host.wait_status("three owners", LIMIT, |status| status["ipam"]["owners"][2].is_object())?;
+        }
+        for host in &mut hosts {
+            host.terminate()?;
+            std::fs::remove_file(host.state_dir().join("directory"))?;
+        }
+        host::mesh(&mut hosts[..2], &["--range", "10.32.0.0/24"])?;
+        follow_remedy(&hosts[0], &[], Code::AddressesUnowned)?;
+        hosts[1].wait_status("two hosts own everything", LIMIT, |status| {
+            owned(status) == 256 && status["ipam"]["owners"][2].is_null()
+        })?;
         Ok(())
     })
 }

@@ -215,9 +215,11 @@ fn a_single_host_allocates_when_its_list_of_peers_is_empty_or_names_only_itself(
             host.launch(&[])?;
             host.wait_ready()?;
             host.allocated("first")?;
-            let checks: Value = serde_json::from_str(&host.weft(&["doctor", "-o", "json"])?.stdout)?;
-            let lines = checks.as_array().into_iter().flatten();
-            ensure!(lines.filter(|line| line["check"] == "peer").count() == 0, "{checks:#}");
+            let problems = weft_tests::problems::in_status(&host)?;
+            ensure!(
+                problems.iter().all(|problem| !problem.subject.contains(&host.address().to_string())),
+                "{problems:?}"
+            );
         }
         Ok(())
     })

@@ -12,11 +12,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weft_tests::frames::{datagram, mac_of, send_frame};
 use weft_tests::policies::file::apply;
+use weft_tests::problems::{Code, find, wait_problem};
 use weft_tests::traffic::{reaches, wait_reaches};
 use weft_tests::{Container, Host, deadline, scenario};
 
 use super::policy_gaps::{JAIL, hears, shell, udp};
-use super::policy_limits::{doctor, launch};
+use super::policy_limits::launch;
 
 const LIMIT: Duration = Duration::from_secs(10);
 const BRIDGE: &str = "ip link add second up type bridge; ip address add 172.18.0.1/16 dev second; echo 1 > /proc/sys/net/ipv4/ip_forward";
@@ -91,7 +92,7 @@ fn where_a_policy_does_not_hold_apply_test_and_doctor_say_so() -> Result<()> {
         let all_say = |words: &str| {
             let applied = apply(fabric, &host, JAIL)?;
             let tested = host.weft(&["policy", "test", "web", "192.0.2.1", "80"])?.stdout;
-            for said in [applied, tested, doctor(&host)?] {
+            for said in [applied, tested, wait_problem(&host, Code::PolicyBypassed)?.message] {
                 ensure!(said.contains("policies are not enforced for web") && said.contains(words), "{said}");
             }
             web.netns().ip("link del eth1")?;
@@ -116,7 +117,7 @@ fn a_second_weft_interface_that_no_policy_selects_is_reported() -> Result<()> {
         apply(fabric, &host, JAIL)?;
         for (name, is_reported) in [("back-door", true), ("web", false)] {
             host.attach_with(&mut web, &["--ifname", "eth1", "--no-default-route", "--name", name])?;
-            let is_right = || Ok(doctor(&host)?.contains("policies are not enforced for web") == is_reported);
+            let is_right = || Ok(find(&host, Code::PolicyBypassed)?.is_some() == is_reported);
             deadline::until_true(&format!("doctor is right about {name}"), LIMIT, is_right)?;
         }
         Ok(())

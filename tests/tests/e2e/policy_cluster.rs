@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weft_tests::policies::file::{WEB, apply, two_hosts};
+use weft_tests::problems::{Code, follow_remedy, wait_ended, wait_problem};
 use weft_tests::process::Process;
 use weft_tests::timing::Mode;
 use weft_tests::traffic::{ECHO_PORT, Echo, Flow, reaches, udp_round_trip, wait_reaches};
@@ -185,11 +186,9 @@ fn different_policies_survive_a_partition_and_the_loser_of_a_conflict_is_reporte
             apply_set(fabric, host, "both", backend, &[])?.success("apply")?;
         }
         fabric.heal()?;
-        let conflict =
-            "policy/both: the change made on host1 is in force, and the change made on host2 was discarded";
         for host in &hosts {
             wait_policies(host, &["both:web", "host1", "host2"])?;
-            host.wait_status("a conflict", SOON, |status| status["problems"].to_string().contains(conflict))?;
+            ensure!(wait_problem(host, Code::EntryConflict)?.subject == "policy/both");
             let listed: Value = serde_json::from_str(&host.expect(&["entries", "-o", "json"])?)?;
             let mut entries = listed["entries"].as_array().context("no entries")?.iter();
             ensure!(
@@ -197,10 +196,17 @@ fn different_policies_survive_a_partition_and_the_loser_of_a_conflict_is_reporte
                 "{listed}"
             );
         }
-        apply_set(fabric, &hosts[1], "both", "front", &[])?.success("apply")?;
-        hosts[0].wait_status("no conflict", SOON, |status| {
-            !status["problems"].to_string().contains("conflicting")
-        })?;
+
+        // While a host is cut off, it cannot know that the entry is still the same elsewhere.
+        fabric.cut(&hosts[0], &hosts[1])?;
+        hosts[1].wait_reaches(&[], 3 * SOON)?;
+        ensure!(wait_problem(&hosts[1], Code::EntryConflict)?.remedy.commands.is_empty());
+        fabric.heal()?;
+        hosts[1].wait_reaches(&["host1"], 3 * SOON)?;
+        let hash = hosts[0].status()?["policies"]["hash"].take();
+        follow_remedy(&hosts[1], &[], Code::EntryConflict)?;
+        wait_ended(&hosts[0], Code::EntryConflict)?;
+        ensure!(hash.is_string() && hosts[0].status()?["policies"]["hash"] == hash, "a policy has changed");
         Ok(())
     })
 }

@@ -9,6 +9,7 @@ use weft_api::{Client, Request};
 use weft_policy::{Kind, Object, Objects, Pod, labels};
 use weft_tests::disk::Disk;
 use weft_tests::policies::file::{WEB, apply};
+use weft_tests::problems::{Code, in_status, wait_problem};
 use weft_tests::traffic::{Echo, reaches, udp_round_trip, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, scenario};
 
@@ -23,11 +24,6 @@ pub(super) fn launch(fabric: &Fabric, host: &mut Host) -> Result<[Container; 3]>
         host.attach_with(container, &["--name", name])?;
     }
     Ok(containers)
-}
-
-/// What `weft doctor` says, in one line.
-pub(super) fn doctor(host: &Host) -> Result<String> {
-    Ok(host.weft(&["doctor"])?.stdout.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 fn file(ingress: &[Value]) -> String {
@@ -64,9 +60,9 @@ fn many_peers_and_ports_are_one_rule_and_too_many_rules_allow_nothing() -> Resul
             );
         }
         let rules: Vec<Value> = (7000..8000).map(|port| json!({"ports": [udp(port)]})).collect();
-        for said in [apply(fabric, &host, &file(&rules))?, doctor(&host)?] {
-            ensure!(said.contains("policy big allows nothing"), "{said}");
-        }
+        let said = apply(fabric, &host, &file(&rules))?;
+        ensure!(said.contains("policy big allows nothing"), "{said}");
+        wait_problem(&host, Code::PolicyInvalid)?;
         ensure!(!asks(&front)? && host.weft(&["policy", "test", "front", "web", "7007/udp"])?.code == 1);
         Ok(())
     })
@@ -127,7 +123,7 @@ fn thousands_of_policies_in_one_namespace_cost_only_that_namespace() -> Result<(
             wait_reaches(front.netns(), web.address(), LIMIT)?;
             ensure!(!reaches(other.netns(), web.address())?);
         }
-        let said = doctor(&host)?;
+        let said = format!("{:?}", in_status(&host)?);
         ensure!(said.contains("policy greedy/") && !said.contains("policy modest/"), "{said}");
         Ok(())
     })

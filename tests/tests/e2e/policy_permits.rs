@@ -6,11 +6,12 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use weft_api::{Attach, Client, ContainerLabels, DOCKER_NETNS, Namespace, Request, Response};
 use weft_tests::policies::file::{WEB, apply, two_hosts};
+use weft_tests::problems::{Code, wait_problem};
 use weft_tests::traffic::{reaches, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, scenario};
 
 use super::policy_gaps::{JAIL, hears, shell, udp};
-use super::policy_limits::{doctor, launch};
+use super::policy_limits::launch;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const TABLE: &str = "weftpermit";
@@ -86,7 +87,7 @@ fn a_container_is_closed_until_it_has_its_names_and_loses_no_packet() -> Result<
             // The container asks only once, so the datagram arrives only if the router answers that request.
             container.netns().ip("ntable change name arp_cache dev eth0 retrans 600000")?;
             udp(&container, 0)?.send_to(b"first", (other.address(), 9000))?;
-            ensure!(doctor(&host)?.contains("weft-docker has not sent the names"));
+            wait_closed(&host, 1)?;
             // The datagram must also survive the second gratuitous ARP of the attachment.
             deadline::pause(Duration::from_millis(1500));
             ensure!(!hears(&server));
@@ -116,8 +117,7 @@ fn containers_whose_names_no_peer_has_stay_closed_until_they_are_attached_again(
         hosts[1].wait_reaches(&[], LIMIT)?;
         hosts[1].expect(&["peer", "remove", "--force", "host1"])?;
         hosts[0].launch(&[&peer])?;
-        let is_reported = || Ok(doctor(&hosts[0])?.contains("were lost with the saved state"));
-        deadline::until_true("doctor names the cause", LIMIT, is_reported)?;
+        wait_problem(&hosts[0], Code::ContainerClosed)?;
         ensure!(hosts[0].weft(&["doctor"])?.code == 1);
         ensure!(!reaches(other.netns(), web.address())? && !reaches(web.netns(), other.address())?);
 
@@ -156,8 +156,7 @@ fn a_cut_off_router_is_named_and_enforces_its_saved_policies_on_new_containers_t
             wait_reaches(front.netns(), other.address(), LIMIT)?;
             ensure!(!reaches(front.netns(), jailed.address())?);
             wait_closed(&hosts[1], 0)?;
-            let says_so = || Ok(doctor(&hosts[1])?.contains("using the last saved network policies"));
-            deadline::until_true("doctor warns of stale policies", LIMIT, says_so)?;
+            wait_problem(&hosts[1], Code::PoliciesStale)?;
             hosts[1].kill()?;
             hosts[1].launch(&[&peer])?;
         }
@@ -183,7 +182,7 @@ fn a_new_host_attaches_no_container_until_a_peer_has_answered() -> Result<()> {
         let netns = containers[0].netns().name();
         let refused = hosts[0].weft(&["attach", "--timeout", "3s", "--address", "10.32.0.1/24", netns])?;
         ensure!(refused.code == 4 && refused.stderr.contains("no peer has sent"), "{refused:?}");
-        ensure!(doctor(&hosts[0])?.contains("no peer has sent the network policies"));
+        wait_problem(&hosts[0], Code::PoliciesUnknown)?;
 
         let first = hosts[0].address().to_string();
         hosts[1].launch(&["--range", "none", &first])?;

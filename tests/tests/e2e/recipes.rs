@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weft_tests::host::binary;
 use weft_tests::policies::file::{WEB, apply};
+use weft_tests::problems::{Code, wait_ended, wait_problem};
 use weft_tests::traffic::{reaches, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, scenario};
 
@@ -151,9 +152,10 @@ fn wait_entries(host: &Host, more: &[&str], await_signature: bool) -> Result<()>
         let entries = listed["entries"].as_array().context("no entries")?.iter();
         Ok(wanted == entries.map(|one| (one["name"].as_str(), one["awaits_signature"].as_bool())).collect())
     })?;
-    let problems = host.status()?["problems"].to_string();
-    ensure!(problems.contains("weft entries renew") == await_signature, "{problems}");
-    Ok(())
+    match await_signature {
+        true => wait_problem(host, Code::EntriesUnsigned).map(drop),
+        false => wait_ended(host, Code::EntriesUnsigned),
+    }
 }
 
 fn wait_refused(host: &Host, reason: &str) -> Result<()> {

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use weft_tests::disk::Disk;
+use weft_tests::problems::{Code, wait_ended, wait_problem};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{deadline, ensure_in_time, host, scenario};
 
@@ -131,13 +133,41 @@ fn only_a_majority_removes_a_dead_host_and_its_addresses_wait_for_the_host_that_
         deadline::until_true("host5 is removed", limit, || {
             Ok(hosts[0].weft(&["peer", "remove", "host5"])?.code == 0)
         })?;
-        hosts[0].wait_status("it names host4", limit, |status| {
-            status["problems"].to_string().contains("host4 may have received some")
-        })?;
+        ensure!(wait_problem(&hosts[0], Code::AddressesStranded)?.subject == "host4");
         let claim =
             |timeout| hosts[0].weft(&["ipam", "claim", "--id", "heir", "--timeout", timeout, &address]);
         ensure!(claim("1s")?.code == 4, "{address} was reused without host4's acknowledgement");
         fabric.heal()?;
         deadline::until_true("the address is free", limit, || Ok(claim("5s")?.code == 0)).map(drop)
+    })
+}
+
+#[test]
+fn a_full_disk_that_holds_up_inherited_addresses_is_reported_on_the_other_hosts() -> Result<()> {
+    scenario(|fabric| {
+        let limit = Duration::from_secs(30);
+        let mut hosts = fabric.hosts(3)?;
+        let disk = Disk::mount(&hosts[1].state_dir(), 256)?;
+        host::mesh(&mut hosts, &["--range", RANGE])?;
+        hosts[2].allocated("last")?;
+        for host in &hosts {
+            host.wait_status("three owners", limit, |status| status["ipam"]["owners"][2].is_object())?;
+        }
+        hosts[1].freeze()?;
+        for file in std::fs::read_dir(hosts[1].state_dir())? {
+            let path = file?.path();
+            if path.extension().is_some_and(|extension| extension == "new") {
+                std::fs::remove_file(path)?;
+            }
+        }
+        disk.fill()?;
+        hosts[1].thaw()?;
+        hosts[2].kill()?;
+        hosts[0].wait_reaches(&["host2"], limit)?;
+        hosts[0].expect(&["peer", "remove", "--force", "host3"])?;
+        ensure!(wait_problem(&hosts[0], Code::AddressesStranded)?.subject == "host2");
+        disk.free()?;
+        wait_ended(&hosts[0], Code::AddressesStranded)?;
+        hosts[1].kill()
     })
 }

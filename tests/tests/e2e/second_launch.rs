@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weft_tests::disk::Disk;
 use weft_tests::host::{attach_each, mesh};
+use weft_tests::problems::{Code, wait_problem};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Container, Fabric, Host, deadline, scenario};
 
@@ -149,9 +150,8 @@ fn a_router_without_containers_starts_on_a_read_only_disk_whatever_other_users_l
         fs::write(directory.join("state"), "damaged")?;
         disk.read_only(true)?;
         host.launch(&[])?;
-        host.wait_status("it reports the disk", LIMIT, |status| {
-            status["problems"].to_string().contains("the state cannot be written")
-        })?;
+        host.wait_answers()?;
+        wait_problem(&host, Code::StateUnwritable)?;
         disk.read_only(false)?;
         deadline::until_true("an address", LIMIT, || Ok(host.allocate("second")?.code == 0))?;
         ensure!(fs::read(directory.join("state.damaged"))? == b"damaged");

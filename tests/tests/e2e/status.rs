@@ -274,6 +274,7 @@ fn health_readiness_and_metrics_answer_on_loopback() -> Result<()> {
         host.wait_status("it answers", Duration::from_secs(5), |_| true)?;
         ensure!(get(&host, "/healthz")?.starts_with("HTTP/1.1 200"));
         ensure!(!get(&host, "/readyz")?.starts_with("HTTP/1.1 200"), "ready without a quorum");
+        weft_tests::problems::wait_problem(&host, weft_api::Code::NoQuorum)?;
         host.terminate()?;
         host.launch(&["--init", "consensus=1"])?;
         host.wait_ready()?;

@@ -337,7 +337,7 @@ fn with_no_address_left_the_reply_to_a_pod_is_not_now() {
     let mut bench = Bench::new();
     assert_eq!(bench.obstacle(), None, "a pod waits for the bridge");
     bench.applied(Some((Component::Bridge, "no bridge")));
-    assert_eq!(bench.obstacle().as_deref(), Some("no bridge"));
+    assert!(bench.obstacle().is_some_and(|text| text.contains("no bridge")));
     bench.applied(None);
     assert_eq!(bench.obstacle(), None);
     for number in 0..254 {
@@ -346,7 +346,9 @@ fn with_no_address_left_the_reply_to_a_pod_is_not_now() {
         bench.node.handle_persisted(Ok(()), bench.now);
     }
     bench.quiet();
-    assert_eq!(bench.obstacle().as_deref(), Some("no free address is left"));
+    let problem = bench.assert_problem(Code::RangeFull);
+    assert!(bench.obstacle().is_some_and(|text| text.starts_with(&problem.message)));
+    assert!(bench.node.status(bench.now).ready, "the running pods are served");
     bench.call(Request::CniAdd(Box::new(add("c1"))));
     let error = replies(&bench.quiet()).pop().unwrap().unwrap_err();
     assert_eq!(error.code, ErrorCode::NotNow, "{error}");

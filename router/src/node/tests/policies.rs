@@ -120,11 +120,7 @@ fn a_running_pod_that_the_policies_no_longer_name_is_closed_and_reported() {
     bench.set_policies(&isolate(&[]));
     bench.quiet();
     assert!(bench.node.desired_host().enforcement.permits().unwrap().ports.is_empty());
-    let lines = bench.node.overview(bench.now).doctor();
-    assert!(
-        lines.problems.iter().any(|line| line.is_error() && line.message.contains("default/web")),
-        "{lines:?}"
-    );
+    assert_eq!(bench.assert_problem(Code::ContainerClosed).subject, "default/web");
 }
 
 #[test]
@@ -162,7 +158,7 @@ fn a_call_is_answered_when_the_policies_are_in_force_or_with_the_reason_why_not(
         matches!(&outputs[..], [Output::Reply(_, Err(error))] if error.message.contains("no br_netfilter")),
         "{outputs:?}"
     );
-    assert!(bench.node.status(bench.now).problems.iter().any(|line| line.message.contains("not in force")));
+    bench.assert_problem(Code::PoliciesRejected);
 }
 
 #[test]
@@ -301,10 +297,6 @@ fn receive(bench: &mut Bench, id: &str, objects: Option<serde_json::Value>) {
     bench.quiet();
 }
 
-fn reports(bench: &Bench, text: &str) -> bool {
-    bench.node.status(bench.now).problems.iter().any(|line| line.message.contains(text))
-}
-
 #[test]
 fn the_version_before_an_unreadable_policy_stays_in_force_across_a_restart() {
     let known = json!({"kind": "NetworkPolicy", "namespace": "", "name": "db", "spec": {"podSelector": {}}});
@@ -326,10 +318,10 @@ fn the_version_before_an_unreadable_policy_stays_in_force_across_a_restart() {
         restarted.quiet();
         for one in [&bench, &restarted] {
             assert_eq!(one.node.local.policies.resolved().policies().policies.len(), 1);
-            assert!(reports(one, "its previous version stays in force"), "{later}");
+            one.assert_problem(Code::PolicyUnreadable);
         }
         receive(&mut bench, "default/db", None);
-        assert!(!reports(&bench, "cannot read"));
+        assert!(bench.node.status(bench.now).problems.iter().all(|one| one.code != Code::PolicyUnreadable));
     }
 }
 
@@ -340,7 +332,7 @@ fn an_unreadable_policy_without_a_version_before_it_closes_what_it_could_select(
     for (id, closed) in [("default/shop/web", 0), ("default/web", 1), ("shop", 1)] {
         receive(&mut bench, id, Some(json!({"format": 2})));
         assert_eq!(bench.closed().len(), closed, "{id}");
-        assert!(reports(&bench, &format!("cannot read policy/{id}")));
+        assert_eq!(bench.assert_problem(Code::PolicyUnreadable).subject, format!("policy/{id}"));
         if closed > 0 {
             bench.attach("new");
             assert_eq!(
@@ -351,4 +343,20 @@ fn an_unreadable_policy_without_a_version_before_it_closes_what_it_could_select(
         receive(&mut bench, id, None);
         assert!(bench.closed().is_empty());
     }
+}
+
+#[test]
+fn entries_near_their_size_limit_are_reported() {
+    let mut bench = Bench::new();
+    let mesh = &mut bench.node.peers.network.mesh;
+    let padded = PolicySet(format!("[{}]", " ".repeat(200_000)));
+    for number in 0..100 {
+        if mesh
+            .set_cluster_entry(ClusterEntry::new(&format!("set{number}"), Some(&padded), 0), bench.now)
+            .is_err()
+        {
+            break;
+        }
+    }
+    bench.assert_problem(Code::EntriesFull);
 }
