@@ -173,6 +173,16 @@ impl AntiEntropy {
         self.due = self.due.min(self.ended.map_or(now, |ended| now.max(ended + PAUSE)));
     }
 
+    /// Notes that messages to or from `peer` may be lost. An exchange with it starts again at once, with another peer if
+    /// it has no session left. A starting router would not wait for [`ANSWER_TIMEOUT`], but go on with its saved state.
+    pub(crate) fn interrupt(&mut self, peer: PeerName, now: Instant) {
+        if let Some(exchange) = self.exchange.as_mut().filter(|exchange| exchange.peer == peer) {
+            exchange.deadline = now;
+            self.preferred.retain(|other| *other != peer);
+            self.preferred.push_front(peer);
+        }
+    }
+
     /// The deadline of the exchange in progress, or else the start of the next one.
     pub(crate) fn due(&self) -> Instant {
         self.exchange.as_ref().map_or(self.due, |exchange| exchange.deadline)
@@ -345,6 +355,26 @@ mod tests {
         assert_eq!(begin(&mut anti_entropy, now + 2 * SECOND), Some(name(1)));
         assert_eq!(anti_entropy.due(), now + 2 * SECOND + ANSWER_TIMEOUT, "nothing waits for ever");
         assert!(begin(&mut anti_entropy, now + 2 * SECOND + ANSWER_TIMEOUT).is_some());
+    }
+
+    #[test]
+    fn an_exchange_whose_session_has_ended_starts_again_at_once() {
+        let (now, mut entropy) = (origin(), Entropy::seeded(1));
+        let mut anti_entropy = AntiEntropy::new(now);
+        anti_entropy.prefer(name(1), now);
+        anti_entropy.prefer(name(2), now);
+        let both = [session(1), session(2)];
+        anti_entropy.begin(&both, &mut entropy, now);
+        anti_entropy.interrupt(name(2), now);
+        assert_eq!(anti_entropy.due(), now + ANSWER_TIMEOUT, "another peer's session");
+        for (sessions, next) in [(&both[..], name(1)), (&both[1..], name(2))] {
+            anti_entropy.interrupt(name(1), now);
+            assert_eq!(anti_entropy.due(), now);
+            assert_eq!(
+                anti_entropy.begin(sessions, &mut entropy, now).map(|session| session.peer),
+                Some(next)
+            );
+        }
     }
 
     #[test]

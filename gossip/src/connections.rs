@@ -65,7 +65,7 @@ pub(crate) enum Event {
     /// The last session with an established peer has ended.
     Lost(PeerName),
     /// The peer on this connection may have missed messages.
-    NeedsResync(ConnectionId),
+    NeedsResync(SessionHandle),
     Message(SessionHandle, Message),
 }
 
@@ -203,7 +203,7 @@ impl Connections {
         let Some(link) = self.links.get_mut(&connection) else { return };
         link.queued = queued;
         if queued < DRAINED_AT && std::mem::take(&mut link.is_slow) {
-            self.reports.events.push_back(Event::NeedsResync(connection));
+            self.reports.events.push_back(Event::NeedsResync(link.handle));
         }
     }
 
@@ -516,8 +516,8 @@ impl Connections {
         let Some(peer) = self.peers.get_mut(&name) else { return };
         peer.connections.retain(|other| *other != connection);
         let was_reported = peer.reported.is_some();
-        if let Some(other) = peer.connections.last() {
-            self.reports.events.push_back(Event::NeedsResync(*other)); // Messages in flight are lost.
+        if let Some(other) = peer.connections.last().and_then(|other| self.links.get(other)) {
+            self.reports.events.push_back(Event::NeedsResync(other.handle)); // Messages in flight are lost.
             if was_reported {
                 self.report_established(name);
             }

@@ -177,7 +177,7 @@ impl Mesh {
                 Event::Message(from, message) => self.take_anti_entropy_message(from, message, now),
                 Event::Introduced(connection, who) => self.introduced(connection, *who, now),
                 Event::Opened(session, local) => self.opened(session, local, now),
-                Event::NeedsResync(connection) => self.resync(connection),
+                Event::NeedsResync(session) => self.resync(session, now),
                 Event::Gained(peer) => self.session_began(peer, now),
                 Event::Lost(peer) => self.session_ended(peer, now),
                 Event::Output(output) => self.outputs.push_back(output),
@@ -384,6 +384,7 @@ impl Mesh {
     /// Handles the end of the last session with a peer, which may have advertised more addresses since it began.
     fn session_ended(&mut self, peer: PeerName, now: Instant) {
         self.reachability.session_ended(&self.directory, peer, now);
+        self.anti_entropy.interrupt(peer, now);
         // From another site, these would mostly be private addresses.
         if let Some(record) = self.directory.record(peer).filter(|record| record.site == self.own.record.site)
         {
@@ -392,9 +393,10 @@ impl Mesh {
     }
 
     /// Sends our record and our hashes to a peer that may have missed messages.
-    fn resync(&mut self, connection: ConnectionId) {
-        send_records(&self.directory, &[self.me], connection, &mut self.connections);
-        self.connections.send(connection, &Message::Synced(self.hashes()));
+    fn resync(&mut self, session: SessionHandle, now: Instant) {
+        send_records(&self.directory, &[self.me], session.connection, &mut self.connections);
+        self.connections.send(session.connection, &Message::Synced(self.hashes()));
+        self.anti_entropy.interrupt(session.peer, now);
     }
 
     fn take_anti_entropy_message(&mut self, from: SessionHandle, message: Message, now: Instant) {
