@@ -98,6 +98,27 @@ pub fn follow_remedy(host: &Host, others: &[&Host], code: Code) -> Result<Proble
     Ok(problem)
 }
 
+/// Remedies that end a router that was launched by hand.
+pub mod relaunching {
+    use super::{Code, Host, LIMIT, Problem, Result, run, wait_ended, wait_problem};
+
+    /// Like [`super::follow_remedy`], but launches the router again with `arguments` after the commands.
+    ///
+    /// # Errors
+    /// If a command fails, the router does not end, or the problem stays.
+    pub fn follow_remedy(host: &mut Host, arguments: &[&str], code: Code) -> Result<Problem> {
+        let problem = wait_problem(host, code)?;
+        for command in &problem.remedy.commands {
+            run(host, &command.argv)?;
+        }
+        host.process()?.wait(LIMIT)?;
+        host.launch(arguments)?;
+        host.wait_answers()?;
+        wait_ended(host, code)?;
+        Ok(problem)
+    }
+}
+
 /// Runs one command of a remedy on a host, as it stands.
 ///
 /// # Errors

@@ -160,9 +160,9 @@ fn an_old_protocol_version_is_refused_and_both_ends_learn_why() {
     let mut old = session_with(Role::Initiator, 1, Psk::open(), Hello { lowest: 1, highest: 1, features: 0 });
     let mut new = session(Role::Responder, 2, Psk::open());
     let error = new.handle_bytes(&old.take_output().unwrap()).unwrap_err().to_string();
-    assert!(error.contains("upgrade the other host"), "{error}");
+    assert!(error.contains("older"), "{error}");
     let error = old.handle_bytes(&new.take_output().unwrap()).unwrap_err().to_string();
-    assert!(error.contains("upgrade this host"), "{error}");
+    assert!(error.contains("newer"), "{error}");
 }
 
 #[test]

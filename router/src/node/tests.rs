@@ -470,6 +470,21 @@ fn a_router_that_is_no_gateway_refuses_a_target_over_quic_and_says_what_to_do() 
 }
 
 #[test]
+fn a_router_of_another_version_and_a_missing_secret_are_problems() {
+    let mut bench = Bench::new();
+    bench.assert_problem(Code::NoSecret);
+    bench.call(Request::PeerAdd { peers: vec!["10.99.0.2".into()], replace: false });
+    for output in bench.drain() {
+        let Output::Transport(weft_gossip::Output::Dial { connection, .. }) = output else { continue };
+        let connected = Connected::tcp("10.99.0.2:6783".parse().unwrap(), None);
+        bench.node.handle_transport(Input::Dialed { connection, connected }, bench.now);
+        let bytes = b"WEFT\0\x01\0\x01\0\0\0\0".to_vec();
+        bench.node.handle_transport(Input::Received { connection, bytes }, bench.now);
+    }
+    assert_eq!(bench.assert_problem(Code::VersionMismatch).subject, "10.99.0.2:6783");
+}
+
+#[test]
 fn one_failed_dial_is_not_reported_as_a_problem() {
     let mut bench = Bench::new();
     let mut dials = 0;

@@ -120,8 +120,9 @@ fn only_authorized_routers_join_and_a_revoked_one_is_out_for_ever() -> Result<()
         std::fs::remove_file(hosts[2].state_dir().join("directory"))?;
         launch(&mut hosts[2], &ca, &[&first])?;
         hosts[2].wait_status("it is refused", 10 * SECOND, |status| {
-            status["connections"].to_string().contains("has revoked the router")
+            status["connections"][0]["error_code"] == "revoked"
         })?;
+        weft_tests::problems::wait_problem(&hosts[2], weft_api::Code::NotAuthorized)?;
         wait_reaches(containers[0].netns(), containers[1].address(), 3 * SECOND).map(drop)
     })
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::host::{attach_each, connection, mesh, settle, wait_all_on};
+use weft_tests::problems::{Code, in_status, wait_problem};
 use weft_tests::traffic::{Echo, pattern, ping, reaches, tcp_round_trip, wait_reaches};
 use weft_tests::wan::Wan;
 use weft_tests::{Container, Fabric, Host, Netns, deadline, scenario};
@@ -143,13 +144,12 @@ fn hosts_with_different_prefixes_say_so_and_ipv4_works_all_the_same() -> Result<
             format!("host2: the IPv6 address of {other} is {theirs} there"),
             format!("host3: the IPv6 address of {none} is none there, but {} here", six(none)),
         ];
-        hosts[0].wait_status("warns", SOON, |status| {
-            let warnings = status["warnings"].to_string();
-            warned.iter().all(|text| warnings.contains(text))
-        })?;
-        let advice = hosts[0].weft(&["doctor"])?.stdout;
-        ensure!(advice.contains("--ipv6-prefix"), "{advice}");
-        Ok(())
+        wait_problem(&hosts[0], Code::SettingMismatch)?;
+        let are_both_named = || {
+            let problems = in_status(&hosts[0])?;
+            Ok(warned.iter().all(|text| problems.iter().any(|problem| problem.message.starts_with(text))))
+        };
+        deadline::until_true("both addresses are named", SOON, are_both_named).map(drop)
     })
 }
 

@@ -159,7 +159,8 @@ fn wait_entries(host: &Host, more: &[&str], await_signature: bool) -> Result<()>
 }
 
 fn wait_refused(host: &Host, reason: &str) -> Result<()> {
-    host.wait_status(reason, SOON, |status| status["connections"].to_string().contains(reason)).map(drop)
+    let has_it = |all: &Vec<Value>| all.iter().any(|connection| connection["error_code"] == reason);
+    host.wait_status(reason, SOON, |status| status["connections"].as_array().is_some_and(has_it)).map(drop)
 }
 
 #[test]
@@ -188,7 +189,7 @@ fn entries_stay_in_force_while_the_ca_key_is_added_replaced_and_removed() -> Res
         cluster.run(restart, true)?;
         // A host that joins before the renewal inherits the entries. It learns the cluster ID from the refusal.
         cluster.join(&mut third)?;
-        wait_refused(&third, "has not authorized")?;
+        wait_refused(&third, "not-authorized")?;
         third.expect(&["peer", "authorize", "--key-file", &key])?;
         cluster.hosts.iter().chain([&third]).try_for_each(|host| wait_entries(host, &[], true))?;
         cluster.run(renew, true)?;
@@ -197,7 +198,7 @@ fn entries_stay_in_force_while_the_ca_key_is_added_replaced_and_removed() -> Res
         let revocation = format!("revocation/{}", third.peer_name()?);
         cluster.hosts[0].wait_reaches(&["host2", "host3"], SOON)?;
         cluster.follow(REVOKE_HOST)?;
-        wait_refused(&third, "has revoked")?;
+        wait_refused(&third, "revoked")?;
         wait_entries(&cluster.hosts[1], &[&revocation], false)?;
 
         fs::rename(&key, &old)?;
@@ -212,7 +213,7 @@ fn entries_stay_in_force_while_the_ca_key_is_added_replaced_and_removed() -> Res
         cluster.follow(REMOVE_CA)?;
         third.terminate()?;
         cluster.join(&mut third)?;
-        wait_refused(&third, "has revoked")?;
+        wait_refused(&third, "revoked")?;
         cluster.hosts.iter().try_for_each(|host| wait_entries(host, &[&revocation], false))
     })
 }

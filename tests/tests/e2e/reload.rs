@@ -74,7 +74,13 @@ fn rotate(scheme: &str, settings: impl Fn(&Host) -> String) -> Result<()> {
 
         let rotated = &mut hosts[..3];
         rotated.iter_mut().try_for_each(|host| reload(host, "secret", &format!("{new}\n{old}")))?;
-        rotated.iter().try_for_each(|host| wait_problem(host, "still used by host4"))?;
+        for host in &*rotated {
+            let lags = |one: &weft_api::Problem| {
+                one.code == weft_api::Code::RotationUnfinished && one.subject == "host4"
+            };
+            let is_named = || Ok(weft_tests::problems::in_status(host)?.iter().any(lags));
+            deadline::until_true("only host4 has the old secret", SOON, is_named)?;
+        }
         rotated.iter_mut().try_for_each(|host| reload(host, "secret", &new))?;
         hosts[0].wait_reaches(&["host2", "host3"], SOON)?;
         ensure!(!reaches(pairs[3].0, pairs[3].1)?, "the retired secret still works");
@@ -87,6 +93,18 @@ fn rotate(scheme: &str, settings: impl Fn(&Host) -> String) -> Result<()> {
         }
         reload(&mut hosts[3], "secret", &new)?;
         wait_reaches(pairs[3].0, pairs[3].1, SOON).map(drop)
+    })
+}
+
+#[test]
+fn the_remedy_finishes_a_rotation() -> Result<()> {
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        let [old, new] = [host.expect(&["secret", "generate"])?, host.expect(&["secret", "generate"])?];
+        launch(&mut host, &format!("{new}\n{old}"), "")?;
+        host.wait_answers()?;
+        fs::write(file(&host, "secret"), new)?;
+        weft_tests::problems::follow_remedy(&host, &[], weft_api::Code::RotationUnfinished).map(drop)
     })
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weft_tests::host::{attach_each, mesh, peer};
+use weft_tests::problems::{Code, wait_problem};
 use weft_tests::traffic::{Echo, Flow, wait_reaches};
 use weft_tests::{Host, deadline, ensure_in_time, scenario};
 
@@ -63,9 +64,9 @@ fn a_cluster_gets_a_secret_and_later_another_while_its_containers_talk() -> Resu
         let mut late = fabric.host("late")?;
         late.set_secret("the first");
         late.launch(&[&hosts[0].address().to_string()])?;
-        late.wait_status("a refusal", 10 * SECOND, |status| {
-            status["connections"][0]["error"].as_str().is_some_and(|error| error.contains("secrets differ"))
-        })?;
+        let problem = wait_problem(&late, Code::SecretMismatch)?;
+        ensure!(problem.subject == format!("{}:6783", hosts[0].address()), "{problem:?}");
+        ensure!(late.status()?["connections"][0]["error_code"] == "other-secret");
         Ok(())
     })
 }

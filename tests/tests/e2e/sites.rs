@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::host::{attach_each, connection, peer, relays, settle};
+use weft_tests::problems::{Code, in_status, wait_problem};
 use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{
     Copies, Echo, Flow, TcpFlow, multicast, pattern, tcp_round_trip, udp_round_trip, wait_reaches,
@@ -73,7 +74,7 @@ fn launch(hosts: &mut [Host], gateways: usize, far: &[String]) -> Result<()> {
 fn wait_problems(host: &Host, wanted: impl Fn(&[String]) -> bool) -> Result<()> {
     let holds = |status: &serde_json::Value| {
         let problems = status["problems"].as_array().into_iter().flatten();
-        wanted(&problems.map(|line| format!("{} {}", line["message"], line["advice"])).collect::<Vec<_>>())
+        wanted(&problems.map(|line| format!("{} {}", line["message"], line["remedy"])).collect::<Vec<_>>())
     };
     host.wait_status("it says what is true", 60 * SECOND, holds).map(drop)
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::host::{self, peer};
+use weft_tests::problems::{Code, relaunching, wait_ended, wait_problem};
 use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{self, Copies, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, scenario};
@@ -18,12 +19,31 @@ fn in_use(fabric: &Fabric, host: &mut Host, container: &str) -> Result<Container
     Ok(container)
 }
 
-/// Waits until a router reports a split, as a problem that names the cure. Returns its status.
+/// Waits until a router reports a split in which neither side is the stray. Returns its status.
 fn reports_split(host: &Host) -> Result<Value> {
+    wait_problem(host, Code::OtherCluster)?;
     host.wait_status("it reports the split", Duration::from_secs(20), |status| {
-        status["ipam"]["state"] == "split"
-            && status["ready"] == true
-            && status["problems"].to_string().contains("`weft reset`")
+        status["ipam"]["state"] == "split" && status["ready"] == true
+    })
+}
+
+#[test]
+fn a_stray_host_is_told_to_start_afresh_and_the_cluster_to_change_nothing() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        host::mesh(&mut hosts, &[])?;
+        hosts[0].allocated("first")?;
+        let mut stray = fabric.host("stray")?;
+        let _container = in_use(fabric, &mut stray, "c1")?;
+        let member = hosts[0].address().to_string();
+        stray.terminate()?;
+        stray.launch(&[&member])?;
+        let seen = wait_problem(&hosts[0], Code::OtherCluster)?;
+        ensure!(!seen.is_error() && seen.subject == "stray", "{seen:?}");
+        ensure!(seen.message.contains(&stray.address().to_string()), "{seen:?}");
+        relaunching::follow_remedy(&mut stray, &[&member], Code::StrayHost)?;
+        stray.wait_reaches(&["host1", "host2"], Duration::from_secs(20))?;
+        wait_ended(&hosts[0], Code::OtherCluster)
     })
 }
 

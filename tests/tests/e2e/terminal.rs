@@ -156,7 +156,7 @@ fn three_hosts_and_what_stops_frames_between_them() -> Result<()> {
         transcript.shows(host, "weft status", BOTH_DATAPATHS)?;
         stop(&machines[2])?;
         host.run("until ./weft status | grep 'host3 *none *-'; do sleep 0.1; done", "")?;
-        transcript.shows(host, "weft status", "does not answer (Connection refused)")?;
+        transcript.shows(host, "weft status", "(Connection refused)")?;
         transcript.shows(host, "weft peer remove host3", "")?;
         transcript.shows(host, "cat /var/log/weft.log", "")?;
         transcript.finish()

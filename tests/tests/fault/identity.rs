@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::host::{attach_each, connection, mesh, reachable, wait_all_on};
+use weft_tests::problems::{Code, relaunching, wait_problem};
 use weft_tests::traffic::{Pinger, wait_reaches};
 use weft_tests::{Host, deadline, scenario};
 
@@ -48,8 +49,7 @@ fn b6_a_cloned_state_directory_is_refused_by_all_says_so_and_the_first_does_not_
         twin.launch(&peers.iter().map(String::as_str).collect::<Vec<_>>())?;
         let refused_by_all = |status: &serde_json::Value| {
             let all = status["connections"].as_array().cloned().unwrap_or_default();
-            all.len() == peers.len()
-                && all.iter().all(|one| one["error"].as_str().is_some_and(|error| error.contains(CLONED)))
+            all.len() == peers.len() && all.iter().all(|one| one["error_code"] == "cloned")
         };
         twin.wait_status("refused by all as a clone", REFUSED, refused_by_all)?;
         let took = begin.elapsed();
@@ -91,9 +91,7 @@ fn b6_a_clone_gets_no_addresses_and_no_keys_even_when_the_original_restarts() ->
         // The clone starts more often than the original, and so has the higher incarnation.
         for is_last in [false, false, true] {
             twin.launch(&[&peer])?;
-            twin.wait_status("refused", SOON, |status| {
-                status["problems"].to_string().contains("weft reset")
-            })?;
+            wait_problem(&twin, Code::ClonedIdentity)?;
             ensure!(twin.status()?["ready"] == false);
             if !is_last {
                 twin.kill()?;
@@ -109,8 +107,7 @@ fn b6_a_clone_gets_no_addresses_and_no_keys_even_when_the_original_restarts() ->
         deadline::throughout("the original stays ready", Duration::from_secs(2), || {
             Ok(hosts[0].status()?["ready"] == true && twin.status()?["ready"] == false)
         })?;
-        twin.expect(&["reset", "--force"])?;
-        twin.launch(&[&peer])?;
+        relaunching::follow_remedy(&mut twin, &[&peer], Code::ClonedIdentity)?;
         twin.wait_reaches(&["host1", "host2"], SOON)?;
         let traffic = traffic.finish()?;
         ensure!(traffic.lost() == 0, "from the original: {traffic}");

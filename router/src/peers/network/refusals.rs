@@ -1,7 +1,7 @@
 //! What to do when a router answers, but one of the two refuses the other.
 
 use weft_api::{Code, DialError, Installation, Problem, Remedy, Severity};
-use weft_gossip::{ConnectionError, HelloError, PeerName, Refusal};
+use weft_gossip::{ConnectionError, ConnectionView, HelloError, PeerName, Refusal};
 
 use super::Network;
 use super::doctor::list;
@@ -102,6 +102,16 @@ impl Network {
         }
     }
 
+    /// Returns the end of a remedy for a target at which the wrong router may answer.
+    pub(super) fn unless_mistaken(&self, target: &str) -> String {
+        match self.settings.host.installation {
+            Installation::DaemonSet { .. } => String::new(),
+            Installation::Service | Installation::Manual { .. } => {
+                format!(". If {target} is the wrong address, run `weft peer forget {target}`")
+            }
+        }
+    }
+
     /// Reports a router of another site that has recently dialled this one in vain.
     pub(super) fn refused_site_problem(&self) -> Option<Problem> {
         let mut refusals = self.mesh.refusals();
@@ -161,7 +171,7 @@ impl Network {
         let condition = "if this host is meant to be in that cluster";
         let error =
             |code, remedy: Remedy| Problem::error(code, names.join(", "), text, remedy).about(&foreign);
-        Some(match (members.is_empty(), are_several) {
+        let mut problem = match (members.is_empty(), are_several) {
             // The config of a service names its cluster, so a reset would not move it.
             (true, true) if host.installation == Installation::Service => {
                 error(Code::StrayHost, format!("{condition}, {move_host}").into())
@@ -175,6 +185,15 @@ impl Network {
                 let remedy = format!("to join them, give up one cluster: on each of its hosts, {move_host}");
                 error(Code::OtherCluster, remedy.into())
             }
-        })
+        };
+        let is_foreign = |view: &ConnectionView| {
+            view.target && view.error.as_ref().map(dial_error) == Some(DialError::OtherCluster)
+        };
+        if let Some(view) =
+            self.mesh.connections().find(is_foreign).filter(|_| problem.remedy.commands.is_empty())
+        {
+            problem.remedy.text += &self.unless_mistaken(&view.address);
+        }
+        Some(problem)
     }
 }

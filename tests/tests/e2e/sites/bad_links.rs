@@ -49,8 +49,8 @@ fn data_centre_and_office(fabric: &Fabric) -> Result<(Vec<Host>, Vec<Container>,
     Ok((hosts, containers, wan))
 }
 
-/// Impairs the active gateway's link. All routers must avoid it within `limit`, and report it with these `words`.
-fn is_avoided(place: fn(Ipv4Addr) -> Scope, trouble: Impairment, limit: Duration, words: &str) -> Result<()> {
+/// Impairs the active gateway's link. All routers must avoid it within `limit`, and report it.
+fn is_avoided(place: fn(Ipv4Addr) -> Scope, trouble: Impairment, limit: Duration) -> Result<()> {
     scenario(|fabric| {
         let (hosts, containers, wan) = data_centre_and_office(fabric)?;
         let _stream = Stream::start(&containers[2], &containers[4], 20 * MILLISECOND)?;
@@ -71,10 +71,11 @@ fn is_avoided(place: fn(Ipv4Addr) -> Scope, trouble: Impairment, limit: Duration
             Ok(true)
         })?;
         for host in [bad, &hosts[2], &hosts[4]] {
-            wait_problems(
-                host,
-                |lines| matches!(lines, [line] if line.contains(bad.name()) && line.contains(words)),
-            )?;
+            let is_it = |one: &weft_api::Problem| {
+                one.code == Code::LinkDegraded && one.subject.starts_with(bad.name())
+            };
+            let holds = || Ok(matches!(&in_status(host)?[..], [one] if is_it(one)));
+            deadline::until_true("only the link is reported", 60 * SECOND, holds)?;
         }
         ensure!(
             Counters::of(bad)?.sum(r#"weft_bad_link{site="west",to="west1"}"#) > 0.0,
@@ -86,22 +87,17 @@ fn is_avoided(place: fn(Ipv4Addr) -> Scope, trouble: Impairment, limit: Duration
 
 #[test]
 fn a_gateway_that_loses_fifteen_per_cent_is_avoided_within_ten_seconds() -> Result<()> {
-    is_avoided(Scope::Uplink, Impairment::losing(150), 10 * SECOND, "% packet loss")
+    is_avoided(Scope::Uplink, Impairment::losing(150), 10 * SECOND)
 }
 
 #[test]
 fn a_gateway_that_loses_only_what_comes_in_is_avoided() -> Result<()> {
-    is_avoided(Scope::Towards, Impairment::losing(150), 30 * SECOND, "% packet loss")
+    is_avoided(Scope::Towards, Impairment::losing(150), 30 * SECOND)
 }
 
 #[test]
 fn a_gateway_that_has_become_slow_is_avoided() -> Result<()> {
-    is_avoided(
-        Scope::Uplink,
-        Impairment { delay: 100 * MILLISECOND, ..Impairment::default() },
-        45 * SECOND,
-        "much slower",
-    )
+    is_avoided(Scope::Uplink, Impairment { delay: 100 * MILLISECOND, ..Impairment::default() }, 45 * SECOND)
 }
 
 #[test]
@@ -117,9 +113,8 @@ fn frames_go_through_a_third_site_while_the_only_link_between_two_is_lossy() -> 
         let containers = attach_each(fabric, &hosts)?;
         let _stream = Stream::start(&containers[0], &containers[1], 20 * MILLISECOND)?;
         wan.disturb(Scope::Between(0, 1), Impairment::losing(150));
-        wait_problems(&hosts[0], |lines| {
-            lines.iter().any(|line| line.contains("west1 in site west has about"))
-        })?;
+        let problem = wait_problem(&hosts[0], Code::LinkDegraded)?;
+        ensure!(problem.subject == "east1, west1", "{problem:?}");
         deadline::until_true("the detour is taken", 20 * SECOND, || {
             Ok(relays(&hosts[0], &hosts[1])? == ["north1"])
         })?;

@@ -5,8 +5,12 @@ use weft_tests::wan::{Impairment, Scope};
 
 use super::*;
 
-fn names_only_the_link(lines: &[String], site: &str) -> bool {
-    matches!(lines, [line] if line.contains(&format!("the link to site {site} is down")) && !line.contains("remove"))
+/// Waits until a host's only problem has this code, is about this site, and has no command.
+fn wait_only(host: &Host, code: Code, site: &str) -> Result<()> {
+    let is_it =
+        |one: &weft_api::Problem| one.code == code && one.subject == site && one.remedy.commands.is_empty();
+    let holds = || Ok(matches!(&in_status(host)?[..], [one] if is_it(one)));
+    deadline::until_true(&format!("only {code}"), 60 * SECOND, holds).map(drop)
 }
 
 #[test]
@@ -20,8 +24,9 @@ fn a_spoke_that_is_cut_off_is_one_problem_everywhere_and_leaves_no_trace() -> Re
         settle(&mut hosts)?;
         wan.disturb(Scope::Site(2), Impairment::cut());
         for host in &hosts[..3] {
-            wait_problems(host, |lines| names_only_the_link(lines, "north"))?;
+            wait_only(host, Code::SiteUnreachable, "north")?;
         }
+        wait_problem(&hosts[0], Code::SiteUnreachable)?;
         ensure!(Counters::of(&hosts[0])?.sum("weft_site_reachable") == 1.0, "no alert would name it");
         let refused = hosts[2].weft(&["peer", "remove", "north2"])?;
         ensure!(refused.stderr.contains("the whole site north is unreachable"), "{refused:?}");
@@ -44,7 +49,7 @@ fn a_link_that_is_cut_in_one_direction_is_one_problem_also_after_a_restart_of_it
         hosts[2].terminate()?;
         hosts[2].launch(&["--site", "west", "--gateway"])?;
         for (host, site) in hosts.iter().zip(["west", "west", "east", "east"]) {
-            wait_problems(host, |lines| names_only_the_link(lines, site))?;
+            wait_only(host, Code::SiteUnreachable, site)?;
         }
         Ok(())
     })
@@ -79,12 +84,10 @@ fn a_path_that_is_too_small_for_quic_is_named_in_either_direction() -> Result<()
     scenario(|fabric| {
         let (mut hosts, wan) = build(fabric, &[("east", 1), ("west", 1)])?;
         let east = targets(&wan, &hosts[..1]);
-        let names_the_size =
-            |lines: &[String]| lines.iter().any(|line| line.contains("the 1228 bytes that QUIC needs"));
         hosts[1].netns().ip("link set eth1 mtu 1200")?;
         launch(&mut hosts[..1], 1, &[])?;
         launch(&mut hosts[1..], 1, &east)?;
-        wait_problems(&hosts[1], names_the_size)?;
+        wait_problem(&hosts[1], Code::PathTooSmall)?;
         hosts[1].netns().ip("link set eth1 mtu 1500")?;
         settle(&mut hosts)?;
         let _containers = attach_each(fabric, &hosts)?;
@@ -93,6 +96,6 @@ fn a_path_that_is_too_small_for_quic_is_named_in_either_direction() -> Result<()
         kernel::drop_arriving(hosts[1].netns(), "meta length > 1100")?;
         hosts[0].terminate()?;
         launch(&mut hosts[..1], 1, &[])?;
-        wait_problems(&hosts[1], |lines| names_the_size(lines) && names_only_the_link(lines, "east"))
+        wait_only(&hosts[1], Code::PathTooSmall, "east")
     })
 }

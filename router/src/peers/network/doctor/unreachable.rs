@@ -200,7 +200,8 @@ fn removal_remedy(network: &Network, peers: &[PeerName], electorate: Electorate)
 fn target_problem(network: &Network, dial: &ConnectionView) -> Option<Problem> {
     let address = &dial.address;
     let error = dial.error.as_ref()?;
-    if let Some(problem) = refused(network, address, &[dial]) {
+    if let Some(mut problem) = refused(network, address, &[dial]) {
+        problem.remedy.text += &network.unless_mistaken(address);
         // During a rotation, the first dial may try the wrong one of this router's secrets.
         return Some(problem).filter(|_| dial.unreachable || *error != ConnectionError::Secret);
     }
