@@ -148,7 +148,7 @@ impl Datapaths {
     }
 
     /// Handles VXLAN becoming available or unavailable in the local kernel.
-    pub fn handle_kernel(&mut self, ready: Result<(), String>, now: Instant) {
+    pub(crate) fn handle_kernel(&mut self, ready: Result<(), String>, now: Instant) {
         if self.local.kernel != ready {
             self.local.kernel = ready;
             self.offer_changed(now);
@@ -156,7 +156,7 @@ impl Datapaths {
     }
 
     /// Handles a change of the NIC for native routing. An error gives the reason why native routing is unavailable.
-    pub fn handle_native(&mut self, nic: Result<Nic, String>, now: Instant) {
+    pub(crate) fn handle_native(&mut self, nic: Result<Nic, String>, now: Instant) {
         if self.local.native.as_ref() != Some(&nic) {
             self.local.native = Some(nic);
             self.offer_changed(now);

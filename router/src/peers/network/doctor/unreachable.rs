@@ -127,7 +127,11 @@ fn peer_problem(
     electorate: Electorate,
 ) -> Problem {
     let name = &record.nickname;
-    if let Some(problem) = refused(network, name, dials) {
+    if let Some(mut problem) = refused(network, name, dials) {
+        if problem.code == Code::SecretMismatch {
+            problem.remedy.text +=
+                ". If another host has taken over the address, use `weft peer remove` instead";
+        }
         return problem;
     }
     let failed = dials.iter().find_map(|dial| Some((&dial.address, dial.error.as_ref()?)));
