@@ -119,7 +119,7 @@ fn only_a_majority_removes_a_dead_host_and_its_addresses_wait_for_the_host_that_
         hosts[4].kill()?;
         fabric.silence(&hosts[3])?;
         hosts[3].wait_reaches(&[], limit)?;
-        let problem = weft_tests::problems::wait_problem(&hosts[3], weft_api::Code::PeerUnreachable)?;
+        let problem = wait_problem(&hosts[3], Code::PeerUnreachable)?;
         ensure!(problem.remedy.commands[0].argv.contains(&"--force".to_owned()), "{problem:?}");
         let refused = hosts[3].weft(&["peer", "remove", "host5"])?;
         ensure!(refused.code == 4 && refused.stderr.contains("--force"), "{refused:?}");
