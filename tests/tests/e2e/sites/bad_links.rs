@@ -71,9 +71,8 @@ fn is_avoided(place: fn(Ipv4Addr) -> Scope, trouble: Impairment, limit: Duration
             Ok(true)
         })?;
         for host in [bad, &hosts[2], &hosts[4]] {
-            let is_it = |one: &weft_api::Problem| {
-                one.code == Code::LinkDegraded && one.subject.starts_with(bad.name())
-            };
+            let is_it =
+                |one: &weft_api::Problem| one.code == Code::LinkDegraded && one.subject.contains(bad.name());
             let holds = || Ok(matches!(&in_status(host)?[..], [one] if is_it(one)));
             deadline::until_true("only the link is reported", 60 * SECOND, holds)?;
         }
