@@ -78,6 +78,32 @@ impl Error {
         self
     }
 
+    /// Returns what the failed operation concerns.
+    pub(crate) fn object(&self) -> &str {
+        match self {
+            Self::Refused { object, .. }
+            | Self::Conflict { object, .. }
+            | Self::Kernel { object, .. }
+            | Self::Timeout { object, .. }
+            | Self::NotConverged { first: object, .. } => object,
+        }
+    }
+
+    /// Says what ends this failure of an operation that the router repeats.
+    pub(crate) fn remedy(&self) -> &'static str {
+        match self {
+            Self::Conflict { .. } => {
+                "find the program that has made it, and remove it there; the router keeps trying"
+            }
+            Self::NotConverged { .. } => {
+                "tell that program, often a network manager, to leave Weft's interfaces and rules alone"
+            }
+            Self::Refused { .. } | Self::Kernel { .. } | Self::Timeout { .. } => {
+                "remove that cause; the router keeps trying, and `weft doctor --plan` shows what is missing"
+            }
+        }
+    }
+
     /// Returns the errno, if there is one.
     pub fn errno(&self) -> Option<i32> {
         match self {

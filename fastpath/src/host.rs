@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
+use weft_problem::{Code, Command, Host, Problem, Remedy};
 
 use crate::firewall::host_rules::HostRules;
 use crate::link::desired::Desired;
 use crate::names::BridgeName;
-use crate::problem::Problem;
 
 mod capacity;
 pub(crate) mod io;
@@ -22,6 +22,8 @@ pub(crate) mod support;
 /// What a router requires of its host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Needs {
+    /// The host, for remedies.
+    host: Host,
     bridge: BridgeName,
     /// The ranges from which containers get their addresses.
     ranges: BTreeSet<IpNet>,
@@ -38,8 +40,9 @@ pub struct Needs {
 
 impl Needs {
     /// Derives the requirements from the desired links and firewall rules.
-    pub fn of(links: &Desired, rules: &HostRules) -> Self {
+    pub fn of(host: &Host, links: &Desired, rules: &HostRules) -> Self {
         Self {
+            host: host.clone(),
             bridge: links.bridge.clone(),
             ranges: links.ranges.clone(),
             addresses: links.addresses.clone(),
@@ -52,8 +55,9 @@ impl Needs {
     }
 
     /// Returns the requirements to check before a router is launched: no host route may overlap the container ranges.
-    pub fn before_launch(bridge: BridgeName, ranges: BTreeSet<IpNet>) -> Self {
+    pub fn before_launch(host: Host, bridge: BridgeName, ranges: BTreeSet<IpNet>) -> Self {
         Self {
+            host,
             bridge,
             ranges,
             addresses: BTreeSet::new(),
@@ -77,14 +81,16 @@ impl Needs {
     /// Returns the warning for an address that another program has added to the bridge.
     pub(crate) fn foreign_address(&self, address: IpNet) -> Problem {
         let bridge = &self.bridge;
+        let delete =
+            Command::local(["ip", "address", "delete", &address.to_string(), "dev", bridge.as_str()]);
         Problem::warning(
+            Code::ForeignAddress,
+            address,
             format!(
                 "another program added the address {address} to the bridge {bridge}: it exposes this host to all \
                  containers, and may conflict with a container's address"
             ),
-            format!(
-                "remove it with `ip address delete {address} dev {bridge}`; use `weft expose` to give the host an address"
-            ),
+            Remedy::new("remove it; if the host needs an address there, use `weft expose`").with(delete),
         )
     }
 }

@@ -93,7 +93,7 @@ pub use native::{NativeRouting, Nic};
 pub use policy::io::InterfaceDiscovery;
 pub use policy::secondary::{BridgePort, SecondaryInterface, SecondaryInterfaces};
 pub use policy::{Enforcement, Grant, LINK_LOCAL_MULTICAST, Marks, Member, Permits};
-pub use problem::{Component, Problem, Problems};
+pub use problem::{Component, Problems};
 pub use uplink::{Underlay, UplinkPort};
 pub use vip::io::{Listener, VipKeeper, VipSockets};
 pub use vxlan::filter::{Filter, Inbound};

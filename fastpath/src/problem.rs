@@ -1,6 +1,8 @@
-//! Problems with a host's kernel state, each with advice for the administrator.
+//! The problems of a host's kernel state, by component.
 
 use std::collections::BTreeMap;
+
+use weft_problem::{Code, Problem};
 
 use crate::error::Error;
 
@@ -51,7 +53,7 @@ pub enum Component {
 }
 
 impl Component {
-    /// Returns the component's name, as shown by `weft doctor` and in metrics.
+    /// Returns the component's name, as shown in the log and in metrics.
     pub fn name(self) -> &'static str {
         match self {
             Self::Bridge | Self::Fdb | Self::OtherAddresses => "bridge",
@@ -89,32 +91,9 @@ impl Component {
     }
 }
 
-/// One problem, as `weft status` and `weft doctor` report it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
-    /// What is wrong.
-    pub what: String,
-    /// How to fix it, with the command if there is one.
-    pub advice: String,
-    /// True for an error; false for a warning, which means that containers may still work.
-    pub is_serious: bool,
-}
-
-impl Problem {
-    /// Creates a problem that keeps containers from working.
-    pub fn error(what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { what: what.into(), advice: advice.into(), is_serious: true }
-    }
-
-    /// Creates a problem that may keep containers from working.
-    pub fn warning(what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { is_serious: false, ..Self::error(what, advice) }
-    }
-}
-
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
-        Self::error(error.to_string(), "`weft doctor --plan` shows what is missing; the router keeps trying")
+        Self::error(Code::KernelFailed, error.object(), error.to_string(), error.remedy())
     }
 }
 
@@ -132,14 +111,6 @@ impl Problems {
     /// Returns the first problem of a component.
     pub fn of(&self, component: Component) -> Option<&Problem> {
         self.0.get(&component)?.first()
-    }
-
-    /// Checks that a component has no problems.
-    ///
-    /// # Errors
-    /// Returns the description of its first problem.
-    pub fn check(&self, component: Component) -> Result<(), String> {
-        self.of(component).map_or(Ok(()), |problem| Err(problem.what.clone()))
     }
 
     /// Returns all problems.

@@ -237,7 +237,7 @@ impl Containers {
     pub(crate) fn handle_attached(
         &mut self,
         call: CallId,
-        result: Result<(), String>,
+        result: Result<(), ApiError>,
         addresses: &mut Addresses,
         now: Instant,
     ) -> Result<AttachReply, ApiError> {
@@ -245,12 +245,12 @@ impl Containers {
         let (key, answer) = self.connecting.remove(&call).ok_or_else(detached)?;
         let attachment = self.attachments.get_mut(&key).ok_or_else(detached)?;
         if attachment.is_connected {
-            result.map_err(ApiError::failed)?;
+            result?;
             return Ok(AttachReply::Existing(answer));
         }
         if let Err(error) = result {
             self.forget(&key, addresses, now);
-            return Err(ApiError::failed(error));
+            return Err(error);
         }
         attachment.is_connected = true;
         // A new link is up, even if its address has lost in the meantime.

@@ -179,13 +179,8 @@ impl Daemon {
         };
         let Parts { node, desired, prober, data, events } = parts;
         let HostResources { claim, fastpath, transport, servers, taken, mtu, .. } = resources;
-        let listening = Listening {
-            listen: config.listen,
-            ports: config.ports,
-            sleeve: config.sleeve,
-            fastpath: config.fastpath,
-            taken,
-        };
+        let listening =
+            Listening { listen: config.listen, ports: config.ports, sleeve: config.sleeve, taken };
         let store = Writer::spawn(store).context("cannot start the state writer thread")?;
         let name_server = name_server(&config).context("cannot start the DNS server")?;
         let firewalls = FirewallWatch::spawn(&config, &desired)
@@ -384,7 +379,7 @@ impl Daemon {
         match self.callers.take_descriptors(call) {
             Some(descriptors) => self.send_job(Job::Connect(call, link, descriptors)),
             None => {
-                let result = Err("the attach request has no namespace file descriptors".to_owned());
+                let result = Err(ApiError::failed("the attach request has no namespace file descriptors"));
                 self.node.handle_kernel(KernelReport::Attached(call, result), clock::now());
             }
         }
@@ -523,7 +518,7 @@ impl Parts {
         let mut status = KernelStatus::default();
         reconciler::apply(&mut resources.fastpath, &desired, &Changed::everything(), &mut status).await;
         if !resources.has_containers {
-            status.problems.check(Component::Bridge).map_err(anyhow::Error::msg)?;
+            status.check(Component::Bridge).map_err(anyhow::Error::msg)?;
         }
         ensure!(status.links.is_some(), "cannot list the network interfaces");
         let range = config.range.filter(|_| config.native_routing.is_some());

@@ -279,7 +279,7 @@ impl Node {
     }
 
     /// Answers an attach call after the reconciler has created the link, or has failed to.
-    fn finish_attach(&mut self, call: CallId, result: Result<(), String>, now: Instant) {
+    fn finish_attach(&mut self, call: CallId, result: Result<(), ApiError>, now: Instant) {
         if result.is_err() {
             self.observed.kernel_failure("attach");
         }
@@ -310,7 +310,7 @@ impl Node {
             self.peers.network.forwarding.datapaths.handle_native(nic, now);
         }
         self.handle_other_interfaces(&status.others);
-        self.local.vips.set_nics(status.nics.take(), status.problems.check(Component::VipRules).err());
+        self.local.vips.set_nics(status.nics.take(), status.check(Component::VipRules).err());
         let links = status.links.take();
         for (call, answer) in self.updates.applied(status, || self.local.policies.resolved().caveats()) {
             self.reply(call, answer, now);

@@ -13,9 +13,12 @@ eventually() { # COMMAND...
     sleep 0.5
   done
 }
-status() { { "$weft" status || true; } | tr -s '\n ' ' '; }
-says_full() { [[ $(status) = *'neighbour table is full'* ]]; }
-says_room() { [[ $(status) != *'neighbour table is full'* ]]; }
+# Prints the command for a full neighbour table, if the router has one.
+remedy() {
+  "$weft" status -o json | tr -d ' \n' | sed -n 's/.*"argv":\["sysctl","-w","\([^"]*gc_thresh3[^"]*\)"\].*/sysctl -w \1/p'
+}
+says_full() { [ -n "$(remedy)" ]; }
+says_room() { "$weft" status -o json >/dev/null && [ -z "$(remedy)" ]; }
 refused() { awk 'NR == 2 { print $NF }' /proc/net/stat/arp_cache; }
 
 "$weft" launch --state-dir /run/neighbours 2>/run/neighbours.log &
@@ -41,8 +44,7 @@ ip netns exec greedy setpriv --reuid 65534 perl -MSocket -e '
 eventually says_full
 echo "ok      a container without rights fills the neighbour table without sending a frame, and the router says so"
 
-# shellcheck disable=SC2016
-$(status | sed -n 's/.*`\(sysctl -w [^`]*gc_thresh3[^`]*\)`.*/\1/p')
+eval "$(remedy)"
 eventually says_room
 before=$(refused)
 ip netns exec web ping -q -c 3 "$db" >/dev/null

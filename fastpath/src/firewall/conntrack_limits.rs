@@ -30,10 +30,10 @@ use weft_nftables::builder::{Hook, IpVersion, goto, is, rule, within};
 use weft_nftables::{
     Chain, CtKey, Element, Expression, Family, Key, Limit, Meta, Set, Table, TableChange, TableId,
 };
+use weft_problem::{Code, Command, Problem, Remedy};
 
 use crate::drops::{Blame, reason, with_counters};
 use crate::names::BridgeName;
-use crate::problem::Problem;
 
 const WHAT: &str = "conntrack limits";
 /// The hook priority of the chain: just after conntrack (-200), and before DNAT.
@@ -53,6 +53,14 @@ const ADDRESSES: u32 = Set::GROWING;
 pub struct ConntrackLimits {
     /// The size of the conntrack table (`nf_conntrack_max`).
     entries: u32,
+}
+
+/// Returns the warning about a conntrack table that is too small with this many `entries`.
+pub(crate) fn conntrack_problem(entries: u64, message: String) -> Problem {
+    let name = "net.netfilter.nf_conntrack_max";
+    let text = "unless `conntrack -L` shows a flood, enlarge the table, and persist that in /etc/sysctl.d";
+    let enlarge = Command::local(["sysctl", "-w", &format!("{name}={}", entries * 4)]);
+    Problem::warning(Code::Sysctl, name, message, Remedy::new(text).with(enlarge))
 }
 
 impl ConntrackLimits {
@@ -76,15 +84,12 @@ impl ConntrackLimits {
 
     /// Returns the warning that the limits are in effect.
     pub fn warning(self) -> Problem {
-        let (open, rate, larger) = (self.open(), self.per_second(), u64::from(self.entries) * 4);
-        Problem::warning(
-            format!(
-                "the conntrack table is filling up: each container is limited to {open} more connections and {rate} new connections per second"
-            ),
-            format!(
-                "list the entries with `conntrack -L`, or enlarge the table with `sysctl -w net.netfilter.nf_conntrack_max={larger}`"
-            ),
-        )
+        let message = format!(
+            "the conntrack table is filling up: each container is limited to {} more connections and {} new connections per second",
+            self.open(),
+            self.per_second()
+        );
+        conntrack_problem(self.entries.into(), message)
     }
 
     fn table(self, bridge: &BridgeName, other_addresses: &BTreeSet<IpAddr>) -> Table {

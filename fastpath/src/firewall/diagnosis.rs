@@ -14,9 +14,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_nftables::trace::{Dropped, Hook, Packet, Transport};
+use weft_problem::{Code, Command, Problem, Remedy, Severity};
 
 use crate::names::BridgeName;
-use crate::problem::Problem;
 pub(crate) use flows::{Flow, HostView, Route, flows};
 
 /// The traffic that the host's firewalls must allow.
@@ -24,6 +24,8 @@ pub(crate) use flows::{Flow, HostView, Route, flows};
 pub struct NeededTraffic {
     /// The bridge.
     pub bridge: BridgeName,
+    /// The command that gives the host an address on the bridge; `None` without a range to take it from.
+    pub expose: Option<Command>,
     /// The container networks, one for each IP version.
     pub networks: Vec<IpNet>,
     /// The host's own addresses on the bridge.
@@ -75,35 +77,52 @@ fn protocol(transport: Transport) -> &'static str {
 
 /// Returns a problem for each chain that drops any of `flows`. `trace` returns where a packet is dropped.
 pub(crate) fn diagnose(
-    bridge: &BridgeName,
+    needs: &NeededTraffic,
     flows: &[Flow],
     mut trace: impl FnMut(&Packet, &[Hook]) -> io::Result<Vec<Dropped>>,
 ) -> io::Result<Vec<Problem>> {
-    let mut found: BTreeMap<String, (BTreeSet<Purpose>, BTreeSet<String>)> = BTreeMap::new();
+    let mut found: BTreeMap<String, Blocked> = BTreeMap::new();
     for flow in flows {
         for dropped in trace(&flow.packet, flow.hooks())? {
             let with_route = trace(&Packet { has_route_back: true, ..flow.packet.clone() }, flow.hooks())?;
-            let (purposes, commands) = found.entry(advice::chain(&dropped)).or_default();
-            purposes.insert(flow.purpose);
-            commands.insert(match with_route.iter().any(|still| still.base == dropped.base) {
-                true => advice::command(bridge, flow, &dropped),
-                // The packet passes once a return route exists, so a reverse path check dropped it. `weft expose`
-                // gives the host a route to the containers.
-                false => "weft expose".to_owned(),
-            });
+            // If the packet passes once a return route exists, a reverse path check has dropped it. `weft expose`
+            // gives the host a route to the containers.
+            let lacks_route = with_route.iter().all(|still| still.base != dropped.base);
+            let commands = match needs.expose.clone().filter(|_| lacks_route) {
+                Some(expose) => vec![expose],
+                None => advice::commands(&needs.bridge, flow, &dropped),
+            };
+            let blocked = found.entry(advice::chain(&dropped)).or_default();
+            blocked.purposes.insert(flow.purpose);
+            for command in commands {
+                if !blocked.commands.contains(&command) {
+                    blocked.commands.push(command);
+                }
+            }
         }
     }
-    let problems = found.into_iter().map(|(chain, (purposes, commands))| {
+    Ok(found.into_iter().map(|(chain, blocked)| blocked.problem(&chain)).collect())
+}
+
+/// What one chain drops, and the commands that let it pass.
+#[derive(Default)]
+struct Blocked {
+    purposes: BTreeSet<Purpose>,
+    commands: Vec<Command>,
+}
+
+impl Blocked {
+    fn problem(self, chain: &str) -> Problem {
+        let Self { purposes, commands } = self;
         let words: Vec<&str> = purposes.iter().map(|purpose| purpose.words()).collect();
-        Problem {
-            what: format!("{chain} drops packets {}", words.join(", and ")),
-            advice: format!("run `{}`", Vec::from_iter(commands).join(" && ")),
-            // Two kinds of blocked traffic are only warnings. Traffic between routers has fallback paths, and total
-            // failure is reported separately. Published ports may have been blocked on purpose.
-            is_serious: purposes
-                .iter()
-                .any(|purpose| !matches!(purpose, Purpose::Routers | Purpose::Published)),
-        }
-    });
-    Ok(problems.collect())
+        let message = format!("{chain} drops packets {}", words.join(", and "));
+        let text =
+            "unless you block them on purpose, allow them, also in that firewall's saved rules".to_owned();
+        // Two kinds of blocked traffic are only warnings. Traffic between routers has fallback paths, and total
+        // failure is reported separately. Published ports may have been blocked on purpose.
+        let is_minor =
+            purposes.iter().all(|purpose| matches!(purpose, Purpose::Routers | Purpose::Published));
+        let severity = if is_minor { Severity::Warning } else { Severity::Error };
+        Problem { severity, ..Problem::error(Code::FirewallDrops, chain, message, Remedy { text, commands }) }
+    }
 }

@@ -6,7 +6,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::problem::Problem;
+use weft_problem::{Code, Problem};
+
+use super::settings::remedy;
+use crate::firewall::conntrack_limits::conntrack_problem;
 
 /// How long a table is reported as full after its last overflow.
 const REMEMBERED: Duration = Duration::from_secs(60);
@@ -38,13 +41,14 @@ impl NeighbourTable {
         }
         self.full_until.filter(|until| now < *until)?;
         let (limit, larger) = (reading.limit, u64::from(reading.limit.max(1024)) * 8);
+        let name = format!("net.{protocol}.neigh.default.gc_thresh3");
         Some(Problem::error(
+            Code::Sysctl,
+            &name,
             format!(
                 "the kernel's neighbour table is full ({limit} entries, {protocol}): containers lose packets"
             ),
-            format!(
-                "run `sysctl -w net.{protocol}.neigh.default.gc_thresh3={larger}`, and persist it in /etc/sysctl.d"
-            ),
+            remedy(&name, larger),
         ))
     }
 }
@@ -52,9 +56,9 @@ impl NeighbourTable {
 /// Returns a problem if the conntrack table is at least 99 % full. A limit of 0 means unlimited.
 pub(crate) fn connections(count: u64, limit: u64) -> Option<Problem> {
     (limit > 0 && count * 100 >= limit * 99).then(|| {
-        Problem::warning(
+        conntrack_problem(
+            limit,
             format!("the conntrack table is full ({limit} entries): new connections may fail"),
-            format!("list the entries with `conntrack -L`, or enlarge the table with `sysctl -w net.netfilter.nf_conntrack_max={}`", limit * 4),
         )
     })
 }

@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressScope;
 use tokio::time::Instant;
+use weft_problem::Problem;
 
 use super::capacity::{self, NeighbourTable};
 use super::settings::{Nics, needed};
@@ -20,7 +21,6 @@ use crate::io::netlink::{Kernel, all};
 use crate::io::{routes, settings, sys};
 use crate::link::io::{apply, observe};
 use crate::names::BridgeName;
-use crate::problem::Problem;
 use affecting::affecting;
 
 pub use inspector::Inspector;
@@ -61,9 +61,9 @@ impl Prerequisites {
     /// Fails if a netlink request times out, or the kernel rejects a route.
     pub async fn keep_routes(&mut self, needs: &Needs) -> Result<Vec<Problem>, Error> {
         let found = affecting(&self.kernel, needs).await?;
-        let defaults = found
-            .iter()
-            .filter(|route| route.is_default() && route.is_main && route.destination.addr().is_ipv4());
+        let defaults = found.iter().filter(|route| route.is_default() && route.destination.addr().is_ipv4());
+        self.nics.has_default_route = defaults.clone().next().is_some();
+        let defaults = defaults.filter(|route| route.is_main);
         self.nics.outward = defaults.filter_map(|route| route.device.clone()).collect();
         for address in check::missing(needs, &found) {
             routes::add(&self.kernel, self.bridge.as_str(), address).await?;
@@ -76,7 +76,14 @@ impl Prerequisites {
             };
             let device = routes::device_towards(&self.kernel, other).await?;
             if device.as_ref().is_none_or(|device| device != self.bridge.as_str() && device != "lo") {
-                problems.push(check::diverted(needs, address.trunc(), device.as_deref()));
+                // No routing rule helps against a route of the main table.
+                match check::capturing(needs, &found, address.trunc(), other) {
+                    Some(overlap) => {
+                        problems.retain(|problem| problem.subject != overlap.subject);
+                        problems.push(overlap);
+                    }
+                    None => problems.push(check::diverted(needs, address.trunc(), device.as_deref())),
+                }
             }
         }
         Ok(problems)

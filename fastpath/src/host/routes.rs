@@ -1,9 +1,11 @@
 //! Checks the host's routes: the bridge's routes must exist, and no other route may capture container traffic.
 
+use std::net::IpAddr;
+
 use ipnet::IpNet;
+use weft_problem::{Code, Command, Problem, Remedy, Severity};
 
 use super::Needs;
-use crate::problem::Problem;
 
 /// The maximum number of overlapping routes to report. The list is capped because another container network may
 /// install a route for every host in the cluster.
@@ -49,27 +51,49 @@ pub(crate) fn overlapping(needs: &Needs, routes: &[HostRoute]) -> Vec<Problem> {
         let Some(range) = needs.ranges.iter().find(|range| overlap(**range, route.destination)) else {
             continue;
         };
-        let device = route.device.as_ref().map(|device| format!(" (device {device})")).unwrap_or_default();
-        let flag = if range.addr().is_ipv4() { "--range" } else { "--ipv6-prefix" };
-        problems.push(Problem::warning(
-            format!("range {range} overlaps the host's route to {}{device}", route.destination),
-            format!("choose another range with {flag} on every host, or remove that route"),
-        ));
+        problems.push(overlap_problem(needs, *range, route));
     }
     problems.truncate(NAMED);
     problems
 }
 
+/// Returns an error if a foreign route of the main table beats the bridge's route to `network` for `address`.
+pub(crate) fn capturing(
+    needs: &Needs,
+    routes: &[HostRoute],
+    network: IpNet,
+    address: IpAddr,
+) -> Option<Problem> {
+    let mut foreign = routes.iter().filter(|route| route.is_main && !route.uses_bridge(needs));
+    let route =
+        foreign.find(|route| network.contains(&route.destination) && route.destination.contains(&address))?;
+    Some(Problem { severity: Severity::Error, ..overlap_problem(needs, network, route) })
+}
+
+fn overlap_problem(needs: &Needs, range: IpNet, route: &HostRoute) -> Problem {
+    let device = route.device.as_ref().map(|device| format!(" (device {device})")).unwrap_or_default();
+    let setting = needs.host.setting(if range.addr().is_ipv4() { "range" } else { "ipv6-prefix" });
+    Problem::warning(
+        Code::RouteOverlap,
+        route.destination,
+        format!("range {range} overlaps the host's route to {}{device}", route.destination),
+        format!("remove that route, or choose another range on every host with {setting}"),
+    )
+}
+
 /// Returns the problem to report when policy routing diverts `network` away from the bridge.
 pub(crate) fn diverted(needs: &Needs, network: IpNet, device: Option<&str>) -> Problem {
-    let ip = if network.addr().is_ipv4() { "ip" } else { "ip -6" };
+    let family = if network.addr().is_ipv4() { "-4" } else { "-6" };
+    let add = Command::local(["ip", family, "rule", "add", "to", &network.to_string(), "lookup", "main"]);
     let route = device.map_or_else(|| "nowhere".to_owned(), |device| format!("to {device}"));
     Problem::error(
+        Code::RouteDiverted,
+        network,
         format!(
             "this host routes packets for {network} {route}, not to the bridge {}: containers can reach neither \
              this host nor external networks",
             needs.bridge
         ),
-        format!("if a VPN has added a routing rule, run `{ip} rule add to {network} lookup main`"),
+        Remedy::new("put a routing rule before that of the VPN, now and whenever the VPN starts").with(add),
     )
 }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use weft_problem::{Code, Command, Problem, Remedy, Severity};
+
 use super::Needs;
-use crate::problem::Problem;
 
 /// An integer sysctl and its acceptable values.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,13 +15,15 @@ pub(crate) struct Setting {
     pub(crate) good: &'static [i32],
     /// The consequence of an unacceptable value, as shown to the user.
     harm: &'static str,
+    /// What must be considered before the value is changed; empty, or the start of a sentence.
+    condition: &'static str,
     /// Whether the router corrects an unacceptable value itself, instead of only reporting it.
     pub(crate) is_managed: bool,
 }
 
 impl Setting {
     fn managed(path: impl Into<String>, good: &'static [i32], harm: &'static str) -> Self {
-        Self { path: path.into(), good, harm, is_managed: true }
+        Self { path: path.into(), good, harm, condition: "", is_managed: true }
     }
 
     fn reported(path: impl Into<String>, good: &'static [i32], harm: &'static str) -> Self {
@@ -36,12 +39,23 @@ impl Setting {
     /// Returns the problem to report when the sysctl has the unacceptable `value`.
     pub(crate) fn problem(&self, value: i32) -> Problem {
         let name = self.name();
+        let severity = if self.is_managed { Severity::Error } else { Severity::Warning };
+        let mut remedy = remedy(&name, self.good[0]);
+        remedy.text.insert_str(0, self.condition);
         Problem {
-            what: format!("{name} is {value}: {}", self.harm),
-            advice: format!("run `sysctl -w {name}={}`, and persist it in /etc/sysctl.d", self.good[0]),
-            is_serious: self.is_managed,
+            severity,
+            ..Problem::error(Code::Sysctl, &name, format!("{name} is {value}: {}", self.harm), remedy)
         }
     }
+}
+
+/// Returns the remedy that sets a sysctl.
+pub(crate) fn remedy(name: &str, value: impl std::fmt::Display) -> Remedy {
+    Remedy::new("change the sysctl, and persist it in /etc/sysctl.d").with(Command::local([
+        "sysctl",
+        "-w",
+        &format!("{name}={value}"),
+    ]))
 }
 
 /// The host's interfaces that Weft did not create.
@@ -51,6 +65,8 @@ pub(crate) struct Nics {
     pub(crate) addressed: BTreeSet<String>,
     /// The interfaces that have an IPv4 default route.
     pub(crate) outward: BTreeSet<String>,
+    /// Whether there is any IPv4 default route, also one with several paths or in another table.
+    pub(crate) has_default_route: bool,
 }
 
 /// Lists the required sysctls, in the order in which they are set.
@@ -66,7 +82,9 @@ pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
     if needs.answers_without_route {
         let harm = "containers get no DNS replies, unless `weft expose` gives this host an address \
                     in their network";
-        settings.push(Setting::reported(ipv4("all", "rp_filter"), &[2, 0], harm));
+        // Even the loose check needs some route back to the container.
+        let good: &[i32] = if nics.has_default_route { &[2, 0] } else { &[0] };
+        settings.push(Setting::reported(ipv4("all", "rp_filter"), good, harm));
     }
     if needs.has_egress {
         let harm = "Docker containers get no replies while another host owns their `weft egress` VIP";
@@ -87,13 +105,16 @@ pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
         // it but do not change it.
         for nic in nics.addressed.difference(&nics.outward) {
             let harm = "containers get no replies from the networks behind this interface";
-            settings.push(Setting::reported(ipv4(nic, "forwarding"), &[1], harm));
+            let condition = "unless containers must stay out of these networks, ";
+            settings.push(Setting { condition, ..Setting::reported(ipv4(nic, "forwarding"), &[1], harm) });
         }
     }
     if needs.forwards6 {
-        let harm = "without IPv6 forwarding, containers cannot reach external IPv6 networks (once it is enabled, a host that gets its \
-                    address from router advertisements needs accept_ra=2 on that interface)";
-        settings.push(Setting::reported("net/ipv6/conf/all/forwarding", &[1, 2], harm));
+        let harm = "without IPv6 forwarding, containers cannot reach external IPv6 networks";
+        let condition =
+            "if this host relies on router advertisements, first set accept_ra=2 on that interface; then ";
+        settings
+            .push(Setting { condition, ..Setting::reported("net/ipv6/conf/all/forwarding", &[1, 2], harm) });
     }
     settings
 }

@@ -100,12 +100,13 @@ fn overlapping_routes_are_listed_without_default_and_without_ours() {
     host.block_on(|| async {
         underlay(&stranger()).await;
         let needs = weft_fastpath::Needs::before_launch(
+            weft_problem::Host::default(),
             desired.bridge.clone(),
             ["10.32.0.0/12".parse().unwrap()].into(),
         );
         let found = fastpath().prerequisites.overlapping_routes(&needs).await.unwrap();
-        let found: Vec<&str> = found.iter().map(|problem| problem.what.as_str()).collect();
-        assert_eq!(found, ["range 10.32.0.0/12 overlaps the host's route to 10.40.0.0/16 (device u0)"]);
+        let found: Vec<_> = found.iter().map(|problem| (problem.code, problem.subject.as_str())).collect();
+        assert_eq!(found, [(weft_problem::Code::RouteOverlap, "10.40.0.0/16")]);
     });
 }
 

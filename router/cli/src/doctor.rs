@@ -3,7 +3,7 @@
 
 mod packets;
 
-use std::{fs, io::ErrorKind, net::Ipv4Addr, path::Path};
+use std::{fs, io::ErrorKind, net::Ipv4Addr, os::unix::fs::FileTypeExt as _, path::Path};
 
 use weft_api::{ApiError, Code, Diagnosis, ErrorCode, Finding, Remedy, Request, Response};
 
@@ -11,7 +11,7 @@ use super::{
     Context,
     args::RouterFlags,
     error::CliError,
-    launch::{NEEDS_ROOT, has_cap_net_admin},
+    launch::{NEEDS_ROOT, has_cap_net_admin, host_name},
     table::Table,
 };
 use crate::exit_code::ExitCode;
@@ -39,7 +39,8 @@ pub(super) fn run(
         }
         Ok(_) => return Err(CliError::Unexpected),
         Err(error) if error.code == ErrorCode::NoRouter => {
-            (Diagnosis::new(without_router(&error, &context.socket, router)?, ""), String::new())
+            let nickname = host_name().map(|name| name.to_string()).unwrap_or_default();
+            (Diagnosis::new(without_router(&error, &context.socket, router)?, &nickname), nickname)
         }
         Err(error) => return Err(error.into()),
     };
@@ -79,20 +80,24 @@ pub(crate) fn remedy_lines(remedy: &Remedy, nickname: &str) -> impl Iterator<Ite
 /// Runs the checks that need no router.
 fn without_router(error: &ApiError, socket: &Path, router: &RouterFlags) -> Result<Vec<Finding>, CliError> {
     let ports = Ports::new(router.port, router.vxlan_port)?;
+    let condition = store::inspect(&router.state_dir);
+    let absent = |remedy| Finding::error(Code::NoRouter, socket.display(), &error.message, remedy);
+    if let Ok(store::Condition::InUse(pid)) = condition {
+        // A second router must not be started, and the first one has the ports.
+        let text = format!(
+            "a router (pid {pid}) uses {}: wait until it has started, or name its socket with --socket",
+            router.state_dir.display()
+        );
+        return Ok(vec![absent(Remedy::new(text))]);
+    }
     let mut lines = vec![
-        Finding::error(
-            Code::Other,
-            "router",
-            &error.message,
-            format!("{}; or set --socket", crate::setup::start_advice()),
-        ),
+        absent(crate::setup::start_advice()),
         socket_file(socket),
         permission(),
-        state(&router.state_dir),
+        state(&router.state_dir, condition),
     ];
     lines.extend(
-        host::Listening { listen: None, ports, sleeve: true, fastpath: false, taken: Default::default() }
-            .free_lines(),
+        host::Listening { listen: None, ports, sleeve: true, taken: Default::default() }.free_lines(),
     );
     lines.push(host::clock_line());
     Ok(lines)
@@ -100,56 +105,61 @@ fn without_router(error: &ApiError, socket: &Path, router: &RouterFlags) -> Resu
 
 fn socket_file(socket: &Path) -> Finding {
     let shown = socket.display();
+    let unusable = |text| {
+        Finding::error(Code::LaunchHindered, &shown, text, "choose another path for the setting `socket`")
+    };
     match fs::symlink_metadata(socket) {
-        Ok(_) => Finding::warning(
-            Code::Other,
-            "socket",
-            format!("{shown} is a stale socket of a stopped router"),
-            "no action needed: the next launch replaces it",
-        ),
+        Ok(file) if file.file_type().is_socket() => {
+            Finding::passed("socket", format!("{shown} is stale; the next launch replaces it"))
+        }
+        Ok(_) => unusable(format!("{shown} exists and is not a socket")),
         Err(error) if error.kind() == ErrorKind::NotFound => {
             Finding::passed("socket", format!("{shown} is free"))
         }
-        Err(error) => Finding::error(
-            Code::Other,
-            "socket",
-            format!("{shown}: {error}"),
-            "choose another path with --socket",
-        ),
+        Err(error) => unusable(format!("{shown}: {error}")),
     }
 }
 
 fn permission() -> Finding {
     match has_cap_net_admin() {
         true => Finding::passed("permission", "this user has CAP_NET_ADMIN"),
-        false => Finding::warning(Code::Other, "permission", "this user lacks CAP_NET_ADMIN", NEEDS_ROOT),
+        false => Finding::warning(
+            Code::LaunchHindered,
+            "CAP_NET_ADMIN",
+            "this user lacks CAP_NET_ADMIN",
+            NEEDS_ROOT,
+        ),
     }
 }
 
-fn state(dir: &Path) -> Finding {
+fn state(dir: &Path, condition: Result<store::Condition, store::StoreError>) -> Finding {
     let shown = dir.display();
-    match store::inspect(dir) {
+    match condition {
         Ok(store::Condition::Empty) => {
             Finding::passed("state", format!("{shown} holds no state yet; the first launch creates it"))
         }
-        Ok(store::Condition::Intact) => Finding::passed("state", format!("{shown} is readable")),
+        Ok(store::Condition::Intact | store::Condition::InUse(_)) => {
+            Finding::passed("state", format!("{shown} is readable"))
+        }
         Ok(store::Condition::Damaged(note)) => Finding::warning(
-            Code::Other,
-            "state",
+            Code::LaunchHindered,
+            &shown,
             format!("{shown}: {note}"),
             "the next launch uses the previous generation; see its log",
         ),
-        Ok(store::Condition::InUse(pid)) => Finding::error(
-            Code::Other,
-            "state",
-            format!("{shown} is in use by a router (pid {pid}) that is not listening on this socket"),
-            "set --socket to that router's socket, or stop it",
-        ),
+        Err(error @ (store::StoreError::Identity { .. } | store::StoreError::Version { .. })) => {
+            Finding::error(
+                Code::LaunchHindered,
+                &shown,
+                error.to_string(),
+                "correct that; until then the router refuses to start",
+            )
+        }
         Err(error) => Finding::error(
-            Code::Other,
-            "state",
+            Code::LaunchHindered,
+            &shown,
             error.to_string(),
-            "make the directory readable, or set --state-dir",
+            "run this as root; if that fails too, repair the directory",
         ),
     }
 }

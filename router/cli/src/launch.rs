@@ -70,7 +70,8 @@ pub(super) fn run(
     if let Some(file) = exposed {
         tracing::warn!(file = %file.display(), "the secret file is world-readable; run `chmod 600` on it");
     }
-    let read = move || invocation.reload(secret.clone(), &log).map_err(|error| error.to_string());
+    let read =
+        move || invocation.reload(secret.clone(), &log).map_err(|error| ConfigError(error.to_string()));
     // A refusal has its own exit code, after which systemd does not restart the router.
     daemon::run(config, ConfigSource { files, read: Box::new(read) })
         .map_err(|error| error.downcast::<ConfigError>().map_or_else(CliError::from, CliError::from))?;
@@ -186,7 +187,7 @@ fn ipv6(prefix: Ipv6Prefix, range: Range) -> Result<Option<Ipv6Addresses>, CliEr
     }
 }
 
-fn host_name() -> Result<Nickname, CliError> {
+pub(super) fn host_name() -> Result<Nickname, CliError> {
     let name = fs::read_to_string("/proc/sys/kernel/hostname")
         .context("cannot read the hostname; set --nickname")?;
     let name = name.trim();

@@ -23,7 +23,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
-use weft_api::Response;
+use weft_api::{Command, Remedy, Response};
 use weft_router::daemon;
 use weft_router::store::io::{self as store, Condition};
 
@@ -45,6 +45,8 @@ pub(super) use uninstall::run as uninstall;
 const TEMPLATE: &str = include_str!("../../../packages/weft.toml");
 /// An empty file that says that Docker had no gateway bridge before Weft, so that `weft uninstall` may remove it.
 const OWNS_GATEWAY_BRIDGE: &str = "/etc/weft/owns-docker_gwbridge";
+/// The CNI configuration that the DaemonSet installs on its nodes.
+const DAEMONSET_CONFLIST: &str = "/etc/cni/net.d/10-weft.conflist";
 /// What `weft init` prints last. It omits the token, because the output of provisioning tools ends up in logs.
 const HOW_TO_JOIN: [&str; 4] = [
     "",
@@ -109,14 +111,18 @@ impl Host {
 }
 
 /// Says how to start the router of this host. It never suggests a bare `weft launch`, which may lack settings.
-pub(super) fn start_advice() -> &'static str {
+pub(super) fn start_advice() -> Remedy {
     let is_set_up = |key| Host::read(None).is_ok_and(|host| host.setting(key).is_some());
-    if systemd::is_running() && systemd::has_unit("weft") && is_set_up("secret-file") {
-        "start it with `systemctl start weft`"
+    if std::env::var_os("WEFT_POD_NAME").is_some() {
+        Remedy::new("the kubelet starts it again; `kubectl logs` of this pod shows why it does not answer")
+    } else if systemd::is_running() && systemd::has_unit("weft") && is_set_up("secret-file") {
+        Remedy::new("start it").with(Command::local(["systemctl", "start", "weft"]))
     } else if is_set_up("cluster-id") {
-        "start it again with `weft init`"
+        Remedy::new("start it again").with(Command::local(["weft", "init"]))
+    } else if Path::new(DAEMONSET_CONFLIST).exists() {
+        Remedy::new("look at Weft's pod on this Kubernetes node; without one, start the router as before")
     } else {
-        "start it as before, or set this host up with `weft init` or `weft join`"
+        Remedy::new("start it as before, or set this host up with `weft init` or `weft join`")
     }
 }
 

@@ -220,8 +220,15 @@ fn doctor_works_without_a_router() {
     assert!(text.contains("UDP 6784"), "{text}");
     let (code, text) = weft(&format!("{NO_ROUTER} doctor -o json"));
     assert_eq!(code, ExitCode::Failed);
-    let diagnosis: weft_api::Diagnosis = serde_json::from_str(&text).unwrap();
-    assert!(diagnosis.problems.iter().any(|problem| problem.subject == "router" && problem.is_error()));
+    assert_problem(&text, weft_api::Code::NoRouter);
+    let (_, text) = weft("--socket /dev/null doctor -o json --state-dir /no/such/state");
+    assert_eq!(assert_problem(&text, weft_api::Code::LaunchHindered).subject, "/dev/null");
+}
+
+/// Returns the first error with this code in the JSON of `weft doctor`.
+fn assert_problem(json: &str, code: weft_api::Code) -> weft_api::Problem {
+    let problems = serde_json::from_str::<weft_api::Diagnosis>(json).unwrap().problems;
+    problems.into_iter().find(|problem| problem.code == code && problem.is_error()).expect(json)
 }
 
 #[test]

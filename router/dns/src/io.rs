@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
 use std::time::Duration;
 
+use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, bind, listen, setsockopt, socket, sockopt,
@@ -61,7 +62,7 @@ impl Shared {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// The server has started to listen, or cannot bind its sockets for this reason.
-    State(Result<(), String>),
+    State(Result<(), Errno>),
     /// How many queries or connections have found no free slot, by container. `None` stands for unknown senders.
     Refused(Vec<(Option<IpAddr>, u64)>),
 }
@@ -123,10 +124,10 @@ async fn run(bridge: &str, shared: &Arc<Shared>, report: &mpsc::Sender<Event>) {
     shared.clients_set.notified().await;
     let mut last = None;
     loop {
-        let sockets = Sockets::bind(bridge)
-            .map_err(|error| format!("cannot listen on port {PORT} of {DNS_ADDRESS}: {error}"));
-        let state = sockets.as_ref().map(drop).map_err(Clone::clone);
-        if last.as_ref() != Some(&state) && report.send(Event::State(state.clone())).await.is_err() {
+        let sockets = Sockets::bind(bridge);
+        let state =
+            sockets.as_ref().map(drop).map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(0)));
+        if last.as_ref() != Some(&state) && report.send(Event::State(state)).await.is_err() {
             return;
         }
         last = Some(state);

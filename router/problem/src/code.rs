@@ -40,6 +40,12 @@ macro_rules! codes {
 
 codes! {
     // The router and its configuration.
+    /// No router answers on the API socket.
+    NoRouter = "no-router" [commands, doctor],
+    /// While no router runs: a missing privilege, or the state directory or the socket's path, may hinder its launch.
+    LaunchHindered = "launch-hindered" [doctor],
+    /// The router runs with other settings than its files have: a reload has failed, or a change needs a restart.
+    ConfigNotApplied = "config-not-applied" [commands],
 
     // The state and the identity.
     /// Another running router has this router's identity, because a disk was copied with the state directory. The
@@ -49,8 +55,41 @@ codes! {
     StateUnwritable = "state-unwritable" [],
 
     // The kernel and the host.
+    /// The kernel lacks a type of device. Without `bridge` or `veth` nothing works; without `vxlan`, fastpath does not.
+    ModuleMissing = "module-missing" [doctor],
+    /// The bridge cannot be set up, so no container can be attached.
+    BridgeFailed = "bridge-failed" [unready],
+    /// The router cannot read or write one of its interfaces, routes or firewall rules. It keeps trying.
+    KernelFailed = "kernel-failed" [],
+    /// The VXLAN device cannot be set up, usually because its port is in use. Frames use sleeve, which is slower.
+    VxlanFailed = "vxlan-failed" [],
+    /// The router is configured to listen on an address that this host does not have.
+    ListenAddressMissing = "listen-address-missing" [],
+    /// The router does not have one of its ports, usually because another process has bound it.
+    PortUnavailable = "port-unavailable" [],
+    /// The DNS server for containers cannot listen, so containers resolve no names.
+    DnsServerFailed = "dns-server-failed" [],
+    /// A sysctl costs containers traffic: it has a harmful value, or the neighbour or conntrack table that it limits is
+    /// too small.
+    Sysctl = "sysctl" [commands],
+    /// A route of another program overlaps the range of the containers.
+    RouteOverlap = "route-overlap" [],
+    /// A routing rule, such as that of a VPN, keeps this host's packets for containers from the bridge.
+    RouteDiverted = "route-diverted" [commands],
+    /// Another program has added an address to the bridge. It exposes the host, and may be that of a container.
+    ForeignAddress = "foreign-address" [commands],
+    /// The containers' MTU leaves no room for the encapsulation on the path to a peer.
+    MtuTooLarge = "mtu-too-large" [doctor],
+    /// Containers have another MTU than the router, so they lose large packets until they are attached again.
+    ContainerMtu = "container-mtu" [],
+    /// An interface is marked as Weft's, but no attachment uses it.
+    LeftoverInterface = "leftover-interface" [commands, doctor],
+    /// The system clock has not been set.
+    ClockUnset = "clock-unset" [doctor],
 
     // The host's other firewalls.
+    /// A chain of another firewall on this host drops packets of containers or routers.
+    FirewallDrops = "firewall-drops" [commands],
 
     // Peers and sites.
     /// Another router runs a version of Weft that has no protocol version in common with this one.
@@ -130,6 +169,10 @@ codes! {
     // VIPs.
 
     // Test packets.
+    /// A temporary container cannot reach this host, another local container, the DNS server or an external address.
+    TestPacketsLost = "test-packets-lost" [doctor],
+    /// No tested container of a peer answers the pings of a temporary container.
+    NoPingReply = "no-ping-reply" [doctor],
 
     /// A problem that has no code of its own yet.
     Other = "other" [],

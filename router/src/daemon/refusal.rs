@@ -6,9 +6,10 @@
 use std::os::unix::fs::FileTypeExt as _;
 
 use ipnet::Ipv4Net;
+use weft_api::Host;
 use weft_fastpath::{Fastpath, Needs};
 
-use super::settings::next_state;
+use super::settings::{installation, next_state};
 use crate::config::{Config, ConfigError, Ipv6Addresses};
 use crate::store::io::{self as store, StoreError, protection};
 
@@ -59,9 +60,10 @@ async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<
     if saved.is_none() && !fastpath.attached_links().await?.is_empty() {
         return Ok(());
     }
-    let needs = Needs::before_launch(fastpath.bridge().clone(), config.ranges().collect());
+    let host = Host { nickname: config.nickname.to_string(), installation: installation(config) };
+    let needs = Needs::before_launch(host, fastpath.bridge().clone(), config.ranges().collect());
     match fastpath.prerequisites.overlapping_routes(&needs).await?.first() {
-        Some(problem) => Err(ConfigError(format!("{}: {}", problem.what, problem.advice)).into()),
+        Some(problem) => Err(ConfigError(format!("{}: {}", problem.message, problem.remedy)).into()),
         None => Ok(()),
     }
 }

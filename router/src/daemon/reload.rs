@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use weft_api::{Code, Finding};
+use weft_api::{Code, Problem};
 use weft_gossip::TransportKind;
 
 use super::settings::{plaintext, psk};
-use crate::config::Config;
+use crate::config::{Config, ConfigError};
 use crate::io::clock;
 use crate::node::Node;
 use crate::store::io::protection;
@@ -25,14 +25,14 @@ pub struct ConfigSource {
     /// The files that `read` opens. The router keeps the capabilities that it needs for them.
     pub files: Vec<PathBuf>,
     /// Reads the configuration again. If it fails, it must have changed nothing.
-    pub read: Box<dyn FnMut() -> Result<Reloaded, String>>,
+    pub read: Box<dyn FnMut() -> Result<Reloaded, ConfigError>>,
 }
 
 /// The configuration in force. It outlives the restart that follows a freed port.
 pub(super) struct Reloader {
     pub(super) config: Config,
     pub(super) source: ConfigSource,
-    pub(super) problem: Option<Finding>,
+    pub(super) problem: Option<Problem>,
 }
 
 impl Reloader {
@@ -43,20 +43,22 @@ impl Reloader {
                 self.apply(config, node);
                 tracing::info!("configuration reloaded on SIGHUP");
                 (!needs_restart.is_empty()).then(|| {
-                    let text = format!("changed settings need a restart: {}", needs_restart.join(", "));
+                    let settings = needs_restart.join(", ");
+                    let text = format!("changed settings need a restart: {settings}");
                     tracing::warn!("{text}");
-                    Finding::warning(Code::Other, "config", text, "run `systemctl restart weft`")
+                    Problem::warning(
+                        Code::ConfigNotApplied,
+                        settings,
+                        text,
+                        node.host().restart("restart the router"),
+                    )
                 })
             }
             Err(error) => {
                 let text = format!("the reload failed and changed nothing: {error}");
                 tracing::error!("{text}");
-                Some(Finding::error(
-                    Code::Other,
-                    "config",
-                    text,
-                    "correct the file, and run `systemctl reload weft`",
-                ))
+                let remedy = node.host().reload("correct the file, and reload");
+                Some(Problem::error(Code::ConfigNotApplied, "config", text, remedy))
             }
         };
         node.show_config(&self.config, self.problem.clone());

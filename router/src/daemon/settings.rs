@@ -126,7 +126,7 @@ pub(super) fn identity(config: &Config, store: &Store) -> anyhow::Result<Identit
 }
 
 /// Finds out how this router is run. The DaemonSet names its pod in the environment, and systemd its main process.
-fn installation(config: &Config) -> Installation {
+pub(super) fn installation(config: &Config) -> Installation {
     let pid = std::process::id();
     if let (Ok(namespace), Ok(pod)) = (std::env::var("WEFT_POD_NAMESPACE"), std::env::var("WEFT_POD_NAME")) {
         return Installation::DaemonSet { namespace, pod };

@@ -304,14 +304,7 @@ impl LocalHost {
             ..containers.desired_links()
         };
         let names = containers.iter().filter_map(|one| Some((one.key.port()?, one.name()))).collect();
-        DesiredHost {
-            nickname: self.settings.nickname.clone(),
-            links,
-            names,
-            rules,
-            enforcement,
-            policy_hash,
-        }
+        DesiredHost { host: self.settings.host.clone(), links, names, rules, enforcement, policy_hash }
     }
 
     /// Returns the output that reports a detached container.

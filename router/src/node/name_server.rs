@@ -12,7 +12,7 @@ impl Node {
             weft_dns::Event::State(result) => {
                 if let Err(error) = &result {
                     tracing::warn!(
-                        error,
+                        %error,
                         "the DNS server is not running, so containers cannot resolve names"
                     );
                 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use weft_api::Finding;
+use weft_api::Problem;
 use weft_gossip::{Psk, Target};
 
 use super::Node;
@@ -31,8 +31,13 @@ impl Node {
         self.reconcile(now);
     }
 
+    /// Returns this host, for the commands of remedies.
+    pub fn host(&self) -> &weft_api::Host {
+        &self.local.settings.host
+    }
+
     /// Sets the configuration that `weft report` shows, and the problem of the latest reload for `weft status`.
-    pub fn show_config(&mut self, config: &Config, problem: Option<Finding>) {
+    pub fn show_config(&mut self, config: &Config, problem: Option<Problem>) {
         self.observed.configuration = config.describe();
         self.observed.reload_problem = problem;
     }

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use weft_api::{Attach, Code, ErrorCode, Request};
-use weft_fastpath::{AttachedLink, BridgeName, Component, PortId, Problem};
+use weft_fastpath::{AttachedLink, BridgeName, Component, PortId};
 use weft_gossip::{BootId, Connected, Entropy, Identity, Incarnation, MeshConfig, Psk};
 use weft_ipam::AllocatorConfig;
 use weft_sleeve::suite::Suites;
@@ -154,7 +154,7 @@ impl Bench {
     fn applied(&mut self, problem: Option<(Component, &str)>) {
         let mut status = KernelStatus { applied: self.generation, ..KernelStatus::default() };
         if let Some((part, what)) = problem {
-            status.problems.set(part, [Problem::error(what, "")]);
+            status.problems.set(part, [weft_api::Problem::error(Code::KernelFailed, "weft", what, "")]);
         }
         self.node.handle_kernel(KernelReport::Applied(status), self.now);
     }
@@ -277,7 +277,9 @@ fn a_failed_attach_leaves_no_address_and_no_attachment() {
     let call = bench.attach("c1");
     bench.quiet();
     assert_eq!(bench.held("c1").len(), 1);
-    bench.node.handle_kernel(KernelReport::Attached(call, Err("no such device".into())), bench.now);
+    bench
+        .node
+        .handle_kernel(KernelReport::Attached(call, Err(ApiError::failed("no such device"))), bench.now);
     assert_eq!(words(&bench.quiet()), ["no", "persist"]);
     assert!(bench.held("c1").is_empty());
     assert!(bench.node.status(bench.now).attachments.is_empty());
@@ -437,6 +439,7 @@ fn attaching_again_answers_the_same_and_other_addresses_are_refused() {
 }
 
 mod docker;
+mod host;
 mod leases;
 mod names;
 mod pods;

@@ -15,9 +15,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use weft_api::{Code, Host, Installation, Problem};
 use weft_fastpath::{
     ChangedRemotes, ConntrackLimits, ContainerPort, Desired, Enforcement, Entry, EntryChanges, Fdb, Filter,
-    HostRules, Inbound, KernelNotification, MacAddr, NativeRouting, Needs, OwnTable, PortId, Problem, Remote,
+    HostRules, Inbound, KernelNotification, MacAddr, NativeRouting, Needs, OwnTable, PortId, Remote,
     RemoteId, Vxlan, tables,
 };
 use weft_gossip::PeerName;
@@ -28,8 +29,8 @@ use crate::config::Ports;
 /// The desired links and firewall of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredHost {
-    /// The router's nickname, for the commands of remedies.
-    pub nickname: String,
+    /// The host, for remedies.
+    pub host: Host,
     /// Bridge, sleeve port, container ports and addresses.
     pub links: Desired,
     /// The name of each port's container, for messages.
@@ -54,15 +55,18 @@ impl DesiredHost {
                     .push(self.names.get(id).unwrap_or(&id.id));
             }
         }
+        let remedy = match self.host.installation {
+            Installation::DaemonSet { .. } => "recreate these pods",
+            Installation::Service | Installation::Manual { .. } => {
+                "restart a Docker container, or repeat `weft attach` for a namespace"
+            }
+        };
         let problems = stale.into_iter().map(|((ifname, found, wanted), mut names)| {
             names.sort_unstable();
-            Problem::warning(
-                format!(
-                    "MTU {found} instead of {wanted} on {ifname} of {}: large packets are lost",
-                    names.join(", ")
-                ),
-                "repeat `weft attach` for a namespace, restart a Docker container, or recreate a pod",
-            )
+            let names = names.join(", ");
+            let text =
+                format!("MTU {found} instead of {wanted} on {ifname} of {names}: large packets are lost");
+            Problem::warning(Code::ContainerMtu, names, text, remedy)
         });
         problems.collect()
     }
@@ -184,7 +188,7 @@ impl DesiredKernel {
         changed.tables |= before.policy_hash != after.policy_hash;
         changed.vips |= before.rules.vips != after.rules.vips;
         changed.links |= before.needs_other_bridge(after);
-        changed.settings |= Needs::of(&before.links, &before.rules) != self.needs();
+        changed.settings |= Needs::of(&before.host, &before.links, &before.rules) != self.needs();
         let is_reconnected = |(id, port): (&PortId, &ContainerPort)| {
             !port.up && after.links.ports.get(id).is_some_and(|port| port.up)
         };
@@ -288,10 +292,25 @@ impl DesiredKernel {
         changes
     }
 
+    /// Returns the problem that VXLAN is unavailable because of this `cause`.
+    pub(super) fn vxlan_problem(&self, cause: Problem) -> Problem {
+        let host = &self.local.host;
+        let port = self.ports.vxlan;
+        let mut remedy = format!(
+            "the router keeps trying; if something else needs UDP {port}, choose another port with {}",
+            host.setting("vxlan-port")
+        );
+        // A router needs at least one datapath.
+        if self.local.links.sleeve.is_some() {
+            remedy = format!("{remedy}; to stay with sleeve, set {}", host.setting("no-fastpath"));
+        }
+        Problem::error(Code::VxlanFailed, cause.subject, cause.message, remedy)
+    }
+
     /// Returns the host prerequisites of this state.
     #[must_use]
     pub fn needs(&self) -> Needs {
-        Needs::of(&self.local.links, &self.local.rules)
+        Needs::of(&self.local.host, &self.local.links, &self.local.rules)
     }
 
     /// Discards the FDB entries and native routing neighbours that the previous run left for still unknown peers.
@@ -366,7 +385,7 @@ mod tests {
         let [taken, other] = [1, 2].map(|last| Ipv4Addr::new(10, 32, 0, last));
         let links = Desired::new(BridgeName::default(), MacAddr::from_peer(1), 1450);
         let mut host = DesiredHost {
-            nickname: String::new(),
+            host: Host::default(),
             links,
             names: BTreeMap::new(),
             rules: HostRules::default(),

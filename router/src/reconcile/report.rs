@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use weft_api::{Diagnosis, Report};
+use weft_api::{ApiError, Diagnosis, Report};
 use weft_fastpath::MacAddr;
 use weft_fastpath::drops::Dropped;
 
@@ -28,7 +28,7 @@ pub enum KernelReport {
     /// The status after an update or a resync.
     Applied(KernelStatus),
     /// The result of connecting a container. On error, the partially created link has been removed.
-    Attached(CallId, Result<(), String>),
+    Attached(CallId, Result<(), ApiError>),
     /// How many packets our rules have dropped since the last report.
     Dropped(Dropped),
     /// Network policies have denied new connections.

@@ -11,11 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use weft_api::{ApiError, Code, Finding, Response};
+use weft_api::{ApiError, Finding, Problem, Response};
 use weft_fastpath::vip::Nics;
-use weft_fastpath::{
-    AttachedLink, Component, MacAddr, Nic, PortId, Problem, Problems, Remote, SecondaryInterfaces,
-};
+use weft_fastpath::{AttachedLink, Component, MacAddr, Nic, PortId, Problems, Remote, SecondaryInterfaces};
 use weft_gossip::PeerName;
 
 use super::DesiredHost;
@@ -66,27 +64,25 @@ impl KernelStatus {
         if self.has_vxlan {
             lines.push(Finding::passed("fastpath", "VXLAN and its source filter are set up"));
         }
-        for (part, Problem { what, advice, is_serious }) in self.problems.iter() {
-            if matches!(part, Component::Bridge | Component::Policies | Component::Native) {
-                continue;
-            }
-            lines.push(if *is_serious {
-                Finding::error(Code::Other, part.name(), what, advice.as_str())
-            } else {
-                Finding::warning(Code::Other, part.name(), what, advice.as_str())
-            });
-        }
+        let is_listed = |part| !matches!(part, Component::Bridge | Component::Policies | Component::Native);
+        let problems = self.problems.iter().filter(|(part, _)| is_listed(*part));
+        lines.extend(problems.map(|(_, problem)| Finding::from(problem.clone())));
         lines
+    }
+
+    /// Returns whether a component is in the desired state, or the message of its first problem.
+    pub(crate) fn check(&self, part: Component) -> Result<(), String> {
+        self.problems.of(part).map_or(Ok(()), |problem| Err(problem.message.clone()))
     }
 
     /// Returns whether VXLAN works, or why not; `None` if it is disabled or could not be tried.
     pub(crate) fn fastpath(&self) -> Option<Result<(), String>> {
-        self.problems.check(Component::Fastpath).map(|()| self.has_vxlan.then_some(())).transpose()
+        self.check(Component::Fastpath).map(|()| self.has_vxlan.then_some(())).transpose()
     }
 
     /// Returns the NIC for native routing, or why there is none; `None` if it is disabled or could not be tried.
     pub(crate) fn native(&self) -> Option<Result<Nic, String>> {
-        self.problems.check(Component::Native).map(|()| self.nic.clone()).transpose()
+        self.check(Component::Native).map(|()| self.nic.clone()).transpose()
     }
 }
 
@@ -102,7 +98,7 @@ pub(crate) enum Pending {
 impl Pending {
     /// Builds the reply from the kernel status. Replies to policy changes include the warnings from `caveats`.
     fn answer(self, status: &KernelStatus, caveats: impl Fn() -> Vec<String>) -> Result<Response, ApiError> {
-        match (self, status.problems.check(Component::Policies)) {
+        match (self, status.check(Component::Policies)) {
             (Self::Answer(answer), _) => answer,
             (Self::Policies(lines), Ok(())) => Ok(Response::Done([lines, caveats()].concat())),
             (_, Err(why)) => {
@@ -192,8 +188,8 @@ impl UpdateTracker {
     }
 
     fn log_new_problems(&self, status: &KernelStatus) {
-        for (part, problem) in status.problems.iter().filter(|(_, problem)| !self.knows(problem)) {
-            tracing::warn!(part = part.name(), advice = problem.advice, "{}", problem.what);
+        for (_, problem) in status.problems.iter().filter(|(_, problem)| !self.knows(problem)) {
+            tracing::warn!(code = %problem.code, remedy = %problem.remedy, "{}", problem.message);
         }
     }
 
@@ -214,6 +210,6 @@ impl UpdateTracker {
 
     /// Returns whether a component is in the desired state, or the reason it is not; `None` before the first status.
     pub(crate) fn check(&self, part: Component) -> Option<Result<(), String>> {
-        Some(self.status.as_ref()?.problems.check(part))
+        Some(self.status.as_ref()?.check(part))
     }
 }

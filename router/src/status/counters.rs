@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use weft_api::{Counter, Finding, Settlement};
+use weft_api::{Counter, Settlement};
 use weft_sleeve::dataplane;
 
 use super::drops::ReportedDrops;
@@ -30,7 +30,7 @@ pub(crate) struct Observations {
     /// The number of times this router has started.
     pub(crate) incarnation: u64,
     /// Whether the DNS server is listening, or why not; `None` before its first attempt and with `--no-dns`.
-    pub(crate) name_server: Option<Result<(), String>>,
+    pub(crate) name_server: Option<Result<(), nix::errno::Errno>>,
     /// The problems that `weft-kube` has found.
     pub(crate) kube_problems: Vec<weft_api::Problem>,
     /// Error messages for the Kubernetes annotations that `weft-kube` cannot parse.
@@ -38,7 +38,7 @@ pub(crate) struct Observations {
     /// The configuration in force, as text for `weft report`.
     pub(crate) configuration: BTreeMap<String, String>,
     /// Why the latest reload did not apply the whole configuration.
-    pub(crate) reload_problem: Option<Finding>,
+    pub(crate) reload_problem: Option<weft_api::Problem>,
     /// Whether "ready" has been logged. It is logged only once.
     pub(crate) logged_ready: bool,
 }

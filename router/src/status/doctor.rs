@@ -2,6 +2,7 @@
 //!
 //! Every line that reports a problem says what to do about it.
 
+use nix::errno::Errno;
 use weft_api::{Code, Diagnosis, Finding};
 use weft_fastpath::Component;
 
@@ -33,7 +34,7 @@ impl Overview<'_> {
         let is_full = addresses.problem().is_some();
         lines.extend([addresses, self.encryption_line()]);
         lines.extend(self.network.split_problem().map(Finding::from));
-        lines.extend(self.observed.reload_problem.clone());
+        lines.extend(self.observed.reload_problem.clone().map(Finding::from));
         lines.extend(self.network.rotation_problem().map(Finding::from));
         lines.extend(self.unusable_addresses().map(Finding::from));
         lines.extend(self.containers.duplicate_problems(self.network, is_full).map(Finding::from));
@@ -50,7 +51,7 @@ impl Overview<'_> {
                 "use this format: 192.0.2.52 for app=billing; 192.0.2.51",
             )
         }));
-        lines.extend(self.name_server_line());
+        lines.extend(self.name_server_problem().map(Finding::from));
         lines.extend(entries::problems(self.network).map(Finding::from));
         lines.extend(self.container_drops().limit_lines(self.now));
         lines.extend(self.updates.status().into_iter().flat_map(KernelStatus::lines));
@@ -92,30 +93,35 @@ impl Overview<'_> {
 
     fn bridge_line(&self) -> Finding {
         let name = &self.settings.kernel.bridge;
-        match self.updates.check(Component::Bridge) {
-            Some(Ok(())) => Finding::passed("bridge", format!("bridge {name} is set up")),
-            Some(Err(error)) => Finding::error(
-                Code::Other,
-                "bridge",
-                format!("bridge {name}: {error}"),
-                "`weft doctor --plan` shows what is missing; the router keeps trying",
-            ),
-            None => Finding::warning(
-                Code::Other,
-                "bridge",
-                format!("bridge {name} is being set up"),
-                "run `weft doctor` again in a moment",
+        let Some(status) = self.updates.status() else {
+            return Finding::skipped("bridge", format!("bridge {name} is being set up"));
+        };
+        match status.problems.of(Component::Bridge) {
+            None => Finding::passed("bridge", format!("bridge {name} is set up")),
+            Some(cause) => Finding::error(
+                Code::BridgeFailed,
+                name,
+                format!("bridge {name}: {}", cause.message),
+                cause.remedy.clone(),
             ),
         }
     }
 
-    fn name_server_line(&self) -> Option<Finding> {
-        let error = self.observed.name_server.as_ref()?.as_ref().err()?;
-        Some(Finding::warning(
-            Code::Other,
-            "names",
-            format!("the DNS server for containers is not running: {error}"),
-            "if another process listens on port 53 of all addresses, bind it to specific ones; or launch the router with --no-dns",
+    /// Reports a DNS server that cannot listen, unless the cause is that it has no bridge.
+    fn name_server_problem(&self) -> Option<weft_api::Problem> {
+        self.updates.check(Component::Bridge)?.ok()?;
+        let error = self.observed.name_server?.err()?;
+        let address = format!("{}:53", weft_api::DNS_ADDRESS);
+        let repair = match error {
+            Errno::EADDRINUSE => "bind the process that `ss -lnutp sport 53` shows to specific addresses",
+            Errno::EACCES => "give the router CAP_NET_BIND_SERVICE",
+            _ => "the router keeps trying",
+        };
+        Some(weft_api::Problem::error(
+            Code::DnsServerFailed,
+            &address,
+            format!("the DNS server for containers cannot listen on {address}: {}", error.desc()),
+            format!("{repair}; to do without names, set {}", self.settings.host.setting("no-dns")),
         ))
     }
 

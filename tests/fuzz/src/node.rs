@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::Request;
 use weft_fastpath::ProbeEvent;
-use weft_fastpath::{BridgeName, Component, MacAddr, Nic, Problem};
+use weft_fastpath::{BridgeName, Component, MacAddr, Nic};
 use weft_gossip::{
     BootId, Connected, ConnectionId, Entropy, Identity, Incarnation, Input, Mesh, MeshConfig,
     Output as Wants, Psk, RecordEntry, Target, codec,
@@ -178,7 +178,8 @@ impl World {
                 .push_back(applied(update.generation, self.kernel_fails.then_some(Component::Policies))),
             Output::Connect(call, _) => {
                 let result = if self.kernel_fails { Err("no such device".to_owned()) } else { Ok(()) };
-                self.reports.push_back(KernelReport::Attached(call, result));
+                self.reports
+                    .push_back(KernelReport::Attached(call, result.map_err(weft_api::ApiError::failed)));
             }
             Output::Transport(_)
             | Output::Data(_)
@@ -432,7 +433,10 @@ pub(super) fn lives() -> Vec<Vec<u8>> {
 fn applied(generation: u64, failed: Option<Component>) -> KernelReport {
     let mut status = KernelStatus { applied: generation, ..KernelStatus::default() };
     if let Some(part) = failed {
-        status.problems.set(part, [Problem::error("no such device", "")]);
+        status.problems.set(
+            part,
+            [weft_api::Problem::error(weft_api::Code::KernelFailed, "weft", "no such device", "")],
+        );
     }
     KernelReport::Applied(status)
 }

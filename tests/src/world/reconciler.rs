@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use weft_fastpath::{AttachedLink, Component, ContainerLink, Problem};
+use weft_api::{ApiError, Code, Problem};
+use weft_fastpath::{AttachedLink, Component, ContainerLink};
 use weft_router::api::CallId;
 use weft_router::reconcile::{Changed, KernelReport, KernelStatus, KernelUpdate};
 
@@ -64,7 +65,7 @@ impl Host {
                 self.later(takes / 2, move |host| drop(host.kernel.make_link(&half)));
                 self.later(takes, move |host| {
                     let made = host.kernel.make_link(&link).map(|()| host.kernel.finish_link(&link.id));
-                    host.tell(KernelReport::Attached(call, made));
+                    host.tell(KernelReport::Attached(call, made.map_err(ApiError::failed)));
                     host.links_changed();
                     host.next_job();
                 });
@@ -103,7 +104,9 @@ impl Host {
             KernelStatus { applied, has_vxlan, links, nic: self.nic(), ..KernelStatus::default() };
         status.policy_hash = self.router.as_ref().and_then(|router| router.desired.local.policy_hash);
         if self.launch.fastpath && !has_vxlan {
-            status.problems.set(Component::Fastpath, [Problem::error("no VXLAN", "")]);
+            status
+                .problems
+                .set(Component::Fastpath, [Problem::error(Code::VxlanFailed, "weft-vx", "no VXLAN", "")]);
         }
         KernelReport::Applied(status)
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 use weft_tests::cni::{Attachment, Runtime, addresses, conforms, network, runtime};
+use weft_tests::problems::{Code, follow_remedy};
 use weft_tests::traffic::{reaches, wait_reaches};
 use weft_tests::{Fabric, Host, scenario};
 
@@ -81,9 +82,7 @@ fn a_pod_reaches_external_hosts_masqueraded_once_its_host_forwards() -> Result<(
         wait_reaches(host.netns(), pod, SOON)?;
 
         ensure!(!reaches(container.netns(), world)?, "the host was made a router");
-        let advice = host.weft(&["doctor"])?.stdout;
-        ensure!(advice.contains("net.ipv6.conf.all.forwarding=1"), "{advice}");
-        host.netns().run(|| Ok(std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1")?))?;
+        follow_remedy(&host, &[], Code::Sysctl)?;
         wait_reaches(container.netns(), world, SOON)?;
 
         // A host in a routed subnet reaches the pod, even if the pod's host must first resolve it by NDP.

@@ -13,6 +13,7 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use serde_json::{Value, json};
 use weft_tests::cni::{Attachment, Conflist, Runtime, addresses, network, network_with, runtime};
 use weft_tests::deadline::until_true;
+use weft_tests::problems::{Code, find, follow_remedy};
 use weft_tests::{Container, Fabric, Host, Netns, frames, scenario, stray};
 
 const SOON: Duration = Duration::from_secs(20);
@@ -162,12 +163,12 @@ fn a_chain_that_closes_published_ports_is_named_with_the_command_that_opens_them
             &format!("iptables -P FORWARD DROP; nft 'table inet mine {{ chain passing {{ {chain} }}; }}'"),
         )?;
         ensure!(!connects(outside, node.at(8080))?);
-        let says = |text: &str| Ok(node.host.status()?.to_string().replace('\\', "").contains(text));
-        let command = r#"nft 'insert rule inet mine passing oifname "weft" ct status dnat accept'"#;
-        until_true("the command is shown", SOON, || says(command))?;
-        shell(host, command)?;
-        web.client(outside, node.at(8080))?;
-        until_true("the warning is gone", SOON, || Ok(!says("to published ports")?)).map(drop)
+        // The router opens the chain of iptables by itself.
+        until_true("only the chain that it cannot open is named", SOON, || {
+            Ok(find(&node.host, Code::FirewallDrops)?.is_some_and(|one| one.subject.ends_with("inet mine")))
+        })?;
+        ensure!(!follow_remedy(&node.host, &[], Code::FirewallDrops)?.is_error());
+        web.client(outside, node.at(8080)).map(drop)
     })
 }
 

@@ -307,8 +307,10 @@ fn left_out<T>(
         hosts[0].attach(&mut c1)?;
         hosts[1].attach(&mut c2)?;
         wait_reaches(c1.netns(), c2.address(), Duration::from_secs(5))?;
-        let found = hosts[0].weft(&["doctor"])?;
-        ensure!(found.code == 1 && found.stdout.contains(words), "doctor does not say it: {found:?}");
+        ensure!(
+            weft_tests::problems::wait_problem(&hosts[0], weft_tests::problems::Code::VxlanFailed)?
+                .is_error()
+        );
         // Our own device may exist but be down. Foreign devices must not have changed.
         let now = foreign(hosts[0].netns())?;
         let lines = |text: &str| {

@@ -9,18 +9,27 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use serde_json::Value;
+use weft_api::Diagnosis;
+use weft_tests::problems::{Code, wait_problem};
 use weft_tests::process::Process;
 use weft_tests::{Fabric, Host, deadline, host, kernel, scenario, traffic};
 
 const SOON: Duration = Duration::from_secs(20);
 const CHECKS: [&str; 5] = ["to host", "to container", "to peers", "to outside", "names"];
 
-/// Expects these severities, in the order of [`CHECKS`].
+/// Expects these results, in the order of [`CHECKS`].
 fn expect(host: &Host, wanted: [&str; 5]) -> Result<()> {
     let outcome = host.weft(&["doctor", "-o", "json"])?;
-    let lines: Vec<Value> = serde_json::from_str(&outcome.stdout)?;
-    let found = CHECKS.map(|check| lines.iter().find(|line| line["check"] == check)?["severity"].as_str());
+    let Diagnosis { problems, checks } = serde_json::from_str(&outcome.stdout)?;
+    let found = CHECKS.map(|name| {
+        let problem = problems.iter().find(|problem| match name {
+            "to peers" => problem.code == Code::NoPingReply,
+            _ => problem.code == Code::TestPacketsLost && problem.subject == name,
+        });
+        let check = checks.iter().find(|check| check.check == name);
+        let verdict = check.map(|check| if check.skipped { "skipped" } else { "ok" });
+        problem.map(|problem| problem.severity.as_str()).or(verdict)
+    });
     ensure!(found == wanted.map(Some), "{found:?}, not {wanted:?}: {}", outcome.stdout);
     ensure!(outcome.code == i32::from(wanted.contains(&"error")), "{}", outcome.stdout);
     Ok(())
@@ -50,18 +59,20 @@ fn drop_at(host: &Host, hook: &str, condition: &str) -> Result<()> {
 #[test]
 fn each_broken_path_is_found_and_no_other() -> Result<()> {
     with_cluster(|_, hosts| {
-        expect(&hosts[0], ["info"; 5])?;
-        expect(&hosts[1], ["skipped", "info", "info", "skipped", "info"])?;
+        expect(&hosts[0], ["ok"; 5])?;
+        expect(&hosts[1], ["skipped", "ok", "ok", "skipped", "ok"])?;
         for (hook, condition, wanted) in [
-            ("input", "iifname weft", ["error", "info", "info", "info", "error"]),
-            ("forward", "ip protocol tcp", ["info", "error", "info", "info", "info"]),
-            ("forward", "ip protocol icmp", ["info", "info", "warning", "error", "info"]),
-            ("postrouting", "oifname eth0 ip protocol icmp", ["info", "info", "info", "skipped", "info"]),
+            ("input", "iifname weft", ["error", "ok", "ok", "ok", "error"]),
+            ("forward", "ip protocol tcp", ["ok", "error", "ok", "ok", "ok"]),
+            ("forward", "ip protocol icmp", ["ok", "ok", "warning", "error", "ok"]),
+            ("postrouting", "oifname eth0 ip protocol icmp", ["ok", "ok", "ok", "skipped", "ok"]),
         ] {
             drop_at(&hosts[0], hook, condition)?;
             expect(&hosts[0], wanted)?;
         }
-        Ok(())
+        drop_at(&hosts[0], "forward", "")?;
+        wait_problem(&hosts[0], Code::TestPacketsLost)?;
+        wait_problem(&hosts[0], Code::NoPingReply).map(drop)
     })
 }
 
@@ -73,7 +84,7 @@ fn what_a_policy_forbids_is_neither_ok_nor_an_error() -> Result<()> {
                       spec: {podSelector: {}, policyTypes: [Ingress, Egress]}\n";
         std::fs::write(&file, policy)?;
         hosts[0].expect(&["policy", "apply", &file.to_string_lossy()])?;
-        expect(&hosts[0], ["info", "skipped", "skipped", "skipped", "info"])
+        expect(&hosts[0], ["ok", "skipped", "skipped", "skipped", "ok"])
     })
 }
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use weft_tests::problems::{self, Code, Problem, in_doctor, in_status};
 use weft_tests::process::Process;
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Container, Fabric, Host, System, deadline, host, scenario};
@@ -53,10 +53,19 @@ impl Site {
     }
 
     /// What `weft status` says about firewalls.
-    fn problems(&self) -> Result<Vec<Value>> {
-        let status = self.hosts[0].status()?;
-        let all = status["problems"].as_array().context("no problems in the status")?;
-        Ok(all.iter().filter(|line| line["check"] == "firewall").cloned().collect())
+    fn problems(&self) -> Result<Vec<Problem>> {
+        let all = in_status(&self.hosts[0])?;
+        Ok(all.into_iter().filter(|problem| problem.code == Code::FirewallDrops).collect())
+    }
+
+    /// Checks that the test packets of this check of `weft doctor` are lost.
+    fn loses(&self, check: &str) -> Result<()> {
+        let found = in_doctor(&self.hosts[0])?;
+        ensure!(
+            found.iter().any(|one| one.code == Code::TestPacketsLost && one.subject == check),
+            "{found:#?}"
+        );
+        Ok(())
     }
 
     /// Waits until no chain is reported, and the packets of `weft doctor` arrive.
@@ -79,20 +88,23 @@ impl Site {
         deadline::until_true("everything works", SOON, works).map(drop)
     }
 
-    /// Waits for a problem with these words, and runs the command that it comes with.
+    /// Waits for a problem with this chain whose commands begin with `start`, and runs them in the host's system.
     #[expect(clippy::print_stdout, reason = "the figures of docs/faults.md")]
-    fn follow_advice(&self, words: &str, program: &str) -> Result<()> {
-        let (problem, took) = deadline::until(words, SOON, || {
+    fn follow_advice(&self, chain: &str, start: &str) -> Result<()> {
+        let is_it = |problem: &&Problem| {
+            let first = problem.remedy.commands.first();
+            problem.subject.starts_with(chain)
+                && first.is_some_and(|first| first.to_string().starts_with(start))
+        };
+        let (problem, took) = deadline::until(chain, SOON, || {
             let problems = self.problems()?;
-            let found = problems.iter().find(|line| line["message"].to_string().contains(words));
-            found.cloned().map(Some).with_context(|| format!("{problems:#?}"))
+            problems.iter().find(is_it).cloned().map(Some).with_context(|| format!("{problems:#?}"))
         })?;
-        println!("after {took:.1?}: {} {}", problem["message"], problem["advice"]);
-        let command = problem["advice"].as_str().and_then(|advice| advice.split('`').nth(1));
-        let command = command.filter(|command| command.starts_with(program)).context("no such command")?;
-        let (weft, socket) = (host::binary()?, self.hosts[0].socket());
-        self.system.run(&format!("weft() {{ {weft:?} --socket {socket:?} \"$@\"; }}; {command}"))?;
-        self.wait_works().with_context(|| format!("after {command}"))
+        println!("after {took:.1?}: {}: {}", problem.message, problem.remedy);
+        for command in &problem.remedy.commands {
+            self.system.run(&command.to_string())?;
+        }
+        self.wait_works().with_context(|| format!("after {}", problem.remedy))
     }
 }
 
@@ -117,7 +129,7 @@ fn a_table_made_by_hand_is_named_and_the_command_helps() -> Result<()> {
                 "nft 'table {family} mine {{ chain ending {{ tcp dport 22 return; drop; }}; \
                  chain first {{ type filter hook {hook} priority 5; {rules} }}; }}'"
             ))?;
-            site.follow_advice(&format!("chain {chain} in table {family} mine drops"), "nft")
+            site.follow_advice(&format!("chain {chain} in table {family} mine"), "nft")
                 .context(rules.to_owned())?;
             site.system.run(&format!("nft delete table {family} mine"))?;
         }
@@ -139,7 +151,7 @@ fn iptables_is_named(program: &str) -> Result<()> {
             (&program6, "filter", forward, "LAST"),
         ] {
             site.system.run(&format!("echo '*{table}\n{rules}\nCOMMIT' | {program}-restore -w"))?;
-            site.follow_advice(&format!("chain {chain} in table {table} of {program} drops"), program)?;
+            site.follow_advice(&format!("chain {chain} in table {table} of {program}"), program)?;
             site.system.run(&format!("{program} -w -P INPUT ACCEPT; {program} -w -t {table} -F"))?;
         }
         Ok(())
@@ -213,13 +225,12 @@ fn ufw_is_named_and_the_command_helps_for_good() -> Result<()> {
     scenario(|fabric| {
         let site = Site::exposed(fabric)?;
         site.system.run("ufw allow 6783; ufw allow 6784; ufw --force enable")?;
-        let doctor = site.hosts[0].weft(&["doctor"])?.stdout;
-        ensure!(doctor.contains("cannot resolve its name") && doctor.contains("chain INPUT"), "{doctor}");
-        site.follow_advice("the DNS server", "ufw")?;
+        site.loses("names")?;
+        site.follow_advice("chain INPUT", "ufw prepend allow in on weft")?;
         site.system.run("ufw reload")?;
         site.wait_works()?;
         site.system.run("ufw delete allow 6784")?;
-        site.follow_advice("between routers", "ufw")?;
+        site.follow_advice("chain INPUT", "ufw prepend allow in to any port 6784")?;
         site.system.run("ufw route deny from 10.0.0.0/8")?;
         site.follow_advice("chain ufw-user-forward", "ufw route")
     })
@@ -243,8 +254,9 @@ fn firewalld_trusts_the_bridge_from_its_start_until_a_reset() -> Result<()> {
         system.wait(IS_TRUSTED)?;
         wait_reaches(from, to, SOON)?;
         // It checks the reverse path of IPv6 in every zone.
-        ensure!(site.hosts[0].weft(&["doctor"])?.stdout.contains("cannot connect over TCP/IPv6"));
-        site.follow_advice("chain filter_PREROUTING", "weft expose")?;
+        site.loses("to container")?;
+        problems::follow_remedy(&site.hosts[0], &[], Code::FirewallDrops)?;
+        site.wait_works()?;
 
         system.run("firewall-cmd --reload")?;
         site.wait_works()?;
@@ -265,12 +277,14 @@ fn a_zone_that_the_administrator_has_chosen_stays_and_is_named() -> Result<()> {
         let site = Site::exposed(fabric)?;
         let _firewalld = start_firewalld(&site.system)?;
         site.system.wait(IS_TRUSTED)?;
-        let settled = || Ok(!format!("{:?}", site.problems()?).contains("containers"));
+        let settled = || Ok(!site.problems()?.iter().any(Problem::is_error));
         deadline::until_true("only the ports of routers are closed", SOON, settled)?;
-        site.follow_advice("between routers", "firewall-cmd --add-port")?;
+        site.follow_advice("chain filter_", "firewall-cmd --zone=public --add-port")?;
+        site.system.run("firewall-cmd --zone=work --change-interface=eth0")?;
+        site.follow_advice("chain filter_", "firewall-cmd --zone=work --add-port")?;
         site.system
             .run("firewall-cmd --permanent --zone=block --add-interface=weft; firewall-cmd --reload")?;
-        ensure!(site.hosts[0].weft(&["doctor"])?.stdout.contains("cannot resolve its name"));
+        site.loses("names")?;
         site.follow_advice("chain filter_IN_block", "firewall-cmd --zone=trusted")
     })
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::host::{first_address, mesh, wait_all_on};
+use weft_tests::problems::{Code, follow_remedy, in_status, wait_ended, wait_problem};
 use weft_tests::traffic::{Pinger, wait_reaches};
 use weft_tests::{Container, Fabric, Host, Netns, deadline, scenario};
 
@@ -28,14 +29,6 @@ pub(crate) const VPN: &str =
 /// Runs a command of the shell in a namespace.
 pub(crate) fn shell(netns: &Netns, command: &str) -> Result<String> {
     netns.execute(Command::new("sh").args(["-ec", command]), "", Duration::from_secs(20))?.success(command)
-}
-
-/// Returns the advice for the problem in `weft status` that has these words.
-pub(crate) fn advice(host: &Host, words: &str) -> Result<Option<String>> {
-    let status = host.status()?;
-    let mut problems = status["problems"].as_array().context("the status has no problems")?.iter();
-    let found = problems.find(|line| line["message"].as_str().is_some_and(|text| text.contains(words)));
-    Ok(found.and_then(|line| line["advice"].as_str()).map(str::to_owned))
 }
 
 struct Site {
@@ -96,19 +89,6 @@ impl Site {
         }
         println!("{damage}: put right after {took:.2?}, longest silence {gap:.2?}");
         Ok(())
-    }
-
-    /// Does damage, waits for a problem with these words, and runs `cure`, or else the first command in its advice.
-    fn reports(&self, damage: &str, words: &str, cure: Option<&str>) -> Result<()> {
-        let host = &self.hosts[0];
-        ensure!(advice(host, words)?.is_none(), "{words}: this was a problem before");
-        self.run(damage)?;
-        let took = deadline::until_true(words, LIMIT, || Ok(advice(host, words)?.is_some()))?;
-        let advised = advice(host, words)?.context("the problem has gone by itself")?;
-        self.run(cure.or(advised.split('`').nth(1)).context("the advice has no command")?)?;
-        deadline::until_true(&advised, LIMIT, || Ok(advice(host, words)?.is_none()))?;
-        println!("{damage}: reported after {took:.2?}");
-        self.works().context(advised)
     }
 }
 
@@ -200,15 +180,37 @@ fn containers_learn_that_the_bridge_has_its_mac_address_back() -> Result<()> {
 fn what_belongs_to_others_is_reported_with_a_command_that_helps() -> Result<()> {
     scenario(|fabric| {
         let site = Site::new(fabric)?;
-        site.reports("ip address add 192.0.2.9/24 dev weft", "192.0.2.9/24 to the bridge", None)?;
-        site.reports("sysctl -w net.ipv4.conf.all.arp_ignore=2", "all.arp_ignore is 2", None)?;
-        let closed = "ip address add 192.0.2.9/24 dev vpn0; sysctl -w net.ipv4.conf.vpn0.forwarding=0";
-        site.reports(closed, "vpn0.forwarding is 0", None)?;
+        let host = &site.hosts[0];
+        ensure!(follow_remedy(host, &[], Code::Sysctl)?.subject == "net.ipv6.conf.all.forwarding");
+        site.run("ip address add 192.0.2.9/24 dev weft")?;
+        follow_remedy(host, &[], Code::ForeignAddress)?;
+        for (damage, name) in
+            [("", "all.arp_ignore=2"), ("ip address add 192.0.2.9/24 dev vpn0;", "vpn0.forwarding=0")]
+        {
+            site.run(&format!("{damage} sysctl -w net.ipv4.conf.{name}"))?;
+            follow_remedy(host, &[], Code::Sysctl)?;
+            site.works()?;
+        }
         let everything = "ip route add default dev vpn0 table 52; ip rule add to 10.0.0.0/10 lookup 52";
-        site.reports(everything, "to vpn0, not to the bridge", None)?;
-        site.reports("ip -6 rule add to fd00::/8 prohibit", "nowhere, not to the bridge", None)?;
-        let overlap = "overlaps the host's route";
-        site.reports("ip route add blackhole 10.44.0.0/24", overlap, Some("ip route delete 10.44.0.0/24"))?;
-        site.reports("ip route add 10.0.0.0/8 dev vpn0", overlap, Some("ip link set vpn0 down"))
+        for damage in [everything, "ip -6 rule add to fd00::/8 prohibit"] {
+            site.run(damage)?;
+            follow_remedy(host, &[], Code::RouteDiverted)?;
+            site.works()?;
+        }
+        for (damage, cure) in [
+            ("ip route add blackhole 10.44.0.0/24", "ip route delete 10.44.0.0/24"),
+            ("ip route add 10.32.0.0/24 dev vpn0", "ip route delete 10.32.0.0/24"),
+            ("ip route add 10.0.0.0/8 dev vpn0", "ip link set vpn0 down"),
+        ] {
+            site.run(damage)?;
+            wait_problem(host, Code::RouteOverlap)?;
+            let found = in_status(host)?;
+            ensure!(found.iter().all(|one| one.code != Code::RouteDiverted), "no rule helps: {found:#?}");
+            site.run(cure)?;
+            wait_ended(host, Code::RouteOverlap)?;
+        }
+        site.run("ip link add stray type veth; ip link set stray group 0x77656674")?;
+        follow_remedy(host, &[], Code::LeftoverInterface)?;
+        site.works()
     })
 }

@@ -1,18 +1,16 @@
 //! A container whose MTU differs from the router's is reported by name, until it is attached again.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
-use serde_json::Value;
+use weft_api::Diagnosis;
+use weft_tests::problems::{Code, wait_ended, wait_problem};
 use weft_tests::{Host, scenario};
 
-const SOON: Duration = Duration::from_secs(20);
-
-/// Checks that `weft doctor` has exactly one line about the MTU, with these words.
-fn doctor_says(host: &Host, words: &str) -> Result<()> {
-    let mut lines: Vec<Value> = serde_json::from_str(&host.weft(&["doctor", "-o", "json"])?.stdout)?;
-    lines.retain(|line| line["check"] == "mtu");
-    ensure!(matches!(&lines[..], [line] if line.to_string().contains(words)), "{lines:?}");
+/// Checks that `weft doctor` names these containers, and passes the check of the MTU only if there are none.
+fn doctor_names(host: &Host, containers: Option<&str>) -> Result<()> {
+    let found: Diagnosis = serde_json::from_str(&host.weft(&["doctor", "-o", "json"])?.stdout)?;
+    let problem = found.problems.iter().find(|problem| problem.code == Code::ContainerMtu);
+    ensure!(problem.map(|problem| problem.subject.as_str()) == containers, "{found:#?}");
+    ensure!(found.checks.iter().any(|check| check.check == "mtu") == containers.is_none(), "{found:#?}");
     Ok(())
 }
 
@@ -29,15 +27,14 @@ fn containers_with_another_mtu_are_named_whichever_side_has_changed() -> Result<
             host.terminate()?;
             host.launch(&["--mtu", mtu])?;
             host.wait_ready()?;
-            let words = format!("MTU 1400 instead of {mtu} on eth0 of db, web:");
-            host.wait_status(&words, SOON, |status| status.to_string().contains(&words))?;
+            ensure!(wait_problem(&host, Code::ContainerMtu)?.subject == "db, web");
         }
         host.attach_with(&mut db, &["--name", "db"])?;
-        doctor_says(&host, "of web:")?;
+        doctor_names(&host, Some("web"))?;
         host.attach_with(&mut web, &["--name", "web"])?;
-        host.wait_status("has no warning", SOON, |status| !status.to_string().contains("MTU 1400"))?;
-        doctor_says(&host, "1450 bytes in containers")?;
+        wait_ended(&host, Code::ContainerMtu)?;
+        doctor_names(&host, None)?;
         db.netns().ip("link set eth0 mtu 9000")?;
-        doctor_says(&host, "MTU 9000 instead of 1450 on eth0 of db:")
+        doctor_names(&host, Some("db"))
     })
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use weft_tests::host::{attach_each, settle, wait_all_on};
+use weft_tests::problems::{self, Code};
 use weft_tests::traffic::{Pinger, reaches, wait_reaches};
 use weft_tests::{Host, deadline, scenario};
 
@@ -36,10 +37,6 @@ pub(super) fn hang_up(host: &mut Host) -> Result<()> {
     let before = count(host.log()?);
     host.process()?.signal(Signal::SIGHUP)?;
     deadline::until_true("the reload", SOON, || Ok(count(host.log()?) > before)).map(drop)
-}
-
-fn wait_problem(host: &Host, text: &str) -> Result<()> {
-    host.wait_status(text, SOON, |status| status["problems"].to_string().contains(text)).map(drop)
 }
 
 #[test]
@@ -75,10 +72,9 @@ fn rotate(scheme: &str, settings: impl Fn(&Host) -> String) -> Result<()> {
         let rotated = &mut hosts[..3];
         rotated.iter_mut().try_for_each(|host| reload(host, "secret", &format!("{new}\n{old}")))?;
         for host in &*rotated {
-            let lags = |one: &weft_api::Problem| {
-                one.code == weft_api::Code::RotationUnfinished && one.subject == "host4"
-            };
-            let is_named = || Ok(weft_tests::problems::in_status(host)?.iter().any(lags));
+            let lags =
+                |one: &weft_api::Problem| one.code == Code::RotationUnfinished && one.subject == "host4";
+            let is_named = || Ok(problems::in_status(host)?.iter().any(lags));
             deadline::until_true("only host4 has the old secret", SOON, is_named)?;
         }
         rotated.iter_mut().try_for_each(|host| reload(host, "secret", &new))?;
@@ -104,7 +100,7 @@ fn the_remedy_finishes_a_rotation() -> Result<()> {
         launch(&mut host, &format!("{new}\n{old}"), "")?;
         host.wait_answers()?;
         fs::write(file(&host, "secret"), new)?;
-        weft_tests::problems::follow_remedy(&host, &[], weft_api::Code::RotationUnfinished).map(drop)
+        problems::follow_remedy(&host, &[], Code::RotationUnfinished).map(drop)
     })
 }
 
@@ -116,13 +112,13 @@ fn a_reload_applies_peers_reports_other_changes_and_rejects_a_bad_file() -> Resu
         launch(&mut host, &secret, "peers = ['10.99.0.98']")?;
         host.wait_answers()?;
         reload(&mut host, "weft.toml", "peers = ['10.99.0.99']\nmtu = 1300")?;
-        wait_problem(&host, "need a restart: mtu\"")?;
+        ensure!(problems::wait_problem(&host, Code::ConfigNotApplied)?.subject == "mtu");
         let report: serde_json::Value = serde_json::from_str(&host.expect(&["report"])?)?;
         let in_force = &report["configuration"];
         ensure!(in_force["peers"] == "10.99.0.99:6783" && in_force["mtu"] == "measured", "{in_force}");
         reload(&mut host, "secret", "a passphrase")?;
         reload(&mut host, "weft.toml", "peers = []")?;
-        wait_problem(&host, "invalid secret file")?;
+        ensure!(problems::wait_problem(&host, Code::ConfigNotApplied)?.is_error());
         let status = host.status()?;
         ensure!(status["targets"] == serde_json::json!(["10.99.0.99:6783"]) && status["encryption"] == true);
         let check =
@@ -130,11 +126,8 @@ fn a_reload_applies_peers_reports_other_changes_and_rejects_a_bad_file() -> Resu
         ensure!(check()?.code == 2);
         fs::write(file(&host, "secret"), &secret)?;
         ensure!(check()?.code == 0);
-        reload(&mut host, "secret", &secret)?;
-        let status = host.status()?;
-        ensure!(
-            status["targets"] == serde_json::json!([]) && !status["problems"].to_string().contains("reload")
-        );
+        problems::follow_remedy(&host, &[], Code::ConfigNotApplied)?;
+        ensure!(host.status()?["targets"] == serde_json::json!([]));
         Ok(())
     })
 }

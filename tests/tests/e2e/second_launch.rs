@@ -16,7 +16,7 @@ use weft_tests::problems::{Code, wait_problem};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Container, Fabric, Host, deadline, scenario};
 
-use crate::interference::{VPN, advice, shell};
+use crate::interference::{VPN, shell};
 
 const LIMIT: Duration = Duration::from_secs(20);
 
@@ -34,15 +34,14 @@ impl Pair {
         Ok(pair)
     }
 
-    /// Runs a command while the first router is stopped. Its status must then have a problem with these words.
-    fn restart_after(&mut self, command: &str, arguments: &[&str], words: &str) -> Result<()> {
+    /// Runs a command while the first router is stopped.
+    fn restart_after(&mut self, command: &str, arguments: &[&str]) -> Result<()> {
         let peer = self.hosts[1].address().to_string();
         let host = &mut self.hosts[0];
         host.kill()?;
         shell(host.netns(), command)?;
         host.launch(&[arguments, &[&peer]].concat())?;
-        host.wait_ready()?;
-        deadline::until_true(words, LIMIT, || Ok(advice(host, words)?.is_some())).map(drop)
+        host.wait_ready().map(drop)
     }
 
     fn talks(&self) -> Result<()> {
@@ -57,7 +56,8 @@ fn a_router_starts_beside_a_new_route_a_smaller_mtu_and_without_ipv6() -> Result
         let mut pair = Pair::new(fabric, fabric.hosts(2)?, &arguments)?;
         pair.hosts[0].expect(&["expose"])?;
         let changes = "ip route add 10.0.0.0/8 dev vpn0; ip link set eth0 mtu 1300; sysctl -w net.ipv6.conf.all.disable_ipv6=1";
-        pair.restart_after(&format!("{VPN}; {changes}"), &arguments, "overlaps the host's route")?;
+        pair.restart_after(&format!("{VPN}; {changes}"), &arguments)?;
+        wait_problem(&pair.hosts[0], Code::RouteOverlap)?;
         pair.talks()?;
         ensure!(
             pair.hosts[0].netns().ip("link show weft")?.contains("mtu 1450"),
@@ -76,7 +76,8 @@ fn a_router_starts_without_its_address_and_uses_it_when_it_returns() -> Result<(
     scenario(|fabric| {
         let mut pair = Pair::new(fabric, fabric.hosts(2)?, &[])?;
         let address = pair.hosts[0].address().to_string();
-        pair.restart_after("ip -4 address flush dev eth0", &["--listen", &address], "no longer an address")?;
+        pair.restart_after("ip -4 address flush dev eth0", &["--listen", &address])?;
+        wait_problem(&pair.hosts[0], Code::ListenAddressMissing)?;
         pair.hosts[0].attach(&mut fabric.container("late")?)?;
         pair.hosts[0].netns().ip(&format!("address add {address}/24 dev eth0"))?;
         pair.talks()
@@ -169,7 +170,8 @@ fn a_router_starts_again_and_again_with_a_full_disk() -> Result<()> {
         shell(pair.hosts[0].netns(), &format!("rm -f {}/*.new", pair.hosts[0].state_dir().display()))?;
         disk.fill()?;
         for _ in 0..3 {
-            pair.restart_after("true", &[], "the state cannot be written")?;
+            pair.restart_after("true", &[])?;
+            wait_problem(&pair.hosts[0], Code::StateUnwritable)?;
             pair.talks()?;
         }
         disk.free()?;

@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use weft_api::{Code, Diagnosis};
 use weft_tests::{Machine, deadline, scenario};
 
 use crate::guide::page::shell;
@@ -21,6 +22,19 @@ fn weft(machine: &Machine, arguments: &str, input: &str, code: i32) -> Result<St
     let outcome = machine.run(&format!("./weft {arguments}"), input)?;
     ensure!(outcome.code == code, "weft {arguments} should exit with {code}: {outcome:?}");
     Ok(outcome.stdout + &outcome.stderr)
+}
+
+/// Runs the commands for a problem of `weft doctor`, which must then be gone.
+fn follow_remedy(machine: &Machine, code: Code) -> Result<()> {
+    let find = || -> Result<_> {
+        let found: Diagnosis = serde_json::from_str(&machine.run("./weft doctor -o json", "")?.stdout)?;
+        Ok(found.problems.into_iter().find(|problem| problem.code == code))
+    };
+    for command in find()?.context("the problem is not reported")?.remedy.commands {
+        shell(machine, &command.to_string())?;
+    }
+    ensure!(find()?.is_none(), "{code} stays");
+    Ok(())
 }
 
 fn refused(machine: &Machine, arguments: &str, input: &str, code: i32, reason: &str) -> Result<()> {
@@ -65,11 +79,11 @@ fn the_commands_can_be_repeated_reveal_no_secret_and_are_undone_by_uninstall() -
         ensure!(token.contains(digits) && !printed.contains(digits), "the secret is revealed:\n{printed}");
 
         stop_router(&hosts[1])?;
-        refused(&hosts[1], "status", "", 3, "start it again with `weft init`")?;
+        refused(&hosts[1], "status", "", 3, "`weft init`")?;
         refused(&hosts[1], "launch --config /dev/null", "", 2, "was made with a secret")?;
         refused(&hosts[1], "launch --config /dev/null --check", "", 2, "was made with a secret")?;
         refused(&hosts[1], "uninstall", "", 3, "must run")?;
-        weft(&hosts[1], "init", "", 0)?;
+        follow_remedy(&hosts[1], Code::NoRouter)?;
 
         for host in hosts.iter().rev() {
             deadline::until_true("the host leaves", SOON, || weft(host, "uninstall", "", 0).map(|_| true))?;

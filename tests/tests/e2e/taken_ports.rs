@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, bind, socket};
 use weft_tests::deadline::until_true;
+use weft_tests::problems::{Code, in_status};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{host, scenario};
 
@@ -31,8 +32,8 @@ fn a_router_serves_containers_without_its_ports_and_takes_them_back() -> Result<
         host::settle(&mut hosts)?;
         hosts[0].attach(&mut near)?;
         wait_reaches(near.netns(), far.address(), SOON)?;
-        let doctor = hosts[0].weft(&["doctor"])?.stdout;
-        ensure!(doctor.matches("another process has bound").count() == 3, "{doctor}");
+        let found = in_status(&hosts[0])?;
+        ensure!(found.iter().filter(|one| one.code == Code::PortUnavailable).count() == 3, "{found:#?}");
 
         drop(taken);
         let mesh = (hosts[0].address(), 6783).into();

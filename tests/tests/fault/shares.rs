@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weft_tests::host::{attach_each, first_address, mesh};
+use weft_tests::problems::in_status;
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Container, Netns, deadline, kernel, scenario};
 
@@ -58,8 +59,10 @@ fn a_container_that_opens_connections_without_end_costs_only_itself() -> Result<
             flood(near, four.into())?;
             Ok(setting(host, "count")? > entries / 2)
         })?;
-        hosts[0].wait_status("warns", SOON, |status| {
-            status["problems"].to_string().contains("conntrack table is filling up")
+        deadline::until_true("the router warns", SOON, || {
+            Ok(in_status(&hosts[0])?
+                .iter()
+                .any(|problem| problem.subject == "net.netfilter.nf_conntrack_max"))
         })?;
         deadline::until_true("the other port is known", SOON, || Ok(rules()?.contains("172.18.0.2")))?;
         for (from, to) in [(near, four.into()), (near, six), (near, second), (far, four.into())] {

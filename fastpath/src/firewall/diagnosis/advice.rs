@@ -1,7 +1,10 @@
-//! Builds the command that allows a blocked flow, in the syntax of the firewall that owns the chain.
+//! Builds the commands that allow a blocked flow, in the syntax of the firewall that owns the chain.
+
+use std::collections::BTreeSet;
 
 use weft_nftables::Family;
 use weft_nftables::trace::{BaseChain, Dropped, Hook};
+use weft_problem::Command;
 
 use super::{Flow, Purpose, protocol};
 use crate::names::{BridgeName, GROUP};
@@ -28,19 +31,23 @@ pub(super) fn chain(Dropped { base, chain, .. }: &Dropped) -> String {
     }
 }
 
-/// Returns the shell command that allows `flow` through the base chain that dropped it.
-pub(super) fn command(bridge: &BridgeName, flow: &Flow, Dropped { base, visited, .. }: &Dropped) -> String {
+/// Returns the commands that allow `flow` through the base chain that dropped it; none if `nft` cannot name the chain.
+pub(super) fn commands(
+    bridge: &BridgeName,
+    flow: &Flow,
+    Dropped { base, visited, .. }: &Dropped,
+) -> Vec<Command> {
     let rule = AcceptRule::new(bridge, flow, base);
     // A ufw or firewalld command helps only if the packet reaches the chains that the tool manages.
     if visited.iter().any(|chain| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-")) {
-        return rule.ufw(base.hook);
+        return vec![rule.ufw(base.hook)];
     }
     if rule.inward && visited.iter().any(|chain| chain.ends_with("_ZONES") || chain.ends_with("_POLICIES")) {
-        return rule.firewalld();
+        return rule.firewalld(visited);
     }
     match iptables_binary(base) {
-        Some(binary) => rule.iptables(&binary, base),
-        None => rule.nft(base),
+        Some(binary) => vec![rule.iptables(&binary, base)],
+        None => Vec::from_iter(rule.nft(base)),
     }
 }
 
@@ -74,7 +81,12 @@ impl<'a> AcceptRule<'a> {
         }
     }
 
-    fn nft(&self, BaseChain { family, table, name, .. }: &BaseChain) -> String {
+    fn nft(&self, BaseChain { family, table, name, .. }: &BaseChain) -> Option<Command> {
+        // Other programs have chosen these names, and `nft` would parse them as part of root's command.
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+        if !table.chars().chain(name.chars()).all(is_plain) {
+            return None;
+        }
         let side = if self.inward { "iif" } else { "oif" };
         let mut words = vec![format!("insert rule {family} {table} {name}")];
         words.extend(self.bridge.map(|bridge| match *family == Family::Bridge {
@@ -86,11 +98,10 @@ impl<'a> AcceptRule<'a> {
         words.extend(self.only_replies.then(|| "ct state established,related".to_owned()));
         words.extend(self.only_translated.then(|| "ct status dnat".to_owned()));
         words.extend(self.port.map(|(protocol, port)| format!("{protocol} dport {port}")));
-        // Sanitise the table and chain names: other programs chose them, and root will paste this command into a shell.
-        format!("nft '{} accept'", words.join(" ").replace(['\'', ';'], "?"))
+        Some(Command::local(["nft", &format!("{} accept", words.join(" "))]))
     }
 
-    fn iptables(&self, binary: &str, BaseChain { table, name, .. }: &BaseChain) -> String {
+    fn iptables(&self, binary: &str, BaseChain { table, name, .. }: &BaseChain) -> Command {
         let mut words = vec![binary.to_owned()];
         words.extend((table != "filter").then(|| format!("-t {table}")));
         words.push(format!("-I {name}"));
@@ -98,25 +109,31 @@ impl<'a> AcceptRule<'a> {
         words.extend(self.only_replies.then(|| "-m conntrack --ctstate RELATED,ESTABLISHED".to_owned()));
         words.extend(self.only_translated.then(|| "-m conntrack --ctstate DNAT".to_owned()));
         words.extend(self.port.map(|(protocol, port)| format!("-p {protocol} --dport {port}")));
-        words.join(" ") + " -j ACCEPT"
+        Command::local(words.join(" ").split(' ').chain(["-j", "ACCEPT"]))
     }
 
-    fn ufw(&self, hook: Hook) -> String {
+    fn ufw(&self, hook: Hook) -> Command {
         let route = if hook == Hook::Forward { "route " } else { "" };
         let start = format!("ufw {route}prepend allow {}", if self.inward { "in" } else { "out" });
         let mut words = vec![start];
         words.extend(self.bridge.map(|bridge| format!("on {bridge}")));
         words.extend(self.port.map(|(_, port)| format!("to any port {port}")));
-        words.join(" ")
+        Command::local(words.join(" ").split(' '))
     }
 
-    fn firewalld(&self) -> String {
-        let option = match (self.bridge, self.port) {
-            (Some(bridge), _) => format!("--zone=trusted --change-interface={bridge}"),
-            (None, port) => {
-                port.map(|(protocol, port)| format!("--add-port={port}/{protocol}")).unwrap_or_default()
-            }
-        };
-        format!("firewall-cmd {option} && firewall-cmd --permanent {option}")
+    fn firewalld(&self, visited: &BTreeSet<String>) -> Vec<Command> {
+        let mut options = Vec::new();
+        if let Some(bridge) = self.bridge {
+            options.extend(["--zone=trusted".to_owned(), format!("--change-interface={bridge}")]);
+        } else {
+            // The packet's zone need not be the default one. Its other chains add a suffix, so they sort later.
+            let mut zones = visited.iter().filter_map(|chain| chain.strip_prefix("filter_IN_"));
+            options
+                .extend(zones.find(|zone| !zone.starts_with("policy_")).map(|zone| format!("--zone={zone}")));
+            options.extend(self.port.map(|(protocol, port)| format!("--add-port={port}/{protocol}")));
+        }
+        let command =
+            |start: &[&str]| Command::local(start.iter().copied().chain(options.iter().map(String::as_str)));
+        vec![command(&["firewall-cmd"]), command(&["firewall-cmd", "--permanent"])]
     }
 }

@@ -9,12 +9,12 @@ use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use weft_nftables::Family;
 use weft_nftables::trace::{Interface, LegacyTable, Ruleset};
+use weft_problem::Problem;
 
 use super::legacy::{IPV4, IPV6};
 use crate::firewall::diagnosis::{HostView, NeededTraffic, Route, diagnose, flows};
 use crate::io::sys;
 use crate::names::GROUP;
-use crate::problem::Problem;
 
 /// The socket option `IPT_SO_GET_INFO`, and the size of its reply (`struct ipt_getinfo`). The reply's last field is the
 /// total size of the table's rules.
@@ -72,7 +72,7 @@ impl OtherFirewalls {
         let addresses: Vec<InterfaceAddress> = getifaddrs()?.collect();
         let bridge = Interface { index: if_nametoindex(name.as_str())?, name, group: Some(GROUP) };
         let host = HostView { bridge, netfilter: self.netfilter, route: &|to| route(&addresses, to) };
-        diagnose(&needs.bridge, &flows(needs, &host), |packet, hooks| rules.trace(packet, hooks))
+        diagnose(needs, &flows(needs, &host), |packet, hooks| rules.trace(packet, hooks))
     }
 }
 

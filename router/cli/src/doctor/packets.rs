@@ -29,7 +29,7 @@ const PEER_LIMIT: usize = 8;
 const ADDRESS_LIMIT: usize = 4;
 
 const FIREWALL_ADVICE: &str =
-    "fix any other errors first, then look for a rule that drops the packets in `nft list ruleset`";
+    "fix the problems above first, then look for a rule that drops the packets in `nft list ruleset`";
 const NOT_EXPOSED: &str = "this host has no address on the bridge; run `weft expose` to add one";
 
 /// Runs all packet checks and returns their results, or the reason why they were skipped. `outside` is the external
@@ -100,14 +100,12 @@ impl Checks<'_> {
         }
         let own: Vec<Ipv4Addr> = self.addresses.iter().filter_map(|own| ipv4(&own.to_string())).collect();
         Ok(match of_host.first_to_reply(&own)? {
-            Some(_) => Finding::warning(
-                Code::Other,
-                HOST,
-                format!("this host can ping a container, but the container cannot ping {host}"),
-                "no action needed if the host firewall is meant to block containers",
-            ),
+            // A host firewall may well be meant to keep containers out.
+            Some(_) => {
+                Finding::passed(HOST, format!("this host can ping a container, but {host} answers no pings"))
+            }
             None => Finding::error(
-                Code::Other,
+                Code::TestPacketsLost,
                 HOST,
                 "this host and a container cannot ping each other",
                 FIREWALL_ADVICE,
@@ -127,7 +125,9 @@ impl Checks<'_> {
             match probe::connect(*address) {
                 Ok(()) => Finding::passed(CONTAINER, text("connect")),
                 Err(_) if self.is_denied(&second, *address, &probe::PORT.to_string()) => denied(CONTAINER),
-                Err(_) => Finding::error(Code::Other, CONTAINER, text("cannot connect"), FIREWALL_ADVICE),
+                Err(_) => {
+                    Finding::error(Code::TestPacketsLost, CONTAINER, text("cannot connect"), FIREWALL_ADVICE)
+                }
             }
         };
         let lines = temp_container::run(self.client, &second, Vec::new(), |_| {
@@ -184,8 +184,8 @@ impl Checks<'_> {
             Some(address) => Finding::passed(PEERS, format!("a container can ping {address} on {peer}")),
             // Report a warning, not an error: a policy known only to the remote host may have dropped the pings.
             None => Finding::warning(
-                Code::Other,
-                PEERS,
+                Code::NoPingReply,
+                peer,
                 format!("no ping reply from the containers tested on {peer}"),
                 "run `weft doctor` on that host; this is expected if a network policy there denies pings",
             ),
@@ -212,7 +212,7 @@ impl Checks<'_> {
         Ok(match Pinger::new()?.first_to_reply(&[target])? {
             Some(_) => Finding::passed(OUTSIDE, format!("a container can ping {target}")),
             None => Finding::error(
-                Code::Other,
+                Code::TestPacketsLost,
                 OUTSIDE,
                 format!("this host can ping {target}, but a container cannot"),
                 FIREWALL_ADVICE,
@@ -227,7 +227,7 @@ impl Checks<'_> {
                 Finding::passed(NAMES, format!("a container can resolve its name at DNS server {server}"))
             }
             Err(_) => Finding::error(
-                Code::Other,
+                Code::TestPacketsLost,
                 NAMES,
                 format!("a container cannot resolve its name at DNS server {server}"),
                 FIREWALL_ADVICE,

@@ -9,7 +9,8 @@ use std::{io, thread};
 
 use ipnet::{IpNet, Ipv4Net};
 use tokio::sync::{mpsc, watch};
-use weft_fastpath::{NeededTraffic, OtherFirewalls, Problem};
+use weft_api::Problem;
+use weft_fastpath::{NeededTraffic, OtherFirewalls};
 
 use crate::config::Config;
 use crate::io::clock;
@@ -64,6 +65,7 @@ impl FirewallWatch {
 fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel) -> NeededTraffic {
     let (local, ports) = (&desired.local, desired.ports);
     let name_server = IpAddr::V4(weft_api::DNS_ADDRESS);
+    let expose = (!networks.is_empty()).then(|| local.host.weft(["expose"]));
     let mut networks = networks.to_vec();
     if networks.is_empty() {
         // With `--range none`, the /24 of one container stands in for the range.
@@ -77,6 +79,7 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
         peers().find(|peer| peer.allows_fastpath || !is_gateway).map(|peer| peer.address.to_canonical());
     NeededTraffic {
         bridge: local.links.bridge.clone(),
+        expose,
         networks,
         addresses: local.links.addresses.clone(),
         name_server: local.links.addresses.contains(&name_server.into()).then_some(name_server),

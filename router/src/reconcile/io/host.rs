@@ -4,9 +4,9 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use weft_api::{Code, Finding};
+use weft_api::{Code, Finding, Host};
 
-use super::taken_ports::TakenPorts;
+use super::taken_ports::{TakenPorts, missing_address};
 use crate::config::Ports;
 
 /// The start of 2024, in Unix time. A system clock that shows an earlier time is assumed never to have been set.
@@ -24,8 +24,6 @@ pub struct Listening {
     pub ports: Ports,
     /// Whether sleeve uses the UDP port of the mesh.
     pub sleeve: bool,
-    /// Whether the kernel uses the VXLAN port.
-    pub fastpath: bool,
     /// The ports that the router could not bind.
     pub taken: TakenPorts,
 }
@@ -42,20 +40,37 @@ impl Listening {
 
     /// Checks the ports of the running router.
     #[must_use]
-    pub fn held_lines(&self) -> Vec<Finding> {
+    pub fn held_lines(&self, host: &Host) -> Vec<Finding> {
         if self.taken != TakenPorts::default() {
             return Vec::new(); // The reconciler's status already reports ports that could not be bound.
         }
-        let Ports { mesh, vxlan } = self.ports;
-        let mut lines = vec![held("TCP", mesh, self.tcp(mesh))];
+        let mesh = self.ports.mesh;
+        let mut lines = vec![self.held(host, "TCP", self.tcp(mesh))];
         if self.sleeve {
-            lines.push(held("UDP", mesh, self.udp(mesh)));
+            lines.push(self.held(host, "UDP", self.udp(mesh)));
         }
-        // With fastpath, the reconciler reports a VXLAN port conflict when it creates the device, so skip the check.
-        if !self.fastpath {
-            lines.push(free("UDP", vxlan, self.udp(vxlan)));
-        }
+        lines.dedup();
         lines
+    }
+
+    /// Checks that the running router holds its mesh port. `bound` is the result of a test bind, which should fail.
+    fn held(&self, host: &Host, protocol: &str, bound: io::Result<()>) -> Finding {
+        let port = format!("{protocol} {}", self.ports.mesh);
+        match bound {
+            Ok(()) => Finding::error(
+                Code::PortUnavailable,
+                &port,
+                format!("the router no longer listens on {port}"),
+                format!("restart the router; {} says why it lost the port", host.log()),
+            ),
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                Finding::passed("port", format!("{port} is used by this router"))
+            }
+            Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
+                missing_address(self.address(), &host.setting("listen")).into()
+            }
+            Err(error) => Finding::skipped("port", format!("{port}: {error}")),
+        }
     }
 
     fn address(&self) -> IpAddr {
@@ -101,62 +116,39 @@ pub fn gateway() -> Option<Ipv4Addr> {
 
 /// Checks a port that should be free; `bound` is the result of binding it.
 fn free(protocol: &str, number: u16, bound: io::Result<()>) -> Finding {
+    let port = format!("{protocol} {number}");
     match bound {
-        Ok(()) => Finding::passed("port", format!("{protocol} {number} is free")),
+        Ok(()) => Finding::passed("port", format!("{port} is free")),
         // The port may be held by the VXLAN device of a stopped router, so this is only a warning.
         Err(error) if error.kind() == ErrorKind::AddrInUse => Finding::warning(
-            Code::Other,
-            "port",
-            format!("{protocol} {number} is in use"),
-            "a stopped router keeps its VXLAN port, which is harmless; otherwise run 'ss -lunt' and 'ip -d link' to find \
-             what uses it, or choose other ports with --port",
+            Code::PortUnavailable,
+            &port,
+            format!("{port} is in use"),
+            format!(
+                "a stopped router keeps its VXLAN port, which is harmless; otherwise stop the process that `ss -antup sport {number}` shows"
+            ),
         ),
-        Err(error) => Finding::error(
-            Code::Other,
-            "port",
-            format!("{protocol} {number}: {error}"),
-            "choose another port with --port",
-        ),
-    }
-}
-
-/// Checks that the running router holds a port. `bound` is the result of a test bind, which is expected to fail.
-fn held(protocol: &str, number: u16, bound: io::Result<()>) -> Finding {
-    match bound {
-        Err(error) if error.kind() == ErrorKind::AddrInUse => {
-            Finding::passed("port", format!("{protocol} {number} is used by this router"))
-        }
-        Ok(()) => Finding::error(
-            Code::Other,
-            "port",
-            format!("the router no longer listens on {protocol} {number}"),
-            "restart the router; its log says why it lost the port",
-        ),
-        Err(error) => Finding::error(
-            Code::Other,
-            "port",
-            format!("{protocol} {number}: {error}"),
-            "check that the --listen address still belongs to this host",
-        ),
+        Err(error) => Finding::skipped("port", format!("{port}: {error}")),
     }
 }
 
 /// Checks that the containers' MTU fits the underlay. `most` is the largest MTU that leaves room for the VXLAN
 /// overhead.
 #[must_use]
-pub fn mtu_line(containers: u32, most: u32) -> Finding {
+pub fn mtu_line(host: &Host, containers: u32, most: u32) -> Finding {
     if containers <= most {
         let text = format!("{containers} bytes in containers; this host's links allow {most}");
         return Finding::passed("mtu", text);
     }
     Finding::error(
-        Code::Other,
+        Code::MtuTooLarge,
         "mtu",
         format!(
             "{containers} bytes in containers, but the path to the peers allows only {most} after encapsulation overhead"
         ),
         format!(
-            "launch with --mtu {most} or less, or raise the MTU of the network; then attach the containers again"
+            "raise the MTU of the network; or set {} to {most} on every host, restart the routers, and then the containers",
+            host.setting("mtu")
         ),
     )
 }
@@ -173,46 +165,50 @@ fn check_clock(now: SystemTime) -> Finding {
         return Finding::passed("clock", "the system clock looks right");
     }
     Finding::warning(
-        Code::Other,
+        Code::ClockUnset,
         "clock",
         "the system clock is set to a date before 2024",
-        "set the system clock; it affects only the timestamps in the log",
+        "set the system clock, which dates the log and the leases of addresses",
     )
 }
 
 #[cfg(test)]
-mod tests {
-    use weft_api::Severity;
+pub(super) mod tests {
+    use weft_api::{Diagnosis, Problem};
 
     use super::*;
 
+    /// Returns the problem with this code that the JSON of `weft doctor` has for these findings.
+    pub(crate) fn assert_problem(findings: impl IntoIterator<Item = Finding>, code: Code) -> Problem {
+        let json = serde_json::to_string(&Diagnosis::new(findings, "host1")).unwrap();
+        let problems = serde_json::from_str::<Diagnosis>(&json).unwrap().problems;
+        problems.into_iter().find(|problem| problem.code == code).expect(&json)
+    }
+
     #[test]
-    fn a_port_is_reported_as_free_or_in_use() {
+    fn a_port_is_reported_as_free_in_use_or_lost() {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = socket.local_addr().unwrap().port();
         let ports = Ports { mesh: port, vxlan: port };
         let listen = Some(Ipv4Addr::LOCALHOST.into());
-        let listening =
-            Listening { listen, ports, sleeve: true, fastpath: true, taken: TakenPorts::default() };
-        let taken = listening.udp(port);
-        assert_eq!(held("UDP", port, taken).problem(), None);
-        let line = free("UDP", port, listening.udp(port));
-        assert!(line.problem().unwrap().severity == Severity::Warning, "{line:?}");
-        assert!(held("UDP", port, Ok(())).problem().unwrap().is_error());
+        let listening = Listening { listen, ports, sleeve: true, taken: TakenPorts::default() };
+        let held = |bound| listening.held(&Host::default(), "UDP", bound);
+        assert_eq!(held(listening.udp(port)).problem(), None);
+        assert!(assert_problem([held(Ok(()))], Code::PortUnavailable).is_error());
+        assert_problem([held(Err(ErrorKind::AddrNotAvailable.into()))], Code::ListenAddressMissing);
+        assert!(!assert_problem(listening.free_lines(), Code::PortUnavailable).is_error());
         assert_eq!(free("UDP", port, Ok(())).problem(), None);
-        assert_eq!((listening.held_lines().len(), listening.free_lines().len()), (2, 3));
     }
 
     #[test]
     fn an_mtu_that_does_not_fit_with_the_overhead_is_an_error() {
-        assert!(mtu_line(1450, 1450).problem().is_none());
-        let line = mtu_line(1451, 1450);
-        assert!(line.problem().unwrap().is_error());
+        assert!(mtu_line(&Host::default(), 1450, 1450).problem().is_none());
+        assert!(assert_problem([mtu_line(&Host::default(), 1451, 1450)], Code::MtuTooLarge).is_error());
     }
 
     #[test]
     fn a_clock_that_was_never_set_is_reported() {
-        assert_eq!(check_clock(UNIX_EPOCH).problem().unwrap().severity, Severity::Warning);
+        assert!(!assert_problem([check_clock(UNIX_EPOCH)], Code::ClockUnset).is_error());
         assert_eq!(check_clock(UNIX_EPOCH + PLAUSIBLE).problem(), None);
     }
 }

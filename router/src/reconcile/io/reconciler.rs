@@ -22,10 +22,10 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use weft_api::{ApiError, Descriptors, Diagnosis, Finding, Response};
+use weft_api::{ApiError, Descriptors, Diagnosis, Finding, Problem, Response, Severity};
 use weft_fastpath::{
-    Component, ConntrackLimits, ContainerLink, EntryChanges, Error, Fastpath, PortId, Problem, Problems,
-    Underlay, attach,
+    Component, ConntrackLimits, ContainerLink, EntryChanges, Error, Fastpath, PortId, Problems, Underlay,
+    attach,
 };
 
 use super::firewall_watch::{FirewallReport, FirewallWatch};
@@ -42,9 +42,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to keep the FDB entries that the previous run left for peers that are not known yet. If one of those peers
 /// still exists, its gossip record arrives within this time.
 const INHERITED_TIMEOUT: Duration = Duration::from_secs(60);
-
-const WITHOUT_VXLAN: &str = "sleeve is used in place of VXLAN, and the router keeps trying; choose another port with \
-                             --vxlan-port, or switch VXLAN off with --no-fastpath";
 
 /// A message to the reconciler.
 #[derive(Debug)]
@@ -84,7 +81,7 @@ pub fn spawn(
     let (jobs, inbox) = mpsc::unbounded_channel();
     let (outbox, answers) = mpsc::channel(ANSWERS);
     let mut status = KernelStatus::default();
-    status.problems.set(Component::Sockets, listening.taken.problems());
+    status.problems.set(Component::Sockets, listening.taken.problems(&desired.local.host));
     let reconciler = Reconciler {
         drops: Drops::new(&fastpath.firewall),
         fastpath,
@@ -170,7 +167,7 @@ impl Reconciler {
             let made = attach(&mut self.fastpath, link, descriptors.netns.as_fd(), descriptors.netlink).await;
             result = made.map_err(|error| error.to_string());
         }
-        self.report(KernelReport::Attached(call, result)).await;
+        self.report(KernelReport::Attached(call, result.map_err(ApiError::failed))).await;
     }
 
     /// Checks that a container's policies, anti-spoofing rules and published ports, if it has any, are in the kernel.
@@ -180,15 +177,15 @@ impl Reconciler {
         let enforcement = &self.desired.local.enforcement;
         let is_closed = enforcement.permits().is_some_and(|permits| !permits.ports.contains(&host_veth));
         if is_closed || enforcement.isolates(&host_veth) {
-            self.status.problems.check(Component::Policies)?;
+            self.status.check(Component::Policies)?;
         }
         if self.desired.local.rules.spoof_checks.contains_key(&host_veth) {
-            let checked = self.status.problems.check(Component::PortRules);
+            let checked = self.status.check(Component::PortRules);
             checked
                 .map_err(|error| format!("the container cannot be limited to its own addresses: {error}"))?;
         }
         if self.desired.local.rules.nat.containers.get(&host_veth).is_some_and(|own| !own.ports.is_empty()) {
-            self.status.problems.check(Component::HostPorts)?;
+            self.status.check(Component::HostPorts)?;
         }
         Ok(())
     }
@@ -210,10 +207,10 @@ impl Reconciler {
         let (before, after) = (self.status.lines(), status.lines());
         self.report_status(status).await;
         let [before, after] =
-            [before, after].map(|lines| Diagnosis::new(lines, &self.desired.local.nickname));
+            [before, after].map(|lines| Diagnosis::new(lines, &self.desired.local.host.nickname));
         diagnosis.problems.retain(|one| after.problems.contains(one) || !before.problems.contains(one));
         let new = after.problems.into_iter().filter(|one| !before.problems.contains(one));
-        diagnosis.add(new.map(Finding::from), &self.desired.local.nickname);
+        diagnosis.add(new.map(Finding::from), &self.desired.local.host.nickname);
     }
 
     async fn tear_down(&mut self, call: CallId) {
@@ -356,9 +353,7 @@ pub async fn apply(
     if changed.inner_mtus {
         let problems = match fastpath.inspector().inner_mtus().await {
             Ok(actual) => desired.local.mtu_problems(&actual),
-            Err(error) => {
-                vec![Problem::warning(error.to_string(), "check it with `ip link` in the container")]
-            }
+            Err(error) => vec![Problem { severity: Severity::Warning, ..error.into() }],
         };
         status.problems.set(Component::InnerMtu, problems);
     }
@@ -404,14 +399,14 @@ async fn delete_stale_flows(fastpath: &mut Fastpath, desired: &DesiredKernel) {
 
 /// Compares all interfaces, addresses and FDB entries with the desired state, and corrects the differences.
 async fn write_links(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &mut KernelStatus) {
-    let no_filter = status.problems.check(Component::SourceFilter).err();
+    let no_filter = status.problems.of(Component::SourceFilter).cloned();
     let result = fastpath.converge(&desired.links(no_filter.is_none())).await;
     if let Ok(report) = &result
         && desired.vni.is_some()
     {
-        let obstacle = no_filter.or_else(|| report.no_vxlan.get(&Underlay::V4).map(ToString::to_string));
+        let obstacle = no_filter.or_else(|| report.no_vxlan.get(&Underlay::V4).cloned().map(Problem::from));
         status.has_vxlan = obstacle.is_none();
-        status.problems.set(Component::Fastpath, obstacle.map(|what| Problem::error(what, WITHOUT_VXLAN)));
+        status.problems.set(Component::Fastpath, obstacle.map(|cause| desired.vxlan_problem(cause)));
         if let Some(error) = report.no_vxlan.get(&Underlay::V6)
             && status.has_vxlan
         {

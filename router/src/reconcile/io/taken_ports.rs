@@ -6,10 +6,10 @@
 //! router restarts. A `--listen` address that is missing from the host is handled like a taken port.
 
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
-use weft_fastpath::Problem;
+use weft_api::{Code, Host, Problem};
 use weft_sleeve::io::udp::Sockets;
 
 use crate::config::Config;
@@ -70,23 +70,20 @@ impl TakenPorts {
 
     /// Returns a problem, with advice, for each port that could not be bound.
     #[must_use]
-    pub fn problems(self) -> Vec<Problem> {
+    pub fn problems(self, host: &Host) -> Vec<Problem> {
         let all = [
-            (self.mesh, "TCP", "peers cannot dial this router"),
-            (self.sleeve, "UDP", "encrypted frames use a spare port"),
-            (self.metrics, "TCP", "metrics are not served"),
+            (self.mesh, "listen", "TCP", "peers cannot dial this router"),
+            (self.sleeve, "listen", "UDP", "encrypted frames use a spare port"),
+            (self.metrics, "metrics", "TCP", "metrics are not served"),
         ];
         let mut problems = Vec::new();
-        for (address, protocol, effect) in all {
+        for (address, setting, protocol, effect) in all {
             let Some(address) = address else { continue };
             let (ip, port) = (address.ip(), address.port());
             problems.push(if is_missing(address) {
-                Problem::error(
-                    format!("the router cannot listen on {ip}, which is no longer an address of this host"),
-                    "launch the router with another address, or restore this address and the router will use it again",
-                )
+                missing_address(ip, &host.setting(setting))
             } else {
-                Problem::error(
+                Problem::error(Code::PortUnavailable, format!("{protocol} {port}"),
                     format!("another process has bound {protocol} {port}, so {effect}"),
                     format!(
                         "stop that process (find it with `ss -antup sport {port}`); the router then rebinds the port"
@@ -97,6 +94,16 @@ impl TakenPorts {
         problems.dedup();
         problems
     }
+}
+
+/// Returns the problem that the host lacks the address that `setting` names.
+pub(super) fn missing_address(address: IpAddr, setting: &str) -> Problem {
+    Problem::error(
+        Code::ListenAddressMissing,
+        address,
+        format!("the router cannot listen on {address}, which is no longer an address of this host"),
+        format!("restore the address; or change {setting}, and restart the router"),
+    )
 }
 
 fn is_unavailable<T>(bound: io::Result<T>) -> bool {

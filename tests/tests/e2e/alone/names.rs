@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weft_tests::dns::{Resolver, use_local_resolver};
 use weft_tests::policies::file::WEB;
+use weft_tests::problems::{Code, follow_remedy, wait_ended, wait_problem};
 use weft_tests::traffic::{reaches, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, host, scenario_alone};
 
@@ -220,11 +221,9 @@ fn a_port_in_use_is_reported_and_taken_when_it_is_free() -> Result<()> {
         let other = host.netns().run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53))?))?;
         host.launch(&[])?;
         host.wait_ready()?;
-        let warned = |status: &serde_json::Value| status["warnings"].to_string().contains("port 53");
-        host.wait_status("warns", 2 * SECOND, warned)?;
-        ensure!(host.weft(&["doctor"])?.stdout.contains("--no-dns"));
+        wait_problem(&host, Code::DnsServerFailed)?;
         drop(other);
-        host.wait_status("answers", 3 * SECOND, |status| !warned(status))?;
+        wait_ended(&host, Code::DnsServerFailed)?;
         let mut container = fabric.container("c1")?;
         host.attach_with(&mut container, &["--name", "web"])?;
         wait_finds(&container, "web", &[container.address()], SECOND)
@@ -235,9 +234,10 @@ fn a_port_in_use_is_reported_and_taken_when_it_is_free() -> Result<()> {
 fn a_host_with_reverse_path_filtering_still_answers() -> Result<()> {
     scenario_alone(|fabric| {
         let mut host = fabric.host("host1")?;
+        let netns = host.netns().clone();
         let strict = |of: &str| {
             let file = format!("/proc/sys/net/ipv4/conf/{of}/rp_filter");
-            host.netns().run(|| Ok(std::fs::write(file, "1")?))
+            netns.run(|| Ok(std::fs::write(file, "1")?))
         };
         strict("default")?;
         host.launch(&[])?;
@@ -246,9 +246,13 @@ fn a_host_with_reverse_path_filtering_still_answers() -> Result<()> {
         host.attach_with(&mut container, &["--name", "web"])?;
         wait_finds(&container, "web", &[container.address()], SECOND)?;
         // Weft must not change the sysctl for `all` interfaces.
-        host.netns().run(|| Ok(std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1")?))?;
-        ensure!(host.weft(&["doctor"])?.stdout.contains("weft expose"));
+        strict("all")?;
+        follow_remedy(&host, &[], Code::Sysctl)?;
+        wait_finds(&container, "web", &[container.address()], 2 * SECOND)?;
+        strict("all")?;
+        wait_problem(&host, Code::Sysctl)?;
         host.expect(&["expose"])?;
+        wait_ended(&host, Code::Sysctl)?;
         wait_finds(&container, "web", &[container.address()], 2 * SECOND)
     })
 }

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use weft_api::{ApiError, Code, Diagnosis, Finding, Response};
-use weft_fastpath::{Component, Error, Fastpath, Support};
+use weft_api::{ApiError, Code, Command, Diagnosis, Finding, Problem, Remedy, Response, Severity};
+use weft_fastpath::{Error, Fastpath, Support};
 
 use crate::reconcile::io::host::{self, Listening};
 use crate::reconcile::{DesiredKernel, Inspection};
@@ -57,63 +57,69 @@ async fn add_host_lines(
     let mut lines = Vec::new();
     lines.extend(match fastpath.inspector().support(Some(&desired.links(true))).await {
         Ok(support) => support_lines(&support),
-        Err(error) => vec![Finding::error(
-            Code::Other,
-            "kernel",
-            format!("netlink request failed: {error}"),
-            "the router needs CAP_NET_ADMIN and CAP_NET_RAW",
-        )],
+        Err(error) => vec![Problem::from(error).into()],
     });
-    lines.extend(listening.held_lines());
+    lines.extend(listening.held_lines(&desired.local.host));
     // Ignore a netlink error here, because the kernel support check has already reported it.
     if let Ok(most) = fastpath.inspector().container_mtu(peers).await {
-        let line = host::mtu_line(desired.local.links.mtu, most);
+        let line = host::mtu_line(&desired.local.host, desired.local.links.mtu, most);
         // The desired MTU is only good news if the containers have it.
-        if line.problem().is_some()
-            || diagnosis.problems.iter().all(|other| other.subject != Component::InnerMtu.name())
+        if line.problem().is_some() || diagnosis.problems.iter().all(|other| other.code != Code::ContainerMtu)
         {
             lines.push(line);
         }
     }
     lines.push(host::clock_line());
-    diagnosis.add(lines, &desired.local.nickname);
+    diagnosis.add(lines, &desired.local.host.nickname);
 }
 
 /// Reports whether the kernel supports each device type, and whether unused interfaces are left over.
 fn support_lines(support: &Support) -> Vec<Finding> {
     let mut lines = Vec::new();
-    for (what, there) in [("bridge", support.bridge), ("veth", support.veth)] {
-        lines.push(if there {
-            Finding::passed("kernel", format!("{what} devices are supported"))
+    let modules = [
+        ("bridge", support.bridge, Severity::Error),
+        ("veth", support.veth, Severity::Error),
+        ("vxlan", support.vxlan, Severity::Warning),
+    ];
+    for (module, is_supported, severity) in modules {
+        lines.push(if is_supported {
+            Finding::passed("kernel", format!("{module} devices are supported"))
         } else {
-            Finding::error(
-                Code::Other,
-                "kernel",
-                format!("{what} devices are not supported"),
-                format!("load the kernel module: modprobe {what}"),
-            )
+            // The kernel loads these modules on demand, so `modprobe` alone would fail too.
+            let remedy =
+                format!("install and allow the module {module}; after an upgrade of the kernel, reboot");
+            let text = format!("{module} devices are not supported");
+            Problem { severity, ..Problem::error(Code::ModuleMissing, module, text, remedy) }.into()
         });
     }
-    lines.push(if support.vxlan {
-        Finding::passed("kernel", "vxlan devices are supported")
-    } else {
-        Finding::warning(
-            Code::Other,
-            "kernel",
-            "vxlan devices are not supported",
-            "the router uses sleeve instead; to use fastpath, load the kernel module: modprobe vxlan",
-        )
-    });
     if support.leftovers.is_empty() {
         lines.push(Finding::passed("leftovers", "no unused interface of Weft was found"));
-    } else {
-        let names: Vec<String> = support.leftovers.iter().map(ToString::to_string).collect();
-        lines.push(Finding::warning(
-            Code::Other,
-            "leftovers",
-            format!("interfaces not used by any attachment: {}", names.join(", ")),
-            "remove them with `ip link delete NAME`",
-        ));
     }
+    lines.extend(support.leftovers.iter().map(|name| {
+        let remedy = Remedy::new("unless a running container still needs it, delete it")
+            .with(Command::local(["ip", "link", "delete", "dev", name]));
+        Finding::warning(
+            Code::LeftoverInterface,
+            name,
+            format!("no attachment uses the interface {name}"),
+            remedy,
+        )
+    }));
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reconcile::io::host::tests::assert_problem;
+
+    #[test]
+    fn only_a_module_that_every_container_needs_is_an_error() {
+        let all = Support { bridge: true, veth: true, vxlan: true, leftovers: Vec::new() };
+        assert!(support_lines(&all).iter().all(|line| line.problem().is_none()));
+        let without_veth = support_lines(&Support { veth: false, ..all.clone() });
+        assert!(assert_problem(without_veth, Code::ModuleMissing).is_error());
+        let without_vxlan = support_lines(&Support { vxlan: false, ..all });
+        assert!(!assert_problem(without_vxlan, Code::ModuleMissing).is_error());
+    }
 }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use weft_api::Problem;
 use weft_fastpath::{
-    Component, Error, Fastpath, Grant, Problem, Problems, Stage, check_bridge_netfilter, permits_table,
+    Component, Error, Fastpath, Grant, Problems, Stage, check_bridge_netfilter, permits_table,
 };
 
 use crate::reconcile::{DesiredKernel, KernelStatus};
