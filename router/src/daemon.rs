@@ -285,7 +285,11 @@ impl Daemon {
                 }
             }
             drop(self.claim);
-            let errors: Vec<String> = errors.iter().cloned().chain(self.store.erase().err()).collect();
+            let errors: Vec<String> = errors
+                .iter()
+                .cloned()
+                .chain(self.store.erase().err().map(|error| error.to_string()))
+                .collect();
             let result = if errors.is_empty() {
                 Ok(Response::Done(vec!["left the cluster; the router has ended".to_owned()]))
             } else {

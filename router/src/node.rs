@@ -29,6 +29,7 @@ mod reload;
 mod startup;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -335,7 +336,7 @@ impl Node {
     }
 
     /// Handles the result of writing the state.
-    pub fn handle_persisted(&mut self, result: Result<(), String>, now: Instant) {
+    pub fn handle_persisted(&mut self, result: io::Result<()>, now: Instant) {
         match result {
             Ok(()) => {
                 self.peers.addresses.end_saving(&mut self.peers.network.mesh, now);
@@ -347,7 +348,7 @@ impl Node {
     }
 
     /// Rejects the calls whose state change could not be written.
-    fn reject_unsaved(&mut self, error: &str, now: Instant) {
+    fn reject_unsaved(&mut self, error: &io::Error, now: Instant) {
         tracing::error!(%error, "the state cannot be written: new containers are rejected");
         let is_reply = |(output, _): &Deferred| matches!(output, Output::Reply(..));
         for (output, new_container) in self.durability.failed(is_reply, now) {
@@ -378,7 +379,7 @@ impl Node {
 
     /// Propagates changes between the features, then queues the outputs for the data plane, DNS, kernel and disk.
     fn reconcile(&mut self, now: Instant) {
-        self.has_converged = (0..MAX_PASSES).any(|_| !self.pass(now) && !self.update_names_and_rules());
+        self.has_converged = (0..MAX_PASSES).any(|_| !self.pass(now));
         if !self.has_converged {
             tracing::error!(
                 "the control plane did not settle and will resume at the next event; please report this bug"
@@ -406,8 +407,8 @@ impl Node {
 
     /// Updates each feature once, in dependency order. Returns whether another pass is needed.
     ///
-    /// Three results require another pass: the allocator gained addresses, which unblocks waiting calls; a VIP election
-    /// gave the host an address; or our record changed, so the mesh has messages to send.
+    /// Four results require another pass: the allocator gained addresses, which unblocks waiting calls; a VIP election
+    /// gave the host an address; our record changed, so the mesh has messages to send; or a permit changed.
     fn pass(&mut self, now: Instant) -> bool {
         let changes = self.peers.network.advance(now);
         self.take_peer_outputs();
@@ -422,7 +423,10 @@ impl Node {
             self.log_ready(now);
             return true;
         }
-        self.send_record(now)
+        if self.send_record(now) {
+            return true;
+        }
+        self.update_names_and_rules()
     }
 
     /// Whether the reconcile passes converged after the last event. `false` indicates a bug; the simulator checks it.

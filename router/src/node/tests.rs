@@ -292,7 +292,7 @@ fn with_a_full_disk_attaching_is_refused_and_later_it_works_again() {
     let call = bench.attach("late");
     bench.drain();
     bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
-    bench.node.handle_persisted(Err("No space left on device".into()), bench.now);
+    bench.node.handle_persisted(Err(io::Error::other("No space left on device")), bench.now);
     assert_eq!(words(&bench.drain()), ["detach"], "the call is answered when the link is removed");
     assert!(bench.held("late").is_empty());
     bench.applied(None);
@@ -317,7 +317,7 @@ fn attaching_again_with_a_full_disk_does_not_disturb_the_container() {
     let call = bench.attach("c1");
     assert_eq!(words(&bench.drain()), ["attach", "persist"]);
     bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
-    bench.node.handle_persisted(Err("No space left on device".into()), bench.now);
+    bench.node.handle_persisted(Err(io::Error::other("No space left on device")), bench.now);
     assert_eq!(words(&bench.drain()), ["no"]);
     assert_eq!(bench.held("c1"), held);
     assert!(!words(&bench.quiet()).contains(&"detach"));

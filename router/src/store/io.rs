@@ -346,25 +346,25 @@ impl Writer {
 
     /// Waits for the result of the write in progress. This is cancel-safe.
     ///
-    /// An error holds the message of a failed write; the previous state remains on disk. `None` means that the thread
+    /// After an error, the previous state remains on disk. `None` means that the thread
     /// has died, and this method must not be called again.
-    pub async fn written(&mut self) -> Option<Result<(), String>> {
+    pub async fn written(&mut self) -> Option<io::Result<()>> {
         let result = tokio::select! {
             result = or_never(self.result.as_mut()) => result,
             _ = &mut self.running => return None,
         };
         self.result = None;
-        Some(result.map_or(Err(GONE.to_owned()), |saved| saved.map_err(|error| error.to_string())))
+        Some(result.map_or_else(|_| Err(io::Error::other(GONE)), |saved| saved.map_err(io::Error::other)))
     }
 
     /// Waits for the write in progress, then removes all files; see [`Store::erase`].
     ///
     /// # Errors
-    /// Returns the error message if a file cannot be removed or the writer thread has panicked.
-    pub fn erase(mut self) -> Result<(), String> {
+    /// If a file cannot be removed or the writer thread has panicked.
+    pub fn erase(mut self) -> io::Result<()> {
         match self.end() {
-            Some(store) => store.erase().map_err(|error| error.to_string()),
-            None => Err(GONE.to_owned()),
+            Some(store) => store.erase().map_err(io::Error::other),
+            None => Err(io::Error::other(GONE)),
         }
     }
 

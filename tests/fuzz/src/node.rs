@@ -170,7 +170,8 @@ impl World {
             Output::Persist => {
                 let bytes = self.node.state().encode();
                 assert!(State::decode(&bytes).is_ok(), "a state that cannot be read again");
-                let result = if self.disk_fails { Err("no space left".to_owned()) } else { Ok(()) };
+                let result =
+                    if self.disk_fails { Err(std::io::ErrorKind::StorageFull.into()) } else { Ok(()) };
                 self.node.handle_persisted(result, self.now);
             }
             Output::KernelUpdate(update) => self

@@ -301,7 +301,7 @@ impl Host {
         self.disk.begin(state.encode(), router.node.directory_to_save());
         self.effects.push_back(Effect::Writes);
         self.later(self.disk.delay, |host| {
-            let result = host.disk.finish();
+            let result = host.disk.finish().map_err(std::io::Error::other);
             host.router.iter_mut().for_each(|router| router.is_writing = false);
             host.control(|node, time| node.handle_persisted(result, time));
         });

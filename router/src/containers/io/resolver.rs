@@ -73,7 +73,7 @@ impl ResolvConf {
     ///
     /// # Errors
     /// Fails if the file cannot be written. The message includes its path.
-    pub fn write(&self) -> Result<(), String> {
+    pub fn write(&self) -> io::Result<()> {
         let directory = self.0.parent().map_or(Ok(()), fs::create_dir_all);
         let text = with_header(&(weft_dns::container_resolv_conf() + &Origin::here().line()));
         // Update the file in place, because running processes have it mounted.
@@ -82,7 +82,7 @@ impl ResolvConf {
         };
         match directory.and_then(open).and_then(|mut file| file.write_all(text.as_bytes())) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-                Err(format!("cannot write {}: {error}", self.0.display()))
+                Err(io::Error::new(error.kind(), format!("cannot write {}: {error}", self.0.display())))
             }
             Ok(()) | Err(_) => Ok(()),
         }

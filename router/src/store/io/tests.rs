@@ -255,7 +255,7 @@ async fn a_write_that_fails_says_why_and_the_next_is_tried() {
     // A directory where the new file should be makes the write fail.
     fs::create_dir(dir.path().join("state.new")).unwrap();
     writer.write(b"lost".to_vec(), None);
-    assert!(writer.written().await.unwrap().unwrap_err().contains("state.new"));
+    assert!(writer.written().await.unwrap().unwrap_err().to_string().contains("state.new"));
     fs::remove_dir(dir.path().join("state.new")).unwrap();
     writer.write(b"kept".to_vec(), None);
     writer.written().await.unwrap().unwrap();
@@ -276,5 +276,5 @@ async fn the_end_of_the_writer_thread_is_reported_without_a_write() {
     let dir = Directory::new();
     let mut writer = Writer::spawn(open(&dir).0).unwrap();
     writer.requests = None;
-    assert_eq!(writer.written().await, None);
+    assert!(writer.written().await.is_none());
 }
