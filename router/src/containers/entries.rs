@@ -5,11 +5,12 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
-use weft_api::{ContainerLabels, PodName};
+use weft_api::ContainerLabels;
 use weft_fastpath::MacAddr;
 use weft_gossip::RecordEntry;
 use weft_ipam::arbiter::Timestamp;
 
+use super::attachments::Pod;
 use crate::kind::Kind;
 
 /// The DNS names of one container, including the group if it has one.
@@ -45,8 +46,8 @@ pub struct Naming {
     pub addresses: Vec<Ipv4Net>,
     /// Whether anti-spoofing is on.
     pub spoof_check: bool,
-    /// The CNI network and the Kubernetes name of a pod.
-    pub pod: Option<(String, Option<PodName>)>,
+    /// The CNI options of a pod.
+    pub pod: Option<Pod>,
 }
 
 impl RecordEntry for Naming {

@@ -22,6 +22,9 @@ use super::entries::{ContainerDetails, ContainerNames, Naming, NotServing};
 use crate::config::Settings;
 use crate::peers::network::Network;
 
+/// The most host ports that a record lists, which take up to 100 kB. A host with more lists none.
+const LISTED_PORTS: usize = 4096;
+
 /// The names of one container.
 pub(crate) type Names = BTreeSet<String>;
 
@@ -93,18 +96,23 @@ pub(crate) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
     mesh.set_all(plain.map(|one| (one.mac, details(one))), now);
     let named = fitting.iter().filter(|one| !one.names.is_empty());
     mesh.set_all(named.map(|one| (one.mac, ContainerNames(one.names.clone()))), now);
-    mesh.set_all(fitting.iter().filter_map(|one| Some((one.mac, naming(one)?))), now);
+    let lists_ports = fitting.iter().map(|one| one.ports().len()).sum::<usize>() <= LISTED_PORTS;
+    mesh.set_all(fitting.iter().filter_map(|one| Some((one.mac, naming(one, lists_ports)?))), now);
     let not_serving = fitting.iter().filter(|one| !containers.can_serve(one));
     mesh.set_all(not_serving.map(|one| (one.mac, NotServing)), now);
     mesh.set_recovering(containers.lacks_names(), now);
 }
 
-fn naming(container: &Attachment) -> Option<Naming> {
+fn naming(container: &Attachment, lists_ports: bool) -> Option<Naming> {
+    let mut pod = container.pod.clone();
+    if let Some(pod) = pod.as_mut().filter(|_| !lists_ports) {
+        pod.ports.clear();
+    }
     Some(Naming {
         at: container.named_at.filter(|_| !container.awaits_docker())?,
         addresses: container.addresses.clone(),
         spoof_check: container.spoof_check,
-        pod: container.pod.as_ref().map(|pod| (pod.network.clone(), pod.name.clone())),
+        pod,
     })
 }
 

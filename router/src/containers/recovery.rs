@@ -13,9 +13,9 @@ use weft_gossip::{Mesh, PeerName, RecordEntries};
 use weft_ipam::arbiter::Lease;
 
 use super::Containers;
-use super::attachments::{Attachment, Pod};
+use super::attachments::{Attachment, LinkKey};
 use super::entries::{ContainerDetails, ContainerNames, Naming};
-use super::names;
+use super::{names, published};
 use crate::peers::addresses::Addresses;
 
 impl Containers {
@@ -52,6 +52,7 @@ impl Containers {
         addresses: &mut Addresses,
         now: Instant,
     ) {
+        let mut restored = Vec::new();
         for attachment in self.attachments.values_mut().filter(|one| may_change(one)) {
             let found = records.iter().filter_map(|record| Former::find(record, attachment));
             let latest = found.max_by_key(|former| former.naming.at);
@@ -60,12 +61,23 @@ impl Containers {
             };
             if attachment.is_adopted() {
                 former.restore_link(attachment);
+                restored.push(attachment.key.clone());
                 let id = attachment.key.allocation_id();
                 attachment.addresses.iter().skip(1).for_each(|net| addresses.adopt(&id, net.addr(), now));
             }
             former.restore_names(attachment);
             tracing::info!(id = attachment.key.id, name = attachment.name(), "recovered a container's names");
             self.changes.any = true;
+        }
+        restored.iter().for_each(|key| self.claim_ports(key));
+    }
+
+    /// Withdraws a recovered pod's host ports if a later pod has published one of them.
+    fn claim_ports(&mut self, key: &LinkKey) {
+        let Err(error) = published::claim(key, self.attachments[key].ports(), self.iter()) else { return };
+        tracing::warn!(id = key.id, %error, "cannot publish a recovered pod's host ports");
+        if let Some(pod) = self.attachments.get_mut(key).and_then(|one| one.pod.as_mut()) {
+            pod.ports.clear();
         }
     }
 }
@@ -100,8 +112,7 @@ impl<'a> Former<'a> {
             attachment.addresses.clone_from(&self.naming.addresses);
             attachment.spoof_check = self.naming.spoof_check;
         }
-        let pod = |(network, name)| Pod { network, name, mtu: None, hairpin: true, ports: Vec::new() };
-        attachment.pod = self.naming.pod.clone().map(pod);
+        attachment.pod.clone_from(&self.naming.pod);
     }
 
     fn restore_names(self, attachment: &mut Attachment) {

@@ -110,3 +110,30 @@ fn a_former_record_restores_a_container_with_all_its_addresses_but_not_a_later_o
         assert_eq!(restored, [is_same; 3]);
     }
 }
+
+#[test]
+fn a_former_record_restores_a_pods_host_ports_unless_another_pod_has_taken_them() {
+    let publish = |bench: &mut Bench, name| {
+        let (call, _) = bench.pod(weft_api::CniAdd { ports: vec!["8080:80/tcp".into()], ..pods::add(name) });
+        bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+        bench.quiet();
+    };
+    let mut before = Bench::new();
+    publish(&mut before, "web");
+    let saved = before.node.state().attachments.remove(0);
+    for is_taken in [false, true] {
+        let mut again = Bench::new();
+        let link = standing("web", true, Some(saved.addresses[0].addr()));
+        again.links(&[AttachedLink { leased_at: Some(saved.since.0), ..link }]);
+        if is_taken {
+            again.call(Request::Found { force: false });
+            again.quiet();
+            publish(&mut again, "later");
+        }
+        let former = &before.node.peers.network.mesh.own_record().entries;
+        again.node.local.containers.recover_names(former, &mut again.node.peers.addresses, again.now);
+        let publishing = again.node.local.containers.iter().filter(|one| one.ports() == saved.ports());
+        let publishing: Vec<&str> = publishing.map(|one| one.key.id.as_str()).collect();
+        assert_eq!(publishing, [if is_taken { "later" } else { "web" }]);
+    }
+}
