@@ -125,6 +125,7 @@ mod tests {
             addresses: [address].into(),
             link_local: address,
             identity: crate::policy::permits::Identity::Final,
+            since: weft_ipam::arbiter::Timestamp::default(),
         };
         assert_eq!(fill_in_addresses(&mut policies, &[new]), [Some(1)]);
         let counts: Vec<usize> = policies.endpoints.iter().map(|one| one.addresses.len()).collect();
