@@ -240,8 +240,8 @@ fn status_counts_the_addresses_of_silent_hosts_and_one_command_removes_them() ->
         hosts[0].wait_status("four owners", Duration::from_secs(5), |status| owners(status).len() == 4)?;
         Host::kill_all(&mut hosts[2..])?;
         hosts[0].wait_reaches(&["host2"], Duration::from_secs(5))?;
-        let said = hosts[0].weft(&["status"])?.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
-        ensure!(said.contains("own 128 addresses") && said.contains("no majority"), "{said}");
+        let problem = weft_tests::problems::wait_problem(&hosts[0], weft_api::Code::AddressesStranded)?;
+        ensure!(problem.peers.len() == 2, "{problem:?}");
         let refused = hosts[0].weft(&["peer", "remove", "--silent"])?;
         ensure!(refused.code == 4 && refused.stderr.contains("2 of 4 routers"), "{refused:?}");
         hosts[0].expect(&["peer", "remove", "--silent", "--force"])?;
