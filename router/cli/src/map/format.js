@@ -37,6 +37,9 @@ export function sentence(text) {
   return text.split("`").map((part, index) => (index % 2 ? make("code", "", part) : part));
 }
 
+// Quotes a command for a POSIX shell, as `weft status` does.
+export const shellWords = (argv) => argv.map((word) => (/^[\w./:=,@%+-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");
+
 // Updates an element's children in place. Unchanged nodes are kept, so that a text selection survives a refresh.
 export function fill(element, ...children) {
   children.forEach((child, index) => {

@@ -2,7 +2,7 @@
 
 import { draw, fit, show } from "./topology.js";
 import { about, aboutMe, find, me, status, summary, take, verdict } from "./status.js";
-import { fill, make, sentence } from "./format.js";
+import { fill, make, sentence, shellWords } from "./format.js";
 
 const INTERVAL = 1000;
 
@@ -23,11 +23,15 @@ function headline(kind, title, text) {
   fill(element("summary"), ...sentence(text));
 }
 
-function problems(lines) {
-  const worst = lines.toSorted((one, other) => one.ok - other.ok);
-  fill(element("problems"), ...worst.map(({ ok, message, advice }) => {
-    const words = [make("b", "", ...sentence(message)), ...sentence(advice ? `→ ${advice}` : "")];
-    return make("li", ok ? "" : "error", ...words);
+// The router lists causes first, so its order is kept.
+function problems(all) {
+  fill(element("problems"), ...all.map(({ code, severity, message, remedy }) => {
+    const command = ({ host, argv }) => {
+      const where = host === me().nickname ? [] : [make("small", "", `on ${host}`)];
+      return make("div", "", ...where, make("code", "command", shellWords(argv)));
+    };
+    const advice = make("p", "", ...sentence(`→ ${remedy.text}${remedy.commands.length ? ":" : ""}`));
+    return make("li", severity, make("b", "", ...sentence(message)), advice, ...remedy.commands.map(command), make("small", "", code));
   }));
 }
 

@@ -86,7 +86,7 @@ export function pathText(peer) {
 
 // The severity and the headline, worded as in `weft status`.
 export function verdict() {
-  const errors = status.problems.filter((problem) => !problem.ok).length;
+  const errors = status.problems.filter((problem) => problem.severity === "error").length;
   const warnings = status.problems.length - errors;
   const found = [errors && count(errors, "problem"), warnings && count(warnings, "warning")].filter(Boolean).join(" and ");
   if (errors) return ["error", `${me().nickname} has ${found}`];
@@ -125,14 +125,12 @@ export function aboutMe() {
     const name = pod ? `${pod.namespace}/${pod.name}` : names[0] ?? (netns.split("/").pop() || id);
     return `${name} ${own.map((address) => address.split("/")[0]).join(" ")}${state === "ok" ? "" : `: ${state}`}`;
   });
-  const drops = Object.entries(status.drops).filter(([, number]) => number > 0);
   return [
     ["Containers", list(attached)],
     vipRow(me().name),
     ["Host address", status.exposed.join(" ")],
     ["Addresses", status.ipam.range && `${status.ipam.used} allocated on this host from ${status.ipam.range}`],
     ["Fastpath", traffic(me().name)],
-    ["Dropped", drops.length && list(drops.map(([reason, number]) => `${number} ${reason.replaceAll("_", " ")}`))],
     ["Version", make("span", "", status.version)],
   ];
 }

@@ -98,14 +98,14 @@ function refresh(button) {
   fill(name, labels.get(button.dataset.name));
   // Where room is short, the text wraps, but not inside a figure such as "0.4 ms".
   fill(words, parts.join("\u00a0· ").replace(/(?<=\d) (?=ms|.?B\/s)|(?<=VIP) /g, "\u00a0"));
-  fill(boxes, ...some(all, button.closest(".compact")));
+  fill(boxes, ...some(all, button.closest(".compact"), peer ? 3 : 12));
   button.setAttribute("aria-label", `${button.title}: ${parts.join(", ")}, ${count(all.length, "container")}`);
 }
 
 // The container count in a compact site; otherwise the first few containers, by name or address.
-function some(all, isCompact) {
+function some(all, isCompact, most) {
   if (isCompact) return all.length ? [make("span", "box", String(all.length))] : [];
-  const first = all.slice(0, all.length > 3 ? 2 : 3);
+  const first = all.slice(0, all.length > most ? most - 1 : most);
   const rest = all.length - first.length;
   const shown = first.map((container) => make("span", "box", container.split(" ")[0]));
   return rest ? [...shown, make("span", "", `+${rest}`)] : shown;
@@ -178,6 +178,13 @@ function curve(from, to, lower) {
   const [start, stop] = [end(from, to), end(to, from)].map((point) => ({ ...point, y: point.y + lower }));
   const site = from.closest(".site");
   let path = `M${start.x} ${start.y}`;
+  if (start.dy && stop.dx && from.dataset.side === "here") {
+    // On a phone, each path has its own lane in the gap between the columns. The nearest host has the outer one.
+    const column = [...to.parentNode.children];
+    const middle = box(site).x;
+    const x = middle - stop.dx * (4 + (20 * (column.length - column.indexOf(to))) / (column.length + 1));
+    return `M${x} ${start.y}V${stop.y - 8}Q${x} ${stop.y} ${stop.x} ${stop.y}`;
+  }
   if (start.dy && stop.dx) {
     // From a gateway to the gap between the columns, along the gap, then sideways.
     const { x } = box(to.closest(".site").querySelector(".here"));
