@@ -92,7 +92,7 @@ pub use native::io::NativePath;
 pub use native::{NativeRouting, Nic};
 pub use policy::io::InterfaceDiscovery;
 pub use policy::secondary::{BridgePort, SecondaryInterface, SecondaryInterfaces};
-pub use policy::{Enforcement, Grant, LINK_LOCAL_MULTICAST, Marks, Member, Permits};
+pub use policy::{Enforcement, Grant, Marks, Member, Permits};
 pub use problem::{Component, Problems};
 pub use uplink::{Underlay, UplinkPort};
 pub use vip::io::{Listener, VipKeeper, VipSockets};

@@ -69,7 +69,6 @@ use weft_policy::{Direction, Policies};
 
 use crate::drops::with_counters;
 use crate::names::BridgeName;
-pub use frames::LINK_LOCAL_MULTICAST;
 pub use marks::Marks;
 pub use permits::{Grant, Permits};
 use secondary::BridgePort;

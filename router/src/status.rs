@@ -25,7 +25,7 @@ use crate::peers::addresses::CLONE_REASON;
 use crate::peers::network::{Network, status};
 use crate::policy::{Denials, PolicyEngine};
 use crate::reconcile::UpdateTracker;
-use crate::vip::VipController;
+use crate::vip::{PlanContext, VipController};
 use counters::Observations;
 use drops::ByContainer;
 
@@ -69,7 +69,7 @@ impl Overview<'_> {
             ipam: self.ipam_status(),
             attachments: self.attachment_list(),
             exposed: self.exposed(),
-            drops: drops::totals(self.observed),
+            drops: drops::unintended(self.observed),
             container_drops: self.container_drops().list(),
             bridge: self.settings.kernel.bridge.to_string(),
             dns: self.answers_names().then(|| weft_api::DNS_ADDRESS.to_string()),
@@ -110,6 +110,11 @@ impl Overview<'_> {
     /// Whether the DNS server is enabled and has not failed. It starts once the bridge is set up.
     fn answers_names(&self) -> bool {
         self.settings.kernel.dns && !matches!(self.observed.name_server, Some(Err(_)))
+    }
+
+    fn vip_context(&self) -> PlanContext<'_> {
+        let Self { network, containers, names, .. } = self;
+        PlanContext { network, containers, names, others: self.policies.other_interfaces() }
     }
 
     fn container_drops(&self) -> ByContainer {
@@ -205,7 +210,16 @@ impl Overview<'_> {
         counters.extend(counters::sleeve_traffic(&self.observed.data));
         let age = self.observed.last_contact.map(|at| self.now.saturating_duration_since(at));
         let last_contact_ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-        Metrics { status: self.status(), counters, last_contact_ms, cni: Vec::new(), detached: Vec::new() }
+        Metrics {
+            status: self.status(),
+            counters,
+            last_contact_ms,
+            cni: Vec::new(),
+            detached: Vec::new(),
+            policy_drops: drops::by_policies(self.observed),
+            backends: self.vips.backend_counts(&self.vip_context()),
+            is_docker_plugin_up: self.docker.is_up(self.containers, self.now),
+        }
     }
 
     /// Returns the document of `weft report`, without the parts that the reconciler and the daemon add.

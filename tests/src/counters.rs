@@ -56,6 +56,11 @@ impl Counters {
         self.0.iter().filter(|(name, _)| name.starts_with(prefix)).map(|(_, value)| value).sum()
     }
 
+    /// The frames that were dropped for a reason, which is spelt as in the rule's comment.
+    pub fn dropped(&self, reason: &str) -> f64 {
+        self.sum(&format!("weft_dropped_frames_total{{reason=\"{}\"}}", reason.replace(' ', "-")))
+    }
+
     /// The samples that have increased since `before`, with their deltas.
     pub fn since(&self, before: &Self) -> BTreeMap<String, f64> {
         let grown = |(name, value): (&String, &f64)| {

@@ -128,5 +128,8 @@ pub fn run(host: &Host, argv: &[String]) -> Result<String> {
     let mut command =
         std::process::Command::new(if program == "weft" { host::binary()? } else { program.into() });
     command.args(arguments).env("WEFT_CONFIG", "/dev/null");
+    // A test may put stand-ins, such as a `systemctl`, beside the host's socket.
+    let stand_ins = host.socket().with_file_name("bin");
+    command.env("PATH", format!("{}:{}", stand_ins.display(), std::env::var("PATH")?));
     host.netns().execute(&mut command, "", LIMIT)?.success(&argv.join(" "))
 }

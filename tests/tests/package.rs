@@ -1,5 +1,5 @@
 //! The contents and consistency of the Debian package, built from the binaries under test. Also checks the links in the
-//! guides, and the messages that they quote.
+//! guides, and the problem codes that they explain.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -124,37 +124,19 @@ fn the_package_has_everything_and_its_parts_fit_together() -> Result<()> {
     Ok(())
 }
 
-/// The text of all sources that print messages, with continued lines joined.
-fn messages(dir: &Path, text: &mut String) -> Result<()> {
-    for entry in std::fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            messages(&path, text)?;
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let source = std::fs::read_to_string(&path)?;
-            text.push_str(&source.split('\\').map(str::trim_start).collect::<String>());
-        }
-    }
-    Ok(())
-}
-
 #[test]
-fn the_messages_in_the_troubleshooting_guide_are_those_of_the_binary() -> Result<()> {
-    let mut sources = String::new();
-    for dir in ["router", "gossip/src", "fastpath/src", "fastpath/mac/src", "cni/src", "cni/kube/src"] {
-        messages(&root().join(dir), &mut sources)?;
-    }
+fn the_troubleshooting_guide_is_ordered_by_the_problem_codes() -> Result<()> {
     let page = std::fs::read_to_string(root().join("docs/troubleshooting.md"))?;
-    let headings = page.lines().filter_map(|line| line.strip_prefix("### `"));
-    let mut count = 0;
-    for heading in headings {
-        for part in heading.trim_end_matches('`').split('…').map(str::trim).filter(|part| !part.is_empty())
-        {
-            ensure!(sources.contains(part), "no message says {part:?}");
-            count += 1;
-        }
-    }
-    ensure!(count > 15, "the page explains only {count} messages");
+    // A heading of several words quotes an error message, not a code.
+    let headings = page.lines().filter_map(|line| line.strip_prefix("### `")?.strip_suffix('`'));
+    let code = |name: &str| {
+        let found = weft_api::Code::ALL.iter().find(|code| code.as_str() == name);
+        found.with_context(|| format!("{name} is not a problem code"))
+    };
+    let codes = headings.filter(|name| !name.contains(' ')).map(code).collect::<Result<Vec<_>>>()?;
+    let misplaced = codes.windows(2).find(|pair| pair[0] >= pair[1]);
+    ensure!(misplaced.is_none(), "these sections are not in the order of the codes: {misplaced:?}");
+    ensure!(codes.len() > 15, "the page explains only {} codes", codes.len());
     Ok(())
 }
 

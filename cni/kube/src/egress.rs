@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use weft_api::PodEgress;
+use weft_api::{Code, PodEgress, Problem};
 use weft_policy::Pod;
 
 /// The namespace annotation. Its value is a list such as `192.0.2.52 for app=billing,tier=db; 192.0.2.51`.
@@ -39,11 +39,18 @@ impl<'a> Entry<'a> {
 /// pod uses the first entry whose labels match.
 ///
 /// # Errors
-/// A human-readable message if the annotation is malformed.
-pub fn of_namespace(namespace: &str, annotation: &str, pods: &[&Pod]) -> Result<Vec<PodEgress>, String> {
+/// The problem to report if the annotation is malformed.
+pub fn of_namespace(
+    namespace: &str,
+    annotation: &str,
+    pods: &[&Pod],
+) -> Result<Vec<PodEgress>, Box<Problem>> {
     let texts = annotation.split(';').map(str::trim).filter(|text| !text.is_empty());
     let entries: Vec<Entry<'_>> = texts.map(Entry::parse).collect::<Result<_, _>>().map_err(|reason| {
-        format!("the annotation {ANNOTATION} of the namespace {namespace} is ignored: {reason}")
+        let message =
+            format!("the annotation {ANNOTATION} of the namespace {namespace} is ignored: {reason}");
+        let remedy = "write it in this format: `192.0.2.52 for app=billing; 192.0.2.51`";
+        Box::new(Problem::error(Code::InvalidAnnotation, namespace, message, remedy))
     })?;
     let egress = |(index, entry): (usize, &Entry<'_>)| {
         let earlier =
@@ -92,7 +99,9 @@ mod tests {
         for (text, mistake) in
             [("192.0.2", "'192.0.2' is not an IP address"), ("192.0.2.1 for app", "'app' is not LABEL=VALUE")]
         {
-            assert!(of_namespace("shop", text, &[]).unwrap_err().ends_with(mistake));
+            let problem = of_namespace("shop", text, &[]).unwrap_err();
+            assert_eq!((problem.code, problem.subject.as_str()), (Code::InvalidAnnotation, "shop"));
+            assert!(problem.message.ends_with(mistake));
         }
     }
 }

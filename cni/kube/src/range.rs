@@ -43,7 +43,7 @@ impl Networks {
         self.proxy.filter(usable).into_iter().chain(others).find(|range| free(range, taken))
     }
 
-    /// Returns an error for `weft doctor` if the service CIDR overlaps this range.
+    /// Returns an error if the service CIDR overlaps this range.
     pub fn collision(&self, range: Ipv4Net) -> Option<Problem> {
         let services = self.certain().into_iter().find(|services| overlap(range, *services))?;
         let text = format!(
@@ -51,12 +51,13 @@ impl Networks {
         );
         let example = self.choose(&[]).map(|free| format!(", such as {free}")).unwrap_or_default();
         let advice = format!(
-            "set another WEFT_RANGE{example}; running pods can stay, see \"Pod CIDR\" in docs/kubernetes.md"
+            "set another WEFT_RANGE in the ConfigMap weft{example}, and follow \"Change the pod CIDR\" in \
+             docs/kubernetes.md"
         );
-        Some(Problem::error(Code::Other, "range", text, advice))
+        Some(Problem::error(Code::ServiceCidrOverlap, range, text, advice))
     }
 
-    /// Returns a warning for `weft doctor` if kube-proxy's `clusterCIDR` does not cover this range.
+    /// Returns a warning if kube-proxy's `clusterCIDR` does not cover this range.
     pub fn outside_cluster_cidr(&self, range: Ipv4Net) -> Option<Problem> {
         let proxy = self.proxy.filter(|proxy| !proxy.contains(&range))?;
         let text = format!(
@@ -64,10 +65,10 @@ impl Networks {
              see a node's address instead of the client's"
         );
         Some(Problem::warning(
-            Code::Other,
-            "range",
+            Code::OutsideClusterCidr,
+            range,
             text,
-            format!("set clusterCIDR of kube-proxy to {range}"),
+            format!("set clusterCIDR of kube-proxy to {range}, and restart kube-proxy"),
         ))
     }
 
@@ -87,6 +88,16 @@ impl Networks {
             ServiceCidr::First(address) => vec![Ipv4Net::new_assert(*address, PREFIX).trunc()],
         }
     }
+}
+
+/// Returns a warning if new nodes would get another range than this one. `recorded` is in the ConfigMap `weft-range`.
+pub fn differs_from_record(range: &str, recorded: &str) -> Option<Problem> {
+    let text = format!("this node uses the pod range {range}, but a new node would get {recorded}");
+    let remedy = format!(
+        "if the other nodes use {range} too, delete the ConfigMap weft-range, which Weft then recreates; otherwise \
+         set WEFT_RANGE in the ConfigMap weft to their range, and delete this node's Weft pod"
+    );
+    (range != recorded).then(|| Problem::warning(Code::RecordedRangeDiffers, recorded, text, remedy))
 }
 
 fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
@@ -156,13 +167,25 @@ mod tests {
         assert_eq!(networks("172.20.0.0/16", "").choose(&[net("10.0.0.0/8"), net("100.64.0.0/10")]), None);
     }
 
+    #[track_caller]
+    fn assert_problem(found: Option<Problem>, code: Code) -> Problem {
+        assert_eq!(json!(found)["code"], code.as_str());
+        found.unwrap()
+    }
+
+    #[test]
+    fn a_record_of_another_range_is_reported() {
+        assert_problem(differs_from_record("10.32.0.0/12", "10.48.0.0/12"), Code::RecordedRangeDiffers);
+        assert_eq!(differs_from_record("10.32.0.0/12", "10.32.0.0/12"), None);
+    }
+
     #[test]
     fn only_certain_conflicts_are_reported() {
         for services in ["10.43.0.0/16", "10.43.0.1"] {
             let k3s = networks(services, "10.42.0.0/16");
-            let collision = k3s.collision(net("10.32.0.0/12")).unwrap();
-            assert!(collision.is_error() && collision.remedy.text.contains("such as 10.42.0.0/16"));
-            assert!(k3s.outside_cluster_cidr(net("10.32.0.0/12")).is_some());
+            let collision = assert_problem(k3s.collision(net("10.32.0.0/12")), Code::ServiceCidrOverlap);
+            assert!(collision.is_error() && collision.remedy.text.contains("10.42.0.0/16"));
+            assert_problem(k3s.outside_cluster_cidr(net("10.32.0.0/12")), Code::OutsideClusterCidr);
             assert_eq!(
                 (k3s.collision(net("10.42.0.0/17")), k3s.outside_cluster_cidr(net("10.42.0.0/17"))),
                 (None, None)

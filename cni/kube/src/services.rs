@@ -20,12 +20,23 @@ const POOL_LIMIT: usize = 256;
 #[derive(Clone, Debug, Default)]
 pub struct Pool(Vec<IpAddr>);
 
+/// Why a text is not a [`Pool`].
+#[derive(Debug, thiserror::Error)]
+pub enum PoolError {
+    /// This part of the list is malformed.
+    #[error("'{0}' is not a range (192.0.2.50-192.0.2.59), a CIDR (2001:db8::50/124) or an IP address")]
+    Malformed(String),
+    /// It has too many addresses.
+    #[error("a pool can have at most {POOL_LIMIT} addresses per IP family")]
+    TooLarge,
+}
+
 impl FromStr for Pool {
-    type Err = String;
+    type Err = PoolError;
 
     /// Parses a comma-separated list of CIDRs, single addresses and IPv4 `FIRST-LAST` ranges. The admission policy must
     /// accept the same syntax.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, PoolError> {
         let mut pool = Vec::new();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
             let ends = match part.split_once('-') {
@@ -38,17 +49,13 @@ impl FromStr for Pool {
             let range: IpAddrRange = match ends.filter(|(first, last)| first <= last) {
                 Some((IpAddr::V4(first), IpAddr::V4(last))) => Ipv4AddrRange::new(first, last).into(),
                 Some((IpAddr::V6(first), IpAddr::V6(last))) => Ipv6AddrRange::new(first, last).into(),
-                _ => {
-                    return Err(format!(
-                        "'{part}' is not a range (192.0.2.50-192.0.2.59), a CIDR (2001:db8::50/124) or an IP address"
-                    ));
-                }
+                _ => return Err(PoolError::Malformed(part.to_owned())),
             };
             pool.extend(range.take(POOL_LIMIT + 1));
         }
         let ipv4 = pool.iter().filter(|address| address.is_ipv4()).count();
         if ipv4.max(pool.len() - ipv4) > POOL_LIMIT {
-            return Err(format!("a pool can have at most {POOL_LIMIT} addresses per IP family"));
+            return Err(PoolError::TooLarge);
         }
         Ok(Self(pool))
     }

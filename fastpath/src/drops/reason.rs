@@ -1,4 +1,7 @@
-//! The drop reasons that an honest workload can meet, and what lifts each.
+//! The drop reasons that an honest workload can meet, and what lifts each. A reason is the comment of its rule, and
+//! identifies it in the status and in the metrics.
+
+use weft_problem::{Code, Host};
 
 pub(crate) const SPOOFED_MAC: &str = "spoofed MAC address";
 pub(crate) const SPOOFED_IPV4: &str = "spoofed IPv4 address";
@@ -22,37 +25,54 @@ pub(crate) const OPEN_CONNECTIONS: &str = "too many open connections";
 pub(crate) const NOT_ROUTED: &str = "inbound from outside --routed-subnets";
 pub(crate) const MESH_PORT: &str = "container to a mesh port";
 pub(crate) const REMOTE_MESH_PORT: &str = "container to a mesh port of another host";
-pub(crate) const FLOOD_TO_ISOLATED: &str = "a broadcast to an isolated container";
 
-/// Advice on how to stop a kind of drop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Remedy {
-    /// Permitted traffic has exceeded a limit.
-    Limit(&'static str),
-    /// The traffic is forbidden, which may well be intended.
-    Rule(&'static str),
+pub(crate) const FLOOD_TO_ISOLATED: &str = "a broadcast to an isolated container";
+pub(crate) const NOT_PLAIN: &str = "not untagged IP or ARP, on an isolated container";
+/// Every interface sends a few such packets when it comes up.
+pub(crate) const LINK_LOCAL_MULTICAST: &str = "link-local ICMPv6 multicast, on an isolated container";
+pub(crate) const LONG_ARP: &str = "ARP with trailing data, on an isolated container";
+pub(crate) const UNKNOWN_SOURCE: &str = "unknown source address of an isolated container";
+pub(crate) const TO_ITSELF: &str = "from an isolated container to its own address";
+pub(crate) const NO_PERMIT: &str = "the container's policies are not known yet";
+/// The names of policies follow these two.
+pub(crate) const DENIED_BY: &str = "denied by";
+pub(crate) const ISOLATED_BY: &str = "isolated by";
+
+/// Whether the enforcement of network policies drops such frames by design.
+pub fn is_by_policy(reason: &str) -> bool {
+    [FLOOD_TO_ISOLATED, NOT_PLAIN, LINK_LOCAL_MULTICAST, LONG_ARP, UNKNOWN_SOURCE, TO_ITSELF, NO_PERMIT]
+        .contains(&reason)
+        || [DENIED_BY, ISOLATED_BY].iter().any(|prefix| reason.starts_with(prefix))
 }
 
-/// Returns the remedy for a drop reason; `None` if no setting lifts the rule, or if the reason names a policy.
-pub fn remedy(reason: &str) -> Option<Remedy> {
-    use Remedy::{Limit, Rule};
+/// Returns the problem code of a drop reason, and what stops such drops on `host`; `None` if no setting lifts the rule.
+pub fn remedy(reason: &str, host: &Host) -> Option<(Code, String)> {
+    let limit = |text: String| (Code::LimitExceeded, text);
+    let rule = |text: String| (Code::FramesForbidden, text);
+    let raise = |key| format!("raise {} and restart the router", host.setting(key));
     Some(match reason {
-        BROADCASTS => Limit("look for a loop, or raise --broadcast-limit; a storm pauses multicast too"),
-        MULTICAST => Limit("raise --multicast-limit"),
-        ARP_REQUESTS => Limit("look for a loop or a scan, or raise --arp-limit"),
-        MACS => Limit("raise --mac-limit"),
-        DNS_QUERIES => Limit("raise --dns-limit"),
-        NEW_CONNECTIONS | OPEN_CONNECTIONS => Limit("raise the sysctl net.netfilter.nf_conntrack_max"),
+        BROADCASTS => limit(format!("look for a loop, or {}; a storm pauses multicast too", raise("broadcast-limit"))),
+        MULTICAST => limit(raise("multicast-limit")),
+        ARP_REQUESTS => limit(format!("look for a loop or a scan, or {}", raise("arp-limit"))),
+        MACS => limit(raise("mac-limit")),
+        DNS_QUERIES => limit(raise("dns-limit")),
+        NEW_CONNECTIONS | OPEN_CONNECTIONS => limit("raise the sysctl net.netfilter.nf_conntrack_max".to_owned()),
         SPOOFED_MAC | SPOOFED_IPV4 | SPOOFED_IPV6 | SPOOFED_ARP | SPOOFED_NDP | NOT_IP | ROGUE_DHCP
-        | ROGUE_DHCPV6 | ROGUE_ROUTER | REDIRECT => Rule(
-            "if it is meant to bridge, route, serve DHCP or take other addresses, attach it with `weft attach --no-spoof-check`",
+        | ROGUE_DHCPV6 | ROGUE_ROUTER | REDIRECT => rule(
+            "stop it from sending them; only a container that `weft attach --no-spoof-check` has attached may \
+             bridge, route, serve DHCP or take other addresses"
+                .to_owned(),
         ),
-        FROM_VXLAN_MAC => Rule("use a MAC address that does not begin with 06:77"),
-        NOT_ROUTED => Rule("publish its port, or add the sender's subnet to --routed-subnets"),
-        MESH_PORT | REMOTE_MESH_PORT => {
-            Rule("containers never reach the routers' ports; move those with --port and --vxlan-port")
-        }
-        FLOOD_TO_ISOLATED => Rule("if it needs broadcast or multicast, exclude it from all ingress policies"),
+        FROM_VXLAN_MAC => rule("use a MAC address that does not begin with 06:77".to_owned()),
+        NOT_ROUTED => rule(format!(
+            "if the sender should reach it, publish its port, or add the sender's subnet to {}",
+            host.setting("routed-subnets")
+        )),
+        MESH_PORT | REMOTE_MESH_PORT => rule(format!(
+            "containers never reach the routers' ports: use another port, or change {} and {} on all hosts",
+            host.setting("port"),
+            host.setting("vxlan-port")
+        )),
         _ => return None,
     })
 }

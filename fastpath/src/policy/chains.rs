@@ -29,6 +29,7 @@ use weft_policy::{Action, Direction, Policies, Policy, Tier};
 use super::conditions::{Encoder, add_addresses, hash};
 use super::{End, Isolated, Member, PacketKind, add_chain, denied};
 use crate::drops;
+use crate::drops::reason::{DENIED_BY, ISOLATED_BY};
 
 /// The maximum number of nftables rules that are copied into a container's own chain. Containers that need more rules
 /// share one chain per namespace.
@@ -129,7 +130,7 @@ impl<'a> Chains<'a> {
         for one in policy.rules(direction).unwrap_or_default() {
             let verdict = match one.action {
                 Action::Accept => rule(&shortened(&policy.name), vec![Expression::Return]),
-                Action::Deny => deny(&format!("denied by {}", policy.name), direction, kind),
+                Action::Deny => deny(&format!("{DENIED_BY} {}", policy.name), direction, kind),
                 Action::Pass => rule(&shortened(&policy.name), vec![pass.clone()]),
             };
             for conditions in self.conditions.encode(one, direction, kind) {
@@ -147,7 +148,7 @@ impl<'a> Chains<'a> {
             policy.rules(direction).unwrap_or_default().iter().any(|one| one.action != Action::Accept)
         };
         let Some(policy) = self.each(selection).find(restricts) else { return Vec::new() };
-        let verdict = deny(&format!("denied by {}", policy.name), direction, kind);
+        let verdict = deny(&format!("{DENIED_BY} {}", policy.name), direction, kind);
         let with_verdict =
             |conditions| rule(&verdict.comment, [conditions, verdict.expressions.clone()].concat());
         self.conditions.link_local(kind).into_iter().map(with_verdict).collect()
@@ -157,7 +158,7 @@ impl<'a> Chains<'a> {
     fn isolated_by(&self, selection: &[usize], direction: Direction, kind: PacketKind) -> Rule {
         let names: Vec<&str> =
             self.each(selection).take(COMMENT_LIMIT).map(|policy| policy.name.as_str()).collect();
-        deny(&format!("isolated by {}", names.join(", ")), direction, kind)
+        deny(&format!("{ISOLATED_BY} {}", names.join(", ")), direction, kind)
     }
 
     /// Adds a chain for each kind of packet, and returns their common base name.

@@ -43,7 +43,8 @@ use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set, Table};
 use weft_policy::Direction;
 
 use super::{Isolated, icmp};
-use crate::drops::{Blame, reason, with_counters};
+use crate::drops::reason::{self, LINK_LOCAL_MULTICAST, LONG_ARP, NOT_PLAIN};
+use crate::drops::{Blame, with_counters};
 use crate::names::BridgeName;
 
 /// The length of an ARP packet that is padded to the minimum size of an Ethernet frame, in bytes.
@@ -59,10 +60,6 @@ const EARLY: i32 = -200;
 const PORTS: &str = "ports";
 const SENDERS: &str = "senders";
 const OTHERS: &str = "others";
-const NOT_PLAIN: &str = "not untagged IP or ARP, on an isolated container";
-/// The drop reason for ICMPv6 to a link-local group. Every interface sends a few such packets when it comes up.
-pub const LINK_LOCAL_MULTICAST: &str = "link-local ICMPv6 multicast, on an isolated container";
-const LONG_ARP: &str = "ARP with trailing data, on an isolated container";
 
 /// Builds the `bridge` table for the isolated containers.
 pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
@@ -146,7 +143,7 @@ fn prerouting() -> Vec<Rule> {
         ),
         accept("neighbour discovery", of_type(ARP)),
         neighbour_discovery(),
-        Blame::InputPort.drop("unknown source address of an isolated container", Vec::new()),
+        Blame::InputPort.drop(reason::UNKNOWN_SOURCE, Vec::new()),
     ]
 }
 

@@ -17,7 +17,7 @@ use weft_nftables::builder::{IpVersion, is, is_dnat, rule, within};
 use weft_nftables::{CtKey, Expression, Rule, Table};
 
 use super::add_chain;
-use crate::drops::Blame;
+use crate::drops::{Blame, reason};
 
 const HAIRPIN: &str = "hairpin";
 
@@ -38,7 +38,7 @@ pub(super) fn add_to(table: &mut Table) {
     let rules = vec![
         rule("through a service", [is_dnat(), vec![Expression::Return]].concat()),
         rule("reply", vec![Expression::Ct(CtKey::Direction), is(&[1]), Expression::Return]),
-        Blame::Source.drop("from an isolated container to its own address", Vec::new()),
+        Blame::Source.drop(reason::TO_ITSELF, Vec::new()),
     ];
     add_chain(table, HAIRPIN, rules);
 }

@@ -39,6 +39,7 @@ use weft_nftables::builder::{Hook, goto, is, link, rule, within};
 use weft_nftables::{Element, Expression, Family, Header, Key, Meta, Set, Table, TableChange, TableId};
 
 use super::add_chain;
+use crate::drops::reason::NO_PERMIT;
 use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, GROUP};
 
@@ -59,8 +60,6 @@ const ASKED_SIZE: u32 = 1024;
 /// The EtherType of ARP, and the offset of the target address in an ARP packet.
 const ARP: u16 = 0x0806;
 const ARP_TARGET: u32 = 24;
-
-const NO_PERMIT: &str = "the container's policies are not known yet";
 
 /// The container ports that may send and receive frames. All other container ports of the bridge are closed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -64,8 +64,8 @@ pub struct PodAddresses {
     pub fixed: BTreeMap<String, FixedAddress>,
     /// The egress VIPs.
     pub egress: Vec<PodEgress>,
-    /// Messages about invalid annotations.
-    pub errors: Vec<String>,
+    /// The invalid annotations.
+    pub problems: Vec<crate::Problem>,
 }
 
 /// A static IP request: a recreated pod gets the address of its predecessor.

@@ -42,6 +42,15 @@ pub struct Metrics {
     /// starts.
     #[serde(default)]
     pub detached: Vec<(u64, Attachment)>,
+    /// The frames that network policies have dropped, by reason. [`Status::drops`] has all others.
+    #[serde(default)]
+    pub policy_drops: BTreeMap<String, u64>,
+    /// Each port of `weft publish`, with the number of reachable containers that can serve it.
+    #[serde(default)]
+    pub backends: Vec<(crate::Published, usize)>,
+    /// Whether `weft-docker` is running; `None` if this host does not need it.
+    #[serde(default)]
+    pub is_docker_plugin_up: Option<bool>,
 }
 
 /// The latency histogram and failure count of one CNI verb.

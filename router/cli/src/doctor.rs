@@ -59,22 +59,12 @@ fn text(diagnosis: &Diagnosis, nickname: &str) -> String {
         let verdict = if check.skipped { "skipped" } else { "ok" };
         table.row([verdict.to_owned(), check.check.clone(), check.message.clone()]);
     }
-    for problem in &diagnosis.problems {
-        table.row([problem.severity.as_str().to_owned(), problem.code.to_string(), problem.message.clone()]);
-        for line in remedy_lines(&problem.remedy, nickname) {
-            table.row([String::new(), String::new(), line]);
-        }
+    let mut text = table.render(&[]);
+    if !diagnosis.problems.is_empty() {
+        text.push('\n');
+        text.push_str(&crate::problems::text(&diagnosis.problems, nickname));
     }
-    table.render(&[])
-}
-
-/// Formats a remedy's text and its commands. A command for another host than `nickname` names that host.
-pub(crate) fn remedy_lines(remedy: &Remedy, nickname: &str) -> impl Iterator<Item = String> {
-    let commands = remedy.commands.iter().map(move |command| match command.host == nickname {
-        true => format!("$ {command}"),
-        false => format!("{}$ {command}", command.host),
-    });
-    [format!("→ {}", remedy.text)].into_iter().chain(commands)
+    text
 }
 
 /// Runs the checks that need no router.

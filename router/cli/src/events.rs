@@ -166,14 +166,7 @@ fn drops(before: &Status, now: &Status) -> Vec<Event> {
             containers.entry(&grown.reason).or_default().push(&grown.container);
         }
     }
-    // Skip the policy drop counters, because each denied connection is reported as its own event. Also skip
-    // the multicast that every starting container sends.
-    let counters = now
-        .drops
-        .iter()
-        .filter(|(reason, _)| !reason.starts_with("denied by") && !reason.starts_with("isolated by"))
-        .filter(|(reason, _)| *reason != weft_fastpath::LINK_LOCAL_MULTICAST);
-    let events = counters.filter_map(|(reason, count)| {
+    let events = now.drops.iter().filter_map(|(reason, count)| {
         let more = count.saturating_sub(before.drops.get(reason).copied().unwrap_or_default());
         let whose = containers.get(reason).map(|names| format!(" of {}", printable(&names.join(", "))));
         (more > 0).then(|| Event::new("drop", reason, format!("{more} frames{}", whose.unwrap_or_default())))

@@ -36,6 +36,7 @@ mod output;
 mod peer;
 mod ping;
 mod policy;
+mod problems;
 mod reference;
 mod report;
 mod reset;

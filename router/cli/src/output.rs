@@ -78,7 +78,7 @@ impl Output {
         let mut text = format!("weft: {line}");
         if let Some(width) = table::terminal_width().filter(|width| *width > 0 && io::stderr().is_terminal())
         {
-            text = wrap(&text, width.into());
+            text = wrap(&text, "", "      ", width.into());
         }
         // A failure to write to stderr cannot be reported.
         let _ = writeln!(self.err, "{text}");
@@ -95,20 +95,20 @@ impl Output {
     }
 }
 
-/// Wraps an error to `width` columns. A command in backticks is never split, so that it can be copied.
-fn wrap(error: &str, width: usize) -> String {
-    const INDENT: &str = "      ";
+/// Wraps a text to `width` columns. The first line begins with `first`, and the others with `indent`. A command in
+/// backticks is never split, so that it can be copied.
+pub(super) fn wrap(text: &str, first: &str, indent: &str, width: usize) -> String {
     let mut quoted = false;
-    let words = error.split(|letter| {
+    let words = text.split(|letter| {
         quoted ^= letter == '`';
         letter == ' ' && !quoted
     });
     let mut lines: Vec<String> = Vec::new();
     for word in words {
         match lines.last_mut() {
-            None => lines.push(word.to_owned()),
+            None => lines.push(format!("{first}{word}")),
             Some(line) if line.chars().count() + word.chars().count() < width => line.extend([" ", word]),
-            Some(_) => lines.push(format!("{INDENT}{word}")),
+            Some(_) => lines.push(format!("{indent}{word}")),
         }
     }
     lines.join("\n")
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn an_error_is_broken_neither_in_a_word_nor_in_a_command() {
         let error = "weft: start it with `weft launch`";
-        assert_eq!(wrap(error, error.len()), error);
-        assert_eq!(wrap(error, error.len() - 1), "weft: start it with\n      `weft launch`");
+        assert_eq!(wrap(error, "", "      ", error.len()), error);
+        assert_eq!(wrap(error, "", "      ", error.len() - 1), "weft: start it with\n      `weft launch`");
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use clap::{Arg, Command, ValueEnum};
+use weft_api::Code;
 
 use crate::config_file::CLI_ONLY_FLAGS;
 use crate::error::CliError;
@@ -12,14 +13,17 @@ use crate::exit_code::ExitCode;
 use crate::launch::{self, RELOADABLE};
 
 /// The labels of the metrics that have no sample on an idle router.
-const SPARSE_LABELS: [(&str, &[&str]); 7] = [
+const SPARSE_LABELS: [(&str, &[&str]); 10] = [
     ("weft_bad_link", &["site", "to"]),
     ("weft_cni_call_duration_seconds", &["verb"]),
     ("weft_cni_call_failures", &["verb"]),
     ("weft_connections", &["state"]),
     ("weft_dropped_frames", &["reason"]),
     ("weft_peer_rtt_seconds", &["statistic"]),
+    ("weft_problems", &["code", "severity"]),
     ("weft_site_reachable", &["site"]),
+    ("weft_vip_backends", &["vip", "port", "protocol", "to"]),
+    ("weft_vip_owned", &["vip"]),
 ];
 
 /// Writes all pages to a directory.
@@ -30,6 +34,7 @@ pub(super) fn write(directory: &Path) -> Result<ExitCode, CliError> {
         ("commands.md", "Commands", commands(&weft)),
         ("settings.md", "Settings", settings(&weft)),
         ("metrics.md", "Metrics", metrics(&launch::idle_metrics()?)),
+        ("problems.md", "Problems", problems()),
         ("exit-codes.md", "Exit codes", exit_codes()),
     ];
     std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
@@ -91,6 +96,23 @@ fn metrics(page: &str) -> String {
         "\nThe router serves these at `/metrics`. Counters start at zero with the router.\n\n\
          | Name | Type | Labels | Description |\n|---|---|---|---|\n{}",
         rows.into_iter().collect::<String>()
+    )
+}
+
+fn problems() -> String {
+    let row = |code: &Code| {
+        let marks = [
+            (code.makes_unready(), " The router is not ready."),
+            (code.needs_doctor(), " Only `weft doctor` reports it."),
+        ];
+        let notes: String = marks.iter().filter(|(applies, _)| *applies).map(|(_, note)| *note).collect();
+        format!("| `{code}` | {}{notes} |\n", cell(code.meaning()))
+    };
+    format!(
+        "\n`weft status`, `weft doctor`, the map and the metric `weft_problems` name each problem by one of these codes.\n\
+         Causes come before their consequences. See also [Troubleshooting](../troubleshooting.md).\n\n\
+         | Code | Meaning |\n|---|---|\n{}",
+        Code::ALL.iter().map(row).collect::<String>()
     )
 }
 

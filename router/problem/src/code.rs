@@ -165,8 +165,37 @@ codes! {
     ContainerClosed = "container-closed" [],
 
     // Containers, Docker and Kubernetes.
+    /// `weft-docker` has sent no heartbeat for five seconds, so Docker cannot start containers on Weft networks.
+    DockerPluginDown = "docker-plugin-down" [commands],
+    /// `weft-docker` cannot use Docker's API, so the names and labels of containers may be stale.
+    DockerUnreachable = "docker-unreachable" [],
+    /// Docker containers were started without the router's DNS server. That is harmless if `daemon.json` sets it.
+    DockerWithoutDns = "docker-without-dns" [doctor],
+    /// A container's names and labels are too large to gossip, so other hosts do not know them.
+    LabelsTooLarge = "labels-too-large" [],
+    /// The pod range overlaps the service CIDR of Kubernetes, so pods cannot reach those services.
+    ServiceCidrOverlap = "service-cidr-overlap" [],
+    /// kube-proxy's `clusterCIDR` does not cover the pod range, so services do not see the addresses of their clients.
+    OutsideClusterCidr = "outside-cluster-cidr" [],
+    /// The ConfigMap `weft-range`, from which new nodes take the pod range, differs from this node's range.
+    RecordedRangeDiffers = "recorded-range-differs" [],
+    /// The annotation `weft.dev/egress` of a namespace is malformed, so its pods have no egress VIP.
+    InvalidAnnotation = "invalid-annotation" [],
+    /// A container has exceeded a limit in the last five minutes, and the excess was dropped.
+    LimitExceeded = "limit-exceeded" [],
+    /// A built-in rule, such as anti-spoofing, has dropped frames of a container in the last five minutes. What a
+    /// network policy drops is not a problem.
+    FramesForbidden = "frames-forbidden" [],
 
     // VIPs.
+    /// Another device in the LAN has the address of a VIP, so no host announces it.
+    VipInUse = "vip-in-use" [],
+    /// No host owns a VIP. This is a warning during an election, and an error if no reachable host can own it.
+    VipWithoutOwner = "vip-without-owner" [],
+    /// No reachable container can serve a published port.
+    VipWithoutBackend = "vip-without-backend" [],
+    /// A container has an egress VIP, but no default route that leads to it.
+    EgressWithoutRoute = "egress-without-route" [commands],
 
     // Test packets.
     /// A temporary container cannot reach this host, another local container, the DNS server or an external address.

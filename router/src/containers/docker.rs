@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use weft_api::{Code, DNS_ADDRESS, DockerHeartbeat, Finding};
+use weft_api::{Code, DNS_ADDRESS, DockerHeartbeat, Finding, Host, Installation, Problem, Remedy};
 
 use super::Containers;
 use super::attachments::Attachment;
@@ -15,7 +15,7 @@ const TIMEOUT: Duration = DockerHeartbeat::INTERVAL.saturating_mul(5);
 /// The most containers that a message names.
 const NAMED: usize = 5;
 
-const CHECK: &str = "docker";
+const PLUGIN: &str = "weft-docker";
 
 /// What the router knows about the Docker plugin.
 #[derive(Debug)]
@@ -43,35 +43,41 @@ impl DockerPlugin {
         *self = Self { last: Some(heartbeat.clone()), since: now };
     }
 
-    /// Returns the plugin's health; `None` if it is neither running nor needed.
-    pub(crate) fn line(&self, containers: &Containers, now: Instant) -> Option<Finding> {
-        let has_containers = containers.iter().any(Attachment::is_docker);
-        let is_needed = has_containers || containers.host().has_docker_networks;
-        if now.saturating_duration_since(self.since) > TIMEOUT {
-            return is_needed.then(|| {
-                Finding::error(Code::Other,
-                    CHECK,
-                    "weft-docker is not responding: Docker cannot start containers on Weft networks, and those that stop keep their names",
-                    "run `systemctl restart weft-docker`, or without systemd start weft-docker again; its log says why it stopped",
-                )
-            });
+    /// Whether the plugin is running; `None` if it is neither running nor needed, or still has time to report.
+    pub(crate) fn is_up(&self, containers: &Containers, now: Instant) -> Option<bool> {
+        if now.saturating_duration_since(self.since) <= TIMEOUT {
+            return self.last.as_ref().map(|_| true);
         }
-        match &self.last {
-            None => is_needed.then(|| Finding::skipped(CHECK, "weft-docker has not reported yet")),
-            Some(DockerHeartbeat { error: Some(error), .. }) if has_containers => Some(Finding::warning(
-                Code::Other,
-                CHECK,
+        let is_needed = containers.iter().any(Attachment::is_docker) || containers.host().has_docker_networks;
+        is_needed.then_some(false)
+    }
+
+    /// Returns the plugin's health, if [`Self::is_up`] knows it.
+    pub(crate) fn line(&self, containers: &Containers, host: &Host, now: Instant) -> Option<Finding> {
+        if !self.is_up(containers, now)? {
+            return Some(Finding::error(
+                Code::DockerPluginDown,
+                PLUGIN,
+                "weft-docker is not responding: Docker cannot start containers on Weft networks, and those that stop \
+                 keep their names",
+                restart(host),
+            ));
+        }
+        Some(match &self.last.as_ref()?.error {
+            Some(error) if containers.iter().any(Attachment::is_docker) => Finding::warning(
+                Code::DockerUnreachable,
+                PLUGIN,
                 format!(
                     "weft-docker cannot follow Docker's containers, so their names may be wrong: {error}"
                 ),
-                "start Docker, or pass its socket to weft-docker with --docker",
-            )),
-            Some(_) => Some(Finding::passed(CHECK, "weft-docker is running")),
-        }
+                "start Docker; if its socket is not /run/docker.sock, pass the path to weft-docker with --docker",
+            ),
+            _ => Finding::passed("docker", "weft-docker is running"),
+        })
     }
 
     /// Names the containers that do not use the router's DNS server.
-    pub(crate) fn dns_line(&self, containers: &Containers) -> Option<Finding> {
+    pub(crate) fn without_dns(&self, containers: &Containers) -> Option<Problem> {
         let ids = &self.last.as_ref()?.without_dns;
         let names: BTreeSet<String> =
             containers.iter().filter(|one| ids.contains(&one.key.id)).map(Attachment::name).collect();
@@ -79,13 +85,29 @@ impl DockerPlugin {
         let (named, more) = names.split_at(names.len().min(NAMED));
         let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
         (!named.is_empty()).then(|| {
-            Finding::warning(Code::Other,
-                CHECK,
+            Problem::warning(
+                Code::DockerWithoutDns,
+                names.join(", "),
                 format!("{}{more} cannot resolve the names of containers on other hosts", named.join(", ")),
                 format!(
-                    "add `--dns {DNS_ADDRESS}`, or `dns: {DNS_ADDRESS}` in Compose, unless Docker's daemon.json sets it"
+                    "unless Docker's daemon.json sets that server, recreate them with `--dns {DNS_ADDRESS}`, or \
+                     `dns: {DNS_ADDRESS}` in Compose"
                 ),
             )
         })
+    }
+}
+
+/// Says how to start the plugin again.
+fn restart(host: &Host) -> Remedy {
+    match &host.installation {
+        Installation::Service => Remedy::new("restart it; `journalctl -u weft-docker` says why it stopped")
+            .with(host.run(["systemctl", "restart", PLUGIN])),
+        Installation::Manual { socket: Some(socket), .. } => {
+            format!("start weft-docker again, with `--socket {socket}`; its log says why it stopped").into()
+        }
+        Installation::Manual { socket: None, .. } | Installation::DaemonSet { .. } => {
+            "start weft-docker again; its log says why it stopped".into()
+        }
     }
 }

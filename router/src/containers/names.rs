@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::{
-    ApiError, Code, ContainerLabels, Finding, best_name_first, parse_full_name, selectable_labels, split_name,
+    ApiError, Code, ContainerLabels, Problem, best_name_first, parse_full_name, selectable_labels, split_name,
 };
 use weft_dns::Named;
 use weft_fastpath::MacAddr;
@@ -116,15 +116,20 @@ fn naming(container: &Attachment, lists_ports: bool) -> Option<Naming> {
     })
 }
 
-/// Returns a line of `weft doctor` for each container that [`publish`] leaves out.
-pub(crate) fn unpublished_lines(containers: &Containers) -> impl Iterator<Item = Finding> {
+/// Returns a problem for each container that [`publish`] leaves out.
+pub(crate) fn unpublished(containers: &Containers) -> impl Iterator<Item = Problem> {
     split_at_limits(containers).1.into_iter().map(|one| {
         let name = one.name();
-        Finding::error(Code::Other,
-            "labels",
-            format!("the names and labels of {name} are too large to gossip: it is not in DNS, and selectors on other hosts do not match it"),
-            format!("remove labels or names; the limits are {} KiB per container and {} KiB per host", CONTAINER_LIMIT >> 10, HOST_LIMIT >> 10),
-        )
+        let message = format!(
+            "the names and labels of {name} are too large to gossip: it is not in DNS, and selectors on other hosts \
+             do not match it"
+        );
+        let remedy = format!(
+            "recreate it with fewer labels or names; the limits are {} KiB per container and {} KiB per host",
+            CONTAINER_LIMIT >> 10,
+            HOST_LIMIT >> 10
+        );
+        Problem::error(Code::LabelsTooLarge, name, message, remedy)
     })
 }
 

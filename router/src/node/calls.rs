@@ -337,7 +337,7 @@ impl Calls<'_> {
 
     fn set_pod_addresses(&mut self, pods: &PodAddresses) -> Success {
         self.local.reservations.set_pods(pods, &mut self.peers.network.mesh, self.now);
-        self.observed.kube_errors.clone_from(&pods.errors);
+        self.observed.annotation_problems.clone_from(&pods.problems);
         let services = self.local.vips.kubernetes().services.clone();
         self.set_vips(Vips { services, egress: pods.egress.clone() })
     }

@@ -33,8 +33,8 @@ pub(crate) struct Observations {
     pub(crate) name_server: Option<Result<(), nix::errno::Errno>>,
     /// The problems that `weft-kube` has found.
     pub(crate) kube_problems: Vec<weft_api::Problem>,
-    /// Error messages for the Kubernetes annotations that `weft-kube` cannot parse.
-    pub(crate) kube_errors: Vec<String>,
+    /// The Kubernetes annotations that `weft-kube` cannot parse.
+    pub(crate) annotation_problems: Vec<weft_api::Problem>,
     /// The configuration in force, as text for `weft report`.
     pub(crate) configuration: BTreeMap<String, String>,
     /// Why the latest reload did not apply the whole configuration.
@@ -95,16 +95,15 @@ pub(super) fn reason_label(reason: &str) -> String {
     reason.replace(' ', "-")
 }
 
+/// Replaces what would end a label's value, because the encoder does not escape it.
+pub(super) fn label_value(text: &str) -> String {
+    text.replace(['"', '\\', '\n'], "_")
+}
+
 pub(super) fn container_drops(container: &str, reason: &str, count: u64) -> Counter {
     let help = "Dropped frames from or to a container of this host, by container and reason";
-    // The encoder does not escape label values, and the name may be a path.
-    let container = container.replace(['"', '\\', '\n'], "_");
-    counter(
-        "container_dropped_frames",
-        help,
-        &[("container", &container), ("reason", &reason_label(reason))],
-        count,
-    )
+    let labels = [("container", container), ("reason", &reason_label(reason))];
+    counter("container_dropped_frames", help, &labels, count)
 }
 
 /// Returns an example of each counter that is exported only after its first event, for the reference.
@@ -325,7 +324,7 @@ pub(super) fn traffic(datapath: &str, direction: &str, frames: u64, bytes: u64) 
 }
 
 pub(super) fn counter(name: &str, help: &str, labels: &[(&str, &str)], value: u64) -> Counter {
-    let labels = labels.iter().map(|(label, word)| ((*label).to_owned(), (*word).to_owned())).collect();
+    let labels = labels.iter().map(|(label, word)| ((*label).to_owned(), label_value(word))).collect();
     Counter { name: name.to_owned(), help: help.to_owned(), labels, value }
 }
 

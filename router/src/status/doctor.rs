@@ -7,20 +7,21 @@ use weft_api::{Code, Diagnosis, Finding};
 use weft_fastpath::Component;
 
 use super::Overview;
-use crate::containers::names::unpublished_lines;
+use crate::containers::names::unpublished;
 use crate::entries;
 use crate::peers::Electorate;
 use crate::peers::datapath::Peer;
 use crate::peers::network;
 use crate::reconcile::KernelStatus;
-use crate::vip::PlanContext;
 
 impl Overview<'_> {
-    /// Returns the health checks, and the warnings that `weft status` omits because their cause may be intended.
+    /// Returns the health checks, and a warning that `weft status` omits because Docker's own config may refute it.
     pub(crate) fn doctor(&self) -> Diagnosis {
-        let without_dns = self.docker.dns_line(self.containers).filter(|_| self.answers_names());
-        let forbidden = self.container_drops().rule_lines(self.now);
-        Diagnosis::new(self.health().into_iter().chain(without_dns).chain(forbidden), &self.settings.nickname)
+        let without_dns = self.docker.without_dns(self.containers).filter(|_| self.answers_names());
+        Diagnosis::new(
+            self.health().into_iter().chain(without_dns.map(Finding::from)),
+            &self.settings.nickname,
+        )
     }
 
     /// Checks the bridge, the addresses, the encryption, the attachments and the path to every peer.
@@ -38,22 +39,15 @@ impl Overview<'_> {
         lines.extend(self.network.rotation_problem().map(Finding::from));
         lines.extend(self.unusable_addresses().map(Finding::from));
         lines.extend(self.containers.duplicate_problems(self.network, is_full).map(Finding::from));
-        lines.extend(self.docker.line(self.containers, self.now));
-        lines.extend(unpublished_lines(self.containers));
+        lines.extend(self.docker.line(self.containers, &self.settings.host, self.now));
+        lines.extend(unpublished(self.containers).map(Finding::from));
         lines.extend(self.mismatches().into_iter().map(Finding::from));
         lines.extend(self.network.shared_macs().map(Finding::from));
-        lines.extend(self.observed.kube_problems.iter().cloned().map(Finding::from));
-        lines.extend(self.observed.kube_errors.iter().map(|text| {
-            Finding::error(
-                Code::Other,
-                "lan",
-                text.clone(),
-                "use this format: 192.0.2.52 for app=billing; 192.0.2.51",
-            )
-        }));
+        let of_kubernetes = self.observed.kube_problems.iter().chain(&self.observed.annotation_problems);
+        lines.extend(of_kubernetes.cloned().map(Finding::from));
         lines.extend(self.name_server_problem().map(Finding::from));
         lines.extend(entries::problems(self.network).map(Finding::from));
-        lines.extend(self.container_drops().limit_lines(self.now));
+        lines.extend(self.container_drops().problems(&self.settings.host, self.now).map(Finding::from));
         lines.extend(self.updates.status().into_iter().flat_map(KernelStatus::lines));
         lines.extend(self.policies.doctor(
             self.updates.check(Component::Policies),
@@ -61,9 +55,7 @@ impl Overview<'_> {
             self.containers.unix_time(self.now),
             self.network,
         ));
-        let Self { containers, names, policies, vips, .. } = self;
-        let others = policies.other_interfaces();
-        lines.extend(vips.doctor(&PlanContext { network: self.network, containers, names, others }));
+        lines.extend(self.vips.findings(&self.vip_context()));
         lines.extend(network::doctor::lines(self.network, self.electorate(), self.now));
         lines
     }

@@ -1,11 +1,13 @@
-//! Dropped frames by reason and by container, and the advice of `weft doctor` about them.
+//! Dropped frames by reason and by container, and the problems that they show.
+//!
+//! What network policies drop is intended, so it appears only in the metrics.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weft_api::{Code, ContainerDrops, Counter, Finding};
-use weft_fastpath::drops::reason::{self, Remedy};
+use weft_api::{Code, ContainerDrops, Counter, Host, Problem};
+use weft_fastpath::drops::reason::{self, is_by_policy};
 use weft_fastpath::drops::{Dropped, Subject};
 use weft_fastpath::{MacAddr, SecondaryInterface, SecondaryInterfaces};
 use weft_sleeve::drop_reason::DropReason;
@@ -90,25 +92,32 @@ pub(crate) fn subjects<'a>(
     subjects
 }
 
-/// Returns the drops of the data plane and of the kernel's rules, by reason.
-pub(super) fn totals(observed: &Observations) -> BTreeMap<String, u64> {
+/// Returns the drops of the data plane and of the kernel's rules, by reason, without those of network policies.
+pub(super) fn unintended(observed: &Observations) -> BTreeMap<String, u64> {
     let sleeve = observed.data.drops.iter().map(|(reason, frames)| (name_of(*reason), *frames));
-    sleeve.chain(observed.drops.totals.clone()).collect()
+    sleeve.chain(observed.drops.totals.clone()).filter(|(reason, _)| !is_by_policy(reason)).collect()
+}
+
+/// Returns the drops of network policies, by reason.
+pub(super) fn by_policies(observed: &Observations) -> BTreeMap<String, u64> {
+    observed.drops.totals.clone().into_iter().filter(|(reason, _)| is_by_policy(reason)).collect()
 }
 
 fn name_of(reason: DropReason) -> String {
     serde_json::json!(reason).as_str().unwrap_or_default().to_owned()
 }
 
-fn remedy(reason: &str) -> Option<Remedy> {
-    Some(Remedy::Limit(match reason {
-        PENDING_QUERIES => "check the host's resolvers, or raise --dns-pending-limit",
-        _ if reason == name_of(DropReason::SiteLimit) => "raise --site-flood-limit",
+fn remedy(reason: &str, host: &Host) -> Option<(Code, String)> {
+    let raise = |key| format!("raise {} and restart the router", host.setting(key));
+    let text = match reason {
+        PENDING_QUERIES => format!("check the host's resolvers, or {}", raise("dns-pending-limit")),
+        _ if reason == name_of(DropReason::SiteLimit) => raise("site-flood-limit"),
         _ if reason == name_of(DropReason::QueueFull) => {
-            "sleeve cannot keep up; slow the sender down, or give the router more CPU and --threads"
+            format!("sleeve cannot keep up: slow the sender down; or, if CPUs are idle, {}", raise("threads"))
         }
-        _ => return reason::remedy(reason),
-    }))
+        _ => return reason::remedy(reason, host),
+    };
+    Some((Code::LimitExceeded, text))
 }
 
 /// The drops of the local containers, by container name and reason.
@@ -134,39 +143,31 @@ impl ByContainer {
         Self(all)
     }
 
+    /// Lists the drops, without those of network policies.
     pub(super) fn list(self) -> Vec<ContainerDrops> {
         let entry = |((container, reason), (frames, _))| ContainerDrops { container, reason, frames };
-        self.0.into_iter().map(entry).collect()
+        self.0.into_iter().filter(|((_, reason), _)| !is_by_policy(reason)).map(entry).collect()
     }
 
     pub(super) fn counters(&self) -> impl Iterator<Item = Counter> {
         self.0.iter().map(|((name, reason), (frames, _))| counters::container_drops(name, reason, *frames))
     }
 
-    /// Returns a warning for each limit that a container has recently exceeded.
-    pub(super) fn limit_lines(&self, now: Instant) -> Vec<Finding> {
-        self.lines(now, |remedy| if let Remedy::Limit(advice) = remedy { Some(advice) } else { None })
-    }
-
-    /// Returns a warning for each rule that has recently dropped a container's frames, if it can be lifted.
-    pub(super) fn rule_lines(&self, now: Instant) -> Vec<Finding> {
-        self.lines(now, |remedy| if let Remedy::Rule(advice) = remedy { Some(advice) } else { None })
-    }
-
-    fn lines(&self, now: Instant, advice: fn(Remedy) -> Option<&'static str>) -> Vec<Finding> {
+    /// Returns a warning for each limit or rule that has recently dropped a container's frames, if it can be lifted.
+    pub(super) fn problems(&self, host: &Host, now: Instant) -> impl Iterator<Item = Problem> {
         let mut recent: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for ((name, reason), _) in self.0.iter().filter(|(_, (_, last))| now < *last + RECENT) {
             recent.entry(reason).or_default().push(name);
         }
-        let line = |(reason, names): (&str, Vec<&str>)| {
-            let names = match names.split_at_checked(NAMED) {
+        recent.into_iter().filter_map(|(reason, names)| {
+            let (code, remedy) = remedy(reason, host)?;
+            let shown = match names.split_at_checked(NAMED) {
                 Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
                 _ => names.join(", "),
             };
-            let text = format!("frames of {names} were dropped: {reason}");
-            Some(Finding::warning(Code::Other, "drops", text, advice(remedy(reason)?)?))
-        };
-        recent.into_iter().filter_map(line).collect()
+            let message = format!("frames of {shown} were dropped: {reason}");
+            Some(Problem::warning(code, names.join(", "), message, remedy))
+        })
     }
 }
 
@@ -180,10 +181,9 @@ mod tests {
         let start = Instant::now();
         let spoofed = |name: char| ((name.to_string(), "spoofed ARP".to_owned()), (1, start));
         let drops = ByContainer(('a'..='e').map(spoofed).collect());
-        let messages: Vec<_> =
-            drops.rule_lines(start).into_iter().map(|line| line.problem().unwrap().message.clone()).collect();
-        assert_eq!(messages, ["frames of a, b, c and 2 more were dropped: spoofed ARP"]);
-        assert_eq!(drops.limit_lines(start), []);
-        assert_eq!(drops.rule_lines(start + RECENT), []);
+        let host = Host::default();
+        let problems: Vec<_> = drops.problems(&host, start).map(|one| (one.code, one.subject)).collect();
+        assert_eq!(problems, [(Code::FramesForbidden, "a, b, c, d, e".to_owned())]);
+        assert_eq!(drops.problems(&host, start + RECENT).count(), 0);
     }
 }

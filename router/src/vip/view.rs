@@ -1,14 +1,17 @@
-//! VIPs as the API reports them: conflict checks for new ones, their owners, and the checks of `weft doctor`.
+//! VIPs as the API reports them: conflict checks for new ones, their owners, and their problems.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use weft_api::{ApiError, Code, Egress, Finding, Published};
+use weft_api::{ApiError, Code, Egress, Finding, Problem, Published, Remedy};
+use weft_gossip::PeerName;
 
 use super::election::CandidateState;
+use super::entries;
 use super::{PlanContext, VipController};
 use crate::api::Failure;
+use crate::containers::names::Listed;
 use crate::peers::network::Network;
 
 /// The maximum number of VIPs. Each causes about a dozen small frames a second on the LAN.
@@ -86,30 +89,33 @@ impl VipController {
         self.advertisements.owner(address, network).map(|peer| network.nickname(peer))
     }
 
-    pub(crate) fn published(&self, network: &Network) -> Vec<Published> {
-        let line = |address, port, protocol: &str, to| Published {
-            address,
-            port,
-            protocol: protocol.to_lowercase(),
-            to,
-            host: self.host(address, network),
+    fn port_line(&self, port: SocketAddr, protocol: &str, to: String, network: &Network) -> Published {
+        let host = self.host(port.ip(), network);
+        Published { address: port.ip(), port: port.port(), protocol: protocol.to_lowercase(), to, host }
+    }
+
+    /// Returns the ports of `weft publish`, each with its entry.
+    fn ingress(&self, network: &Network) -> impl Iterator<Item = (Published, &entries::Published)> {
+        self.config.ingress.iter().map(|((port, protocol), to)| {
+            (self.port_line(*port, protocol.name(), format!("{}:{}", to.name, to.port), network), to)
+        })
+    }
+
+    /// Returns the ports of `weft publish`, each with its number of backends.
+    pub(crate) fn backend_counts(&self, context: &PlanContext<'_>) -> Vec<(Published, usize)> {
+        let count = |(line, to): (Published, &entries::Published)| {
+            let backends = context.count_backends(line.address, &to.name);
+            (line, backends)
         };
-        let mut lines = Vec::new();
-        for ((address, protocol), to) in &self.config.ingress {
-            lines.push(line(
-                address.ip(),
-                address.port(),
-                protocol.name(),
-                format!("{}:{}", to.name, to.port),
-            ));
-        }
+        self.ingress(context.network).map(count).collect()
+    }
+
+    pub(crate) fn published(&self, network: &Network) -> Vec<Published> {
+        let mut lines: Vec<Published> = self.ingress(network).map(|(line, _)| line).collect();
         for service in &self.config.kubernetes.services {
-            lines.extend(
-                service
-                    .ports
-                    .iter()
-                    .map(|(port, protocol)| line(service.address, *port, protocol, service.name.clone())),
-            );
+            lines.extend(service.ports.iter().map(|(port, protocol)| {
+                self.port_line((service.address, *port).into(), protocol, service.name.clone(), network)
+            }));
         }
         lines
     }
@@ -123,24 +129,23 @@ impl VipController {
 
     /// Checks that each VIP has an owner, that each published port has a backend, and that each container with an
     /// egress VIP has a default route.
-    pub(crate) fn doctor(&self, context: &PlanContext<'_>) -> Vec<Finding> {
-        let mut lines: Vec<Finding> =
-            self.config.addresses().map(|address| self.address_line(address, context.network)).collect();
-        let names: BTreeSet<&String> = self.config.ingress.values().map(|to| &to.name).collect();
-        for name in names.into_iter().filter(|name| !context.names.has(name)) {
-            let text = format!("no container is called {name}, so its published port has no backend");
-            lines.push(Finding::warning(
-                Code::Other,
-                "lan",
-                text,
-                "start a container with that name; `weft status names` lists the existing names",
-            ));
+    pub(crate) fn findings(&self, context: &PlanContext<'_>) -> Vec<Finding> {
+        let mut lines = Vec::new();
+        // Until the peers' records have arrived, owners and backends only seem to be missing.
+        if !context.network.is_catching_up() {
+            lines.extend(self.config.addresses().map(|address| self.address_line(address, context.network)));
+            let served: BTreeSet<(IpAddr, &String)> =
+                self.config.ingress.iter().map(|((port, _), to)| (port.ip(), &to.name)).collect();
+            let problems = served.into_iter().filter_map(|(vip, name)| context.without_backend(vip, name));
+            lines.extend(problems.map(Finding::from));
         }
         for (address, users) in self.config.egress_users(context.containers) {
-            for user in users.into_iter().filter(|user| user.lacks_default_route() && user.is_connected) {
-                let text =
-                    format!("{} has no default route, so it cannot use the egress VIP {address}", user.netns);
-                lines.push(Finding::error(Code::Other, "lan", text, "run `weft expose` on this host"));
+            for user in users.into_iter().filter(|user| user.lacks_default_route()) {
+                let name = user.name();
+                let text = format!("{name} has no default route, so it cannot use the egress VIP {address}");
+                let remedy = Remedy::new("give the containers of this host their default routes")
+                    .with(self.settings.host.weft(["expose"]));
+                lines.push(Finding::error(Code::EgressWithoutRoute, name, text, remedy));
             }
         }
         lines
@@ -148,29 +153,89 @@ impl VipController {
 
     fn address_line(&self, address: IpAddr, network: &Network) -> Finding {
         if let Some(host) = self.host(address, network) {
-            return Finding::passed("lan", format!("{address} is on {host}"));
+            return Finding::passed("vip", format!("{address} is on {host}"));
         }
         if let Some(mac) = self.advertisements.foreign_owner(address) {
             let text = format!(
                 "VIP {address} has no owner, because it is in use by the device with the MAC address {mac}"
             );
-            return Finding::error(
-                Code::Other,
-                "lan",
-                text,
-                "change the address of that device, or choose a different VIP",
-            );
+            let remedy = "change the address of that device, or choose a different VIP";
+            return Finding::error(Code::VipInUse, address, text, remedy);
         }
         if self.advertisements.reachable(address).any(|(_, candidate)| candidate.is_eligible()) {
-            let advice = "if this persists, check `weft status` on the hosts in that LAN";
-            return Finding::warning(Code::Other, "lan", format!("VIP {address} has no owner yet"), advice);
+            let text = format!("VIP {address} has no owner yet");
+            let remedy =
+                "an election takes seconds; if this lasts, check that the hosts in its LAN reach each other";
+            return Finding::warning(Code::VipWithoutOwner, address, text, remedy);
         }
         let text = format!("no host can own {address}: {}", self.obstacles(address, network));
-        Finding::error(
-            Code::Other,
-            "lan",
-            text,
-            "`weft publish` and `weft egress` show where the VIP is used; see docs/virtual-ips.md for host requirements",
-        )
+        let eligible =
+            self.advertisements.candidates(address).filter(|(_, candidate)| candidate.is_eligible());
+        let unreachable: Vec<String> = eligible.map(|(peer, _)| network.nickname(peer)).collect();
+        let remedy = if !unreachable.is_empty() {
+            format!("restore the connection to {}, where it may still work", unreachable.join(" or "))
+        } else if self.advertisements.reachable(address).next().is_some() {
+            "correct that on one of these hosts".to_owned()
+        } else {
+            "connect a host to that subnet, or start the router of one that is in it".to_owned()
+        };
+        Finding::error(Code::VipWithoutOwner, address, text, remedy)
+    }
+}
+
+impl PlanContext<'_> {
+    /// Counts the containers of this name that can serve, on reachable hosts and in the IP version of `vip`.
+    fn count_backends(&self, vip: IpAddr, name: &str) -> usize {
+        let fits = |addresses: &BTreeSet<IpAddr>| addresses.iter().any(|one| one.is_ipv4() == vip.is_ipv4());
+        let here = self.containers.serving(name).filter(|one| fits(&self.containers.all_addresses(one)));
+        let elsewhere = self
+            .named_elsewhere(name)
+            .filter(|(peer, one)| one.can_serve && fits(&one.named.addresses) && !self.is_lost(*peer, one));
+        here.count() + elsewhere.count()
+    }
+
+    fn named_elsewhere(&self, name: &str) -> impl Iterator<Item = (PeerName, &Listed)> {
+        self.names.elsewhere().filter(move |(_, one)| one.named.names.contains(name))
+    }
+
+    /// Whether neither frames nor gossip reach the host of a container.
+    fn is_lost(&self, peer: PeerName, container: &Listed) -> bool {
+        container.named.unreachable && !self.network.mesh.reaches(peer)
+    }
+
+    /// Reports that no container of this name can serve `vip`.
+    fn without_backend(&self, vip: IpAddr, name: &str) -> Option<Problem> {
+        if self.count_backends(vip, name) > 0 {
+            return None;
+        }
+        let lost = self.named_elsewhere(name).filter(|(peer, one)| self.is_lost(*peer, one));
+        let lost = Vec::from_iter(lost.map(|(peer, _)| self.network.nickname(peer)).collect::<BTreeSet<_>>());
+        let (reason, remedy) = if !lost.is_empty() {
+            (
+                format!("{name} runs on {}, which this host cannot reach", lost.join(" and ")),
+                format!("restore the connection, or start a container called {name} on another host"),
+            )
+        } else if self.names.has(name) {
+            (
+                format!("no container called {name} can serve it"),
+                "each is closed, has a duplicate address, or lacks an address of that IP version; see `weft status` \
+                 on its host"
+                    .to_owned(),
+            )
+        } else {
+            let remedy = match self.names.in_a_group(name) {
+                Some(full) => {
+                    format!("start a container with that name, or publish {full} if you meant that one")
+                }
+                None => "start a container with that name".to_owned(),
+            };
+            (format!("no container is called {name}"), remedy)
+        };
+        Some(Problem::error(
+            Code::VipWithoutBackend,
+            vip,
+            format!("VIP {vip} has no backend: {reason}"),
+            remedy,
+        ))
     }
 }

@@ -126,6 +126,6 @@ egress_address() {
   kubectl run first-word --image=local/tools:1 --restart=Never --overrides='{"spec": {"nodeName": "node3"}}' --command -- \
     curl -fsS -m 20 http://$LAN.1:8089/cgi-bin/client && soon says $LAN.60 kubectl logs first-word &&
     pod near curl -fsS -m 5 http://far/hostname && pod near curl -ksS -m 5 "https://$SERVICES.1/readyz" || return 1
-  kubectl annotate --overwrite namespace default weft.dev/egress=$LAN && soon says "'$LAN' is not an IP address" weft node2 doctor &&
+  kubectl annotate --overwrite namespace default weft.dev/egress=$LAN && soon says invalid-annotation weft node2 doctor -o json &&
     kubectl annotate namespace default weft.dev/egress- && soon appears_as far $LAN.12 && kubectl delete pod first-word
 }

@@ -23,7 +23,7 @@ service_inside() {
 
 collision_is_reported() { # the cluster gets another service CIDR, inside its pod CIDR
   apply <<<'{apiVersion: networking.k8s.io/v1, kind: ServiceCIDR, metadata: {name: more}, spec: {cidrs: [10.43.0.0/16]}}' &&
-    soon service_inside && soon says "overlaps the service CIDR (10.43.0.0/16)" weft node2 doctor -o json && ! weft node2 doctor &&
+    soon service_inside && soon says service-cidr-overlap weft node2 doctor -o json && ! weft node2 doctor &&
     ! pod near curl -sS -m 2 http://10.43.0.80/hostname
 }
 

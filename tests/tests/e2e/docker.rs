@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::docker::IMAGE;
 use weft_tests::host::mesh;
+use weft_tests::problems::{Code, find, wait_ended, wait_problem};
 use weft_tests::{Docker, Host, deadline, scenario};
 
 const SOON: Duration = Duration::from_secs(15);
@@ -119,10 +120,9 @@ fn containers_of_two_dockers_share_a_network_and_find_each_other_by_name() -> Re
         let has_brief = |host: &Host| Ok(host.expect(&["status", "names"])?.contains("\n  brief "));
         deadline::until_true("the other host knows the container", SERVICES, || has_brief(&hosts[1]))?;
         dockers[0].kill_plugin();
-        let is_missed = |host: &Host| Ok(host.expect(&["status"])?.contains("weft-docker is not responding"));
-        deadline::until_true("the status names the plugin", SERVICES, || is_missed(&hosts[0]))?;
+        wait_problem(&hosts[0], Code::DockerPluginDown)?;
         dockers[0].restart_plugin()?;
-        deadline::until_true("the plugin is back", SERVICES, || Ok(!is_missed(&hosts[0])?))?;
+        wait_ended(&hosts[0], Code::DockerPluginDown)?;
         hosts[0].kill()?;
         dockers[0].expect(&["rm", "-f", "brief"])?; // The plugin cannot detach it now.
         let peer = hosts[1].address().to_string();
@@ -149,7 +149,8 @@ fn containers_of_two_dockers_share_a_network_and_find_each_other_by_name() -> Re
 
 fn doctor_names_a_container_without_dns(host: &Host, docker: &Docker) -> Result<()> {
     docker.expect(&["run", "-d", "--name", "plain", "--network", "mynet", IMAGE, "/bin/sleep", "1000"])?;
-    let is_named = || Ok(host.weft(&["doctor"])?.stdout.contains("  plain cannot resolve the names"));
+    let is_named = || Ok(find(host, Code::DockerWithoutDns)?.is_some());
     deadline::until_true("doctor names the container", SERVICES, is_named)?;
+    ensure!(wait_problem(host, Code::DockerWithoutDns)?.subject == "plain");
     docker.expect(&["rm", "-f", "plain"]).map(drop)
 }

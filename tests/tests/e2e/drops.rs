@@ -1,4 +1,4 @@
-//! What Weft drops appears with its reason and container in the status, the events, the metrics and the doctor.
+//! What Weft drops appears with its reason and container in the status, the events, the metrics and the problems.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -7,6 +7,8 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use weft_tests::counters::Counters;
 use weft_tests::host::{attach_each, mesh, settle};
+use weft_tests::policies::file::{WEB, apply};
+use weft_tests::problems::{self, Code, wait_problem};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Container, Host, deadline, frames, kernel, scenario};
 
@@ -59,13 +61,14 @@ fn each_limit_and_rule_names_its_container_and_the_setting_that_lifts_it() -> Re
             })?;
             ensure!(listed(host, &other, reason)? == 0, "{reason}");
         }
-        let (doctor, status) = (host.weft(&["doctor"])?.stdout, host.expect(&["status"])?);
+        wait_problem(host, Code::LimitExceeded)?;
+        wait_problem(host, Code::FramesForbidden)?;
+        let problems = problems::in_status(host)?;
+        let status = host.expect(&["status"])?;
         let (metrics, name) = (Counters::of(host)?, culprit.netns().path().display().to_string());
         for (_, reason, setting) in cases {
-            ensure!(
-                doctor.contains(&format!("{name} were dropped: {reason}")) && doctor.contains(setting),
-                "{doctor}"
-            );
+            let lifts = |one: &problems::Problem| one.subject == name && one.remedy.text.contains(setting);
+            ensure!(problems.iter().any(lifts), "{problems:#?}");
             ensure!(status.contains(&format!("{name}: {reason}")), "{status}");
             let reason = reason.replace(' ', "-");
             let series =
@@ -116,10 +119,43 @@ fn the_limit_between_sites_names_its_container_and_its_setting() -> Result<()> {
         let containers = attach_each(fabric, &hosts)?;
         wait_reaches(containers[0].netns(), containers[1].address(), SOON)?;
         send(&containers[0], "239.1.1.1:9", 500)?;
-        deadline::until_true("the doctor advises", SOON, || {
-            Ok(hosts[0].weft(&["doctor"])?.stdout.contains("--site-flood-limit"))
+        deadline::until_true("it is counted", SOON, || {
+            Ok(listed(&hosts[0], &containers[0], "site-limit")? > 0)
         })?;
-        ensure!(listed(&hosts[0], &containers[0], "site-limit")? > 0);
+        let problem = wait_problem(&hosts[0], Code::LimitExceeded)?;
+        ensure!(problem.remedy.text.contains("--site-flood-limit"), "{problem:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn what_a_policy_drops_is_only_in_the_metrics() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(1)?;
+        hosts[0].set_secret("a secret of some length");
+        mesh(&mut hosts, &[])?;
+        let host = &hosts[0];
+        apply(fabric, host, WEB)?;
+        let mut web = fabric.container("web")?;
+        let mut other = fabric.container("other")?;
+        host.attach_with(&mut web, &["--name", "web"])?;
+        host.attach_with(&mut other, &["--name", "other"])?;
+        for (to, reason) in [
+            (format!("{}:9", web.address()), "isolated by web"),
+            ("255.255.255.255:9".to_owned(), "a broadcast to an isolated container"),
+        ] {
+            deadline::until_true(reason, SOON, || {
+                send(&other, &to, 1)?;
+                Ok(Counters::of(host)?.dropped(reason) > 0.0)
+            })?;
+        }
+        let status = host.status()?;
+        for key in ["problems", "container_drops"] {
+            ensure!(status[key] == serde_json::json!([]), "{status:#}");
+        }
+        ensure!(status["drops"] == serde_json::json!({}), "{status:#}");
+        let problems = problems::in_doctor(host)?;
+        ensure!(problems.iter().all(|problem| problem.code != Code::FramesForbidden), "{problems:#?}");
         Ok(())
     })
 }

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use weft_tests::counters::Counters;
 use weft_tests::host::{DATAPATH_LIMIT, attach_each, first_address, mesh, wait_all_on};
 use weft_tests::kernel::{drop_arriving, nft};
 use weft_tests::sniff::Sniffer;
@@ -151,9 +152,8 @@ fn policies_and_source_addresses_are_those_of_every_datapath() -> Result<()> {
         ensure!(reaches(other.netns(), web.address())?, "the policy allows it");
         ensure!(!reaches(containers[0].netns(), web.address())?, "the policy forbids it");
         hosts[0].wait_datapath(&hosts[1], "native", SECOND)?;
-        hosts[1].wait_status("a drop is counted", 5 * SECOND, |status| {
-            status["drops"]["isolated by web"].as_u64().is_some_and(|count| count > 0)
-        })?;
+        let is_counted = || Ok(Counters::of(&hosts[1])?.dropped("isolated by web") > 0.0);
+        deadline::until_true("a drop is counted", 5 * SECOND, is_counted)?;
         Ok(())
     })
 }

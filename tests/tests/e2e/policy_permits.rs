@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use weft_api::{Attach, Client, ContainerLabels, DOCKER_NETNS, Namespace, Request, Response};
+use weft_tests::counters::Counters;
 use weft_tests::policies::file::{WEB, apply, two_hosts};
 use weft_tests::problems::{Code, wait_problem};
 use weft_tests::traffic::{reaches, wait_reaches};
@@ -95,15 +96,14 @@ fn a_container_is_closed_until_it_has_its_names_and_loses_no_packet() -> Result<
             if arrives {
                 deadline::until_true("the first datagram arrives", LIMIT, || Ok(hears(&server)))?;
             } else {
-                let is_denied = |status: &serde_json::Value| status["drops"]["isolated by jail"].is_u64();
-                host.wait_status("its policy denies the first datagram", LIMIT, is_denied)?;
+                let is_denied = || Ok(Counters::of(&host)?.dropped("isolated by jail") > 0.0);
+                deadline::until_true("its policy denies the first datagram", LIMIT, is_denied)?;
                 ensure!(!hears(&server));
             }
         }
-        let is_counted = |status: &serde_json::Value| {
-            status["drops"]["the container's policies are not known yet"].is_u64()
-        };
-        host.wait_status("the frames of closed ports are counted", LIMIT, is_counted).map(drop)
+        let is_counted =
+            || Ok(Counters::of(&host)?.dropped("the container's policies are not known yet") > 0.0);
+        deadline::until_true("the frames of closed ports are counted", LIMIT, is_counted).map(drop)
     })
 }
 

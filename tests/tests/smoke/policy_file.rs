@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use weft_tests::counters::Counters;
 use weft_tests::policies::file::{WEB, apply, two_hosts};
 use weft_tests::traffic::{Echo, reaches, udp_round_trip, wait_reaches};
 use weft_tests::{Container, Host, deadline, host, scenario};
@@ -117,9 +118,10 @@ fn policies_are_shown_tested_counted_and_outlive_their_router() -> Result<()> {
         ensure!(hosts[0].weft(&["policy", "test", "front", "web", "7007/udp"])?.code == 0);
         ensure!(hosts[0].weft(&["policy", "test", "front", "web", "http"])?.code == 2);
         ensure!(hosts[0].weft(&["policy", "test", "front", "wbe", "80"])?.code == 2);
-        hosts[0].wait_status("a drop is counted", 5 * SECOND, |status| {
-            status["drops"]["isolated by web"].as_u64().is_some_and(|count| count > 0)
-                && status["container_drops"].to_string().contains("isolated by web")
+        deadline::until_true("a drop is counted", 5 * SECOND, || {
+            let counters = Counters::of(&hosts[0])?;
+            Ok(counters.dropped("isolated by web") > 0.0
+                && counters.sum("weft_container_dropped_frames") > 0.0)
         })?;
 
         hosts[0].kill()?;

@@ -221,7 +221,7 @@ impl Caches {
             }
             match egress::of_namespace(name, namespace.egress.as_deref().unwrap_or_default(), &local) {
                 Ok(egress) => addresses.egress.extend(egress),
-                Err(mistake) => addresses.errors.push(mistake),
+                Err(problem) => addresses.problems.push(*problem),
             }
         }
         addresses

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
-use weft_api::{Code, Problem, Request};
+use weft_api::Request;
 use weft_kube::node::Nodes;
 use weft_kube::range::{self, Networks, ServiceCidr};
 
@@ -103,13 +103,7 @@ impl RangeController {
                 Some(recorded) => recorded,
                 None => self.record(&text).await?,
             };
-            if recorded != text {
-                let text =
-                    format!("this node uses the pod range {range}, but a new node would get {recorded}");
-                let advice =
-                    format!("delete the ConfigMap {CONFIG_MAP} so that Weft recreates it, or set WEFT_RANGE");
-                problems.push(Problem::warning(Code::Other, "range", text, advice));
-            }
+            problems.extend(range::differs_from_record(&text, &recorded));
         }
         router.call(Request::SetProblems { problems }).await?;
         Ok(())

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use anstyle::{AnsiColor, Style};
-use weft_api::{Datapath, IpamState, Peer, Problem, Status};
+use weft_api::{Datapath, IpamState, Peer, Status};
 
 use super::text::{NOTHING, or_nothing, rtt_column};
 use crate::table::{Table, printable};
@@ -24,7 +24,7 @@ pub(super) fn overview(status: &Status) -> String {
     let mut text = headline(status);
     if !status.problems.is_empty() {
         text.push('\n');
-        text.push_str(&problems(&status.problems, &status.peer.nickname));
+        text.push_str(&crate::problems::text(&status.problems, &status.peer.nickname));
     }
     if !status.peers.is_empty() {
         text.push('\n');
@@ -64,18 +64,6 @@ fn headline(status: &Status) -> String {
 /// Formats a count with a singular or plural noun: `1 peer`, `2 peers`.
 fn count(number: usize, what: &str) -> String {
     if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }
-}
-
-/// Formats the problems with their remedies. `nickname` names this host.
-fn problems(problems: &[Problem], nickname: &str) -> String {
-    let mut table = Table::list();
-    for problem in problems {
-        table.row([problem.severity.as_str().to_owned(), problem.message.clone()]);
-        for line in crate::doctor::remedy_lines(&problem.remedy, nickname) {
-            table.row([String::new(), line]);
-        }
-    }
-    table.render(&[])
 }
 
 /// Formats one line per peer, sorted by site (local first) and nickname.

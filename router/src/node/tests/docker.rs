@@ -13,10 +13,7 @@ fn heartbeat(bench: &mut Bench, has_networks: Option<bool>) {
 
 fn is_reported_after(bench: &Bench, seconds: u64) -> bool {
     let status = bench.node.status(bench.now + Duration::from_secs(seconds));
-    status
-        .problems
-        .iter()
-        .any(|line| line.is_error() && line.message.contains("weft-docker is not responding"))
+    status.problems.iter().any(|problem| problem.code == Code::DockerPluginDown)
 }
 
 #[test]
@@ -38,4 +35,15 @@ fn a_plugin_that_does_not_return_after_a_reboot_is_reported() {
     heartbeat(&mut bench, Some(true));
     let again = Bench::with(State::decode(&bench.node.state().encode()).unwrap());
     assert!(!is_reported_after(&again, 1) && is_reported_after(&again, 6));
+}
+
+#[test]
+fn a_plugin_that_cannot_use_docker_is_reported() {
+    let mut bench = Bench::new();
+    let call = bench.call(Request::Attach(Attach { netns: weft_api::DOCKER_NETNS.into(), ..attach("c1") }));
+    bench.quiet();
+    bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+    let error = Some("connection refused".to_owned());
+    bench.call(Request::DockerHeartbeat(DockerHeartbeat { error, ..DockerHeartbeat::default() }));
+    bench.assert_problem(Code::DockerUnreachable);
 }

@@ -4,7 +4,7 @@ use weft_dns::Named;
 
 use super::*;
 use crate::containers::entries::ContainerDetails;
-use crate::containers::names::unpublished_lines;
+use crate::containers::names::unpublished;
 
 /// Returns the containers last sent to the DNS server, each as its names and addresses.
 fn sent_to_dns(outputs: Vec<Output>) -> Option<Vec<String>> {
@@ -83,6 +83,7 @@ fn containers_with_too_many_labels_are_left_out_whole_and_reported() {
     assert!(sent_to_dns.iter().any(|container| container.starts_with("c1 ")));
     let details = bench.node.peers.network.mesh.own_record().entries.all::<ContainerDetails>();
     assert_eq!((sent_to_dns.len(), details.count()), (10, 10));
-    let lines: Vec<_> = unpublished_lines(&bench.node.local.containers).collect();
-    assert!(lines.len() == 3 && format!("{lines:?}").contains("greedy0"), "{lines:?}");
+    bench.assert_problem(Code::LabelsTooLarge);
+    let left_out: Vec<_> = unpublished(&bench.node.local.containers).map(|one| one.subject).collect();
+    assert!(left_out.len() == 3 && left_out.contains(&"greedy0".to_owned()), "{left_out:?}");
 }

@@ -454,3 +454,14 @@ fn a_reservation_ends_after_a_day_without_a_pod() {
         );
     }
 }
+
+#[test]
+fn the_problems_of_weft_kube_are_those_of_the_router() {
+    let mut bench = Bench::new();
+    let problems = |code| vec![weft_api::Problem::error(code, "subject", "message", "remedy")];
+    bench.call(Request::SetProblems { problems: problems(Code::ServiceCidrOverlap) });
+    let pods = PodAddresses { problems: problems(Code::InvalidAnnotation), ..PodAddresses::default() };
+    bench.call(Request::SetPodAddresses(pods));
+    bench.assert_problem(Code::ServiceCidrOverlap);
+    bench.assert_problem(Code::InvalidAnnotation);
+}

@@ -137,3 +137,36 @@ fn a_former_record_restores_a_pods_host_ports_unless_another_pod_has_taken_them(
         assert_eq!(publishing, [if is_taken { "later" } else { "web" }]);
     }
 }
+
+fn has_sample(bench: &Bench, sample: &str) -> bool {
+    let page = crate::status::io::http::metrics::encode(bench.node.metrics(bench.now), Vec::new()).unwrap();
+    page.lines().any(|line| line == sample)
+}
+
+fn has_backends(bench: &Bench, count: u8) -> bool {
+    let labels = r#"vip="192.0.2.50",port="80",protocol="tcp",to="web:80""#;
+    has_sample(bench, &format!("weft_vip_backends{{{labels}}} {count}.0"))
+}
+
+#[test]
+fn the_metrics_follow_the_owner_and_the_backends_of_a_vip() {
+    let mut bench = Bench::with(published());
+    assert!(bench.assert_problem(Code::VipWithoutOwner).is_error());
+    assert!(has_sample(&bench, r#"weft_vip_owned{vip="192.0.2.50"} 0.0"#));
+    backends_as_owner(&mut bench);
+    assert!(has_sample(&bench, r#"weft_vip_owned{vip="192.0.2.50"} 1.0"#));
+    assert!(has_backends(&bench, 1) && has_sample(&bench, "weft_containers 1.0"));
+
+    let names = vec!["other".to_owned()];
+    bench.call(Request::SetNames { id: "web".into(), names, labels: weft_api::ContainerLabels::new() });
+    bench.quiet();
+    assert!(bench.assert_problem(Code::VipWithoutBackend).is_error());
+    assert!(has_backends(&bench, 0));
+}
+
+#[test]
+fn a_closed_container_is_no_backend() {
+    let bench = Bench::with(without_policies(published()));
+    bench.assert_problem(Code::VipWithoutBackend);
+    assert!(has_backends(&bench, 0));
+}

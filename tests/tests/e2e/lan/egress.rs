@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use weft_tests::problems::{Code, follow_remedy};
 use weft_tests::{Fabric, deadline, ensure_in_time, scenario};
 
 use super::visits::{Greeter, PORT, Visitor, ask, visit, wait_greeting};
@@ -120,5 +121,22 @@ fn egress_survives_the_router_of_its_owner_and_a_lan_partition() -> Result<()> {
             ensure!(wait_greeting(web.netns(), server, |_| true)?.client == VIP);
         }
         site.wait_owner(|next| next != owner).map(drop)
+    })
+}
+
+#[test]
+fn a_router_that_cannot_enter_a_container_says_how_to_give_it_a_route() -> Result<()> {
+    scenario(|fabric| {
+        let mut site = Site::new(fabric, 1, None, &[])?;
+        site.hosts[0].terminate()?;
+        site.hosts[0].set_under(&["setpriv", "--bounding-set", "-sys_admin"]);
+        site.hosts[0].launch(&[])?;
+        site.hosts[0].wait_ready()?;
+        let web = site.attach(fabric, 0, "web")?;
+        let _greeter = Greeter::start(site.outside.netns(), "outside")?;
+        site.hosts[0].expect(&["egress", "web", &VIP.to_string()])?;
+        follow_remedy(&site.hosts[0], &[], Code::EgressWithoutRoute)?;
+        let server = SocketAddr::from((site.outside.address(), PORT));
+        wait_greeting(site.container(web).netns(), server, |said| said.client == VIP).map(drop)
     })
 }

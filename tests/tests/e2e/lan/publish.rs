@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::policies::file::{WEB, apply};
+use weft_tests::problems::{Code, wait_problem};
 use weft_tests::{Fabric, deadline, ensure_in_time, scenario};
 
 use super::visits::{Greeter, Greeting, Visitor, ask, visit, wait_greeting};
@@ -238,9 +239,7 @@ fn an_unusable_vip_is_refused_with_the_reason() -> Result<()> {
         site.hosts[0].expect(&PUBLISH)?;
         site.outside.netns().ip(&format!("addr add {VIP}/24 dev eth1"))?;
         let intruder = mac(&site.outside)?;
-        site.hosts[0].wait_status("it names the device", SOON, |status| {
-            status["problems"].to_string().contains(&intruder)
-        })?;
+        ensure!(wait_problem(&site.hosts[0], Code::VipInUse)?.message.contains(&intruder));
         deadline::until_true("no host has the address", SOON, || Ok(site.owners()?.is_empty())).map(drop)
     })
 }
@@ -301,5 +300,17 @@ fn a_published_port_does_not_open_an_isolated_container_to_processes_on_other_ho
         fabric.set_port(other, 1, "down")?;
         deadline::pause(2 * SECOND);
         deadline::until_true("a host that cannot hold the address is refused", SOON, is_refused).map(drop)
+    })
+}
+
+#[test]
+fn a_vip_whose_only_backend_is_on_a_dead_host_is_a_problem() -> Result<()> {
+    scenario(|fabric| {
+        let mut site = Site::new(fabric, 2, Some("words"), &[])?;
+        site.attach(fabric, 1, "web")?;
+        site.hosts[0].expect(&PUBLISH)?;
+        site.hosts[1].kill()?;
+        ensure!(wait_problem(&site.hosts[0], Code::VipWithoutBackend)?.message.contains("host2"));
+        Ok(())
     })
 }

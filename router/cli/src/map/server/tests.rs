@@ -117,6 +117,9 @@ async fn the_snapshot_has_the_status_and_the_containers_of_every_host() {
                     detached: Vec::new(),
                     last_contact_ms: None,
                     cni,
+                    policy_drops: BTreeMap::new(),
+                    backends: Vec::new(),
+                    is_docker_plugin_up: None,
                 }))
             };
             call.reply.send(Ok(answer)).unwrap();

@@ -22,6 +22,6 @@ fn the_headline_is_coloured() {
         "{:?}",
         headline(&status)
     );
-    status.problems = vec![Problem::error(weft_api::Code::Other, "bridge", "gone", "wait")];
+    status.problems = vec![weft_api::Problem::error(weft_api::Code::VipInUse, "bridge", "gone", "wait")];
     assert!(headline(&status).contains("\x1b[31mhost1 has 1 problem"), "{:?}", headline(&status));
 }

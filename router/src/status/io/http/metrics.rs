@@ -1,6 +1,6 @@
 //! Encodes a snapshot of the status and the counters for Prometheus, in the OpenMetrics text format.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use prometheus_client::collector::Collector;
@@ -8,14 +8,15 @@ use prometheus_client::encoding::{DescriptorEncoder, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::registry::Registry;
-use weft_api::{CallTimes, Counter, Datapath, IpamState, Metrics, Settlement, Status};
+use weft_api::{CallTimes, Counter, Datapath, IpamState, Metrics, Published, Settlement, Status};
 
-use crate::status::counters::{counter, reason_label};
+use crate::status::counters::{counter, label_value, reason_label};
 
 /// The `Content-Type` of the `/metrics` response.
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-const DROPS_HELP: &str = "Frames dropped by sleeve or by Weft's nftables rules, by reason";
+const DROPS_HELP: &str =
+    "Frames dropped by sleeve or by Weft's nftables rules, including network policies, by reason";
 const FAILURES_HELP: &str =
     "CNI calls that returned an error, by verb; a failed add keeps a pod from starting";
 
@@ -43,7 +44,7 @@ const NO_EXEMPLAR: Option<&Exemplar<Labels, f64>> = None;
 
 impl Collector for Snapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        for (name, help, samples) in gauges(&self.0) {
+        for (name, help, samples) in gauges(&self.0).into_iter().chain(workloads(&self.0)) {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for (labels, value) in samples {
                 if labels.is_empty() {
@@ -95,7 +96,7 @@ fn families(snapshot: &Metrics) -> BTreeMap<&str, Vec<Counter>> {
     for counter in &snapshot.counters {
         families.entry(&counter.name).or_default().push(counter.clone());
     }
-    let drops = snapshot.status.drops.iter().map(|(reason, value)| {
+    let drops = snapshot.status.drops.iter().chain(&snapshot.policy_drops).map(|(reason, value)| {
         counter("dropped_frames", DROPS_HELP, &[("reason", &reason_label(reason))], *value)
     });
     let failures = snapshot
@@ -139,7 +140,6 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
         .last_contact_ms
         .filter(|_| !status.peers.is_empty())
         .map(|age| (Vec::new(), number(age) / 1e3));
-    let pods = status.attachments.iter().filter(|attachment| attachment.pod.is_some()).count();
     let addresses = &status.ipam;
     vec![
         ("info", "Version, nickname and site of the router; always 1", vec![(labels(router), 1.0)]),
@@ -195,8 +195,53 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
             "Containers on this host whose traffic is dropped until their policies are known",
             plain(number(status.policies.closed.len() as u64)),
         ),
-        ("pods", "Kubernetes pods attached on this host", plain(number(pods as u64))),
     ]
+}
+
+/// Returns the gauges of containers, Docker and VIPs.
+fn workloads(snapshot: &Metrics) -> [(&'static str, &'static str, Vec<Sample>); 5] {
+    let status = &snapshot.status;
+    // A container with several interfaces has several attachments.
+    let count = |only_pods: bool| {
+        let counted = status.attachments.iter().filter(|one| !only_pods || one.pod.is_some());
+        vec![(Vec::new(), counted.map(|one| &one.id).collect::<BTreeSet<_>>().len() as f64)]
+    };
+    let plugin = snapshot.is_docker_plugin_up.map(|is_up| (Vec::new(), flag(is_up)));
+    [
+        ("containers", "Containers attached on this host, including pods", count(false)),
+        ("pods", "Kubernetes pods attached on this host", count(true)),
+        (
+            "docker_plugin_up",
+            "1 if weft-docker is running; exported only by hosts that run or need it",
+            plugin.into_iter().collect(),
+        ),
+        ("vip_owned", "1 for each VIP that this host owns, 0 for the other VIPs", vips(status)),
+        ("vip_backends", "Reachable containers that can serve a port of `weft publish`", backends(snapshot)),
+    ]
+}
+
+fn vips(status: &Status) -> Vec<Sample> {
+    let published = status.published.iter().map(|line| (line.address, &line.host));
+    let egress = status.egress.iter().map(|line| (line.address, &line.host));
+    let owners: BTreeMap<_, _> = published.chain(egress).collect();
+    let is_ours = |owner: &Option<String>| owner.as_ref() == Some(&status.peer.nickname);
+    owners
+        .into_iter()
+        .map(|(vip, owner)| (labels([("vip", vip.to_string())]), flag(is_ours(owner))))
+        .collect()
+}
+
+fn backends(snapshot: &Metrics) -> Vec<Sample> {
+    let sample = |(line, count): &(Published, usize)| {
+        let names = [
+            ("vip", line.address.to_string()),
+            ("port", line.port.to_string()),
+            ("protocol", line.protocol.clone()),
+            ("to", line.to.clone()),
+        ];
+        (labels(names), *count as f64)
+    };
+    snapshot.backends.iter().map(sample).collect()
 }
 
 /// Returns the median and the maximum RTT. One series per peer would make the cardinality unbounded.
@@ -263,7 +308,7 @@ fn size(range: Option<&str>) -> f64 {
 }
 
 fn labels<const N: usize>(labels: [(&str, String); N]) -> Vec<(String, String)> {
-    labels.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    labels.into_iter().map(|(name, value)| (name.to_owned(), label_value(&value))).collect()
 }
 
 fn flag(value: bool) -> f64 {

@@ -38,6 +38,9 @@ fn snapshot_of(ready: bool) -> Metrics {
         status: serde_json::from_value(status).unwrap(),
         counters: vec![frames("in", 7), frames("out", 8)],
         detached: Vec::new(),
+        policy_drops: [("denied by \"web".to_owned(), 4)].into(),
+        backends: Vec::new(),
+        is_docker_plugin_up: Some(false),
         last_contact_ms: Some(1500),
         cni: vec![weft_api::CallTimes {
             verb: "add".to_owned(),
@@ -85,6 +88,8 @@ async fn metrics_health_and_readiness_reflect_the_control_loop() {
         "weft_frames_total{direction=\"in\"} 7",
         "weft_frames_total{direction=\"out\"} 8",
         "weft_dropped_frames_total{reason=\"no_route\"} 10",
+        "weft_dropped_frames_total{reason=\"denied-by-_web\"} 4",
+        "weft_docker_plugin_up 0.0",
         "# EOF",
     ] {
         assert!(text.lines().any(|each| each == line), "{line} is missing in\n{text}");
