@@ -59,17 +59,17 @@ if [ "${#missing[@]}" -gt 0 ]; then
   DEBIAN_FRONTEND=noninteractive "${as_root[@]}" apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 fi
 
-# promtool checks the alerts in examples/monitoring. Debian has it only beside a server, which would start at once.
-if [ "$for_all_tests" ] && ! command -v promtool >/dev/null && command -v apt-get >/dev/null; then
-  echo "setup: unpacking promtool from the Debian package prometheus"
+# Prometheus and promtool check the alerts in examples/monitoring. If the package were installed, it would start a server.
+if [ "$for_all_tests" ] && ! { command -v promtool && command -v prometheus; } >/dev/null && command -v apt-get >/dev/null; then
+  echo "setup: unpacking Prometheus and promtool from the Debian package prometheus"
   dir=$(mktemp -d)
   (
     cd "$dir"
     [ "${#missing[@]}" -gt 0 ] || "${as_root[@]}" apt-get update -qq
     apt-get download -qq -o APT::Sandbox::User="$(id -un)" prometheus
-    dpkg-deb --fsys-tarfile prometheus_*.deb | tar -x ./usr/bin/promtool
+    dpkg-deb --fsys-tarfile prometheus_*.deb | tar -x ./usr/bin/promtool ./usr/bin/prometheus
   )
-  "${as_root[@]}" install "$dir/usr/bin/promtool" /usr/local/bin/
+  "${as_root[@]}" install "$dir"/usr/bin/{promtool,prometheus} /usr/local/bin/
   rm -r "$dir"
 fi
 

@@ -8,9 +8,11 @@ tests:
       - {series: 'up{job="weft", instance="a"}', values: 1x60}
       - {series: 'weft_ready{instance="a"}', values: 1x60}
       - {series: 'weft_encryption{job="weft", instance="a"}', values: 0x60}
-      - {series: 'weft_warnings{job="weft", instance="a"}', values: 1x60}
+      - {series: 'weft_problems{job="weft", instance="a", severity="warning"}', values: 1x60}
+      - {series: 'weft_vip_backends{instance="a", vip="192.0.2.50"}', values: 2x60}
+      - {series: 'weft_dropped_frames_total{instance="a", reason="isolated-by-web"}', values: 0+6000x60}
+      - {series: 'weft_dropped_frames_total{instance="a", reason="a-broadcast-to-an-isolated-container"}', values: 0+6000x60}
       - {series: 'weft_peers{instance="a", reachable="false"}', values: 0x60}
-      - {series: 'weft_peer_datapaths{instance="a", datapath="none"}', values: 0x60}
       - {series: 'weft_last_contact_age_seconds{instance="a"}', values: 2x60}
       - {series: 'weft_ipam_free_addresses{instance="a"}', values: 900000x60}
       - {series: 'weft_ipam_range_addresses{instance="a"}', values: 1048576x60}
@@ -20,9 +22,10 @@ tests:
       - {series: 'weft_dropped_frames_total{instance="a", reason="link-local"}', values: 0+6000x60}
     alert_rule_test:
       - {alertname: WeftRouterDown, eval_time: 1h}
+      - {alertname: WeftError, eval_time: 1h}
+      - {alertname: WeftVipWithoutBackend, eval_time: 1h}
       - {alertname: WeftNotReady, eval_time: 1h}
       - {alertname: WeftPeersUnreachable, eval_time: 1h}
-      - {alertname: WeftPeersWithoutDatapath, eval_time: 1h}
       - {alertname: WeftIsolated, eval_time: 1h}
       - {alertname: WeftAddressesLow, eval_time: 1h}
       - {alertname: WeftPodsFailToStart, eval_time: 1h}
@@ -46,16 +49,16 @@ tests:
       - {series: 'weft_ready{instance="a"}', values: 0x60}
       - {series: 'weft_encryption{job="weft", instance="a"}', values: 1x60}
       - {series: 'weft_encryption{job="weft", instance="b"}', values: 0x60}
-      - {series: 'weft_warnings{job="weft", instance="a"}', values: 1x60}
+      - {series: 'weft_problems{job="weft", instance="a", severity="warning"}', values: 1x60}
+      - {series: 'weft_problems{instance="a", code="docker-plugin-down", severity="error"}', values: 1x60}
+      - {series: 'weft_vip_backends{instance="a", vip="192.0.2.50"}', values: 0x60}
       - {series: 'weft_peers{instance="a", reachable="false"}', values: 2x60}
-      - {series: 'weft_peer_datapaths{instance="a", datapath="none"}', values: 1x60}
       - {series: 'weft_last_contact_age_seconds{instance="a"}', values: 90x60}
       - {series: 'weft_site_reachable{instance="a", site="paris"}', values: 0x60}
       - {series: 'weft_bad_link{instance="a", site="oslo", to="oslo1"}', values: 1x60}
       - {series: 'weft_gossip_sessions_lost_total{instance="a"}', values: 0+1x60}
       - {series: 'weft_ipam_free_addresses{instance="a"}', values: 64x60}
       - {series: 'weft_ipam_range_addresses{instance="a"}', values: 1024x60}
-      - {series: 'weft_ipam_state{instance="a", state="split"}', values: 1x60}
       - {series: 'weft_ipam_duplicate_addresses{instance="a", settlement="disconnected"}', values: 1x60}
       - {series: 'weft_ipam_duplicates_total{instance="a", settlement="replaced"}', values: 0x30 1x29}
       - {series: 'weft_ipam_unowned_addresses{instance="a"}', values: 22x60}
@@ -70,15 +73,15 @@ tests:
         eval_time: 1h
         exp_samples:
           - {labels: '{alertname="WeftRouterDown", severity="critical"}', value: 1}
+          - {labels: '{alertname="WeftError", severity="critical"}', value: 1}
+          - {labels: '{alertname="WeftVipWithoutBackend", severity="critical"}', value: 1}
           - {labels: '{alertname="WeftNotReady", severity="critical"}', value: 1}
           - {labels: '{alertname="WeftPeersUnreachable", severity="warning"}', value: 1}
-          - {labels: '{alertname="WeftPeersWithoutDatapath", severity="critical"}', value: 1}
           - {labels: '{alertname="WeftSiteUnreachable", severity="critical"}', value: 1}
           - {labels: '{alertname="WeftLinkBad", severity="warning"}', value: 1}
           - {labels: '{alertname="WeftIsolated", severity="critical"}', value: 1}
           - {labels: '{alertname="WeftSessionsUnstable", severity="warning"}', value: 1}
           - {labels: '{alertname="WeftAddressesLow", severity="warning"}', value: 1}
-          - {labels: '{alertname="WeftClusterSplit", severity="critical"}', value: 1}
           - {labels: '{alertname="WeftAddressConflict", severity="critical"}', value: 1}
           - {labels: '{alertname="WeftAddressWasDuplicated", severity="warning"}', value: 1}
           - {labels: '{alertname="WeftAddressesWithoutOwner", severity="warning"}', value: 1}
@@ -89,13 +92,11 @@ tests:
           - {labels: '{alertname="WeftEncryptionDiffers", severity="critical"}', value: 1}
           - {labels: '{alertname="WeftWarnings", severity="warning"}', value: 1}
     alert_rule_test:
-      - alertname: WeftPeersWithoutDatapath
+      - alertname: WeftError
         eval_time: 5m
         exp_alerts:
-          - exp_labels: {severity: critical, instance: a, datapath: none}
+          - exp_labels: {severity: critical, instance: a, code: docker-plugin-down}
             exp_annotations:
-              summary: Pods on a cannot reach those of 1 other hosts
-              description: >-
-                Gossip works over TCP, but no datapath does. `weft status peers` shows the reason; usually a firewall
-                drops UDP 6783 or 6784 between the hosts.
+              summary: a reports the error docker-plugin-down
+              description: "`weft status` on that host shows what is wrong and what to do."
       - {alertname: WeftPeersUnreachable, eval_time: 5m} # not before ten minutes

@@ -10,15 +10,33 @@ groups:
         annotations:
           summary: The router on {{ $labels.instance }} is down
           description: >-
-            Pods on this host keep their network, but no pod can start, and encrypted frames stop. Read the router's log
+            Containers on this host keep their network, but none can start, and encrypted frames stop. Read the router's log
             (`kubectl -n weft logs POD`, or `journalctl -u weft`) and start it again.
+
+      - alert: WeftError
+        # Every error of `weft status`: a stopped Docker plugin, a VIP without an owner, a split cluster, and so on.
+        expr: weft_problems{severity="error"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reports the error {{ $labels.code }}"
+          description: "`weft status` on that host shows what is wrong and what to do."
+
+      - alert: WeftVipWithoutBackend
+        # Names the service, and fires only if no host reaches a backend.
+        expr: max by (job, vip, port, protocol, to) (weft_vip_backends) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.vip }} port {{ $labels.port }} has no backend ({{ $labels.to }})"
+          description: Start a container with that name. `weft status` says why the existing ones cannot serve.
 
       - alert: WeftNotReady
         expr: weft_ready == 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: The router on {{ $labels.instance }} is running but cannot attach pods
+          summary: The router on {{ $labels.instance }} is running but cannot attach containers
           description: >-
             `weft doctor` on that host shows the cause: usually IPAM is waiting for offline peers, or the bridge
             cannot be set up.
@@ -53,23 +71,13 @@ groups:
             `weft status` shows its loss and RTT. Check the uplinks of both gateways. Meanwhile traffic uses a better
             link, if there is one.
 
-      - alert: WeftPeersWithoutDatapath
-        expr: weft_peer_datapaths{datapath="none"} > 0
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: Pods on {{ $labels.instance }} cannot reach those of {{ $value }} other hosts
-          description: >-
-            Gossip works over TCP, but no datapath does. `weft status peers` shows the reason; usually a firewall
-            drops UDP 6783 or 6784 between the hosts.
-
       - alert: WeftIsolated
         expr: weft_last_contact_age_seconds > 60
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has had no contact with any peer for {{ $value | humanizeDuration }}"
-          description: Check the network of this host. Its pods still reach each other, and it rejoins automatically.
+          description: Check the network of this host. Its containers still reach each other, and it rejoins automatically.
 
       - alert: WeftSessionsUnstable
         expr: increase(weft_gossip_sessions_lost_total[15m]) > 5
@@ -87,20 +95,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Only {{ $value | humanizePercentage }} of all addresses for pods are free
+          summary: Only {{ $value | humanizePercentage }} of all addresses for containers are free
           description: >-
             `weft status ipam` shows who owns them. Remove decommissioned hosts with `weft peer remove NAME`. If all
             hosts are in use, the cluster needs a larger range (`--range`).
-
-      - alert: WeftClusterSplit
-        expr: weft_ipam_state{state="split"} == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} sees hosts of another cluster"
-          description: >-
-            Two clusters were founded separately and were then connected. `weft status ipam` names the hosts. Choose the
-            cluster to give up, and follow the advice of `weft status` on each of its hosts.
 
       - alert: WeftAddressConflict
         expr: weft_ipam_duplicate_addresses > 0
@@ -110,7 +108,7 @@ groups:
           summary: "{{ $labels.instance }} has {{ $value }} addresses that another host uses too"
           description: >-
             `weft status ipam` shows which host keeps each address, and `weft status attachments` on the other host names
-            the disconnected pods. Delete these pods; new ones get other addresses.
+            the disconnected containers. Recreate them, and they get other addresses.
 
       - alert: WeftAddressWasDuplicated
         # Covers the duplicates that end before WeftAddressConflict fires, such as a replaced bridge address.
@@ -162,17 +160,20 @@ groups:
             the router may lack a capability.
 
       - alert: WeftFramesDropped
+        # The second matcher leaves out what network policies drop by design.
         expr: >-
-          sum by (instance, reason) (rate(weft_dropped_frames_total{reason!~"congestion|link-local|malformed|bad-source"}[10m])) > 10
+          sum by (instance, reason) (rate(weft_dropped_frames_total{
+            reason!~"congestion|link-local|malformed|bad-source",
+            reason!~"(denied|isolated)-by-.*|.*-isolated-container.*|.*-policies-are-not-known-yet"}[10m])) > 10
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} drops {{ $value | humanize }} frames a second ({{ $labels.reason }})"
           description: >-
-            no-path and no-key: a host has no working datapath, see `weft status peers`. site-limit: a pod sends too many
+            no-path and no-key: a host has no working datapath, see `weft status peers`. site-limit: a container sends too many
             broadcasts for other sites. inject-failed: the bridge does not accept frames, see `weft doctor`.
-            queue-full: a pod sends more than the router can forward, and does not slow down.
-            For other reasons, `weft doctor` names the pod and the setting.
+            queue-full: a container sends more than the router can forward, and does not slow down.
+            For other reasons, `weft status` names the container and the setting.
 
       - alert: WeftEncryptionDiffers
         expr: max by (job) (weft_encryption) != min by (job) (weft_encryption)
@@ -186,9 +187,9 @@ groups:
 
       - alert: WeftWarnings
         # Running without a secret is a deliberate choice, so that warning is subtracted.
-        expr: weft_warnings - (1 - weft_encryption) > 0
+        expr: sum by (job, instance) (weft_problems{severity="warning"}) - on (job, instance) (1 - weft_encryption) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The router on {{ $labels.instance }} reports {{ $value }} problems
+          summary: The router on {{ $labels.instance }} reports {{ $value }} warnings
           description: "`weft status` on that host shows each with what to do about it."
