@@ -8,7 +8,7 @@ tests:
       - {series: 'up{job="weft", instance="a"}', values: 1x60}
       - {series: 'weft_ready{instance="a"}', values: 1x60}
       - {series: 'weft_encryption{job="weft", instance="a"}', values: 0x60}
-      - {series: 'weft_problems{job="weft", instance="a", severity="warning"}', values: 1x60}
+      - {series: 'weft_problems{job="weft", instance="a", code="no-secret", severity="warning"}', values: 1x60}
       - {series: 'weft_vip_backends{instance="a", vip="192.0.2.50"}', values: 2x60}
       - {series: 'weft_dropped_frames_total{instance="a", reason="isolated-by-web"}', values: 0+6000x60}
       - {series: 'weft_dropped_frames_total{instance="a", reason="a-broadcast-to-an-isolated-container"}', values: 0+6000x60}
@@ -49,7 +49,7 @@ tests:
       - {series: 'weft_ready{instance="a"}', values: 0x60}
       - {series: 'weft_encryption{job="weft", instance="a"}', values: 1x60}
       - {series: 'weft_encryption{job="weft", instance="b"}', values: 0x60}
-      - {series: 'weft_problems{job="weft", instance="a", severity="warning"}', values: 1x60}
+      - {series: 'weft_problems{job="weft", instance="a", code="limit-exceeded", severity="warning"}', values: 1x60}
       - {series: 'weft_problems{instance="a", code="docker-plugin-down", severity="error"}', values: 1x60}
       - {series: 'weft_vip_backends{instance="a", vip="192.0.2.50"}', values: 0x60}
       - {series: 'weft_peers{instance="a", reachable="false"}', values: 2x60}

@@ -186,10 +186,10 @@ groups:
             names those without one.
 
       - alert: WeftWarnings
-        # Running without a secret is a deliberate choice, so that warning is subtracted.
-        expr: sum by (job, instance) (weft_problems{severity="warning"}) - on (job, instance) (1 - weft_encryption) > 0
+        # Running without a secret is a deliberate choice, so that warning is left out.
+        expr: weft_problems{severity="warning", code!="no-secret"} > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The router on {{ $labels.instance }} reports {{ $value }} warnings
-          description: "`weft status` on that host shows each with what to do about it."
+          summary: The router on {{ $labels.instance }} reports the warning {{ $labels.code }}
+          description: "`weft status` on that host shows what is wrong and what to do."
