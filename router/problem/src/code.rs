@@ -202,9 +202,6 @@ codes! {
     TestPacketsLost = "test-packets-lost" [doctor],
     /// No tested container of a peer answers the pings of a temporary container.
     NoPingReply = "no-ping-reply" [doctor],
-
-    /// A problem that has no code of its own yet.
-    Other = "other" [],
 }
 
 impl Code {

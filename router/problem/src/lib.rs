@@ -10,7 +10,7 @@
 //!
 //! let host = Host { nickname: "host1".to_owned(), installation: Installation::Service };
 //! let remedy = Remedy::new("if the address is wrong, forget it").with(host.weft(["peer", "forget", "192.0.2.1"]));
-//! let problem = Problem::error(Code::Other, "192.0.2.1", "192.0.2.1 does not answer", remedy);
+//! let problem = Problem::error(Code::TargetUnreachable, "192.0.2.1", "192.0.2.1 does not answer", remedy);
 //! assert_eq!(problem.remedy.commands[0].to_string(), "weft peer forget 192.0.2.1");
 //! ```
 

@@ -104,10 +104,12 @@ impl Overview<'_> {
         self.updates.check(Component::Bridge)?.ok()?;
         let error = self.observed.name_server?.err()?;
         let address = format!("{}:53", weft_api::DNS_ADDRESS);
-        let repair = match error {
-            Errno::EADDRINUSE => "bind the process that `ss -lnutp sport 53` shows to specific addresses",
-            Errno::EACCES => "give the router CAP_NET_BIND_SERVICE",
-            _ => "the router keeps trying",
+        let repair = if error == Errno::EADDRINUSE {
+            "bind the process that `ss -lnutp sport 53` shows to specific addresses"
+        } else if error == Errno::EACCES {
+            "give the router CAP_NET_BIND_SERVICE"
+        } else {
+            "the router keeps trying"
         };
         Some(weft_api::Problem::error(
             Code::DnsServerFailed,

@@ -248,7 +248,7 @@ async fn a_failed_dial_reports_the_reason() {
             panic!("{event:?}")
         };
         assert_eq!(failed, connection);
-        assert_eq!(matches!(error, crate::ConnectionError::Unresolved(_)), number == 1, "{error}");
+        assert_eq!(matches!(error, ConnectionError::Unresolved(_)), number == 1, "{error}");
     }
 }
 

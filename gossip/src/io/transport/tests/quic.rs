@@ -81,7 +81,7 @@ async fn another_secret_is_refused_and_the_dialler_learns_why() {
     let error = |router: &Router| router.mesh.connections().find_map(|view| view.error);
     until(&mut routers, |all| error(&all[1]).is_some()).await;
     let error = error(&routers[1]).unwrap();
-    assert_eq!(error, crate::ConnectionError::Secret, "the peer's last message was lost");
+    assert_eq!(error, ConnectionError::Secret, "the peer's last message was lost");
     assert!(routers[0].mesh.counters().secret_mismatches > 0);
 }
 
@@ -231,5 +231,5 @@ async fn only_gateways_dial_over_quic() {
     let TransportEvent::Input(Input::DialFailed { error, .. }) = transport.next().await else {
         panic!("it fails")
     };
-    assert_eq!(error, crate::ConnectionError::NotGateway);
+    assert_eq!(error, ConnectionError::NotGateway);
 }
