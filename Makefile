@@ -21,7 +21,7 @@ tests_in = $(basename $(notdir $(patsubst %/main.rs,%,$(wildcard $(1:=tests/*.rs
 PRODUCT := $(filter-out tests/%,$(dir $(wildcard */Cargo.toml */*/Cargo.toml)))
 # The test binaries of `make test`, and those that `make test-all` adds: first the ones that mostly wait, then the CPU-bound ones.
 QUICK_ON_HOSTS := smoke $(call tests_in,$(PRODUCT))
-QUICK_OTHERS := architecture layers policies
+QUICK_OTHERS := architecture layers policies problems
 SLOW_ON_HOSTS := chaos cni e2e fault
 SLOW_OTHERS := $(filter-out $(QUICK_ON_HOSTS) $(QUICK_OTHERS) $(SLOW_ON_HOSTS),$(call tests_in,tests/))
 
