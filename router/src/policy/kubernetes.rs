@@ -124,7 +124,6 @@ mod tests {
             host_veth: None,
             addresses: [address].into(),
             link_local: address,
-            since: crate::policy::Timestamp(0),
             identity: crate::policy::permits::Identity::Final,
             since: weft_ipam::arbiter::Timestamp::default(),
         };
