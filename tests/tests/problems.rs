@@ -23,7 +23,8 @@ fn read_sources(directory: &Path, text: &mut String) -> Result<()> {
 
 /// Whether a statement passes the code to this function.
 fn is_passed(sources: &str, function: &str, code: Code) -> bool {
-    let mut calls = sources.split(&format!("{function}(")).skip(1).filter_map(|rest| rest.split(';').next());
+    let start = format!("{function}(");
+    let mut calls = sources.split(&start).skip(1).filter_map(|rest| rest.split(';').next());
     calls.any(|call| [')', ','].iter().any(|end| call.contains(&format!("Code::{code:?}{end}"))))
 }
 
