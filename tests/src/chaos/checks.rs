@@ -343,7 +343,7 @@ impl Cluster<'_> {
         while !willing.is_empty() && in_use.is_empty() {
             let number = willing.remove(0);
             let id = format!("drain{}", taken.len());
-            let request = Request::IpamAllocate { id: id.clone(), cidr: None, timeout_ms: 500 };
+            let request = Request::IpamAllocate { id: id.clone(), cidr: None, timeout_ms: 5_000 };
             taken.push((number, id));
             if let Ok(Response::Addresses(addresses)) = self.machine(number).call(&request) {
                 let address = address_in(&addresses.join("\n"))?;

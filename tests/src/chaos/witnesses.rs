@@ -20,14 +20,16 @@ impl Cluster<'_> {
         let peer = self.machine(number).peer.clone();
         let others = self.members().filter(|other| other.number != number);
         let answers = others.filter_map(|other| Some((other.number, named_addresses(&other, &peer)?)));
-        let answers: Vec<(usize, BTreeSet<Ipv4Addr>)> = answers.collect();
+        let answers: Vec<(usize, BTreeSet<(Ipv4Addr, String)>)> = answers.collect();
         let machine = self.machine(number);
         let tenants = machine.tenants();
         let mut ledger = self.ledger();
         for tenant in &tenants.containers {
             let lease = &mut ledger.leases[tenant.lease];
             lease.witnesses.clear();
-            if answers.iter().all(|(_, named)| named.contains(&lease.address)) {
+            // A peer that is cut off may list an earlier container at the same address.
+            let Some((name, _)) = &tenant.name else { continue };
+            if answers.iter().all(|(_, named)| named.contains(&(lease.address, name.clone()))) {
                 lease.witnesses.extend(answers.iter().map(|(witness, _)| *witness));
             }
         }
@@ -54,16 +56,16 @@ fn ask(machine: &Machine, request: &Request) -> Option<Response> {
     Client::new(machine.host.socket()).within(ANSWER_TIMEOUT).call(request).ok()
 }
 
-/// The addresses on `peer` for which a machine knows names; `None` if it does not answer.
-fn named_addresses(machine: &Machine, peer: &str) -> Option<BTreeSet<Ipv4Addr>> {
+/// The addresses and names of the containers that a machine knows on `peer`; `None` if it does not answer.
+fn named_addresses(machine: &Machine, peer: &str) -> Option<BTreeSet<(Ipv4Addr, String)>> {
     let Response::Endpoints(endpoints) = ask(machine, &Request::Endpoints)? else { return None };
-    let named = endpoints.iter().filter(|endpoint| endpoint.peer == peer && !endpoint.names.is_empty());
-    Some(
-        named
-            .flat_map(|endpoint| &endpoint.addresses)
-            .filter_map(|address| address_in(address).ok())
-            .collect(),
-    )
+    let mut named = BTreeSet::new();
+    for endpoint in endpoints.iter().filter(|endpoint| endpoint.peer == peer) {
+        for address in endpoint.addresses.iter().filter_map(|address| address_in(address).ok()) {
+            named.extend(endpoint.names.iter().map(|name| (address, name.clone())));
+        }
+    }
+    Some(named)
 }
 
 fn has_contact(machine: &Machine) -> bool {
