@@ -10,29 +10,6 @@ use crate::peers::network::Network;
 use crate::policy::entries::PolicySet;
 use crate::vip::entries::{Egress, Published};
 
-/// Says why a cluster entry was refused, and what to do.
-pub(crate) fn explain(error: &weft_gossip::EntryError) -> String {
-    use weft_gossip::EntryError;
-    let advice = match error {
-        EntryError::Malformed => return error.to_string(),
-        EntryError::Outdated(right) => {
-            return format!("{error}: sign it again, offline with --entry-version {right}");
-        }
-        EntryError::Ahead(right) => return format!("{error}: sign it again with --entry-version {right}"),
-        EntryError::Untrusted => "pass the CA key with --key-file",
-        EntryError::OtherCluster { .. } | EntryError::Signature => "sign it again",
-        EntryError::NoCluster => "submit the signed entry on a member",
-        EntryError::Changed => "run `weft entries renew` again",
-        EntryError::NoCa => "restart it with the setting `ca` first, or renew the entries without --key-file",
-        EntryError::Revoked(_) => crate::peers::network::refusals::NEW_IDENTITY,
-        EntryError::Full => "`weft entries renew` frees the room of deleted ones",
-        EntryError::VersionsExhausted => "remove the member, then run `weft entries renew`",
-        EntryError::EpochsExhausted => "rotate the cluster secret, then try again",
-        EntryError::Rotating => "finish or undo the rotation on all hosts, then try again",
-    };
-    format!("{error}: {advice}")
-}
-
 /// The most conflicts that `weft status` describes. The log has all.
 const CONFLICT_LIMIT: usize = 10;
 /// The share of the size limit from which the entries count as nearly full, in percent.

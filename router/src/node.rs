@@ -448,7 +448,7 @@ impl Node {
         let mesh = &self.peers.network.mesh;
         self.local.vips.peers_changed(changes.peers.iter().copied(), mesh);
         if changes.cluster_entries {
-            self.local.reload_cluster_entries(&mut self.peers, now);
+            self.local.reload_cluster_entries(changes, &mut self.peers, now);
         }
         // Persist our incarnation when it changes. Peers may force it up after we lost our state or were removed.
         let incarnation = self.peers.network.mesh.own_record().incarnation.0;

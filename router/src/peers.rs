@@ -200,7 +200,7 @@ impl Peers {
         let who = format!("{} ({peer})", self.network.nickname(peer));
         let mesh = &mut self.network.mesh;
         mesh.set_cluster_entry(entry.clone(), now)
-            .map_err(|error| ApiError::failed(crate::entries::explain(&error)))?;
+            .map_err(|error| ApiError::failed(network::refusals::explain_entry_error(&error)))?;
         if mesh.cluster_entries().awaits_signature(entry) {
             return Ok(Response::Done(vec![format!("authorized {who} for a CA key that is not in use yet")]));
         }

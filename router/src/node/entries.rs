@@ -11,6 +11,7 @@ use super::calls::{Attempt, Calls, Success};
 use crate::api::{Failure, done};
 use crate::entries::{self, author, conflict, unreachable_peer};
 use crate::peers::network::joining;
+use crate::peers::network::refusals::explain_entry_error;
 use crate::policy::entries::PolicySet;
 use crate::reconcile::Pending;
 use crate::vip::entries::{Egress, Published};
@@ -204,5 +205,5 @@ fn unreadable() -> ApiError {
 
 #[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
 fn refused(error: EntryError) -> Failure {
-    ApiError::failed(entries::explain(&error)).into()
+    ApiError::failed(explain_entry_error(&error)).into()
 }

@@ -210,8 +210,16 @@ impl LocalHost {
         }
     }
 
-    /// Reloads reservations, VIPs and policy sets from the cluster entries.
-    pub(super) fn reload_cluster_entries(&mut self, peers: &mut Peers, now: Instant) {
+    /// Logs the changed cluster entries, and reloads reservations, VIPs and policy sets from them.
+    pub(super) fn reload_cluster_entries(
+        &mut self,
+        changes: &ClusterChanges,
+        peers: &mut Peers,
+        now: Instant,
+    ) {
+        for change in &changes.changed_entries {
+            crate::entries::log(change, |peer| peers.network.nickname(peer));
+        }
         let mesh = &peers.network.mesh;
         self.reservations.read(mesh, &mut peers.addresses, now);
         self.vips.set_config(self.vips.kubernetes().clone(), mesh);

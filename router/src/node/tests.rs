@@ -466,7 +466,7 @@ fn a_router_that_is_no_gateway_refuses_a_target_over_quic_and_says_what_to_do() 
     let refused = bench.quiet().into_iter().find_map(refusal).unwrap();
     assert_eq!(refused.code, ErrorCode::Failed);
     assert!(
-        refused.message.contains("quic://far:6783") && refused.message.contains("--gateway"),
+        refused.message.contains("quic://far:6783") && refused.message.contains("`gateway`"),
         "{refused:?}"
     );
     assert!(bench.node.status(bench.now).targets.is_empty());

@@ -26,7 +26,7 @@ use std::time::Instant;
 use weft_api::Host;
 use weft_fastpath::{MacAddr, Remote, Uplink};
 use weft_gossip::{
-    CatchUp, ClusterId, Connected, ConnectionError, Input, Mesh, PeerName, Record, RecordEntries,
+    CatchUp, ClusterId, Connected, ConnectionError, EntryChange, Input, Mesh, PeerName, Record, RecordEntries,
 };
 use weft_ipam::arbiter::{Arbiter, Lease, LeaseList, Lessee};
 use weft_ipam::published::AllocatorSummary;
@@ -53,6 +53,8 @@ pub(crate) struct ClusterChanges {
     pub(crate) joined: bool,
     /// Whether the cluster entries have changed.
     pub(crate) cluster_entries: bool,
+    /// The writes, conflicts and renewals behind that change.
+    pub(crate) changed_entries: Vec<EntryChange>,
     /// The leases of a run of this router that its state file does not know.
     pub(crate) former_leases: Option<LeaseList>,
     /// The entries of records of this router's earlier runs, which may be older or newer than its state file.
@@ -190,9 +192,7 @@ impl Network {
             Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, now),
             Mesh::Removed { peer, nickname } => self.removed(peer, nickname.as_deref(), now),
             Mesh::ClusterEntriesChanged(changes) => {
-                for change in &changes {
-                    crate::entries::log(change, |peer| self.nickname(peer));
-                }
+                self.cluster_changes.changed_entries.extend(changes);
                 self.cluster_changes.cluster_entries = true;
             }
             Mesh::Joined { cluster } => self.joined(cluster, now),

@@ -1,7 +1,7 @@
 //! What to do when a router answers, but one of the two refuses the other.
 
 use weft_api::{Code, DialError, Installation, Problem, Remedy, Severity};
-use weft_gossip::{ConnectionError, ConnectionView, HelloError, PeerName, Refusal};
+use weft_gossip::{ConnectionError, ConnectionView, EntryError, HelloError, PeerName, Refusal};
 
 use super::Network;
 use super::doctor::list;
@@ -196,4 +196,26 @@ impl Network {
         }
         Some(problem)
     }
+}
+
+/// Says why a cluster entry was refused, and what to do.
+pub(crate) fn explain_entry_error(error: &EntryError) -> String {
+    let advice = match error {
+        EntryError::Malformed => return error.to_string(),
+        EntryError::Outdated(right) => {
+            return format!("{error}: sign it again, offline with --entry-version {right}");
+        }
+        EntryError::Ahead(right) => return format!("{error}: sign it again with --entry-version {right}"),
+        EntryError::Untrusted => "pass the CA key with --key-file",
+        EntryError::OtherCluster { .. } | EntryError::Signature => "sign it again",
+        EntryError::NoCluster => "submit the signed entry on a member",
+        EntryError::Changed => "run `weft entries renew` again",
+        EntryError::NoCa => "restart it with the setting `ca` first, or renew the entries without --key-file",
+        EntryError::Revoked(_) => NEW_IDENTITY,
+        EntryError::Full => "`weft entries renew` frees the room of deleted ones",
+        EntryError::VersionsExhausted => "remove the member, then run `weft entries renew`",
+        EntryError::EpochsExhausted => "rotate the cluster secret, then try again",
+        EntryError::Rotating => "finish or undo the rotation on all hosts, then try again",
+    };
+    format!("{error}: {advice}")
 }

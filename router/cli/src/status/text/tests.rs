@@ -294,7 +294,7 @@ fn the_document_has_the_keys_of_the_contract() {
     assert_eq!(
         keys(&document),
         "attachments bad_links bridge cluster_id connections container_drops dns drops egress encryption exposed ipam \
-         peer peers policies problems published ready targets version warnings"
+         peer peers policies problems published ready targets version"
     );
     assert_eq!(keys(&document["peer"]), "gateway incarnation name nickname site");
     assert_eq!(
