@@ -40,7 +40,7 @@ fn a_router_that_is_no_gateway_says_so() -> Result<()> {
         host.launch(&[])?;
         host.wait_ready()?;
         let refused = host.weft(&["peer", "add", "quic://10.99.0.20"])?;
-        ensure!(refused.code == 1 && refused.stderr.contains("launch it with --gateway"), "{refused:?}");
+        ensure!(refused.code == 1 && refused.stderr.contains("set --gateway"), "{refused:?}");
         ensure!(host.status()?["targets"] == serde_json::json!([]));
         Ok(())
     })

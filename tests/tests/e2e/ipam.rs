@@ -59,7 +59,9 @@ fn a_claim_is_kept_or_refused_and_reaches_across_hosts() -> Result<()> {
             host.weft(&["ipam", "claim", "--timeout", "3s", "--id", id, cidr])
         };
         hosts[0].expect(&["found"])?;
-        // host1 owns the lower half: a claim at host2 has to be granted by it.
+        // host2 gets its first block from the upper half, so host1 has to grant a claim in the lower one.
+        let has_block = |status: &Value| status["ipam"]["owned"].as_u64() > Some(0);
+        hosts[1].wait_status("it has a block", Duration::from_secs(10), has_block)?;
         ensure!(claim(&hosts[1], "mine", "10.32.0.77/24")?.code == 0);
         ensure!(
             claim(&hosts[1], "mine", "10.32.0.77/24")?.code == 0,

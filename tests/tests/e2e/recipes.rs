@@ -243,7 +243,7 @@ fn the_secret_is_rotated_and_a_compromised_host_is_removed_with_all_that_it_wrot
             cluster.run(block, false)?;
         }
         cluster.hosts.iter().try_for_each(|host| wait_entries(host, &[], false))?;
-        wait_refused(&third, "secret")?;
+        wait_refused(&third, "other-secret")?;
         cluster.check_policy()
     })
 }

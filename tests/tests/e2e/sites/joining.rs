@@ -6,8 +6,9 @@ use super::*;
 
 /// Checks that a host allocates no address, and reports that `waiter` waits for `target`.
 fn waits(fabric: &Fabric, host: &Host, waiter: &str, target: &str) -> Result<()> {
-    let advice = format!("`weft peer forget {target}` on {waiter}");
-    wait_problems(host, |lines| lines.iter().any(|line| line.contains(&advice)))?;
+    let names_both = |line: &String| line.contains(&format!("peer forget {target}` on {waiter}"));
+    wait_problem(host, Code::NoQuorum)?;
+    wait_problems(host, |lines| lines.iter().any(names_both))?;
     let early = fabric.container("early")?;
     let refused = host.weft(&["attach", "--timeout", "1s", early.netns().name()])?;
     ensure!(refused.stderr.contains(target), "{refused:?}");
