@@ -183,10 +183,10 @@ impl Network {
             }
             // A planned restart is no cause for alarm. A target that stays away gets its own warning.
             Mesh::Lost { peer, reason: reason @ (ConnectionError::Closed | ConnectionError::Removed) } => {
-                tracing::info!(%peer, nickname = self.nickname(peer), %reason, "session lost");
+                tracing::info!(%peer, nickname = self.nickname(peer), reason = reason.to_string(), "session lost");
             }
             Mesh::Lost { peer, reason } => {
-                tracing::warn!(%peer, nickname = self.nickname(peer), %reason, "session lost");
+                tracing::warn!(%peer, nickname = self.nickname(peer), reason = reason.to_string(), "session lost");
             }
             Mesh::RecordChanged { peer } => self.record_changed(peer, now),
             Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, now),
