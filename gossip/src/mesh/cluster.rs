@@ -56,7 +56,7 @@ impl Mesh {
         }
     }
 
-    /// Fetches the cluster entries from a peer whose record shows that it has got them.
+    /// Fetches the cluster entries from a peer whose record shows that it has them.
     pub(super) fn follow_stage_of(&mut self, peer: PeerName, now: Instant) {
         let has_entries = |peer: &Record| stage_of(peer).has_entries();
         if !self.cluster_entries.stage().has_entries() && self.record(peer).is_some_and(has_entries) {

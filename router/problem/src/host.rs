@@ -1,4 +1,4 @@
-//! Makes the commands that fit the way in which a router was installed.
+//! Builds the commands that fit a router's installation.
 
 use serde::{Deserialize, Serialize};
 
