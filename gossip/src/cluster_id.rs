@@ -11,7 +11,7 @@ use crate::record_entries::RecordEntry;
 ///
 /// The ID is not a secret. It keeps two clusters apart even if they have the same secret, CA and address range.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ClusterId([u8; 16]);
+pub struct ClusterId(pub(crate) [u8; 16]);
 
 impl ClusterId {
     /// Creates an ID from random bytes.

@@ -54,6 +54,7 @@ mod peer;
 mod reachability;
 mod record;
 mod record_entries;
+pub mod schema;
 #[cfg(feature = "sim")]
 mod script;
 mod session;

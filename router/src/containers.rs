@@ -20,6 +20,7 @@ mod published;
 mod recovery;
 mod request;
 pub(crate) mod reservations;
+mod schema;
 mod serving;
 
 use std::collections::{BTreeMap, BTreeSet};

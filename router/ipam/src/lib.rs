@@ -73,6 +73,7 @@ pub mod published;
 mod queries;
 mod released;
 pub mod ring;
+mod schema;
 mod sharing;
 pub mod space;
 #[cfg(test)]

@@ -84,3 +84,6 @@ pub mod suite;
 
 pub use counters::{PathCounters, SessionCounters};
 pub use reject_reason::RejectReason;
+
+/// The versions of the sleeve protocol that this build speaks. A router publishes them in its record.
+pub const VERSIONS: std::ops::RangeInclusive<u8> = packet::VERSION..=packet::VERSION;

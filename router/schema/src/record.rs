@@ -1,0 +1,269 @@
+//! The values of the router's record entries and cluster entries. A kind that is not here has no fields yet.
+
+use std::collections::BTreeMap;
+
+use prost::{Message, Oneof};
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Software {
+    #[prost(string, tag = "1")]
+    pub version: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct HostInstallation {
+    #[prost(oneof = "Installation", tags = "1, 2, 3")]
+    pub installation: Option<Installation>,
+}
+
+#[derive(Clone, PartialEq, Eq, Oneof)]
+pub enum Installation {
+    #[prost(message, tag = "1")]
+    Service(()),
+    #[prost(message, tag = "2")]
+    DaemonSet(PodName),
+    #[prost(message, tag = "3")]
+    Manual(Process),
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Process {
+    #[prost(uint32, tag = "1")]
+    pub pid: u32,
+    #[prost(string, optional, tag = "2")]
+    pub socket: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Offer {
+    #[prost(uint32, optional, tag = "1")]
+    pub sleeve: Option<u32>,
+    #[prost(oneof = "Fastpath", tags = "2, 3, 4")]
+    pub fastpath: Option<Fastpath>,
+    #[prost(uint32, tag = "5")]
+    pub vni: u32,
+    #[prost(oneof = "Plaintext", tags = "6, 7")]
+    pub plaintext: Option<Plaintext>,
+    #[prost(bytes, optional, tag = "8")]
+    pub native: Option<Vec<u8>>,
+    #[prost(uint32, tag = "9")]
+    pub suites: u32,
+    #[prost(uint32, tag = "10")]
+    pub lowest_sleeve_version: u32,
+    #[prost(uint32, tag = "11")]
+    pub highest_sleeve_version: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Oneof)]
+pub enum Fastpath {
+    #[prost(uint32, tag = "2")]
+    Port(u32),
+    #[prost(message, tag = "3")]
+    SwitchedOff(()),
+    #[prost(string, tag = "4")]
+    Impossible(String),
+}
+
+#[derive(Clone, PartialEq, Eq, Oneof)]
+pub enum Plaintext {
+    #[prost(message, tag = "6")]
+    Everywhere(()),
+    #[prost(message, tag = "7")]
+    Within(Subnets),
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Subnets {
+    #[prost(bytes, repeated, tag = "1")]
+    pub subnets: Vec<Vec<u8>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Endpoint {
+    #[prost(bytes, repeated, tag = "1")]
+    pub addresses: Vec<Vec<u8>>,
+    #[prost(uint32, tag = "2")]
+    pub moves: u32,
+    #[prost(bool, tag = "3")]
+    pub attached: bool,
+    #[prost(bool, tag = "4")]
+    pub is_pinned: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct LinkQuality {
+    #[prost(uint32, tag = "1")]
+    pub round_trip: u32,
+    #[prost(uint32, tag = "2")]
+    pub loss: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct VxlanSource {
+    #[prost(bytes, tag = "1")]
+    pub address: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RemoveAfter {
+    #[prost(uint64, tag = "1")]
+    pub duration: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RemovalVote {
+    #[prost(bool, tag = "1")]
+    pub is_proposal: bool,
+    #[prost(uint64, optional, tag = "2")]
+    pub incarnation: Option<u64>,
+    #[prost(uint64, tag = "3")]
+    pub silence: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ContainerNames {
+    #[prost(string, repeated, tag = "1")]
+    pub names: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ContainerDetails {
+    #[prost(string, tag = "1")]
+    pub id: String,
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub labels: BTreeMap<String, String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Naming {
+    #[prost(uint64, tag = "1")]
+    pub at: u64,
+    #[prost(bytes, repeated, tag = "2")]
+    pub addresses: Vec<Vec<u8>>,
+    #[prost(bool, tag = "3")]
+    pub spoof_check: bool,
+    #[prost(message, optional, tag = "4")]
+    pub pod: Option<Pod>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Pod {
+    #[prost(string, tag = "1")]
+    pub network: String,
+    #[prost(message, optional, tag = "2")]
+    pub name: Option<PodName>,
+    #[prost(uint32, optional, tag = "3")]
+    pub mtu: Option<u32>,
+    #[prost(bool, tag = "4")]
+    pub hairpin: bool,
+    #[prost(message, repeated, tag = "5")]
+    pub ports: Vec<PublishedPort>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct PodName {
+    #[prost(string, tag = "1")]
+    pub namespace: String,
+    #[prost(string, tag = "2")]
+    pub name: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct PublishedPort {
+    /// The protocol number of the IP header.
+    #[prost(uint32, tag = "1")]
+    pub protocol: u32,
+    #[prost(bytes, optional, tag = "2")]
+    pub host_address: Option<Vec<u8>>,
+    #[prost(uint32, tag = "3")]
+    pub host_port: u32,
+    #[prost(uint32, tag = "4")]
+    pub container_port: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Reservation {
+    #[prost(string, tag = "1")]
+    pub cluster: String,
+    #[prost(string, tag = "2")]
+    pub name: String,
+}
+
+/// Whatever makes a policy stricter goes into `json`, in which an unknown field is unreadable.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct PolicySet {
+    #[prost(string, tag = "1")]
+    pub json: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct PolicyState {
+    #[prost(fixed64, optional, tag = "1")]
+    pub known: Option<u64>,
+    #[prost(fixed64, optional, tag = "2")]
+    pub enforced: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Denied {
+    #[prost(string, tag = "1")]
+    pub time: String,
+    #[prost(string, tag = "2")]
+    pub from: String,
+    #[prost(string, tag = "3")]
+    pub to: String,
+    #[prost(string, tag = "4")]
+    pub port: String,
+    #[prost(uint32, tag = "5")]
+    pub from_port: u32,
+    #[prost(string, tag = "6")]
+    pub policy: String,
+    #[prost(string, tag = "7")]
+    pub direction: String,
+    #[prost(string, tag = "8")]
+    pub host: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Published {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(uint32, tag = "2")]
+    pub port: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Egress {
+    #[prost(bytes, tag = "1")]
+    pub address: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct EgressUsers {
+    #[prost(bytes, repeated, tag = "1")]
+    pub addresses: Vec<Vec<u8>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Candidate {
+    #[prost(bytes, tag = "1")]
+    pub mac: Vec<u8>,
+    #[prost(oneof = "CandidateState", tags = "2, 3, 4, 5, 6")]
+    pub state: Option<CandidateState>,
+    #[prost(bool, tag = "7")]
+    pub has_container: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Oneof)]
+pub enum CandidateState {
+    #[prost(string, tag = "2")]
+    Ineligible(String),
+    #[prost(message, tag = "3")]
+    Probing(()),
+    #[prost(message, tag = "4")]
+    Silent(()),
+    #[prost(bytes, tag = "5")]
+    InUse(Vec<u8>),
+    #[prost(uint32, tag = "6")]
+    Owner(u32),
+}

@@ -1,0 +1,113 @@
+//! Converts the entries about containers to and from their messages.
+
+use weft_api::PodName;
+use weft_fastpath::nat::{HostPort, Protocol, PublishedPort};
+use weft_gossip::schema::{Schema, Unreadable};
+use weft_ipam::arbiter::Timestamp;
+use weft_schema::record as wire;
+
+use super::attachments::Pod;
+use super::entries::{ContainerDetails, ContainerNames, Naming, NotServing, Reservation};
+
+weft_gossip::empty_schema!(NotServing);
+
+impl Schema for ContainerNames {
+    type Wire = wire::ContainerNames;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { names: self.0.iter().cloned().collect() }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self(wire.names.into_iter().collect()))
+    }
+}
+
+impl Schema for ContainerDetails {
+    type Wire = wire::ContainerDetails;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { id: self.id.clone(), labels: self.labels.clone() }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self { id: wire.id, labels: wire.labels })
+    }
+}
+
+impl Schema for Naming {
+    type Wire = wire::Naming;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire {
+            at: self.at.0,
+            addresses: self.addresses.to_wire(),
+            spoof_check: self.spoof_check,
+            pod: self.pod.to_wire(),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self {
+            at: Timestamp(wire.at),
+            addresses: Schema::from_wire(wire.addresses)?,
+            spoof_check: wire.spoof_check,
+            pod: Schema::from_wire(wire.pod)?,
+        })
+    }
+}
+
+impl Schema for Pod {
+    type Wire = wire::Pod;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire {
+            network: self.network.clone(),
+            name: self.name.clone().map(|PodName { namespace, name }| wire::PodName { namespace, name }),
+            mtu: self.mtu,
+            hairpin: self.hairpin,
+            ports: self.ports.iter().map(port_to_wire).collect(),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self {
+            network: wire.network,
+            name: wire.name.map(|pod| PodName { namespace: pod.namespace, name: pod.name }),
+            mtu: wire.mtu,
+            hairpin: wire.hairpin,
+            ports: wire.ports.into_iter().map(port_from_wire).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+fn port_to_wire(port: &PublishedPort) -> wire::PublishedPort {
+    wire::PublishedPort {
+        protocol: port.host.protocol as u32,
+        host_address: port.host.address.to_wire(),
+        host_port: port.host.port.to_wire(),
+        container_port: port.container.to_wire(),
+    }
+}
+
+fn port_from_wire(wire: wire::PublishedPort) -> Result<PublishedPort, Unreadable> {
+    let protocol = Protocol::ALL.into_iter().find(|protocol| *protocol as u32 == wire.protocol);
+    let host = HostPort {
+        protocol: protocol.ok_or(Unreadable)?,
+        address: Schema::from_wire(wire.host_address)?,
+        port: Schema::from_wire(wire.host_port)?,
+    };
+    Ok(PublishedPort { host, container: Schema::from_wire(wire.container_port)? })
+}
+
+impl Schema for Reservation {
+    type Wire = wire::Reservation;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { cluster: self.cluster.clone(), name: self.name.clone() }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self { cluster: wire.cluster, name: wire.name })
+    }
+}
