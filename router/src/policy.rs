@@ -31,10 +31,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
 use weft_api::{ApiError, ContainerLabels, PodName};
 use weft_fastpath::{BridgeName, Enforcement, Marks, Member, Permits, SecondaryInterfaces};
-use weft_gossip::codec::Blob;
 use weft_gossip::{CatchUp, ClusterEntries, Mesh};
 use weft_ipam::arbiter::Timestamp;
 use weft_policy::{Policies, fit_into_kernel};
@@ -81,16 +79,16 @@ pub(crate) struct PolicyEngine {
     /// The conntrack marks that identify allowed connections.
     marks: Marks,
     /// The cached encoding of the Kubernetes policies for the state file.
-    encoded: OnceCell<Blob>,
+    encoded: OnceCell<Vec<u8>>,
 }
 
 /// The policy state that gossip cannot restore.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default)]
 pub struct SavedPolicies {
     /// The policies of Kubernetes, as JSON.
-    kubernetes: Option<Blob>,
-    fallbacks: Fallbacks,
-    had_policy: bool,
+    pub(crate) kubernetes: Option<Vec<u8>>,
+    pub(crate) fallbacks: Fallbacks,
+    pub(crate) had_policy: bool,
 }
 
 /// The circumstances of a router's start that affect network policies.
@@ -158,7 +156,7 @@ impl PolicyEngine {
     /// Restores the saved policies. `version` is a random initial version for the conntrack marks.
     pub(crate) fn new(saved: Option<SavedPolicies>, mesh: &Mesh, start: PolicyStart, version: u64) -> Self {
         let SavedPolicies { kubernetes, fallbacks, had_policy } = saved.unwrap_or_default();
-        let policies = kubernetes.and_then(|json| serde_json::from_slice(&json.0).ok());
+        let policies = kubernetes.and_then(|json| serde_json::from_slice(&json).ok());
         let sets = PolicySets::restore(fallbacks, mesh.cluster_entries());
         let mut engine = Self {
             had_policy: had_policy || start.stamp.is_some(),
@@ -192,7 +190,7 @@ impl PolicyEngine {
 
     /// Returns the policy state to write to the state file.
     pub(crate) fn saved(&self) -> SavedPolicies {
-        let encode = |policies| Blob(serde_json::to_vec(policies).expect("all maps have string keys"));
+        let encode = |policies| serde_json::to_vec(policies).expect("all maps have string keys");
         let kubernetes = self.kubernetes.policies.as_ref();
         SavedPolicies {
             kubernetes: kubernetes.map(|policies| self.encoded.get_or_init(|| encode(policies)).clone()),

@@ -2,7 +2,10 @@
 
 mod durability;
 pub mod io;
+mod schema;
 mod state;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use durability::Durability;
-pub use state::{State, StateError};
+pub use state::State;

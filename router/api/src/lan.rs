@@ -32,7 +32,7 @@ pub struct Egress {
 }
 
 /// The VIPs requested through Kubernetes objects, as seen by one node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vips {
     /// Service VIPs. The router only claims these addresses; kube-proxy forwards their connections to pods.
     pub services: Vec<ServiceAddress>,

@@ -84,7 +84,7 @@ fn without_router(error: &ApiError, socket: &Path, router: &RouterFlags) -> Resu
         absent(crate::setup::start_advice()),
         socket_file(socket),
         permission(),
-        state(&router.state_dir, condition),
+        state(&router.state_dir, store::verify(&router.state_dir).and(condition)),
     ];
     lines.extend(
         host::Listening { listen: None, ports, sleeve: true, taken: Default::default() }.free_lines(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use weft_gossip::{ClusterId, PeerName};
 
 use super::{consensus::Vote, ring::Segment};
@@ -119,8 +119,8 @@ pub struct IpamStatus {
     pub unowned: u64,
 }
 
-/// The allocator state that must survive a crash.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The allocator state that must survive a crash. `weft report` shows it as JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Snapshot {
     /// The router that saved the snapshot.
     pub me: PeerName,

@@ -1,11 +1,12 @@
 //! Converts the types of IPAM to and from their messages.
 
 use weft_gossip::schema::{Schema, Unreadable, required};
-use weft_schema::ipam as wire;
+use weft_schema::{ipam as wire, state};
 
 use crate::address::Span;
 use crate::arbiter::{Lease, Lessee, Timestamp};
 use crate::consensus::{Ballot, Decree, Vote};
+use crate::contract::Snapshot;
 use crate::published::{AllocatorSummary, Denial, Goal, Query};
 use crate::ring::{Assignment, Epoch, Segment};
 
@@ -128,5 +129,43 @@ impl Schema for Lease {
             None => Lessee::External(None),
         };
         Ok(Self { since: Timestamp(wire.since), lessee, has_yielded: wire.has_yielded })
+    }
+}
+
+impl Schema for Snapshot {
+    type Wire = state::Snapshot;
+
+    fn to_wire(&self) -> Self::Wire {
+        let leases = self.leases.iter().cloned();
+        Self::Wire {
+            me: self.me.to_wire(),
+            range: self.range.to_wire(),
+            cluster: self.cluster.to_wire(),
+            range_changed: self.range_changed,
+            ring: self.ring.to_wire(),
+            declaration: self.declaration.to_wire(),
+            leases: leases
+                .map(|(address, id)| state::Allocation { address: address.to_wire(), id })
+                .collect(),
+            abandoned: self.abandoned.to_wire(),
+            vote: Some(self.vote.to_wire()),
+            voters: self.voters.to_wire(),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let leases = wire.leases.into_iter().map(|lease| Ok((Schema::from_wire(lease.address)?, lease.id)));
+        Ok(Self {
+            me: Schema::from_wire(wire.me)?,
+            range: Schema::from_wire(wire.range)?,
+            cluster: Schema::from_wire(wire.cluster)?,
+            range_changed: wire.range_changed,
+            ring: Schema::from_wire(wire.ring)?,
+            declaration: Schema::from_wire(wire.declaration)?,
+            leases: leases.collect::<Result<_, _>>()?,
+            abandoned: Schema::from_wire(wire.abandoned)?,
+            vote: required(wire.vote)?,
+            voters: Schema::from_wire(wire.voters)?,
+        })
     }
 }

@@ -10,5 +10,6 @@
 pub mod ipam;
 mod kind;
 pub mod record;
+pub mod state;
 
 pub use kind::Kind;

@@ -20,7 +20,7 @@ use super::names::Names;
 use crate::config::Settings;
 
 /// Identifies a container link.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LinkKey {
     /// The id given by the client; by default it is derived from the namespace.
     pub id: String,
@@ -61,7 +61,7 @@ impl From<CniName> for LinkKey {
 }
 
 /// One interface of a container.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attachment {
     /// The container id and interface name.
     pub key: LinkKey,

@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
 use weft_api::CniLease;
 use weft_ipam::arbiter::LeaseList;
 
@@ -20,7 +19,7 @@ use crate::peers::addresses::Addresses;
 pub(super) const EXPOSE_ID: &str = "/expose";
 
 /// The persistent state of the host itself.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostState {
     /// The addresses of the host itself on the bridge, with their prefix lengths.
     pub exposed: Vec<Ipv4Net>,
@@ -35,7 +34,7 @@ pub struct HostState {
     /// Whether Docker had a Weft network when `weft-docker` last reported. The plugin is then expected after a reboot.
     pub has_docker_networks: bool,
     /// The kernel boot id at the time the leases were granted, used to detect a reboot.
-    boot: Option<String>,
+    pub(crate) boot: Option<String>,
 }
 
 impl HostState {

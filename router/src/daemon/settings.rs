@@ -25,12 +25,7 @@ use crate::store::io::{self as store, Loaded, Store};
 /// Decodes the saved state, increments the incarnation, and merges in the dial targets from the command line.
 pub(super) fn next_state(config: &Config, loaded: &Loaded) -> Result<State, ConfigError> {
     let dir = config.state_dir.display();
-    let mut state = match &loaded.bytes {
-        Some(bytes) => State::decode(bytes).map_err(|error| {
-            ConfigError(format!("cannot use {dir}: {error}; install the version of Weft that wrote it"))
-        })?,
-        None => State::default(),
-    };
+    let mut state = loaded.state(&config.state_dir).map_err(|error| ConfigError(error.to_string()))?;
     if let Some((given, saved)) = config.cluster_id.zip(state.launch.cluster_id)
         && given != saved
     {

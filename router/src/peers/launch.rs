@@ -1,10 +1,9 @@
 //! The cluster ID, the incarnation and the dial targets, which a router keeps across restarts.
 
-use serde::{Deserialize, Serialize};
 use weft_gossip::ClusterId;
 
 /// The launch parameters that a router saves across restarts.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default)]
 pub struct Launch {
     /// The cluster that this router belongs to; `None` until it has founded or joined one.
     pub cluster_id: Option<ClusterId>,
@@ -35,5 +34,55 @@ impl Launch {
         let new: Vec<String> =
             given.iter().filter(|target| !self.targets.contains(target)).cloned().collect();
         self.targets.extend(new);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(list: &[&str]) -> Vec<String> {
+        list.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn a_first_launch_takes_the_peers_it_is_given() {
+        let mut state = Launch::default();
+        state.adopt_targets(&words(&["b", "c"]), false);
+        assert_eq!(state.targets, words(&["b", "c"]));
+    }
+
+    #[test]
+    fn the_same_launch_again_keeps_what_was_added_and_forgotten() {
+        let mut state = Launch::default();
+        state.adopt_targets(&words(&["b", "c"]), false);
+        state.targets = words(&["c", "d"]);
+        state.adopt_targets(&words(&["b", "c"]), false);
+        assert_eq!(state.targets, words(&["c", "d"]));
+        state.adopt_targets(&[], false);
+        assert_eq!(state.targets, words(&["c", "d"]));
+    }
+
+    #[test]
+    fn targets_added_to_a_launch_without_peers_survive_a_restart_with_and_without_peers() {
+        let mut state = Launch::default();
+        state.adopt_targets(&[], false);
+        state.targets = words(&["b"]);
+        state.adopt_targets(&[], false);
+        assert_eq!(state.targets, words(&["b"]));
+        state.adopt_targets(&words(&["x"]), false);
+        assert_eq!(state.targets, words(&["b", "x"]));
+    }
+
+    #[test]
+    fn other_peers_on_the_command_line_take_the_place_of_those_given_before_unless_resumed() {
+        let mut state = Launch::default();
+        state.adopt_targets(&words(&["b"]), false);
+        state.targets = words(&["b", "d"]);
+        let mut resumed = state.clone();
+        resumed.adopt_targets(&words(&["x"]), true);
+        assert_eq!(resumed.targets, words(&["b", "d", "x"]));
+        state.adopt_targets(&words(&["x"]), false);
+        assert_eq!(state.targets, words(&["d", "x"]));
     }
 }

@@ -16,7 +16,7 @@ use super::entries::{PolicyHash, PolicySet};
 use crate::containers::names;
 
 /// The last readable version of each entry that is now unreadable, by ID. It is part of the saved state.
-pub(super) type Fallbacks = BTreeMap<String, PolicySet>;
+pub(crate) type Fallbacks = BTreeMap<String, PolicySet>;
 
 /// The policy entries, by ID.
 #[derive(Debug, Default)]

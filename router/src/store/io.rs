@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! lock            locked (flock) while a router uses the directory; contains its pid
-//! identity        the secret key of this peer, with a header as below, mode 0600
-//! state           the current state:  "weftstor" │ version u32 │ length u64 │ BLAKE2s-256 │ bytes
+//! identity        the secret key of this peer, with a header (`io/seal.rs`), mode 0600
+//! state           the current state, with the same header
 //! state.previous  the state before it
 //! state.new       a write that was not finished; never read
 //! directory       the records of the other peers, with the same header; written when the members change
@@ -29,10 +29,11 @@ use std::thread::{self, JoinHandle};
 
 use tokio::sync::oneshot;
 
+use super::State;
 use crate::io::directory::CreatedDirectories;
 use crate::io::or_never;
 pub use seal::Corruption;
-use seal::{seal, unseal};
+use seal::{WRITER, seal, unseal, writer};
 
 /// The largest file that is read, in bytes.
 const MAX_SIZE: u64 = 256 << 20;
@@ -68,16 +69,13 @@ pub enum StoreError {
         /// How the file is damaged.
         corruption: Corruption,
     },
-    /// A file has the header of another version of Weft.
-    #[error(
-        "{} has format version {version}, which this version of Weft cannot read: install the version that wrote it",
-        path.display()
-    )]
+    /// Another version of Weft has written a file that this one cannot read.
+    #[error("{} was written by {}", path.display(), version_advice(writer.as_deref()))]
     Version {
-        /// The path of the file.
+        /// The file, or the state directory.
         path: PathBuf,
-        /// The version in its header.
-        version: u32,
+        /// The version of Weft that the header names.
+        writer: Option<String>,
     },
     /// A system call failed.
     #[error("cannot {verb} {}: {reason}", path.display())]
@@ -91,13 +89,37 @@ pub enum StoreError {
     },
 }
 
+fn version_advice(writer: Option<&str>) -> String {
+    match writer {
+        Some(writer) => {
+            format!("Weft {writer}, and this version ({WRITER}) cannot read it: install the newer version")
+        }
+        None => "an incompatible version of Weft: install the version that wrote it".to_owned(),
+    }
+}
+
 /// The result of reading the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loaded {
     /// The latest state that is not damaged, if there is any.
     pub bytes: Option<Vec<u8>>,
+    /// The version of Weft that wrote `bytes`.
+    writer: Option<String>,
     /// A warning, if the latest state could not be used.
     pub note: Option<String>,
+}
+
+impl Loaded {
+    /// Decodes the state that was read from `dir`. Without one, it returns that of a new router.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Version` if a part is unreadable. The checksum was right, so this is not damage.
+    pub fn state(&self, dir: &Path) -> Result<State, StoreError> {
+        let Some(bytes) = &self.bytes else { return Ok(State::default()) };
+        State::decode(bytes)
+            .map_err(|_| StoreError::Version { path: dir.to_owned(), writer: self.writer.clone() })
+    }
 }
 
 /// The condition of a state directory, as found by inspecting it without taking its lock.
@@ -189,7 +211,7 @@ impl Store {
     /// Returns the records of the other peers; empty if they cannot be read.
     pub fn directory(&self) -> Vec<u8> {
         let Ok(Some(Ok(records))) = read_sealed(&self.dir.join(DIRECTORY)) else { return Vec::new() };
-        records
+        records.bytes
     }
 
     /// Writes the identity key, mode 0600.
@@ -248,7 +270,7 @@ pub fn identity(dir: &Path) -> Result<Option<[u8; 32]>, StoreError> {
     let path = dir.join(IDENTITY);
     let broken = |corruption| StoreError::Identity { path: path.clone(), corruption };
     let Some(key) = read_sealed(&path)? else { return Ok(None) };
-    key.map_err(broken)?.try_into().map(Some).map_err(|_| broken(Corruption::Length))
+    key.map_err(broken)?.bytes.try_into().map(Some).map_err(|_| broken(Corruption::Length))
 }
 
 /// Reads the latest intact state, without changing or locking the directory.
@@ -260,6 +282,16 @@ pub fn load(dir: &Path) -> Result<Loaded, StoreError> {
     load_generations(dir, &mut Vec::new())
 }
 
+/// Checks that this version can use the identity and the state, without changing or locking the directory.
+///
+/// # Errors
+///
+/// As for [`identity`], [`load`] and [`Loaded::state`].
+pub fn verify(dir: &Path) -> Result<(), StoreError> {
+    identity(dir)?;
+    load(dir)?.state(dir).map(drop)
+}
+
 /// Reads the latest intact generation. Adds the damaged ones before it to `damaged`, as in [`Store`].
 fn load_generations(
     dir: &Path,
@@ -269,9 +301,9 @@ fn load_generations(
     for (name, aside) in [(CURRENT, DAMAGED), (PREVIOUS, PREVIOUS_DAMAGED)] {
         let path = dir.join(name);
         match read_sealed(&path)? {
-            Some(Ok(bytes)) => {
+            Some(Ok(Unsealed { bytes, writer })) => {
                 let note = notes.first().map(|note| format!("{note}; using the previous state"));
-                return Ok(Loaded { bytes: Some(bytes), note });
+                return Ok(Loaded { bytes: Some(bytes), writer, note });
             }
             Some(Err(corruption)) => {
                 notes.push(format!("{} is damaged ({corruption}) and is kept as {aside}", path.display()));
@@ -281,7 +313,7 @@ fn load_generations(
         }
     }
     let note = (!damaged.is_empty()).then(|| format!("{}; starting without state", notes.join("; ")));
-    Ok(Loaded { bytes: None, note })
+    Ok(Loaded { bytes: None, writer: None, note })
 }
 
 /// The error message for a writer thread that takes no more requests.
@@ -412,7 +444,7 @@ pub fn inspect(dir: &Path) -> Result<Condition, StoreError> {
         Err(error) => return Err(system("open", &lock)(error)),
     }
     Ok(match read(&dir.join(CURRENT))?.as_deref().map(unseal) {
-        Some(Ok(_) | Err(Corruption::Version(_))) => Condition::Intact,
+        Some(Ok(_) | Err(Corruption::Format(_))) => Condition::Intact,
         Some(Err(corruption)) => Condition::Damaged(format!("the latest state is damaged: {corruption}")),
         None if read(&dir.join(PREVIOUS))?.is_some() => {
             Condition::Damaged("the latest state is missing, but the previous state exists".to_owned())
@@ -519,13 +551,19 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
     }
 }
 
-/// Reads a file and verifies its header. Returns the payload or how the file is damaged; `None` if it does not exist.
-fn read_sealed(path: &Path) -> Result<Option<Result<Vec<u8>, Corruption>>, StoreError> {
-    match read(path)?.map(|file| unseal(&file).map(<[u8]>::to_vec)) {
-        Some(Err(Corruption::Version(version))) => {
-            Err(StoreError::Version { path: path.to_owned(), version })
-        }
-        other => Ok(other),
+/// The content of an intact file.
+struct Unsealed {
+    bytes: Vec<u8>,
+    writer: Option<String>,
+}
+
+/// Reads a file and verifies its header. Returns the content or how the file is damaged; `None` if it does not exist.
+fn read_sealed(path: &Path) -> Result<Option<Result<Unsealed, Corruption>>, StoreError> {
+    let Some(file) = read(path)? else { return Ok(None) };
+    let writer = writer(&file);
+    match unseal(&file) {
+        Err(Corruption::Format(_)) => Err(StoreError::Version { path: path.to_owned(), writer }),
+        other => Ok(Some(other.map(|bytes| Unsealed { bytes: bytes.to_vec(), writer }))),
     }
 }
 

@@ -92,6 +92,8 @@ fn files(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
 #[test]
 fn a_refusal_exits_with_2_and_changes_nothing_however_often_it_is_repeated() -> Result<()> {
     type Change = fn(&mut Vec<u8>);
+    // The format, and the version of Weft, in the header.
+    let newer: Change = |file| file[8..19].copy_from_slice(b"\x63\0\0\x0099.0.0\0");
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
         host.launch(&[])?;
@@ -103,12 +105,13 @@ fn a_refusal_exits_with_2_and_changes_nothing_however_often_it_is_repeated() -> 
         let directory = host.state_dir();
         let state = directory.display().to_string();
         let other_cluster = "6e".repeat(16);
-        let cases: [(&[&str], &str, Change, &str); 6] = [
+        let cases: [(&[&str], &str, Change, &str); 7] = [
             (&["--cluster-id", &other_cluster], "state", |_| {}, "belongs to the cluster"),
             (&["--cluster-id", &other_cluster], "state", |file| file.truncate(20), "belongs to the cluster"),
             (&["--range", "10.99.0.0/16"], "state", |_| {}, "overlaps"),
             (&["--secret-file", "/nonexistent"], "state", |_| {}, "cannot read the secret file"),
-            (&[], "state", |file| file[8] = 2, "install the version that wrote it"),
+            (&[], "state", newer, "written by Weft 99.0.0"),
+            (&[], "identity", newer, "install the newer version"),
             (&[], "identity", |file| file.truncate(20), "restore it"),
         ];
         for (flags, name, change, words) in cases {

@@ -29,8 +29,8 @@ fn the_snapshot_survives_the_codec() {
     let mut world = World::mesh(29, 3, "10.32.0.0/26");
     world.get(0, "a").unwrap();
     let snapshot = world.live(0).snapshot();
-    let bytes = weft_gossip::codec::encode(&snapshot);
-    let again: crate::Snapshot = weft_gossip::codec::decode::<_, { 1 << 20 }>(&bytes).unwrap();
+    let bytes = weft_gossip::schema::encode(&snapshot);
+    let again: crate::Snapshot = weft_gossip::schema::decode(&bytes, 1 << 20).unwrap();
     assert_eq!(format!("{again:?}"), format!("{snapshot:?}"));
     world.hosts[0].disk = Some(again);
     world.kill(0);

@@ -1,11 +1,24 @@
-//! The file header (magic, version, length, checksum) that detects corruption.
+//! The header of every file in the state directory. It detects corruption, and files of a newer version.
+//!
+//! ```text
+//! "weftstor" │ format u32 │ version of Weft, 32 bytes, padded with zeros │ length u64 │ BLAKE2s-256
+//! ```
+//!
+//! Numbers are little endian. All later formats keep the first three fields, so that a refusal can name the version to
+//! install.
 
 use blake2::{Blake2s256, Digest};
 
 const MAGIC: &[u8; 8] = b"weftstor";
-const VERSION: u32 = 1;
-/// The length of the header: magic, version, length, checksum.
-const HEADER: usize = 8 + 4 + 8 + 32;
+/// Raised only for a change that older routers must not skip, because it ends the rollback to them.
+const FORMAT: u32 = 2;
+/// The first format that names its writer.
+const FIRST_RELEASED_FORMAT: u32 = 2;
+/// The version of Weft that this build writes into the header.
+pub(super) const WRITER: &str = env!("CARGO_PKG_VERSION");
+const WRITER_LENGTH: usize = 32;
+/// The length of the header.
+const HEADER: usize = 8 + 4 + WRITER_LENGTH + 8 + 32;
 
 /// How a file is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -16,9 +29,9 @@ pub enum Corruption {
     /// The file does not begin with the magic bytes.
     #[error("not a Weft state file")]
     Foreign,
-    /// The file has an unsupported format version: a newer version of Weft wrote it.
-    #[error("format version {0}, expected {VERSION}")]
-    Version(u32),
+    /// The file is not damaged, but has the format of another version of Weft.
+    #[error("format {0}, expected {FORMAT}")]
+    Format(u32),
     /// The length of the file does not match its header.
     #[error("truncated or too long")]
     Length,
@@ -31,7 +44,8 @@ pub enum Corruption {
 pub(super) fn seal(bytes: &[u8]) -> Vec<u8> {
     let mut file = Vec::with_capacity(HEADER + bytes.len());
     file.extend_from_slice(MAGIC);
-    file.extend_from_slice(&VERSION.to_le_bytes());
+    file.extend_from_slice(&FORMAT.to_le_bytes());
+    file.extend(WRITER.bytes().chain(std::iter::repeat(0)).take(WRITER_LENGTH));
     file.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
     file.extend_from_slice(&checksum(&file, bytes));
     file.extend_from_slice(bytes);
@@ -46,17 +60,27 @@ pub(super) fn unseal(file: &[u8]) -> Result<&[u8], Corruption> {
     if !file.starts_with(&MAGIC[..file.len().min(MAGIC.len())]) {
         return Err(Corruption::Foreign);
     }
+    match format(file).ok_or(Corruption::Length)? {
+        FORMAT => {}
+        other => return Err(Corruption::Format(other)),
+    }
     let (header, bytes) = file.split_at_checked(HEADER).ok_or(Corruption::Length)?;
     let (head, sum) = header.split_at(HEADER - 32);
-    let (version, length) = head[MAGIC.len()..].split_first_chunk().ok_or(Corruption::Length)?;
-    match u32::from_le_bytes(*version) {
-        VERSION => {}
-        version => return Err(Corruption::Version(version)),
-    }
-    if length != (bytes.len() as u64).to_le_bytes() {
+    if !head.ends_with(&(bytes.len() as u64).to_le_bytes()) {
         return Err(Corruption::Length);
     }
     if checksum(head, bytes) != sum { Err(Corruption::Checksum) } else { Ok(bytes) }
+}
+
+fn format(file: &[u8]) -> Option<u32> {
+    file.get(MAGIC.len()..)?.first_chunk().copied().map(u32::from_le_bytes)
+}
+
+/// Returns the version of Weft that wrote a file, if the header names one.
+pub(super) fn writer(file: &[u8]) -> Option<String> {
+    let field = file.get(MAGIC.len() + 4..)?.iter().take(WRITER_LENGTH);
+    let version: String = field.copied().take_while(u8::is_ascii_graphic).map(char::from).collect();
+    (format(file)? >= FIRST_RELEASED_FORMAT && !version.is_empty()).then_some(version)
 }
 
 /// Computes the checksum over the other header fields and the payload, so that header corruption is detected too.

@@ -22,10 +22,14 @@ fn open(dir: &Directory) -> (Store, Loaded) {
 fn two_generations() -> Directory {
     let dir = Directory::new();
     let (store, loaded) = open(&dir);
-    assert_eq!(loaded, Loaded { bytes: None, note: None });
+    assert_eq!(loaded, Loaded { bytes: None, writer: None, note: None });
     store.save(b"first").unwrap();
     store.save(b"second").unwrap();
     dir
+}
+
+fn intact(bytes: &[u8]) -> Loaded {
+    Loaded { bytes: Some(bytes.to_vec()), writer: Some(WRITER.to_owned()), note: None }
 }
 
 fn load(dir: &Directory) -> Loaded {
@@ -35,7 +39,7 @@ fn load(dir: &Directory) -> Loaded {
 #[test]
 fn what_was_saved_is_loaded() {
     let dir = two_generations();
-    assert_eq!(load(&dir), Loaded { bytes: Some(b"second".to_vec()), note: None });
+    assert_eq!(load(&dir), intact(b"second"));
     let (store, _) = open(&dir);
     store.save(b"").unwrap();
     drop(store);
@@ -80,15 +84,25 @@ fn a_file_with_something_after_its_end_is_refused() {
 }
 
 #[test]
-fn a_future_version_is_refused_and_not_treated_as_damage() {
-    let mut file = seal(b"second");
-    file[8] = 9;
+fn a_newer_header_is_refused_and_not_treated_as_damage() {
+    let file = [&b"weftstor\x09\0\0\0"[..], b"7.1.0\0 and a header of another length"].concat();
+    let is_refused = |dir: &Directory| {
+        let text = verify(dir.path()).unwrap_err().to_string();
+        text.contains("written by Weft 7.1.0") && text.ends_with("install the newer version")
+    };
+    for name in [CURRENT, IDENTITY] {
+        let dir = two_generations();
+        fs::write(dir.path().join(name), &file).unwrap();
+        assert!(is_refused(&dir), "{name}");
+    }
     let dir = two_generations();
-    fs::write(dir.path().join(CURRENT), &file).unwrap();
-    assert!(matches!(super::load(dir.path()), Err(StoreError::Version { version: 9, .. })));
     fs::write(dir.path().join(CURRENT), b"rubbish").unwrap();
     fs::write(dir.path().join(PREVIOUS), &file).unwrap();
-    assert!(matches!(super::load(dir.path()), Err(StoreError::Version { version: 9, .. })));
+    assert!(is_refused(&dir));
+
+    let dir = two_generations();
+    fs::write(dir.path().join(DIRECTORY), &file).unwrap();
+    assert!(open(&dir).0.directory().is_empty(), "gossip restores the records of the peers");
 }
 
 #[test]
@@ -102,7 +116,7 @@ fn a_damaged_file_is_kept_aside_and_never_replaces_the_sound_one() {
     assert_eq!(fs::read(dir.path().join(DAMAGED)).unwrap(), b"rubbish");
     drop(store);
     assert_eq!(unseal(&fs::read(dir.path().join(PREVIOUS)).unwrap()), Ok(&b"first"[..]));
-    assert_eq!(load(&dir), Loaded { bytes: Some(b"third".to_vec()), note: None });
+    assert_eq!(load(&dir), intact(b"third"));
 }
 
 #[test]
@@ -158,7 +172,7 @@ fn a_full_disk_is_an_error_and_the_old_state_is_kept() {
     let error = store.save(b"third").unwrap_err().to_string();
     assert!(error.contains("No space left on device"), "{error}");
     drop(store);
-    assert_eq!(load(&dir), Loaded { bytes: Some(b"second".to_vec()), note: None });
+    assert_eq!(load(&dir), intact(b"second"));
 }
 
 #[test]
@@ -227,7 +241,7 @@ fn a_failed_launch_leaves_the_directory_as_it_was() {
     store.save_identity(&[7; 32]).unwrap();
     store.save(b"third").unwrap();
     store.abandon(&loaded).unwrap();
-    assert_eq!(load(&dir), Loaded { bytes: Some(b"second".to_vec()), note: None });
+    assert_eq!(load(&dir), intact(b"second"));
     assert!(!dir.path().join(IDENTITY).exists());
 }
 

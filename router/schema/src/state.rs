@@ -1,0 +1,191 @@
+//! The state file.
+//!
+//! An older router skips a field that it does not know, and drops it at its next write. If that would do harm, the
+//! format version in the file's header must be raised, so that the older router refuses to start.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+use crate::ipam::{Lease, Segment, Vote};
+use crate::record::{Pod, PolicySet};
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct State {
+    #[prost(message, optional, tag = "1")]
+    pub launch: Option<Launch>,
+    #[prost(message, optional, tag = "2")]
+    pub ipam: Option<Snapshot>,
+    #[prost(message, repeated, tag = "3")]
+    pub attachments: Vec<Attachment>,
+    #[prost(message, optional, tag = "4")]
+    pub host: Option<HostState>,
+    /// A batch of signed entries, in the frozen encoding of gossip.
+    #[prost(bytes, tag = "5")]
+    pub cluster_entries: Vec<u8>,
+    #[prost(message, optional, tag = "6")]
+    pub policies: Option<SavedPolicies>,
+    #[prost(message, optional, tag = "7")]
+    pub vips: Option<Vips>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Launch {
+    #[prost(bytes, optional, tag = "1")]
+    pub cluster_id: Option<Vec<u8>>,
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+    #[prost(string, repeated, tag = "3")]
+    pub launched_with: Vec<String>,
+    #[prost(string, repeated, tag = "4")]
+    pub targets: Vec<String>,
+    #[prost(string, repeated, tag = "5")]
+    pub vacant_targets: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Snapshot {
+    #[prost(fixed64, tag = "1")]
+    pub me: u64,
+    #[prost(bytes, tag = "2")]
+    pub range: Vec<u8>,
+    #[prost(bytes, optional, tag = "3")]
+    pub cluster: Option<Vec<u8>>,
+    #[prost(bool, tag = "4")]
+    pub range_changed: bool,
+    #[prost(message, repeated, tag = "5")]
+    pub ring: Vec<Segment>,
+    #[prost(message, repeated, tag = "6")]
+    pub declaration: Vec<Segment>,
+    #[prost(message, repeated, tag = "7")]
+    pub leases: Vec<Allocation>,
+    #[prost(bytes, repeated, tag = "8")]
+    pub abandoned: Vec<Vec<u8>>,
+    #[prost(message, optional, tag = "9")]
+    pub vote: Option<Vote>,
+    #[prost(fixed64, repeated, tag = "10")]
+    pub voters: Vec<u64>,
+}
+
+/// An address in use, and the ID that it was allocated for.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Allocation {
+    #[prost(bytes, tag = "1")]
+    pub address: Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub id: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Attachment {
+    #[prost(string, tag = "1")]
+    pub id: String,
+    #[prost(string, tag = "2")]
+    pub ifname: String,
+    #[prost(string, tag = "3")]
+    pub netns: String,
+    #[prost(bytes, tag = "4")]
+    pub mac: Vec<u8>,
+    #[prost(bytes, repeated, tag = "5")]
+    pub addresses: Vec<Vec<u8>>,
+    #[prost(uint64, tag = "6")]
+    pub since: u64,
+    #[prost(string, repeated, tag = "7")]
+    pub names: Vec<String>,
+    #[prost(btree_map = "string, string", tag = "8")]
+    pub labels: BTreeMap<String, String>,
+    #[prost(uint64, optional, tag = "9")]
+    pub named_at: Option<u64>,
+    #[prost(bool, tag = "10")]
+    pub default_route: bool,
+    #[prost(bool, tag = "11")]
+    pub has_gateway: bool,
+    #[prost(bool, tag = "12")]
+    pub has_lost_gateway: bool,
+    #[prost(bool, tag = "13")]
+    pub spoof_check: bool,
+    #[prost(bool, tag = "14")]
+    pub is_connected: bool,
+    #[prost(bytes, repeated, tag = "15")]
+    pub conflicts: Vec<Vec<u8>>,
+    #[prost(message, optional, tag = "16")]
+    pub pod: Option<Pod>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct HostState {
+    #[prost(bytes, repeated, tag = "1")]
+    pub exposed: Vec<Vec<u8>>,
+    #[prost(bool, tag = "2")]
+    pub outward: bool,
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub leases: BTreeMap<String, String>,
+    #[prost(message, repeated, tag = "4")]
+    pub listed: Vec<ListedLease>,
+    #[prost(bytes, repeated, tag = "5")]
+    pub to_replace: Vec<Vec<u8>>,
+    #[prost(bool, tag = "6")]
+    pub has_docker_networks: bool,
+    #[prost(string, optional, tag = "7")]
+    pub boot: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ListedLease {
+    #[prost(bytes, tag = "1")]
+    pub address: Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub lease: Option<Lease>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SavedPolicies {
+    /// The JSON that `weft-kube` sends. A router that cannot read it starts, and waits for `weft-kube`.
+    #[prost(bytes, optional, tag = "1")]
+    pub kubernetes: Option<Vec<u8>>,
+    #[prost(btree_map = "string, message", tag = "2")]
+    pub fallbacks: BTreeMap<String, PolicySet>,
+    #[prost(bool, tag = "3")]
+    pub had_policy: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Vips {
+    #[prost(message, repeated, tag = "1")]
+    pub services: Vec<ServiceAddress>,
+    #[prost(message, repeated, tag = "2")]
+    pub egress: Vec<PodEgress>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ServiceAddress {
+    #[prost(bytes, tag = "1")]
+    pub address: Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub name: String,
+    #[prost(message, repeated, tag = "3")]
+    pub ports: Vec<ServicePort>,
+    #[prost(bool, tag = "4")]
+    pub is_local: bool,
+    #[prost(bool, tag = "5")]
+    pub has_pods: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ServicePort {
+    #[prost(uint32, tag = "1")]
+    pub port: u32,
+    /// A name, so that an unknown protocol costs only this port.
+    #[prost(string, tag = "2")]
+    pub protocol: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct PodEgress {
+    #[prost(bytes, tag = "1")]
+    pub address: Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub name: String,
+    #[prost(string, repeated, tag = "3")]
+    pub pods: Vec<String>,
+}

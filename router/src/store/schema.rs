@@ -1,0 +1,210 @@
+//! Converts the state and its parts to and from their messages.
+
+use weft_api::{PodEgress, ServiceAddress, Vips};
+use weft_fastpath::MacAddr;
+use weft_gossip::codec;
+use weft_gossip::schema::{Schema, Unreadable, required};
+use weft_ipam::arbiter::Timestamp;
+use weft_schema::{record, state as wire};
+
+use super::state::{LIMIT, State};
+use crate::containers::HostState;
+use crate::containers::attachments::{Attachment, LinkKey};
+use crate::peers::Launch;
+use crate::policy::SavedPolicies;
+use crate::policy::entries::PolicySet;
+
+impl Schema for State {
+    type Wire = wire::State;
+
+    fn to_wire(&self) -> Self::Wire {
+        let services = self.vips.services.iter().map(service_to_wire).collect();
+        let egress = self.vips.egress.iter().map(egress_to_wire).collect();
+        Self::Wire {
+            launch: Some(self.launch.to_wire()),
+            ipam: self.ipam.to_wire(),
+            attachments: self.attachments.to_wire(),
+            host: Some(self.host.to_wire()),
+            cluster_entries: codec::encode(&self.cluster_entries),
+            policies: self.policies.to_wire(),
+            vips: Some(wire::Vips { services, egress }),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let vips = wire.vips.ok_or(Unreadable)?;
+        let services = vips.services.into_iter().map(service_from_wire).collect::<Result<_, _>>()?;
+        let egress = vips.egress.into_iter().map(egress_from_wire).collect::<Result<_, _>>()?;
+        Ok(Self {
+            launch: required(wire.launch)?,
+            ipam: Schema::from_wire(wire.ipam)?,
+            attachments: Schema::from_wire(wire.attachments)?,
+            host: required(wire.host)?,
+            cluster_entries: codec::decode::<_, LIMIT>(&wire.cluster_entries).map_err(|_| Unreadable)?,
+            policies: Schema::from_wire(wire.policies)?,
+            vips: Vips { services, egress },
+        })
+    }
+}
+
+impl Schema for Launch {
+    type Wire = wire::Launch;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire {
+            cluster_id: self.cluster_id.to_wire(),
+            incarnation: self.incarnation,
+            launched_with: self.launched_with.clone(),
+            targets: self.targets.clone(),
+            vacant_targets: self.vacant_targets.clone(),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self {
+            cluster_id: Schema::from_wire(wire.cluster_id)?,
+            incarnation: wire.incarnation,
+            launched_with: wire.launched_with,
+            targets: wire.targets,
+            vacant_targets: wire.vacant_targets,
+        })
+    }
+}
+
+impl Schema for Attachment {
+    type Wire = wire::Attachment;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire {
+            id: self.key.id.clone(),
+            ifname: self.key.ifname.clone(),
+            netns: self.netns.clone(),
+            mac: self.mac.octets().to_wire(),
+            addresses: self.addresses.to_wire(),
+            since: self.since.0,
+            names: self.names.iter().cloned().collect(),
+            labels: self.labels.clone(),
+            named_at: self.named_at.map(|at| at.0),
+            default_route: self.default_route,
+            has_gateway: self.has_gateway,
+            has_lost_gateway: self.has_lost_gateway,
+            spoof_check: self.spoof_check,
+            is_connected: self.is_connected,
+            conflicts: self.conflicts.to_wire(),
+            pod: self.pod.to_wire(),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self {
+            key: LinkKey { id: wire.id, ifname: wire.ifname },
+            netns: wire.netns,
+            mac: MacAddr::new(Schema::from_wire(wire.mac)?),
+            addresses: Schema::from_wire(wire.addresses)?,
+            since: Timestamp(wire.since),
+            names: wire.names.into_iter().collect(),
+            labels: wire.labels,
+            named_at: wire.named_at.map(Timestamp),
+            default_route: wire.default_route,
+            has_gateway: wire.has_gateway,
+            has_lost_gateway: wire.has_lost_gateway,
+            spoof_check: wire.spoof_check,
+            is_connected: wire.is_connected,
+            conflicts: Schema::from_wire(wire.conflicts)?,
+            pod: Schema::from_wire(wire.pod)?,
+        })
+    }
+}
+
+impl Schema for HostState {
+    type Wire = wire::HostState;
+
+    fn to_wire(&self) -> Self::Wire {
+        let listed = self.listed.iter().map(|(address, lease)| wire::ListedLease {
+            address: address.to_wire(),
+            lease: Some(lease.to_wire()),
+        });
+        Self::Wire {
+            exposed: self.exposed.to_wire(),
+            outward: self.outward,
+            leases: self.leases.clone(),
+            listed: listed.collect(),
+            to_replace: self.to_replace.to_wire(),
+            has_docker_networks: self.has_docker_networks,
+            boot: self.boot.clone(),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let listed =
+            wire.listed.into_iter().map(|one| Ok((Schema::from_wire(one.address)?, required(one.lease)?)));
+        Ok(Self {
+            exposed: Schema::from_wire(wire.exposed)?,
+            outward: wire.outward,
+            leases: wire.leases,
+            listed: listed.collect::<Result<_, _>>()?,
+            to_replace: Schema::from_wire(wire.to_replace)?,
+            has_docker_networks: wire.has_docker_networks,
+            boot: wire.boot,
+        })
+    }
+}
+
+impl Schema for SavedPolicies {
+    type Wire = wire::SavedPolicies;
+
+    fn to_wire(&self) -> Self::Wire {
+        let fallbacks = self.fallbacks.clone().into_iter();
+        Self::Wire {
+            kubernetes: self.kubernetes.clone(),
+            fallbacks: fallbacks.map(|(id, PolicySet(json))| (id, record::PolicySet { json })).collect(),
+            had_policy: self.had_policy,
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self {
+            kubernetes: wire.kubernetes,
+            fallbacks: wire.fallbacks.into_iter().map(|(id, set)| (id, PolicySet(set.json))).collect(),
+            had_policy: wire.had_policy,
+        })
+    }
+}
+
+fn service_to_wire(service: &ServiceAddress) -> wire::ServiceAddress {
+    let ports = service.ports.iter().cloned();
+    wire::ServiceAddress {
+        address: service.address.to_wire(),
+        name: service.name.clone(),
+        ports: ports.map(|(port, protocol)| wire::ServicePort { port: port.to_wire(), protocol }).collect(),
+        is_local: service.is_local,
+        has_pods: service.has_pods,
+    }
+}
+
+fn service_from_wire(wire: wire::ServiceAddress) -> Result<ServiceAddress, Unreadable> {
+    let ports = wire.ports.into_iter().map(|one| Ok((Schema::from_wire(one.port)?, one.protocol)));
+    Ok(ServiceAddress {
+        address: Schema::from_wire(wire.address)?,
+        name: wire.name,
+        ports: ports.collect::<Result<_, _>>()?,
+        is_local: wire.is_local,
+        has_pods: wire.has_pods,
+    })
+}
+
+fn egress_to_wire(egress: &PodEgress) -> wire::PodEgress {
+    wire::PodEgress {
+        address: egress.address.to_wire(),
+        name: egress.name.clone(),
+        pods: egress.pods.iter().cloned().collect(),
+    }
+}
+
+fn egress_from_wire(wire: wire::PodEgress) -> Result<PodEgress, Unreadable> {
+    Ok(PodEgress {
+        address: Schema::from_wire(wire.address)?,
+        name: wire.name,
+        pods: wire.pods.into_iter().collect(),
+    })
+}
