@@ -1,4 +1,4 @@
-//! The state file.
+//! The messages of the state file, which a router keeps across restarts, upgrades and rollbacks.
 //!
 //! An older router skips a field that it does not know, and drops it at its next write. If that would do harm, the
 //! format version in the file's header must be raised, so that the older router refuses to start.
