@@ -36,8 +36,10 @@ use crate::error::Refusal;
 use crate::identity::{Psk, Scheme};
 use crate::peer::PeerName;
 use crate::record_entries::{EntryKey, RecordEntry};
+use crate::schema::Read;
 use crate::startup::{Evidence, Stage};
-use entry::{Checkpoint, PublicKey, Signer};
+pub(crate) use entry::Checkpoint;
+use entry::{PublicKey, Signer};
 use epoch::Epoch;
 
 /// Maximum total size of the cluster entries, in bytes. It holds about 28,000 authorizations.
@@ -179,9 +181,11 @@ impl ClusterEntries {
         stage == Stage::Member && self.cluster.is_some()
     }
 
-    /// Returns the ID and current value of every cluster entry of kind `F`, excluding deleted entries.
-    pub fn all<F: RecordEntry>(&self) -> impl Iterator<Item = (F::Id, F)> {
-        self.of_kind(F::KIND).filter_map(ClusterEntry::read::<F>).filter_map(|(id, value)| Some((id, value?)))
+    /// Returns the ID and current value of the cluster entries of kind `F`, and skips tombstones and unreadable ones.
+    pub fn readable<F: RecordEntry>(&self) -> impl Iterator<Item = (F::Id, F)> {
+        self.of_kind(F::KIND)
+            .filter_map(ClusterEntry::read::<F>)
+            .filter_map(|(id, value)| Some((id, value.readable()?)))
     }
 
     /// Whether there is an entry or a tombstone of kind `F`.
@@ -408,7 +412,7 @@ impl ClusterEntries {
             held.is_some_and(|held| self.is_trusted(held) && held.version >= checkpoint.version)
         };
         self.is_trusted(checkpoint)
-            && matches!(checkpoint.read(), Some(((), Some(Checkpoint(keys)))) if keys.iter().all(is_renewed))
+            && matches!(checkpoint.read(), Some(((), Read::Present(Checkpoint(keys)))) if keys.iter().all(is_renewed))
     }
 
     /// Enters a new epoch, in which only the trusted entries remain.

@@ -109,7 +109,7 @@ pub(crate) struct Removal {
 }
 
 impl Removal {
-    fn new(removed: &Signed, remover: &Identity, heir: PeerName, number: u64) -> Self {
+    pub(crate) fn new(removed: &Signed, remover: &Identity, heir: PeerName, number: u64) -> Self {
         let (signing_key, fingerprint) = (removed.record.signing_key, Fingerprint::new(&removed.record));
         let remover_signature = Signature::new(remover, &Self::bytes(&signing_key, &fingerprint, heir));
         Self {

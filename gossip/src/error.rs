@@ -1,7 +1,5 @@
 //! Why a dial, a handshake or a session has ended. The texts state facts; the application adds advice.
 
-use serde::{Deserialize, Serialize};
-
 use crate::hello::HelloError;
 use crate::peer::PeerName;
 
@@ -51,7 +49,7 @@ impl From<&str> for ConnectionError {
 
 /// Why a router refuses another that knows the cluster secret. Both routers get the same value, and the remote one may
 /// have chosen its strings.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The router has dialled its own address.
     #[error("the target is this router itself")]
@@ -71,10 +69,13 @@ pub enum Refusal {
     /// The cluster's CA has revoked this router.
     #[error("the cluster's CA has revoked the router {0}")]
     Revoked(PeerName),
+    /// A reason of a later version of Weft, in that version's words.
+    #[error("{0:.255}")]
+    Unknown(String),
 }
 
 /// One of two routers that belong to different clusters.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Party {
     /// Its nickname.
     pub nickname: String,

@@ -11,7 +11,7 @@
 //! prevents downgrade attacks. The introduction is encrypted: the initiator sends it in its last handshake message,
 //! the responder in the first message of the session.
 
-use serde::{Deserialize, Serialize};
+mod schema;
 
 use crate::cluster_entries::ClusterEntry;
 use crate::cluster_id::ClusterId;
@@ -24,7 +24,7 @@ use crate::record::{Location, Record, Signature, keep_session};
 pub(crate) const HELLO_LENGTH: usize = 12;
 const MAGIC: [u8; 4] = *b"WEFT";
 /// The version of the protocol that this build speaks.
-pub(crate) const VERSION: u16 = 10;
+pub(crate) const VERSION: u16 = 11;
 
 /// The plaintext hello: the protocol versions and features of one side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl Hello {
 }
 
 /// A router's identity, sent as its first encrypted payload.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Introduction {
     signing_key: [u8; 32],
     /// Binds the key of the Noise handshake to the signing key.
@@ -193,7 +193,7 @@ fn session_key(noise_key: &[u8; 32]) -> Vec<u8> {
 }
 
 /// The message that refuses a session.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SessionRefusal {
     pub(crate) reason: Refusal,
     /// The cluster of the refusing router, for which the refused one needs an authorization.

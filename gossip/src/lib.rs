@@ -43,6 +43,8 @@ mod error;
 mod event;
 #[cfg(feature = "sim")]
 pub mod fuzz;
+#[cfg(feature = "sim")]
+pub mod golden;
 mod hello;
 mod identity;
 mod liveness;
@@ -84,7 +86,7 @@ pub use mesh::{Counters, Mesh, MeshConfig, PeerSecret};
 pub use peer::{BootId, Incarnation, PeerName, PeerNameError};
 pub use reachability::is_majority;
 pub use record::Record;
-pub use record_entries::{RecordEntries, RecordEntry};
+pub use record_entries::{RawEntry, RecordEntries, RecordEntry};
 #[cfg(feature = "sim")]
 pub use script::{SampleEntry, ScriptedPeer};
 pub use startup::{CatchUp, Stage, Startup};

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::identity::{Identity, SIGNATURE, Scheme};
 use crate::peer::{BootId, Incarnation, PeerName};
 use crate::record_entries::{RecordEntries, RecordEntry};
+use crate::schema::{Schema, Unreadable, messages as wire};
 use crate::target::Target;
 
 /// Maximum length of a nickname or site name, in bytes.
@@ -14,7 +15,8 @@ pub(crate) const NAME_LIMIT: usize = 256;
 /// Maximum number of addresses that a router advertises for its mesh port.
 pub(crate) const ADDRESS_LIMIT: usize = 16;
 
-/// The state that a router publishes about itself. It is signed, so only its owner can change it.
+/// The state that a router publishes about itself. It is signed, so only its owner can change it. Its fields are
+/// frozen, because relays encode it again: new facts are entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The peer name, derived from the signing key.
@@ -40,7 +42,6 @@ pub struct Record {
 }
 
 /// The addresses that a router advertises for its mesh port.
-#[derive(Serialize, Deserialize)]
 pub(crate) struct MeshAddresses(pub(crate) Vec<SocketAddr>);
 
 impl RecordEntry for MeshAddresses {
@@ -48,14 +49,27 @@ impl RecordEntry for MeshAddresses {
     type Id = ();
 }
 
+impl Schema for MeshAddresses {
+    type Wire = wire::MeshAddresses;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { addresses: self.0.to_wire() }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Schema::from_wire(wire.addresses).map(Self)
+    }
+}
+
 /// A record entry that reports a missing session. Its ID is the peer that the record's owner is not connected to.
-#[derive(Serialize, Deserialize)]
 pub(crate) struct NoSession;
 
 impl RecordEntry for NoSession {
     const KIND: u16 = 0xff01;
     type Id = PeerName;
 }
+
+crate::empty_schema!(NoSession);
 
 /// A router's site, and its QUIC port if it is a gateway.
 pub(crate) type Location<'a> = (&'a str, Option<u16>);
@@ -68,7 +82,7 @@ pub(crate) fn keep_session(one: Location<'_>, two: Location<'_>) -> bool {
 impl Record {
     /// The advertised addresses of the mesh port: at most 16.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        let addresses = self.entries.get::<MeshAddresses>(&()).into_iter();
+        let addresses = self.entries.get::<MeshAddresses>(&()).readable().into_iter();
         addresses.flat_map(|addresses| addresses.0).take(ADDRESS_LIMIT).collect()
     }
 
@@ -82,7 +96,7 @@ impl Record {
 
     /// Whether the record lists this peer as having no session with the owner.
     pub(crate) fn lacks_session(&self, peer: PeerName) -> bool {
-        self.entries.get::<NoSession>(&peer).is_some()
+        self.entries.contains::<NoSession>(&peer)
     }
 
     pub(crate) fn location(&self) -> Location<'_> {
@@ -94,11 +108,26 @@ impl Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Signature([[u8; 32]; SIGNATURE / 32]);
 
+impl Schema for Signature {
+    type Wire = Vec<u8>;
+
+    fn to_wire(&self) -> Vec<u8> {
+        self.0.as_flattened().to_vec()
+    }
+
+    fn from_wire(wire: Vec<u8>) -> Result<Self, Unreadable> {
+        Ok(Self::from_bytes(&<[u8; SIGNATURE]>::from_wire(wire)?))
+    }
+}
+
 impl Signature {
     pub(crate) fn new(identity: &Identity, bytes: &[u8]) -> Self {
-        let signature = identity.sign(bytes);
+        Self::from_bytes(&identity.sign(bytes))
+    }
+
+    fn from_bytes(signature: &[u8]) -> Self {
         let mut halves = [[0; 32]; SIGNATURE / 32];
-        halves.as_flattened_mut().copy_from_slice(&signature);
+        halves.as_flattened_mut().copy_from_slice(signature);
         Self(halves)
     }
 

@@ -1,8 +1,8 @@
 //! Record entries: the typed key-value pairs that a router publishes about itself.
 //!
 //! The mesh decodes only the few kinds that it needs to reach peers. It signs, stores and forwards all kinds as opaque
-//! bytes, so a new kind also passes through routers that do not know it. The encoding of a kind never changes: a new
-//! encoding is a new kind, published alongside the old one for one release.
+//! bytes, so a new kind also passes through routers that do not know it. A value is a message that can gain fields
+//! (`schema.rs`). An ID is bincode, and never changes: a kind with another ID is a new kind.
 
 use std::collections::BTreeMap;
 
@@ -10,18 +10,19 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, Blob};
+use crate::schema::{self, Message, Read, Schema, Unreadable};
 
-/// Memory limits for decoding one ID or value, in bytes: the default, and the limit for [`RecordEntry::LARGE`] kinds.
+/// Size limits of one ID or value, in bytes: the default, and the limit for [`RecordEntry::LARGE`] kinds.
 const VALUE_LIMIT: usize = 64 << 10;
-const LARGE_LIMIT: usize = 64 << 20;
+const LARGE_LIMIT: usize = 8 << 20;
 /// Estimated size of an entry without its ID and value, in bytes.
 const OVERHEAD: usize = 16;
 
 /// A kind of record entry. The implementing type is the value.
-pub trait RecordEntry: Serialize + DeserializeOwned {
+pub trait RecordEntry: Schema<Wire: Message + Default> {
     /// The unique number of this kind, never to be reused. Numbers from 0xff00 up are reserved for this crate.
     const KIND: u16;
-    /// Whether a value may need more than 64 KiB of memory.
+    /// Whether a value may be larger than 64 KiB.
     const LARGE: bool = false;
     /// The key that distinguishes a router's entries of this kind; `()` if there is only one.
     type Id: Serialize + DeserializeOwned;
@@ -52,24 +53,29 @@ impl EntryKey {
 /// A delta: new and changed entries, with `None` for a deleted one.
 pub(crate) type Changes = BTreeMap<EntryKey, Option<Blob>>;
 
-/// All record entries of one router. An entry that cannot be decoded counts as absent.
+/// All record entries of one router.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecordEntries(BTreeMap<EntryKey, Blob>);
 
 impl RecordEntries {
-    /// Returns one entry.
-    pub fn get<F: RecordEntry>(&self, id: &F::Id) -> Option<F> {
-        decode(self.0.get(&EntryKey::new::<F>(id))?)
+    /// Reads one entry.
+    pub fn get<F: RecordEntry>(&self, id: &F::Id) -> Read<F> {
+        read(self.0.get(&EntryKey::new::<F>(id)))
     }
 
-    /// Returns all entries of one kind, with their IDs.
-    pub fn all<F: RecordEntry>(&self) -> impl Iterator<Item = (F::Id, F)> {
-        self.of_kind(F::KIND).filter_map(|(key, value)| Some((key.id::<F>()?, decode(value)?)))
+    /// Whether there is an entry, readable or not.
+    pub fn contains<F: RecordEntry>(&self, id: &F::Id) -> bool {
+        self.0.contains_key(&EntryKey::new::<F>(id))
     }
 
-    /// Whether all entries of one kind can be decoded.
-    pub fn are_readable<F: RecordEntry>(&self) -> bool {
-        self.all::<F>().count() == self.of_kind(F::KIND).count()
+    /// Returns the entries of one kind with their IDs, and skips the unreadable ones.
+    pub fn readable<F: RecordEntry>(&self) -> impl Iterator<Item = (F::Id, F)> {
+        self.of_kind(F::KIND).filter_map(|(key, value)| Some((key.id::<F>()?, decode(&value.0).ok()?)))
+    }
+
+    /// Returns the entries of all kinds, without decoding them.
+    pub fn iter(&self) -> impl Iterator<Item = RawEntry<'_>> {
+        self.0.iter().map(|(key, value)| RawEntry::new(key, value))
     }
 
     fn of_kind(&self, kind: u16) -> impl Iterator<Item = (&EntryKey, &Blob)> {
@@ -123,14 +129,40 @@ impl RecordEntries {
     }
 }
 
-pub(crate) fn encode<F: RecordEntry>(entry: &F) -> Blob {
-    Blob(codec::encode(entry))
+/// The encoding of a record entry or a cluster entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RawEntry<'a> {
+    /// The [`RecordEntry::KIND`].
+    pub kind: u16,
+    /// The encoded ID.
+    pub id: &'a [u8],
+    /// The encoded value.
+    pub value: &'a [u8],
 }
 
-pub(crate) fn decode<F: RecordEntry>(value: &Blob) -> Option<F> {
-    if F::LARGE {
-        codec::decode::<F, LARGE_LIMIT>(&value.0).ok()
-    } else {
-        codec::decode::<F, VALUE_LIMIT>(&value.0).ok()
+impl<'a> RawEntry<'a> {
+    pub(crate) fn new(key: &'a EntryKey, value: &'a Blob) -> Self {
+        Self { kind: key.kind, id: &key.id.0, value: &value.0 }
     }
+
+    /// Decodes the entry as the kind `F`, and encodes its value again. The result lacks the unknown fields.
+    ///
+    /// # Errors
+    /// The ID or the value is unreadable.
+    pub fn reencode<F: RecordEntry>(self) -> Result<Vec<u8>, Unreadable> {
+        codec::decode::<F::Id, VALUE_LIMIT>(self.id).map_err(|_| Unreadable)?;
+        Ok(schema::encode(&decode::<F>(self.value)?))
+    }
+}
+
+pub(crate) fn encode<F: RecordEntry>(entry: &F) -> Blob {
+    Blob(schema::encode(entry))
+}
+
+pub(crate) fn read<F: RecordEntry>(value: Option<&Blob>) -> Read<F> {
+    value.map_or(Read::Absent, |value| decode(&value.0).map_or(Read::Unreadable, Read::Present))
+}
+
+fn decode<F: RecordEntry>(value: &[u8]) -> Result<F, Unreadable> {
+    schema::decode(value, if F::LARGE { LARGE_LIMIT } else { VALUE_LIMIT })
 }

@@ -11,12 +11,14 @@
 //! | [`Duration`] | milliseconds |
 //! | [`PeerName`] | `fixed64` |
 
+pub mod messages;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net};
-use prost::Message;
+pub use prost::Message;
 
 use crate::cluster_id::ClusterId;
 use crate::peer::PeerName;
@@ -25,6 +27,39 @@ use crate::peer::PeerName;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this version of Weft cannot read the value")]
 pub struct Unreadable;
+
+/// The result of reading an entry. The caller chooses what an unreadable one means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Read<T> {
+    /// There is no entry, or a tombstone.
+    Absent,
+    /// The entry has this value.
+    Present(T),
+    /// There is an entry, but this version of Weft cannot read it.
+    Unreadable,
+}
+
+impl<T> Read<T> {
+    /// Returns the value. This is for callers to which an unreadable entry is as harmless as an absent one.
+    pub fn readable(self) -> Option<T> {
+        match self {
+            Self::Present(value) => Some(value),
+            Self::Absent | Self::Unreadable => None,
+        }
+    }
+
+    /// Returns the value, or `None` if the entry is absent.
+    ///
+    /// # Errors
+    /// The entry is unreadable.
+    pub fn into_result(self) -> Result<Option<T>, Unreadable> {
+        match self {
+            Self::Absent => Ok(None),
+            Self::Present(value) => Ok(Some(value)),
+            Self::Unreadable => Err(Unreadable),
+        }
+    }
+}
 
 /// A working type that has a representation on the wire and on disk.
 pub trait Schema: Sized {
@@ -64,6 +99,33 @@ pub fn decode<T: Schema<Wire: Message + Default>>(bytes: &[u8], limit: usize) ->
 /// The field is missing or unreadable.
 pub fn required<T: Schema>(field: Option<T::Wire>) -> Result<T, Unreadable> {
     T::from_wire(field.ok_or(Unreadable)?)
+}
+
+/// Puts a message into the bincode envelope as a string of bytes, for `#[serde(with)]`.
+pub(crate) mod enveloped {
+    use serde::de::Error as _;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{Message, Schema};
+    use crate::codec::Blob;
+
+    /// The maximum size of the message, in bytes.
+    const LIMIT: usize = 64 << 10;
+
+    pub(crate) fn serialize<T: Schema<Wire: Message>, S: Serializer>(
+        value: &T,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        Blob(super::encode(value)).serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, T, D>(from: D) -> Result<T, D::Error>
+    where
+        T: Schema<Wire: Message + Default>,
+        D: Deserializer<'de>,
+    {
+        super::decode(&Blob::deserialize(from)?.0, LIMIT).map_err(D::Error::custom)
+    }
 }
 
 impl<T: Schema> Schema for Option<T> {

@@ -10,6 +10,7 @@ use crate::identity::{Entropy, Identity, Psk};
 use crate::peer::{BootId, Incarnation};
 use crate::record::Record;
 use crate::record_entries::{RecordEntries, RecordEntry};
+use crate::schema::{Schema, Unreadable};
 use crate::session::{Credentials, Received, Role, Session};
 use crate::wire::{Gossip, Message};
 
@@ -100,8 +101,20 @@ impl ScriptedPeer {
 }
 
 /// A dummy record entry, for simulations and benchmarks.
-#[derive(Debug, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct SampleEntry(pub u64);
+
+impl Schema for SampleEntry {
+    type Wire = u64;
+
+    fn to_wire(&self) -> u64 {
+        self.0
+    }
+
+    fn from_wire(wire: u64) -> Result<Self, Unreadable> {
+        Ok(Self(wire))
+    }
+}
 
 impl RecordEntry for SampleEntry {
     const KIND: u16 = u16::MAX;

@@ -24,11 +24,11 @@ use std::sync::Arc;
 
 use snow::TransportState;
 
-use crate::codec;
 use crate::error::ConnectionError;
 use crate::hello::{HELLO_LENGTH, Hello, HelloError, Introduction, SessionRefusal};
 use crate::identity::{Identity, Psk};
 use crate::noise::{self, DecryptError, Handshake, Pattern, TAG};
+use crate::schema;
 use crate::wire::{MESSAGE_LIMIT, Message};
 
 /// Maximum length of a handshake message, in bytes.
@@ -337,14 +337,14 @@ impl Session {
         }
         let key = handshake.remote_key().ok_or(SessionError::Protocol("peer sent no static public key"))?;
         if matches!(expected, Expected::Second) {
-            let third = handshake.write(&codec::encode(&self.credentials.introduction));
+            let third = handshake.write(&schema::encode(&self.credentials.introduction));
             self.put(&third);
             let (sealer, id) = handshake.finish();
             self.id = id;
             self.state = State::Awaiting { sealer, key };
             return Ok(());
         }
-        let introduction = codec::decode::<Introduction, HANDSHAKE_LIMIT>(&payload);
+        let introduction = schema::decode::<Introduction>(&payload, HANDSHAKE_LIMIT);
         let introduction =
             introduction.map_err(|_| SessionError::Protocol("malformed introduction message"))?;
         let (sealer, id) = handshake.finish();

@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::record_entries::RecordEntry;
+use crate::schema::{Schema, Unreadable, messages as wire};
 
 /// How long a starting router waits for its peers before it goes on with its saved state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +42,8 @@ pub struct Startup {
     pub catch_up: CatchUp,
 }
 
-/// What a router knows about its cluster. It is also an entry of the router's record.
+/// What a router knows about its cluster. It is also an entry of the router's record. The frozen envelope of
+/// cluster entries carries it, so there will be no other stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     /// The router has no sign of a cluster, and has yet to ask its peers.
@@ -58,6 +60,30 @@ pub enum Stage {
 impl RecordEntry for Stage {
     const KIND: u16 = 0xff05;
     type Id = ();
+}
+
+impl Schema for Stage {
+    type Wire = wire::Stage;
+
+    fn to_wire(&self) -> Self::Wire {
+        let stage = match self {
+            Self::New => 1,
+            Self::Provisional => 2,
+            Self::Joining => 3,
+            Self::Member => 4,
+        };
+        Self::Wire { stage }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        match wire.stage {
+            1 => Ok(Self::New),
+            2 => Ok(Self::Provisional),
+            3 => Ok(Self::Joining),
+            4 => Ok(Self::Member),
+            _ => Err(Unreadable),
+        }
+    }
 }
 
 /// What moves a router to another [`Stage`].

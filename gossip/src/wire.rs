@@ -1,7 +1,7 @@
 //! The messages of a session, and their wire format.
 //!
 //! A message is one byte for its kind and a body (bincode). An unknown kind is skipped; new kinds are appended, never
-//! renumbered.
+//! renumbered. The bodies are frozen, except for the introduction and the refusal, which can gain fields.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +13,7 @@ use crate::peer::{Incarnation, PeerName};
 use crate::reachability::RELAY_LIMIT;
 use crate::record::Signature;
 use crate::record_entries::Changes;
+use crate::schema::enveloped;
 
 /// Maximum message length, in bytes. A sender drops a longer message, and a receiver closes the session.
 pub(crate) const MESSAGE_LIMIT: usize = 8 << 20;
@@ -84,8 +85,8 @@ impl Relayed {
 /// A message of a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
-    Introduction(Introduction),
-    Refused(SessionRefusal),
+    Introduction(#[serde(with = "enveloped")] Introduction),
+    Refused(#[serde(with = "enveloped")] SessionRefusal),
     Ping(u64),
     Pong(u64),
     Gossip(Gossip),

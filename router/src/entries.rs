@@ -1,5 +1,7 @@
 //! What people read about cluster entries of any kind: their names, the log of their changes, and their conflicts.
 
+pub mod kinds;
+
 use std::collections::BTreeSet;
 
 use weft_api::{Code, Problem, Remedy};
@@ -27,7 +29,11 @@ pub fn name(entry: &ClusterEntry) -> String {
     } else if let Some(address) = entry.id::<Reservation>() {
         format!("static-ip/{address}")
     } else if let Some((router, membership)) = entry.read::<Membership>() {
-        let kind = if membership == Some(Membership::Authorized) { "authorization" } else { "revocation" };
+        let kind = if membership.readable() == Some(Membership::Authorized) {
+            "authorization"
+        } else {
+            "revocation"
+        };
         format!("{kind}/{}", PeerName::of_key(&router))
     } else if entry.is_checkpoint() {
         "checkpoint".to_owned()
@@ -55,7 +61,7 @@ pub(crate) fn conflict(entry: &ClusterEntry) -> Option<String> {
     })
 }
 
-/// Reports entries that this router's CA has not signed, a map that is nearly full, and conflicts.
+/// Reports entries that are unreadable or lack the CA's signature, a map that is nearly full, and conflicts.
 pub(crate) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
     let entries = network.mesh.cluster_entries();
     let host = network.host(network.mesh.name());
@@ -94,7 +100,7 @@ pub(crate) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
             };
         Some(Problem::warning(Code::EntryConflict, name(entry), text, remedy))
     });
-    unsigned.into_iter().chain(full).chain(conflicts.take(CONFLICT_LIMIT))
+    kinds::problems(network).chain(unsigned).chain(full).chain(conflicts.take(CONFLICT_LIMIT))
 }
 
 /// Names a peer whose changes this router may lack.

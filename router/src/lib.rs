@@ -38,7 +38,6 @@ pub mod containers;
 pub mod daemon;
 pub mod entries;
 pub mod io;
-mod kind;
 pub mod node;
 pub mod peers;
 pub mod policy;

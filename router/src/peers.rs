@@ -9,6 +9,7 @@ mod launch;
 pub(crate) mod network;
 mod ping;
 mod removals;
+mod schema;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -26,7 +27,7 @@ use crate::api::Call;
 use crate::config::Settings;
 use addresses::Addresses;
 use datapath::{Datapaths, Size};
-use entries::{HostInstallation, RemoveAfter};
+use entries::{HostInstallation, RemoveAfter, Software};
 pub use launch::Launch;
 use network::{Forwarding, Network, naming};
 use ping::Pings;
@@ -92,6 +93,7 @@ impl Peers {
         let mut mesh = Mesh::new(config.mesh, config.mesh_entropy, now);
         mesh.vacate_targets(config.vacant_targets.iter().filter_map(|target| target.parse().ok()));
         mesh.set(&(), config.remove_after.map(RemoveAfter).as_ref(), now);
+        mesh.set(&(), Some(&Software { version: env!("CARGO_PKG_VERSION").to_owned() }), now);
         mesh.set(&(), Some(&HostInstallation(settings.host.installation.clone())), now);
         let mut allocator = config
             .ipam

@@ -9,7 +9,8 @@ use crate::cluster_id::ClusterId;
 use crate::codec::{self, Blob};
 use crate::identity::{Identity, Scheme};
 use crate::record::Signature;
-use crate::record_entries::{self, EntryKey, RecordEntry};
+use crate::record_entries::{self, EntryKey, RawEntry, RecordEntry};
+use crate::schema::{Read, Schema, Unreadable, messages as wire};
 
 /// Upper bound on the encoded size of an entry without its ID, value and history, in bytes.
 const OVERHEAD: usize = 148;
@@ -20,7 +21,7 @@ pub(super) const ID_LIMIT: usize = 512;
 pub(crate) type PublicKey = [u8; 32];
 
 /// Whether the CA has authorized or revoked a router. The entry's ID is the router's signing key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Membership {
     /// The router may join the cluster.
     Authorized,
@@ -33,6 +34,26 @@ impl RecordEntry for Membership {
     type Id = PublicKey;
 }
 
+impl Schema for Membership {
+    type Wire = wire::Membership;
+
+    fn to_wire(&self) -> Self::Wire {
+        let decision = match self {
+            Self::Authorized => 1,
+            Self::Revoked => 2,
+        };
+        Self::Wire { decision }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        match wire.decision {
+            1 => Ok(Self::Authorized),
+            2 => Ok(Self::Revoked),
+            _ => Err(Unreadable),
+        }
+    }
+}
+
 impl Membership {
     /// Creates the CA's signed entry for a router. It needs no version, because a revocation always wins.
     pub fn of(self, router: &PublicKey, ca: &Identity, cluster: ClusterId) -> ClusterEntry {
@@ -41,13 +62,27 @@ impl Membership {
 }
 
 /// Ends a renewal, and lists the keys of the renewed entries. Everything older than the checkpoint is void.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Checkpoint(pub(super) Vec<EntryKey>);
+#[derive(Debug)]
+pub(crate) struct Checkpoint(pub(crate) Vec<EntryKey>);
 
 impl RecordEntry for Checkpoint {
     const KIND: u16 = 0xff03;
     const LARGE: bool = true;
     type Id = ();
+}
+
+impl Schema for Checkpoint {
+    type Wire = wire::Checkpoint;
+
+    fn to_wire(&self) -> Self::Wire {
+        let key = |key: &EntryKey| wire::EntryKey { kind: key.kind.to_wire(), id: key.id.0.clone() };
+        Self::Wire { keys: self.0.iter().map(key).collect() }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let key = |key: wire::EntryKey| Ok(EntryKey { kind: Schema::from_wire(key.kind)?, id: Blob(key.id) });
+        wire.keys.into_iter().map(key).collect::<Result<_, _>>().map(Self)
+    }
 }
 
 /// The CA key that has signed an entry, and the only cluster in which the signature counts.
@@ -101,14 +136,15 @@ impl ClusterEntry {
         codec::encode(&("weft cluster entry", cluster, &self.key, self.version, &self.value))
     }
 
-    /// Decodes the entry as `(ID, value)`; a tombstone has no value. Returns `None` if the entry is not of kind `F`, or
-    /// is unreadable.
-    pub fn read<F: RecordEntry>(&self) -> Option<(F::Id, Option<F>)> {
-        let id = self.id::<F>()?;
-        match &self.value {
-            Some(value) => Some((id, Some(record_entries::decode(value)?))),
-            None => Some((id, None)),
-        }
+    /// Decodes the entry as `(ID, value)`; the value of a tombstone is absent. Returns `None` if the entry is not of
+    /// kind `F`, or its ID is unreadable.
+    pub fn read<F: RecordEntry>(&self) -> Option<(F::Id, Read<F>)> {
+        Some((self.id::<F>()?, record_entries::read(self.value.as_ref())))
+    }
+
+    /// Returns the entry without decoding it; `None` for a tombstone.
+    pub fn raw(&self) -> Option<RawEntry<'_>> {
+        self.value.as_ref().map(|value| RawEntry::new(&self.key, value))
     }
 
     /// Decodes only the ID. Returns `None` if the entry is not of kind `F`, or the ID is unreadable.
@@ -186,7 +222,9 @@ impl ClusterEntry {
     /// The router that this entry authorizes, and the signer; `None` for any other entry.
     pub(super) fn authorization(&self) -> Option<(PublicKey, Signer)> {
         let (router, membership) = self.read()?;
-        self.signer().filter(|_| membership == Some(Membership::Authorized)).map(|signer| (router, signer))
+        self.signer()
+            .filter(|_| membership == Read::Present(Membership::Authorized))
+            .map(|signer| (router, signer))
     }
 
     pub(crate) fn is_authorization_of(&self, router: &PublicKey) -> bool {
@@ -195,7 +233,7 @@ impl ClusterEntry {
 
     /// Whether ID and history are within their limits, and an entry about a router is a revocation or a signed authorization.
     pub(super) fn is_well_formed(&self) -> bool {
-        let is_revocation = || matches!(self.read(), Some((_, Some(Membership::Revoked))));
+        let is_revocation = || matches!(self.read(), Some((_, Read::Present(Membership::Revoked))));
         self.key.id.0.len() <= ID_LIMIT
             && self.history.is_well_formed()
             && (self.kind() != Membership::KIND || is_revocation() || self.authorization().is_some())

@@ -77,14 +77,16 @@ fn membership(membership: Membership, ca: u8) -> ClusterEntry {
 /// The renewal that keeps the values for which `keeps` holds, and all revocations.
 fn renewal(entries: &ClusterEntries, ca: Option<u8>, keeps: impl Fn(u64) -> bool) -> Vec<ClusterEntry> {
     let is_kept = |entry: &&ClusterEntry| {
-        entry.read::<SampleEntry>().is_none_or(|(_, value)| value.is_some_and(|value| keeps(value.0)))
+        entry
+            .read::<SampleEntry>()
+            .is_none_or(|(_, value)| value.readable().is_some_and(|value| keeps(value.0)))
     };
     let kept = entries.renewable().filter(is_kept).cloned();
     ClusterEntry::renewal(kept, entries.next_version()).into_iter().map(|entry| sign(entry, ca)).collect()
 }
 
 fn values(entries: &ClusterEntries) -> Vec<u64> {
-    entries.all::<SampleEntry>().map(|(_, value)| value.0).collect()
+    entries.readable::<SampleEntry>().map(|(_, value)| value.0).collect()
 }
 
 fn awaiting(entries: &ClusterEntries) -> usize {

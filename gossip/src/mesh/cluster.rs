@@ -15,6 +15,7 @@ use crate::event::Output;
 use crate::hello::Introduction;
 use crate::peer::PeerName;
 use crate::record::Record;
+use crate::schema::Read;
 use crate::startup::{CatchUp, Evidence, Stage, Startup};
 
 impl Mesh {
@@ -102,7 +103,7 @@ impl Mesh {
 
     /// The cluster ID in a peer's record.
     fn cluster_of(&self, peer: PeerName) -> Option<ClusterId> {
-        self.record(peer)?.entries.get(&())
+        self.record(peer)?.entries.get(&()).readable()
     }
 
     /// Whether a peer's record, or its latest introduction, names another cluster than this router's.
@@ -137,5 +138,10 @@ impl Mesh {
 }
 
 fn stage_of(record: &Record) -> Stage {
-    record.entries.get(&()).unwrap_or_default()
+    match record.entries.get(&()) {
+        Read::Absent => Stage::New,
+        Read::Present(stage) => stage,
+        // The peer may know of a cluster, so it is no evidence that there is none.
+        Read::Unreadable => Stage::Joining,
+    }
 }

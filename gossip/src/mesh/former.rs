@@ -13,8 +13,6 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use serde::{Deserialize, Serialize};
-
 use super::Mesh;
 use crate::connections::SessionHandle;
 use crate::directory::Entry;
@@ -28,8 +26,9 @@ use crate::wire::{Gossip, Message};
 const SIZE_LIMIT: usize = 64 << 20;
 
 /// Marks a record that may lack something that a former record of its owner has.
-#[derive(Serialize, Deserialize)]
-struct Recovering;
+pub(super) struct Recovering;
+
+crate::empty_schema!(Recovering);
 
 impl RecordEntry for Recovering {
     const KIND: u16 = 0xff08;
@@ -37,7 +36,7 @@ impl RecordEntry for Recovering {
 }
 
 fn is_recovering(record: &Record) -> bool {
-    record.entries.get::<Recovering>(&()).is_some()
+    record.entries.contains::<Recovering>(&())
 }
 
 /// The records that a later run of their owner has replaced: for each peer the oldest that is needed, and the latest.

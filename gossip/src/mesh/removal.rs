@@ -78,7 +78,8 @@ impl Mesh {
             Entry::Removed(removal) => Some((entry.name(), removal.heir)),
             Entry::Record(_) => None,
         });
-        let decisions = self.cluster_entries.all::<Membership>().filter(|_| self.cluster_entries.has_ca());
+        let decisions =
+            self.cluster_entries.readable::<Membership>().filter(|_| self.cluster_entries.has_ca());
         let revoked = decisions.filter(|(_, membership)| *membership == Membership::Revoked);
         tombstones.chain(revoked.map(|(key, _)| PeerName::of_key(&key)).map(|peer| (peer, peer)))
     }

@@ -5,22 +5,32 @@
 
 use std::time::Instant;
 
-use serde::{Deserialize, Serialize};
-
 use super::Mesh;
 use crate::identity::Psk;
 use crate::peer::PeerName;
 use crate::record::Record;
 use crate::record_entries::RecordEntry;
+use crate::schema::{Read, Schema, Unreadable, messages as wire};
 
 /// One hash per secret, starting with the active one. The hashes cover the owner's public key, so they cannot be copied
 /// to another record. A router without a secret omits the entry.
-#[derive(Serialize, Deserialize)]
-struct SecretProofs(Vec<[u8; 32]>);
+pub(super) struct SecretProofs(pub(super) Vec<[u8; 32]>);
 
 impl RecordEntry for SecretProofs {
     const KIND: u16 = 0xff04;
     type Id = ();
+}
+
+impl Schema for SecretProofs {
+    type Wire = wire::SecretProofs;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { proofs: self.0.to_wire() }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Schema::from_wire(wire.proofs).map(Self)
+    }
 }
 
 fn proofs(psk: &Psk, owner: &Record) -> Vec<[u8; 32]> {
@@ -62,8 +72,11 @@ impl Mesh {
     /// Compares the secrets in a peer's record with this router's; `None` if there is no record.
     pub fn peer_secret(&self, peer: PeerName) -> Option<PeerSecret> {
         let record = self.record(peer)?;
-        let theirs =
-            record.entries.get(&()).map_or_else(|| proofs(&Psk::open(), record), |SecretProofs(all)| all);
+        let theirs = match record.entries.get(&()) {
+            Read::Absent => proofs(&Psk::open(), record),
+            Read::Present(SecretProofs(all)) => all,
+            Read::Unreadable => Vec::new(),
+        };
         Some(match proofs(self.psk(), record).iter().position(|ours| theirs.contains(ours)) {
             Some(0) => PeerSecret::Current,
             Some(_) => PeerSecret::Old,

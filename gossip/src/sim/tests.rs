@@ -70,7 +70,7 @@ fn set_value(sim: &mut Sim, at: NodeId, value: Option<u64>) {
 }
 
 fn value_at(sim: &Sim, at: NodeId) -> Option<u64> {
-    sim.mesh(at).cluster_entries().all::<SampleEntry>().next().map(|(_, entry)| entry.0)
+    sim.mesh(at).cluster_entries().readable::<SampleEntry>().next().map(|(_, entry)| entry.0)
 }
 
 /// Publishes another record entry.
@@ -81,30 +81,31 @@ fn publish(sim: &mut Sim, node: NodeId, id: u8) {
 fn knows_entry(sim: &Sim, at: NodeId, of: NodeId, id: u8) -> bool {
     sim.mesh(at)
         .record_entries(sim.name(of))
-        .is_some_and(|entries| entries.get::<SampleEntry>(&id.into()).is_some())
+        .is_some_and(|entries| entries.contains::<SampleEntry>(&id.into()))
 }
 
 /// A new feature needs only a new kind of record entry. The router in the middle does not know the kind `Rack`.
 #[test]
 fn a_new_kind_of_record_entry_travels_through_a_router_that_does_not_know_it() {
-    #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
-    struct Rack(String);
+    #[derive(Debug, PartialEq)]
+    struct Rack;
+    crate::empty_schema!(Rack);
     impl crate::RecordEntry for Rack {
         const KIND: u16 = 1000;
         type Id = ();
     }
     let mut sim = sim(1);
     let nodes = chain(&mut sim, 2);
-    let (first, rack) = (sim.name(0), Rack("B7".to_owned()));
+    let (first, rack) = (sim.name(0), Rack);
     sim.run_until(5 * SECOND, |sim| full(sim, &nodes)).unwrap();
     sim.act(0, |mesh, now| mesh.set(&(), Some(&rack), now));
     publish(&mut sim, 0, 1);
     sim.run_until(SECOND, |sim| knows_entry(sim, 1, 0, 1))
         .expect("it reads the record entries that it knows");
-    assert_eq!(sim.mesh(1).record_entries(first).unwrap().all::<SampleEntry>().count(), 1);
+    assert_eq!(sim.mesh(1).record_entries(first).unwrap().readable::<SampleEntry>().count(), 1);
 
     let third = sim.add(only_towards(&[1]));
-    let heard = |sim: &Sim| sim.mesh(third).record_entries(first)?.get::<Rack>(&());
+    let heard = |sim: &Sim| sim.mesh(third).record_entries(first)?.get::<Rack>(&()).readable();
     sim.run_until(20 * SECOND, |sim| heard(sim).as_ref() == Some(&rack)).expect("the third hears of it");
     sim.act(0, |mesh, now| mesh.set::<Rack>(&(), None, now));
     sim.run_until(20 * SECOND, |sim| heard(sim).is_none()).expect("and of its end");
@@ -217,7 +218,7 @@ fn a_killed_node_is_lost_everywhere_at_once_and_its_record_stays() {
     assert!(rest.iter().all(|node| {
         sim.mesh(*node)
             .records()
-            .all(|record| record.entries.all::<crate::record::NoSession>().next().is_none())
+            .all(|record| record.entries.readable::<crate::record::NoSession>().next().is_none())
     }));
 }
 

@@ -188,6 +188,8 @@ pub struct Peer {
     pub nickname: String,
     /// The name of the peer's site (data centre).
     pub site: String,
+    /// The version of Weft that the peer runs.
+    pub version: Option<String>,
     /// Whether this router currently has a path to the peer.
     pub reachable: bool,
     /// The number of hops on the path to the peer; 1 for a direct path.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 use weft_api::{DEFAULT_POLICY_SET, EntryState, Request, Response};
+use weft_gossip::schema::Read;
 use weft_gossip::{ClusterEntry, Membership, RecordEntry};
 use weft_router::containers::entries::Reservation;
 use weft_router::entries::name;
@@ -131,17 +132,17 @@ fn fetch(context: &Context<'_>) -> Result<(EntryState, Vec<Row>, bool), CliError
 
 /// Summarizes the value of an entry; `None` if this version cannot read it.
 fn summary(entry: &ClusterEntry) -> Option<String> {
-    if let Some((_, Some(PolicySet(json)))) = entry.read() {
+    if let Some((_, Read::Present(PolicySet(json)))) = entry.read() {
         let policies: Vec<weft_policy::Object> = serde_json::from_str(&json).ok()?;
         let names: Vec<String> = policies.into_iter().map(|policy| policy.name).collect();
         Some(names.join(", "))
-    } else if let Some((_, Some(Published { name, port }))) = entry.read() {
+    } else if let Some((_, Read::Present(Published { name, port }))) = entry.read() {
         Some(format!("{name}:{port}"))
-    } else if let Some((_, Some(Egress(address)))) = entry.read() {
+    } else if let Some((_, Read::Present(Egress(address)))) = entry.read() {
         Some(address.to_string())
-    } else if let Some((_, Some(Reservation { name, .. }))) = entry.read() {
+    } else if let Some((_, Read::Present(Reservation { name, .. }))) = entry.read() {
         Some(name)
-    } else if let Some((_, Some(Membership::Revoked))) = entry.read() {
+    } else if let Some((_, Read::Present(Membership::Revoked))) = entry.read() {
         Some("revoked".to_owned())
     } else {
         None

@@ -47,7 +47,7 @@ fn entry(
 ) -> Result<String, CliError> {
     if let Some(text) = router.filter(|router| Token::ClusterEntry.is_named(router)) {
         let signed = ClusterEntry::decode(&Token::ClusterEntry.read(text)?);
-        if signed.and_then(|signed| signed.read()?.1) != Some(membership) {
+        if signed.and_then(|signed| signed.read()?.1.readable()) != Some(membership) {
             return Err(CliError::Usage(
                 "the signed entry does not match this command; check whether it authorizes or revokes"
                     .to_owned(),

@@ -3,10 +3,10 @@
 use std::{fmt, net::Ipv4Addr, ops::RangeInclusive};
 
 use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 /// A non-empty, inclusive range of IPv4 addresses.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 pub struct Span {
     first: u32,
     last: u32,

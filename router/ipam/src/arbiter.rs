@@ -18,15 +18,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use serde::{Deserialize, Serialize};
 use weft_gossip::PeerName;
 
 /// A time in milliseconds since the Unix epoch, by the clock of one host.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Timestamp(pub u64);
 
 /// What uses an address.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Lessee {
     /// A container that is attached to the bridge.
     Container,
@@ -38,7 +37,7 @@ pub enum Lessee {
 }
 
 /// An address in use, as a router's record lists it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Lease {
     /// When the address was leased.
     pub since: Timestamp,

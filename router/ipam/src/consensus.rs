@@ -11,14 +11,14 @@
 //! a quorum has accepted: decided; the proposer publishes the ring
 //! ```
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use weft_gossip::{ClusterId, PeerName};
 
 /// The maximum number of peers with a share of the initial ring. Other peers request addresses on demand.
 pub(crate) const SHARE_LIMIT: usize = 256;
 
 /// A Paxos proposal number. No two proposers have the same ballot.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 pub struct Ballot {
     /// The round number, chosen higher than every round that the proposer had seen.
     pub round: u64,
@@ -27,7 +27,7 @@ pub struct Ballot {
 }
 
 /// The value to agree on: a new cluster, and the peers that share its initial ring.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Decree {
     /// The identity of the new cluster.
     pub cluster_id: ClusterId,
@@ -36,7 +36,7 @@ pub struct Decree {
 }
 
 /// What a voter has promised and accepted.
-#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize)]
 pub struct Vote {
     /// The highest ballot that the voter has promised. The voter accepts no proposal with a lower ballot.
     pub promised: Option<Ballot>,

@@ -5,13 +5,14 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
 use weft_gossip::{ClusterId, Mesh, PeerName, RecordEntries, RecordEntry};
+use weft_schema::Kind;
 
-use super::{address::Span, arbiter::Lease, consensus::Vote, ring::Segment};
+pub use super::consensus::{Ballot, Decree, Vote};
+use super::{address::Span, arbiter::Lease, ring::Segment};
 
 /// A summary of an allocator's state.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AllocatorSummary {
     /// The configured range. Routers with different ranges ignore each other.
     pub range: Ipv4Net,
@@ -26,7 +27,7 @@ pub struct AllocatorSummary {
 }
 
 /// The addresses that a query asks for.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Goal {
     /// Any addresses in a subnet.
     Within(Ipv4Net),
@@ -45,7 +46,7 @@ impl Goal {
 }
 
 /// A request for addresses from other owners. An owner grants it by publishing a segment owned by the requester.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Query {
     /// The requested addresses.
     pub goal: Goal,
@@ -57,34 +58,32 @@ pub struct Query {
 pub type QueryId = (PeerName, u64);
 
 /// An owner's answer that it has no addresses to grant for a query.
-#[derive(Serialize, Deserialize)]
 pub struct Denial;
 
-// The `KIND` numbers below share one number space with the record entry kinds in `weft_router::kind`.
 impl RecordEntry for AllocatorSummary {
-    const KIND: u16 = 6;
+    const KIND: u16 = Kind::AllocatorSummary as u16;
     type Id = ();
 }
 
 impl RecordEntry for Segment {
-    const KIND: u16 = 7;
+    const KIND: u16 = Kind::Segment as u16;
     /// The first address of the segment.
     type Id = u32;
 }
 
 impl RecordEntry for Query {
-    const KIND: u16 = 8;
+    const KIND: u16 = Kind::Query as u16;
     type Id = u64;
 }
 
 impl RecordEntry for Denial {
-    const KIND: u16 = 9;
+    const KIND: u16 = Kind::Denial as u16;
     type Id = QueryId;
 }
 
 // Leases are not among the `AllocatorEntries`: a router lists them without an allocator too, and before they are saved.
 impl RecordEntry for Lease {
-    const KIND: u16 = 32;
+    const KIND: u16 = Kind::Lease as u16;
     type Id = Ipv4Addr;
 }
 
@@ -102,15 +101,16 @@ pub struct AllocatorEntries {
 }
 
 impl AllocatorEntries {
-    /// Reads the entries from a router's record; `None` if the router has no allocator. Skips invalid segments.
+    /// Reads the entries from a router's record; `None` if the router has no allocator, or one whose summary is
+    /// unreadable, which is ignored like one with another range. Skips invalid segments.
     pub fn read(entries: &RecordEntries) -> Option<Self> {
-        let summary: AllocatorSummary = entries.get(&())?;
-        let segments = entries.all::<Segment>().map(|(_, segment)| segment);
+        let summary: AllocatorSummary = entries.get(&()).readable()?;
+        let segments = entries.readable::<Segment>().map(|(_, segment)| segment);
         let mut segments: Vec<_> =
             segments.filter(|segment| segment.is_valid(summary.range.into())).collect();
         segments.sort_by_key(|segment| segment.span);
-        let denials = entries.all::<Denial>().map(|(query, _)| query).collect();
-        Some(Self { summary, segments, queries: entries.all().collect(), denials })
+        let denials = entries.readable::<Denial>().map(|(query, _)| query).collect();
+        Some(Self { summary, segments, queries: entries.readable().collect(), denials })
     }
 
     /// Whether the difference from `other` is too small to gossip: only the number of free addresses differs, by at

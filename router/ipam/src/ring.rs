@@ -16,7 +16,7 @@
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use rangemap::RangeInclusiveMap;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use weft_gossip::PeerName;
 
 use super::address::Span;
@@ -25,7 +25,7 @@ use super::address::Span;
 const EPOCH_LIMIT: u32 = 1 << 30;
 
 /// The version of an assignment. Epochs are ordered by fence, then by grant, then by bid.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 pub struct Epoch {
     /// How many times the address was inherited from a departed peer.
     pub fence: u32,
@@ -53,7 +53,7 @@ impl Epoch {
 }
 
 /// The owner of an address, and the epoch in which it became the owner.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Assignment {
     /// The only peer that may lease the address to a container or grant it to another peer.
     pub owner: PeerName,
@@ -69,7 +69,7 @@ impl Assignment {
 }
 
 /// A span of addresses with the same assignment.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Segment {
     /// The addresses that the segment covers.
     pub span: Span,

@@ -94,6 +94,8 @@ codes! {
     // Peers and sites.
     /// Another router runs a version of Weft that has no protocol version in common with this one.
     VersionMismatch = "version-mismatch" [],
+    /// This router cannot read a cluster entry, or part of a peer's record, that a later version of Weft has written.
+    EntryUnreadable = "entry-unreadable" [],
     /// Another router answers, but has no cluster secret in common with this one.
     SecretMismatch = "secret-mismatch" [],
     /// The cluster's CA has not authorized this router or one that it dials, or has revoked it.

@@ -10,7 +10,6 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
 use weft_api::{AttachmentState, CniName, ContainerLabels, DOCKER_NETNS, PodName, best_name_first};
 use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{AttachedLink, ContainerPort, MacAddr, PortId};
@@ -96,7 +95,7 @@ pub struct Attachment {
 }
 
 /// The CNI options of a pod that persist across a router restart.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
     /// The name of the pod's CNI network.
     pub network: String,

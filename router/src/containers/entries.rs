@@ -4,17 +4,16 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
 use weft_api::ContainerLabels;
 use weft_fastpath::MacAddr;
 use weft_gossip::RecordEntry;
 use weft_ipam::arbiter::Timestamp;
+use weft_schema::Kind;
 
 use super::attachments::Pod;
-use crate::kind::Kind;
 
 /// The DNS names of one container, including the group if it has one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerNames(pub BTreeSet<String>);
 
 impl RecordEntry for ContainerNames {
@@ -23,7 +22,7 @@ impl RecordEntry for ContainerNames {
 }
 
 /// What policies select a container by, apart from its names. Kubernetes pods have no such entry.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct ContainerDetails {
     /// The id of the attachment.
     pub id: String,
@@ -38,7 +37,7 @@ impl RecordEntry for ContainerDetails {
 
 /// What a router needs, besides a container's names and labels, to know the container again after it has lost its
 /// state. There is no such entry while the container's identity is unknown.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct Naming {
     /// When the names and labels were set. Of two versions, the later one counts.
     pub at: Timestamp,
@@ -56,7 +55,7 @@ impl RecordEntry for Naming {
 }
 
 /// Marks a container that cannot serve. It is in no DNS answer and is no backend, but policies still select it.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct NotServing;
 
 impl RecordEntry for NotServing {
@@ -65,7 +64,7 @@ impl RecordEntry for NotServing {
 }
 
 /// Reserves an address for the next pod with the same name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reservation {
     /// See [`weft_api::PodAddresses::cluster`].
     pub cluster: String,

@@ -14,6 +14,7 @@ use weft_api::{
 };
 use weft_dns::Named;
 use weft_fastpath::MacAddr;
+use weft_gossip::schema::Read;
 use weft_gossip::{Mesh, PeerName};
 
 use super::Containers;
@@ -84,7 +85,7 @@ pub(crate) fn group<'a>(names: impl IntoIterator<Item = &'a String>) -> Option<&
 
 /// Returns the names that a router has published for one of its containers.
 pub(crate) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String> {
-    let names = mesh.record_entries(peer).and_then(|entries| entries.get::<ContainerNames>(&mac));
+    let names = mesh.record_entries(peer).and_then(|entries| entries.get::<ContainerNames>(&mac).readable());
     best_name_first(names.into_iter().flat_map(|names| names.0))
 }
 
@@ -212,21 +213,28 @@ fn listed(peer: PeerName, network: &Network) -> Vec<Listed> {
         network.forwarding.datapaths.peer(peer).is_some_and(|peer| peer.choice().datapath.is_none());
     // The entries of another router are untrusted input.
     let mut all: BTreeMap<MacAddr, (Option<ContainerDetails>, Names)> = BTreeMap::new();
-    for (mac, details) in entries.all::<ContainerDetails>() {
+    for (mac, details) in entries.readable::<ContainerDetails>() {
         all.entry(mac).or_default().0 = Some(details);
     }
-    for (mac, ContainerNames(names)) in entries.all() {
+    for (mac, ContainerNames(names)) in entries.readable() {
         all.entry(mac).or_default().1 =
             names.iter().take(NAMES_LIMIT).filter_map(|name| parse_full_name(name)).collect();
     }
     let container = |(mac, (details, names)): (MacAddr, (Option<ContainerDetails>, Names))| {
+        // Policies could select a container by the absence of labels or names that are only unreadable.
+        if details.is_none() && entries.contains::<ContainerDetails>(&mac) {
+            return None;
+        }
+        if names.is_empty() && matches!(entries.get::<ContainerNames>(&mac), Read::Unreadable) {
+            return None;
+        }
         let addresses = network.endpoint(peer, mac)?.addresses;
         let (id, labels) = details.map(|one| (one.id, selectable_labels(&one.labels))).unzip();
         Some(Listed {
             id,
             labels: labels.unwrap_or_default(),
             named: Named { names, addresses, unreachable },
-            can_serve: entries.get::<NotServing>(&mac).is_none(),
+            can_serve: !entries.contains::<NotServing>(&mac),
         })
     };
     all.into_iter().filter_map(container).collect()

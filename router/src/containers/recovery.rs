@@ -94,13 +94,13 @@ impl<'a> Former<'a> {
     /// Finds the container that had the same first address, leased at the same time.
     fn find(record: &'a RecordEntries, attachment: &Attachment) -> Option<Self> {
         let address = attachment.addresses.first()?.addr();
-        record.get::<Lease>(&address).filter(|lease| lease.since == attachment.since)?;
+        record.get::<Lease>(&address).readable().filter(|lease| lease.since == attachment.since)?;
         let is_same = |(_, naming): &(MacAddr, Naming)| {
             naming.addresses.first().is_some_and(|first| first.addr() == address)
         };
-        let by_mac = record.get(&attachment.mac).map(|naming| (attachment.mac, naming));
-        let (mac, naming) = by_mac.filter(is_same).or_else(|| record.all().find(is_same))?;
-        let listed = record.get::<ContainerNames>(&mac).into_iter().flat_map(|names| names.0);
+        let by_mac = record.get(&attachment.mac).readable().map(|naming| (attachment.mac, naming));
+        let (mac, naming) = by_mac.filter(is_same).or_else(|| record.readable().find(is_same))?;
+        let listed = record.get::<ContainerNames>(&mac).readable().into_iter().flat_map(|names| names.0);
         let names = names::checked(&Vec::from_iter(listed)).ok()?;
         Some(Self { record, mac, naming, names })
     }
@@ -116,7 +116,7 @@ impl<'a> Former<'a> {
     }
 
     fn restore_names(self, attachment: &mut Attachment) {
-        if let Some(details) = self.record.get::<ContainerDetails>(&self.mac) {
+        if let Some(details) = self.record.get::<ContainerDetails>(&self.mac).readable() {
             attachment.labels = selectable_labels(&details.labels);
         }
         attachment.names = self.names;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use weft_api::{FixedAddress, PodAddresses};
-use weft_gossip::{ClusterEntry, Mesh};
+use weft_gossip::{ClusterEntry, Mesh, RecordEntry};
 use weft_ipam::IpamError;
 
 use super::entries::Reservation;
@@ -64,8 +64,12 @@ impl Reservations {
     /// Reloads the reservations from the cluster entries, ignoring those outside the range.
     pub(crate) fn read(&mut self, mesh: &Mesh, addresses: &mut Addresses, now: Instant) {
         let (Some(range), Some(allocator)) = (self.range, &mut addresses.allocator) else { return };
-        self.all = mesh.cluster_entries().all().filter(|(address, _)| range.contains(address)).collect();
-        allocator.set_reserved(self.all.keys().copied(), now);
+        let entries = mesh.cluster_entries();
+        self.all = entries.readable().filter(|(address, _)| range.contains(address)).collect();
+        // An unreadable reservation keeps its address too.
+        let written = entries.of_kind(Reservation::KIND).filter(|entry| !entry.is_tombstone());
+        let reserved = written.filter_map(ClusterEntry::id::<Reservation>);
+        allocator.set_reserved(reserved.filter(|address| range.contains(address)), now);
     }
 
     /// Stores the pod list that `weft-kube` sends at least once a minute, and deletes expired reservations.

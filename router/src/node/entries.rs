@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_api::{ApiError, EntryState, ListedEntry, Response, Token, parse_full_name};
+use weft_gossip::schema::Read;
 use weft_gossip::{ClusterEntry, ClusterId, EntryError, Stage};
 
 use super::calls::{Attempt, Calls, Success};
@@ -24,7 +25,7 @@ impl Calls<'_> {
     pub(super) fn set_cluster_entries(&mut self, texts: &[String]) -> Attempt {
         let entries = decode(texts)?;
         if let [entry] = &entries[..]
-            && let Some((key, Some(membership))) = entry.read()
+            && let Some((key, Read::Present(membership))) = entry.read()
         {
             let decided = self.peers.decide_membership(entry, &key, membership, self.now)?;
             return Ok(self.save(decided));
@@ -35,10 +36,12 @@ impl Calls<'_> {
         for entry in &entries {
             self.peers.network.mesh.cluster_entries().check_signer(entry).map_err(refused)?;
             if let Some((id, set)) = entry.read::<PolicySet>() {
-                policies.insert(id, set);
+                policies.insert(id, set.into_result().map_err(|_| unreadable())?);
             } else if let Some(((address, _), to)) = entry.read::<Published>() {
+                let to = to.into_result().map_err(|_| unreadable())?;
                 lines.extend(self.check_vip(to.map(|to| (address.ip(), to.name)))?);
             } else if let Some(((name, _), egress)) = entry.read::<Egress>() {
+                let egress = egress.into_result().map_err(|_| unreadable())?;
                 lines.extend(self.check_vip(egress.map(|Egress(address)| (address, name)))?);
             } else {
                 return Err(unreadable().into());

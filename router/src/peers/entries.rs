@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use weft_fastpath::MacAddr;
-use weft_gossip::{Incarnation, PeerName, RecordEntry};
+use weft_gossip::{Incarnation, PeerName, Record, RecordEntry};
+use weft_schema::Kind;
 
 use super::datapath::Offer;
-use crate::kind::Kind;
 
 impl RecordEntry for Offer {
     const KIND: u16 = Kind::Offer as u16;
@@ -17,7 +16,7 @@ impl RecordEntry for Offer {
 }
 
 /// A container or another device behind a router.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Endpoint {
     /// The IP addresses of the endpoint.
     pub addresses: BTreeSet<IpAddr>,
@@ -35,7 +34,7 @@ impl RecordEntry for Endpoint {
 }
 
 /// The quality of the link between two gateways of different sites. Small changes are not published.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LinkQuality {
     /// The RTT in milliseconds.
     pub round_trip: u16,
@@ -49,7 +48,7 @@ impl RecordEntry for LinkQuality {
 }
 
 /// A record entry stating that the publishing router reaches a peer (the entry's key) only through relays.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct RelayedPeer;
 
 impl RecordEntry for RelayedPeer {
@@ -59,7 +58,7 @@ impl RecordEntry for RelayedPeer {
 
 /// The address from which the publishing host sends VXLAN to a peer (the entry's key). It is published only if the peer
 /// knows the host by another address. The kernel takes it from the routing table, and cannot set it per peer.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct VxlanSource(pub IpAddr);
 
 impl RecordEntry for VxlanSource {
@@ -68,7 +67,7 @@ impl RecordEntry for VxlanSource {
 }
 
 /// Other routers may remove the publishing router after it has been unreachable for this long.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct RemoveAfter(pub Duration);
 
 impl RecordEntry for RemoveAfter {
@@ -77,7 +76,7 @@ impl RecordEntry for RemoveAfter {
 }
 
 /// A vote to remove a peer (the entry's key) that the publishing router cannot reach.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemovalVote {
     /// Whether the publishing router proposes the removal, rather than supporting another router's proposal.
     pub is_proposal: bool,
@@ -92,8 +91,28 @@ impl RecordEntry for RemovalVote {
     type Id = PeerName;
 }
 
+/// The software that a router runs.
+#[derive(Debug)]
+pub struct Software {
+    /// The version of Weft, such as `0.1.0`.
+    pub version: String,
+}
+
+impl Software {
+    /// Returns the version in a record, cut and escaped for display.
+    pub(crate) fn version_of(record: &Record) -> Option<String> {
+        let software: Self = record.entries.get(&()).readable()?;
+        Some(format!("{:.32}", software.version).escape_debug().to_string())
+    }
+}
+
+impl RecordEntry for Software {
+    const KIND: u16 = Kind::Software as u16;
+    type Id = ();
+}
+
 /// How a router is run, so that its peers can name the right commands for it.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct HostInstallation(pub weft_api::Installation);
 
 impl RecordEntry for HostInstallation {

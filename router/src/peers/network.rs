@@ -18,6 +18,7 @@ pub(crate) mod refusals;
 mod secrets;
 pub(crate) mod status;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -69,6 +70,8 @@ pub(crate) struct Network {
     pub(crate) mesh: Mesh,
     pub(crate) joining: Joining,
     pub(crate) forwarding: Forwarding,
+    /// The kinds with unreadable entries in the record of each peer. They are looked for when problems are listed.
+    pub(crate) unreadable_kinds: BTreeMap<PeerName, OnceCell<BTreeSet<u16>>>,
     locator: Locator,
     cluster_changes: ClusterChanges,
     /// The peers that may have changed since [`Network::distribute`] was last called.
@@ -91,6 +94,7 @@ impl Network {
             settings,
             mesh,
             forwarding,
+            unreadable_kinds: BTreeMap::new(),
             cluster_changes: ClusterChanges::default(),
             changed: BTreeSet::new(),
             outputs: VecDeque::new(),
@@ -124,7 +128,7 @@ impl Network {
         let before = self.mesh.counters().ourselves;
         self.mesh.handle_input(input, now);
         // Ring bootstrap waits for dial targets to answer. Meanwhile, notify the allocator of every transport event.
-        let summary = self.mesh.own_record().entries.get::<AllocatorSummary>(&());
+        let summary = self.mesh.own_record().entries.get::<AllocatorSummary>(&()).readable();
         let awaits_targets = summary.is_some_and(|summary| !summary.awaited.is_empty());
         self.cluster_changes.targets |= awaits_targets || self.mesh.counters().ourselves != before;
     }
@@ -144,7 +148,7 @@ impl Network {
         // After the first sync, another record under our name can only come from a clone.
         let former =
             self.mesh.take_former_entries().filter(|_| self.mesh.startup().catch_up != CatchUp::Done);
-        self.cluster_changes.former_leases = former.map(|entries| entries.all().collect());
+        self.cluster_changes.former_leases = former.map(|entries| entries.readable().collect());
         self.cluster_changes.earlier_records = self.mesh.take_earlier_entries();
         self.locator.confirm_cached(&mut self.mesh, now);
         loop {
@@ -221,6 +225,7 @@ impl Network {
         if self.mesh.record(name).is_none() {
             return;
         }
+        self.unreadable_kinds.insert(name, OnceCell::new());
         self.forwarding.follow_record(name, &self.mesh, now);
         self.locator.arbitrate(name, &mut self.mesh, now);
         self.changed.insert(name);
@@ -251,7 +256,7 @@ impl Network {
     /// Returns the desired kernel state for a peer; `None` if the peer is gone or belongs to another cluster.
     fn remote(&self, peer: PeerName) -> Option<Remote> {
         let entries = &self.mesh.record(peer)?.entries;
-        let pinned = |mac| entries.get::<Endpoint>(&mac).filter(|endpoint| endpoint.is_pinned);
+        let pinned = |mac| entries.get::<Endpoint>(&mac).readable().filter(|endpoint| endpoint.is_pinned);
         let addresses = |mac| (mac, pinned(mac).unwrap_or_default().addresses);
         self.forwarding
             .datapaths
@@ -273,6 +278,7 @@ impl Network {
     /// Forgets a peer that was removed from the cluster.
     fn removed(&mut self, peer: PeerName, nickname: Option<&str>, now: Instant) {
         tracing::info!(%peer, nickname, "peer removed");
+        self.unreadable_kinds.remove(&peer);
         self.forwarding.forget(peer, &mut self.mesh, now);
         // A router that leaves by itself disconnects its containers.
         if !self.mesh.has_left_by_itself(peer) {
@@ -293,7 +299,7 @@ impl Network {
         // The kernel has no trace of an external lease, so only the peers can restore it if the state is lost.
         let listed = &self.mesh.own_record().entries;
         let mut external = leases.iter().filter(|(_, lease)| matches!(lease.lessee, Lessee::External(_)));
-        if external.any(|(address, _)| listed.get::<Lease>(address).is_none()) {
+        if external.any(|(address, _)| !listed.contains::<Lease>(address)) {
             self.mesh.expedite_record(now);
         }
         self.mesh.set_all(leases, now);
@@ -317,14 +323,14 @@ impl Network {
 
     /// Returns the endpoint that a peer announces for a MAC address; `None` unless that peer owns the address.
     pub(crate) fn endpoint(&self, peer: PeerName, mac: MacAddr) -> Option<Endpoint> {
-        let endpoint = self.mesh.record_entries(peer)?.get(&mac);
+        let endpoint = self.mesh.record_entries(peer)?.get(&mac).readable();
         endpoint.filter(|_| self.locator.locations.owner(mac) == Some(peer))
     }
 
     /// Returns all endpoints in the network, starting with the local ones.
     pub(crate) fn all_endpoints(&self) -> impl Iterator<Item = (PeerName, MacAddr, Endpoint)> {
         [self.mesh.own_record()].into_iter().chain(self.mesh.records()).flat_map(|record| {
-            let known = |mac: MacAddr| Some((record.name, mac, record.entries.get(&mac)?));
+            let known = |mac: MacAddr| Some((record.name, mac, record.entries.get(&mac).readable()?));
             self.locator.locations.behind(record.name).filter_map(known)
         })
     }
@@ -378,7 +384,7 @@ impl Network {
 
     /// Returns a router's host, for the commands of a remedy.
     pub(crate) fn host(&self, peer: PeerName) -> Host {
-        let entry = self.mesh.record_entries(peer).and_then(|entries| entries.get(&()));
+        let entry = self.mesh.record_entries(peer).and_then(|entries| entries.get(&()).readable());
         let installation = entry.map(|HostInstallation(installation)| installation).unwrap_or_default();
         Host { nickname: self.nickname(peer), installation }
     }

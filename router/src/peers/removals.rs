@@ -69,7 +69,7 @@ impl Removals {
     pub(crate) fn has_majority(&self, peer: PeerName, mesh: &Mesh, electorate: Electorate) -> bool {
         let Some(ours) = self.votes.get(&peer).filter(|ours| ours.is_proposal) else { return false };
         let reachable = mesh.records().filter(|record| mesh.reaches(record.name));
-        let votes = reachable.filter_map(|record| record.entries.get::<RemovalVote>(&peer));
+        let votes = reachable.filter_map(|record| record.entries.get::<RemovalVote>(&peer).readable());
         let agreeing =
             votes.filter(|vote| vote.incarnation == ours.incarnation && vote.silence >= ours.silence);
         is_majority(1 + agreeing.count(), electorate.size)
@@ -134,13 +134,13 @@ impl Removals {
             return;
         };
         if mesh.reaches(peer) {
-            let proposals = record.entries.all::<RemovalVote>().filter(|(_, vote)| vote.is_proposal);
+            let proposals = record.entries.readable::<RemovalVote>().filter(|(_, vote)| vote.is_proposal);
             let proposals: Vec<_> = proposals.map(|(lost, vote)| (lost, vote.silence)).collect();
             for (lost, _) in proposals.iter().filter(|proposal| !before.contains(proposal)) {
                 mesh.verify(*lost, now); // It may have died a moment ago.
             }
             self.proposals.extend((!proposals.is_empty()).then_some((peer, proposals)));
-        } else if let Some(RemoveAfter(after)) = record.entries.get(&()) {
+        } else if let Some(RemoveAfter(after)) = record.entries.get(&()).readable() {
             let expiry = now.checked_add(after.saturating_sub(mesh.silent_for(peer, now)));
             self.removable.extend(expiry.map(|at| (peer, (after, at))));
         }

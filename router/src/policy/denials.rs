@@ -80,7 +80,7 @@ impl Denials {
     pub(crate) fn all(&self, network: &Network) -> Vec<DeniedConnection> {
         let mut all: Vec<DeniedConnection> = self.kept.iter().map(|(_, denied)| denied.clone()).collect();
         for record in network.mesh.records() {
-            let gossiped = record.entries.all::<Denied>().take(GOSSIPED);
+            let gossiped = record.entries.readable::<Denied>().take(GOSSIPED);
             all.extend(
                 gossiped
                     .map(|(_, Denied(denied))| DeniedConnection { host: record.nickname.clone(), ..denied }),

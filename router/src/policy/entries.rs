@@ -1,17 +1,16 @@
 //! The cluster entry that holds a set of policies, and the record entries about their enforcement.
 
-use serde::{Deserialize, Serialize};
 use weft_api::{DEFAULT_POLICY_SET, DeniedConnection};
+use weft_gossip::schema::{Schema, Unreadable};
 use weft_gossip::{Record, RecordEntry};
 use weft_policy::namespace_of;
-
-use crate::kind::Kind;
+use weft_schema::{Kind, record as wire};
 
 /// Network policies that are replaced together: a list of [`weft_policy::Object`] as JSON.
 ///
 /// A named set is one entry, because each `weft policy apply --name` defines all of it. The files of the default set add
 /// up, so each of its policies is an entry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicySet(pub String);
 
 impl PolicySet {
@@ -36,7 +35,7 @@ impl RecordEntry for PolicySet {
 pub type PolicyHash = u64;
 
 /// The policy sets that a router has, and those that its kernel enforces.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PolicyState {
     /// The router's sets; `None` while it does not know those of the cluster.
     pub known: Option<PolicyHash>,
@@ -47,7 +46,7 @@ pub struct PolicyState {
 
 impl PolicyState {
     pub(super) fn of(record: &Record) -> Self {
-        record.entries.get(&()).unwrap_or_default()
+        record.entries.get(&()).readable().unwrap_or_default()
     }
 }
 
@@ -57,11 +56,50 @@ impl RecordEntry for PolicyState {
 }
 
 /// A connection that policies have recently denied on a host.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct Denied(pub DeniedConnection);
 
 impl RecordEntry for Denied {
-    const KIND: u16 = Kind::Refused as u16;
+    const KIND: u16 = Kind::Denied as u16;
     /// A sequence number.
     type Id = u64;
+}
+
+impl Schema for PolicySet {
+    type Wire = wire::PolicySet;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { json: self.0.clone() }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self(wire.json))
+    }
+}
+
+impl Schema for PolicyState {
+    type Wire = wire::PolicyState;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { known: self.known, enforced: self.enforced }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self { known: wire.known, enforced: wire.enforced })
+    }
+}
+
+impl Schema for Denied {
+    type Wire = wire::Denied;
+
+    fn to_wire(&self) -> Self::Wire {
+        let DeniedConnection { time, from, to, port, from_port, policy, direction, host } = self.0.clone();
+        Self::Wire { time, from, to, port, from_port: from_port.to_wire(), policy, direction, host }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let wire::Denied { time, from, to, port, from_port, policy, direction, host, .. } = wire;
+        let from_port = Schema::from_wire(from_port)?;
+        Ok(Self(DeniedConnection { time, from, to, port, from_port, policy, direction, host }))
+    }
 }

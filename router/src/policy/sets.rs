@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use blake2::{Blake2s256, Digest as _};
 use weft_api::{ApiError, Code, ContainerLabels, DEFAULT_POLICY_SET, Problem, container_name, split_name};
+use weft_gossip::schema::Read;
 use weft_gossip::{ClusterEntries, ClusterEntry, RecordEntry as _};
 use weft_policy::{Kind, Object, Objects, Pod, Policies, is_namespace, namespace_of};
 
@@ -53,15 +54,17 @@ impl PolicySets {
             let id = entry.id::<PolicySet>().unwrap_or_default();
             let mut version = before.remove(&id);
             let error = match entry.read::<PolicySet>() {
-                Some((_, Some(set))) if version.as_ref().is_some_and(|(old, _)| *old == set) => None,
-                Some((_, Some(set))) => match readable(&id, &set) {
+                Some((_, Read::Present(set))) if version.as_ref().is_some_and(|(old, _)| *old == set) => None,
+                Some((_, Read::Present(set))) => match readable(&id, &set) {
                     Ok(objects) => {
                         version = Some((set, objects));
                         None
                     }
                     Err(error) => Some(error.message),
                 },
-                Some((_, None)) | None => Some("its encoding is unknown".to_owned()),
+                Some((_, Read::Absent | Read::Unreadable)) | None => {
+                    Some("its encoding is unknown".to_owned())
+                }
             };
             if let Some(error) = error {
                 tracing::error!(id, error, "cannot read a network policy");

@@ -34,11 +34,16 @@ impl Advertisements {
     pub(super) fn read(&mut self, peer: PeerName, mesh: &Mesh) -> bool {
         let (own, is_ours) = (mesh.own_record(), peer == mesh.name());
         let advert = if is_ours { Some(own) } else { mesh.record(peer) }.map(|record| Advertisement {
-            candidates: record.entries.all().collect(),
-            inquiries: record.entries.all().map(|(address, Inquiry)| address).take(INQUIRY_LIMIT).collect(),
+            candidates: record.entries.readable().collect(),
+            inquiries: record
+                .entries
+                .readable()
+                .map(|(address, Inquiry)| address)
+                .take(INQUIRY_LIMIT)
+                .collect(),
             egress_users: record
                 .entries
-                .all()
+                .readable()
                 .map(|(address, EgressUsers(users))| (address, users))
                 .collect(),
             is_ours,

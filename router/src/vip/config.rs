@@ -24,9 +24,13 @@ pub(super) struct VipConfig {
 
 impl VipConfig {
     pub(super) fn new(cluster_entries: &ClusterEntries, kubernetes: Vips) -> Self {
-        let egress = cluster_entries.all().map(|((name, _), Egress(address))| (name, address)).collect();
-        let mut config =
-            Self { ingress: cluster_entries.all().collect(), egress, kubernetes, addresses: BTreeSet::new() };
+        let egress = cluster_entries.readable().map(|((name, _), Egress(address))| (name, address)).collect();
+        let mut config = Self {
+            ingress: cluster_entries.readable().collect(),
+            egress,
+            kubernetes,
+            addresses: BTreeSet::new(),
+        };
         let services = config.kubernetes.services.iter().map(|service| service.address);
         config.addresses = config.published().chain(config.egress_addresses()).chain(services).collect();
         config

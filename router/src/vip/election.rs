@@ -18,14 +18,13 @@ mod quorum;
 #[cfg(test)]
 mod tests;
 
-use serde::{Deserialize, Serialize};
 use weft_fastpath::MacAddr;
 
 pub use elector::{Action, Elector};
 pub use quorum::Quorum;
 
 /// What a host in a VIP's subnet gossips about that VIP.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     /// The MAC address of the host's NIC in the VIP's subnet.
     pub mac: MacAddr,
@@ -36,7 +35,7 @@ pub struct Candidate {
 }
 
 /// The election state of a candidate.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CandidateState {
     /// The candidate cannot own the VIP, for the given reason.
     Ineligible(String),

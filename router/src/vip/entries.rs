@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use serde::{Deserialize, Serialize};
+use weft_fastpath::MacAddr;
 use weft_fastpath::nat::Protocol;
 use weft_gossip::RecordEntry;
+use weft_gossip::schema::{Schema, Unreadable};
+use weft_schema::{Kind, record as wire};
 
-use super::election::Candidate;
-use crate::kind::Kind;
+use super::election::{Candidate, CandidateState};
 
 /// Forwards a port of a VIP to the containers with a given name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Published {
     /// The full name of the backend containers.
     pub name: String,
@@ -25,7 +26,7 @@ impl RecordEntry for Published {
 }
 
 /// The VIP that the containers with a given name use as their source address for external traffic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Egress(pub IpAddr);
 
 impl RecordEntry for Egress {
@@ -40,7 +41,7 @@ impl RecordEntry for Candidate {
 }
 
 /// Asks the hosts in an address's subnet to probe whether it is in use.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct Inquiry;
 
 impl RecordEntry for Inquiry {
@@ -49,10 +50,74 @@ impl RecordEntry for Inquiry {
 }
 
 /// The addresses of a router's containers that use one egress VIP.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct EgressUsers(pub BTreeSet<IpAddr>);
 
 impl RecordEntry for EgressUsers {
     const KIND: u16 = Kind::EgressUsers as u16;
     type Id = IpAddr;
+}
+
+weft_gossip::empty_schema!(Inquiry);
+
+impl Schema for Published {
+    type Wire = wire::Published;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { name: self.name.clone(), port: self.port.to_wire() }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self { name: wire.name, port: Schema::from_wire(wire.port)? })
+    }
+}
+
+impl Schema for Egress {
+    type Wire = wire::Egress;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { address: self.0.to_wire() }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Schema::from_wire(wire.address).map(Self)
+    }
+}
+
+impl Schema for EgressUsers {
+    type Wire = wire::EgressUsers;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { addresses: self.0.to_wire() }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Schema::from_wire(wire.addresses).map(Self)
+    }
+}
+
+impl Schema for Candidate {
+    type Wire = wire::Candidate;
+
+    fn to_wire(&self) -> Self::Wire {
+        let state = match &self.state {
+            CandidateState::Ineligible(why) => wire::CandidateState::Ineligible(why.clone()),
+            CandidateState::Probing => wire::CandidateState::Probing(()),
+            CandidateState::Silent => wire::CandidateState::Silent(()),
+            CandidateState::InUse(mac) => wire::CandidateState::InUse(mac.octets().to_wire()),
+            CandidateState::Owner(term) => wire::CandidateState::Owner(*term),
+        };
+        Self::Wire { mac: self.mac.octets().to_wire(), state: Some(state), has_container: self.has_container }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let state = match wire.state.ok_or(Unreadable)? {
+            wire::CandidateState::Ineligible(why) => CandidateState::Ineligible(why),
+            wire::CandidateState::Probing(()) => CandidateState::Probing,
+            wire::CandidateState::Silent(()) => CandidateState::Silent,
+            wire::CandidateState::InUse(mac) => CandidateState::InUse(MacAddr::new(Schema::from_wire(mac)?)),
+            wire::CandidateState::Owner(term) => CandidateState::Owner(term),
+        };
+        Ok(Self { mac: MacAddr::new(Schema::from_wire(wire.mac)?), state, has_container: wire.has_container })
+    }
 }

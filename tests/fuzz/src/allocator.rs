@@ -1,12 +1,11 @@
 //! Fuzzes an IPAM allocator with arbitrary input from its peers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use weft_gossip::{CatchUp, PeerName, RecordEntries, Startup, codec};
-use weft_ipam::published::{AllocatorSummary, Query, QueryId};
-use weft_ipam::ring::Segment;
+use weft_ipam::published::Denial;
 use weft_ipam::{Allocator, AllocatorConfig, AllocatorEntries, Member};
 
 use super::decoders::parts;
@@ -14,20 +13,19 @@ use super::decoders::parts;
 /// The most steps that an allocator may need to settle.
 const STEPS: usize = 100;
 
-/// All record entries of an allocator as one value.
-type Encoded = (AllocatorSummary, Vec<Segment>, BTreeMap<u64, Query>, BTreeSet<QueryId>);
-
+/// Encodes the entries of an allocator as the map of a record.
 fn encode(said: AllocatorEntries) -> Vec<u8> {
-    codec::encode::<Encoded>(&(said.summary, said.segments, said.queries, said.denials))
+    let mut entries = RecordEntries::default();
+    entries.set(&(), Some(&said.summary));
+    entries.set_all(said.segments.into_iter().map(|segment| (segment.span.first(), segment)));
+    entries.set_all(said.queries);
+    entries.set_all(said.denials.into_iter().map(|query| (query, Denial)));
+    codec::encode(&entries)
 }
 
 /// Decodes a peer's entries, with the validation that a router applies.
 pub(super) fn decode(bytes: &[u8]) -> Option<AllocatorEntries> {
-    let (summary, segments, queries, denials) = codec::decode::<Encoded, { 64 << 10 }>(bytes).ok()?;
-    let mut entries = RecordEntries::default();
-    entries.set(&(), Some(&summary));
-    entries.set_all((0..).zip(segments));
-    Some(AllocatorEntries { queries, denials, ..AllocatorEntries::read(&entries)? })
+    AllocatorEntries::read(&codec::decode::<_, { 64 << 10 }>(bytes).ok()?)
 }
 
 fn name(peer: u8) -> PeerName {

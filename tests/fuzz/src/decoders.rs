@@ -1,23 +1,29 @@
 //! Fuzzes stateless decoders: any input gives a value or an error, and a value must survive a round trip.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
 use weft_api::{Attach, Request};
 use weft_dns::{Named, Reply, Transport, Zone};
-use weft_gossip::PeerName;
-use weft_gossip::{codec, fuzz as gossip};
+use weft_gossip::golden::Golden;
+use weft_gossip::{PeerName, RawEntry, fuzz as gossip};
+use weft_router::entries::kinds::reencode;
 use weft_router::peers::Launch;
-use weft_router::peers::datapath::Offer;
 use weft_router::store::State;
 use weft_router::store::io::{Store, StoreError};
-use weft_sleeve::suite::Suites;
 
-/// The datapath offer in a router's record.
-pub(super) fn offer(bytes: &[u8]) {
-    let decode = |bytes: &[u8]| codec::decode::<Offer, { 64 << 10 }>(bytes).ok();
-    if let Some(offer) = decode(bytes) {
-        assert_eq!(decode(&codec::encode(&offer)), Some(offer), "an offer reads otherwise");
+/// An entry of any kind. The input is the kind in two bytes, the length of the ID in one, the ID and the value.
+pub(super) fn entry(bytes: &[u8]) {
+    let Some(([high, low, length], rest)) = bytes.split_first_chunk() else { return };
+    let Some((id, value)) = rest.split_at_checked(usize::from(*length)) else { return };
+    let entry = RawEntry { kind: u16::from_be_bytes([*high, *low]), id, value };
+    if let Some(Ok(value)) = reencode(entry) {
+        assert_eq!(
+            reencode(RawEntry { value: &value, ..entry }),
+            Some(Ok(value.clone())),
+            "an entry reads otherwise"
+        );
     }
 }
 
@@ -133,32 +139,22 @@ pub(super) fn conversations() -> Vec<Vec<u8>> {
     each
 }
 
-pub(super) fn offers() -> Vec<Vec<u8>> {
-    use weft_router::peers::datapath::{Fastpath, Plaintext};
-    let subnet = "10.0.0.0/8".parse().expect("a subnet");
-    let plaintext = Plaintext::Everywhere;
-    let nic = Some(weft_fastpath::MacAddr::new([2, 0, 0, 0, 0, 7]));
-    let suites = Suites::accepted(true);
-    let offers = [
-        Offer { sleeve: Some(6783), fastpath: Fastpath::Port(6784), vni: 1, plaintext, native: nic, suites },
-        Offer {
-            sleeve: None,
-            fastpath: Fastpath::SwitchedOff,
-            vni: 1,
-            plaintext: Plaintext::Within(vec![subnet]),
-            native: None,
-            suites,
-        },
-        Offer {
-            sleeve: Some(1),
-            fastpath: Fastpath::Impossible("no VXLAN".into()),
-            vni: 1,
-            plaintext: Plaintext::Within(Vec::new()),
-            native: None,
-            suites,
-        },
-    ];
-    offers.iter().map(codec::encode).collect()
+pub(super) fn golden() -> [Golden; 2] {
+    [
+        Golden::parse(include_str!("../../golden/0.1/entries/router.txt")),
+        Golden::parse(include_str!("../../golden/0.1/entries/mesh.txt")),
+    ]
+}
+
+/// Seeds: a golden entry of each kind that has fields.
+pub(super) fn entries() -> Vec<Vec<u8>> {
+    let files = golden();
+    let seed = |entry: RawEntry<'_>| {
+        let length = u8::try_from(entry.id.len()).expect("a short ID");
+        (entry.kind, [&entry.kind.to_be_bytes()[..], &[length], entry.id, entry.value].concat())
+    };
+    let with_fields = files.iter().flat_map(Golden::entries).filter(|entry| !entry.value.is_empty());
+    with_fields.map(seed).collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
 pub(super) fn requests() -> Vec<Vec<u8>> {

@@ -24,7 +24,7 @@ pub const TARGETS: &[Target] = &[
     ("session", gossip::session, decoders::strangers),
     ("insider", |bytes| gossip::insider(bytes, start()), decoders::conversations),
     ("allocator", allocator::drive, allocator::conversations),
-    ("offer", decoders::offer, decoders::offers),
+    ("entry", decoders::entry, decoders::entries),
     ("handshake", frames::handshake, frames::greetings),
     ("sleeve", frames::sleeve, frames::datagrams),
     ("dataplane", frames::dataplane, frames::traffic),

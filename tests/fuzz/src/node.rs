@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use weft_api::Request;
 use weft_fastpath::ProbeEvent;
 use weft_fastpath::{BridgeName, Component, MacAddr, Nic};
+use weft_gossip::golden::Golden;
 use weft_gossip::{
     BootId, Connected, ConnectionId, Entropy, Identity, Incarnation, Input, Mesh, MeshConfig,
-    Output as Wants, Psk, RecordEntry, Target, codec,
+    Output as Wants, Psk, RecordEntry, Target, schema,
 };
 use weft_ipam::AllocatorConfig;
 use weft_router::api::CallId;
@@ -299,7 +300,7 @@ impl World {
 
     /// The peer publishes the record entry that `bytes` encode, or withdraws it if they do not decode.
     fn tell<F: RecordEntry>(&mut self, id: &F::Id, bytes: &[u8]) {
-        self.peer.set(id, codec::decode::<F, { 64 << 10 }>(bytes).ok().as_ref(), self.now);
+        self.peer.set(id, schema::decode::<F>(bytes, 64 << 10).ok().as_ref(), self.now);
         self.peer.handle_timeout(self.now);
     }
 
@@ -412,8 +413,9 @@ pub(super) fn lives() -> Vec<Vec<u8>> {
     lives.push(super::join(calls.iter().flat_map(|call| [call.clone(), say(14, &[20])])));
     let letters = super::allocator::messages().into_iter().take(20);
     lives.push(super::join(letters.map(|letter| say(5, &letter))));
-    let offers = super::decoders::offers().into_iter().flat_map(|offer| [say(2, &offer), say(14, &[9])]);
-    lives.push(super::join(offers));
+    let golden = super::decoders::golden();
+    let offers = golden.iter().flat_map(Golden::entries).filter(|entry| entry.kind == datapath::Offer::KIND);
+    lives.push(super::join(offers.flat_map(|offer| [say(2, offer.value), say(14, &[9])])));
     let moves = (0..8).flat_map(|byte| [say(3, &[byte << 4 | 1, byte << 4 | 2]), say(14, &[9])]);
     lives.push(super::join(moves));
     let greetings =

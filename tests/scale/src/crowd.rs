@@ -97,7 +97,7 @@ pub(super) async fn router(count: usize) -> Result<()> {
     peers.wait()?;
     println!(
         "{count} peers with {} endpoints: joined in {:.1} s; a change was written after {written} µs ({} µs of CPU time) and reached the last peer after {} µs; {} MB in use, {} MB resident",
-        mesh.records().map(|record| record.entries.all::<SampleEntry>().count()).sum::<usize>(),
+        mesh.records().map(|record| record.entries.readable::<SampleEntry>().count()).sum::<usize>(),
         joined.as_secs_f64(),
         worked.as_micros(),
         last.saturating_sub(published),

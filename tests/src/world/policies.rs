@@ -246,5 +246,5 @@ fn isolate(containers: &BTreeSet<usize>) -> PolicySet {
 fn saved_sets(disk: &[u8]) -> Vec<String> {
     let entries = State::decode(disk).map(|state| state.cluster_entries).unwrap_or_default();
     let sets = entries.iter().filter_map(ClusterEntry::read::<PolicySet>);
-    sets.filter_map(|(name, set)| set.map(|_| name)).collect()
+    sets.filter_map(|(name, set)| set.readable().map(|_| name)).collect()
 }

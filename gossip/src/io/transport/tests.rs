@@ -129,8 +129,19 @@ async fn any<F: Future + Unpin>(mut futures: Vec<F>) {
     .await;
 }
 
-#[derive(serde::Serialize, serde::Deserialize)]
-struct Filler(crate::codec::Blob);
+struct Filler(Vec<u8>);
+
+impl crate::schema::Schema for Filler {
+    type Wire = Vec<u8>;
+
+    fn to_wire(&self) -> Vec<u8> {
+        self.0.clone()
+    }
+
+    fn from_wire(wire: Vec<u8>) -> Result<Self, crate::schema::Unreadable> {
+        Ok(Self(wire))
+    }
+}
 
 impl crate::RecordEntry for Filler {
     const KIND: u16 = 1;
@@ -140,7 +151,7 @@ impl crate::RecordEntry for Filler {
 
 /// Publishes a cluster entry of this length at one router, and waits until another has it.
 async fn talk(routers: &mut [Router], from: usize, to: usize, length: usize) {
-    let entry = crate::ClusterEntry::new(&(), Some(&Filler(crate::codec::Blob(vec![7; length]))), 0);
+    let entry = crate::ClusterEntry::new(&(), Some(&Filler(vec![7; length])), 0);
     routers[from].mesh.set_cluster_entry(entry.clone(), now()).unwrap();
     routers[from].drain();
     until(routers, |all| all[to].mesh.cluster_entries().is_in_effect(&entry)).await;

@@ -14,7 +14,11 @@ fn restart(sim: &mut Sim, node: NodeId, lacks_entries: bool) -> Vec<u64> {
     sim.act(node, |mesh, now| mesh.set_recovering(lacks_entries, now));
     sim.run_for(Duration::from_secs(10));
     let earlier = sim.act(node, |mesh, _| mesh.take_earlier_entries());
-    earlier.iter().filter_map(|entries| entries.get::<SampleEntry>(&1)).map(|sample| sample.0).collect()
+    earlier
+        .iter()
+        .filter_map(|entries| entries.get::<SampleEntry>(&1).readable())
+        .map(|sample| sample.0)
+        .collect()
 }
 
 #[test]

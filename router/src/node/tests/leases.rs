@@ -12,7 +12,7 @@ fn restarted(bench: &Bench) -> Bench {
 }
 
 fn listed(bench: &Bench) -> LeaseList {
-    bench.node.peers.network.mesh.own_record().entries.all().collect()
+    bench.node.peers.network.mesh.own_record().entries.readable().collect()
 }
 
 fn allocate(bench: &mut Bench, id: &str) -> Ipv4Addr {

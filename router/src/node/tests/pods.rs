@@ -448,7 +448,7 @@ fn a_reservation_ends_after_a_day_without_a_pod() {
                 .network
                 .mesh
                 .cluster_entries()
-                .all::<crate::containers::entries::Reservation>()
+                .readable::<crate::containers::entries::Reservation>()
                 .count(),
             left
         );

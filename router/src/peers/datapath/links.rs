@@ -53,7 +53,7 @@ impl SiteLinks {
         now: Instant,
     ) -> bool {
         let quality = self.own.entry(to).or_default().follow(round_trip, loss, now);
-        let is_change = mesh.own_record().entries.get(&to) != Some(quality);
+        let is_change = mesh.own_record().entries.get(&to).readable() != Some(quality);
         if is_change {
             mesh.set(&to, Some(&quality), now);
         }
@@ -154,7 +154,7 @@ impl BadLinks {
         let mut between_sites: BTreeMap<[&str; 2], BTreeMap<[PeerName; 2], LinkQuality>> = BTreeMap::new();
         for (one, here) in &sites {
             for (two, reported) in
-                mesh.record_entries(*one).into_iter().flat_map(|entries| entries.all::<LinkQuality>())
+                mesh.record_entries(*one).into_iter().flat_map(|entries| entries.readable::<LinkQuality>())
             {
                 let Some(there) = sites.get(&two).filter(|_| mesh.connected(*one, two)) else { continue };
                 let quality =
@@ -222,7 +222,7 @@ fn through_relays(
     usable: impl Fn(PeerName, PeerName) -> bool,
 ) -> Vec<Path> {
     let sends =
-        |from, to| mesh.record_entries(from).is_some_and(|entries| entries.get::<RelayedPeer>(&to).is_none());
+        |from, to| mesh.record_entries(from).is_some_and(|entries| !entries.contains::<RelayedPeer>(&to));
     let usable = |one, two| sends(one, two) && sends(two, one) && usable(one, two);
     let mut found: Vec<_> = mesh.relay_paths(to, avoid.clone(), usable).take(RELAY_PATHS).collect();
     if let [only] = found.as_slice() {

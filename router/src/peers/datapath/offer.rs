@@ -1,15 +1,16 @@
 //! A router's offer: the datapaths on which it accepts frames, and the subnets with which it allows plaintext.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use weft_fastpath::MacAddr;
 use weft_sleeve::suite::Suites;
 
 /// The record entry that lists the datapaths on which a router accepts frames.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Offer {
     /// The router's UDP port for sleeve; `None` with `--no-sleeve`.
     pub sleeve: Option<u16>,
@@ -23,10 +24,12 @@ pub struct Offer {
     pub native: Option<MacAddr>,
     /// The cipher suites that the router accepts for sleeve (`--cipher`).
     pub suites: Suites,
+    /// The versions of the sleeve protocol that the router speaks.
+    pub sleeve_versions: RangeInclusive<u8>,
 }
 
 /// Whether a router's kernel can receive VXLAN.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum Fastpath {
     /// The kernel receives VXLAN on this UDP port.
     Port(u16),
@@ -37,7 +40,7 @@ pub enum Fastpath {
 }
 
 /// The underlay addresses with which a router exchanges unencrypted frames.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum Plaintext {
     /// Plaintext is allowed with every address, because no cluster secret is set.
     Everywhere,

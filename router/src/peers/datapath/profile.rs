@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use weft_fastpath::{MacAddr, Nic};
+use weft_gossip::schema::Read;
 use weft_gossip::{Connected, Mesh, PeerName, PeerSecret, Record, TransportKind};
 use weft_sleeve::route::Source;
 use weft_sleeve::suite::{Suite, Suites};
@@ -39,7 +40,7 @@ pub struct Profile {
     pub our_address: Option<IpAddr>,
     /// The source address of this host's route to the peer; `None` until it has been looked up.
     pub our_source: Option<IpAddr>,
-    /// The datapaths that the peer offers; `None` if its record has no offer that this version can decode.
+    /// The datapaths that the peer offers; `None` until its record has had a readable offer.
     pub offer: Option<Offer>,
 }
 
@@ -72,6 +73,7 @@ impl Profiles {
         let other_site = record.site != self.site;
         let advertised: Vec<IpAddr> = record.addresses().iter().map(SocketAddr::ip).collect();
         let in_session = mesh.session_address(record.name).map(|address| address.ip().to_canonical());
+        let last_offer = before.and_then(|before| before.offer.as_ref());
         let before =
             before.filter(|before| before.other_site == other_site).and_then(|before| before.address);
         let address = if !other_site {
@@ -83,8 +85,13 @@ impl Profiles {
         } else {
             None
         };
-        let (offer, other_cluster) =
-            (record.entries.get::<Offer>(&()), mesh.is_of_other_cluster(record.name));
+        let offer = match record.entries.get::<Offer>(&()) {
+            Read::Absent => None,
+            Read::Present(offer) => Some(offer),
+            // The probes and heartbeats tell whether the last known offer still holds.
+            Read::Unreadable => last_offer.cloned(),
+        };
+        let other_cluster = mesh.is_of_other_cluster(record.name);
         let other_secret = mesh.peer_secret(record.name) == Some(PeerSecret::Different);
         // Sleeve datagrams use the same port as QUIC, so that they pass through the same NAT mapping.
         let offered =
@@ -102,7 +109,7 @@ impl Profiles {
             other_cluster,
             other_secret,
             confirmed,
-            source: record.entries.get(&mesh.name()).map(|VxlanSource(source)| source),
+            source: record.entries.get(&mesh.name()).readable().map(|VxlanSource(source)| source),
             our_address: self.session_address(record.name).or(our_source),
             our_source,
             offer,
@@ -199,7 +206,7 @@ impl LocalHost {
         let plaintext = self.config.plaintext.clone();
         let native = self.native.as_ref().and_then(|nic| Some(nic.as_ref().ok()?.mac));
         let DatapathConfig { sleeve, vni, suites, .. } = self.config;
-        Offer { sleeve, fastpath, vni, plaintext, native, suites }
+        Offer { sleeve, fastpath, vni, plaintext, native, suites, sleeve_versions: weft_sleeve::VERSIONS }
     }
 
     /// Returns the datapaths that may be used to reach a peer.
@@ -261,6 +268,9 @@ impl LocalHost {
         self.config.sleeve.ok_or(Reason::SleeveOffHere)?;
         let offer = peer.offer.as_ref().ok_or(Reason::NoOffer)?;
         offer.sleeve.ok_or(Reason::SleeveOffThere)?;
+        if !weft_sleeve::VERSIONS.into_iter().any(|version| offer.sleeve_versions.contains(&version)) {
+            return Err(Reason::NoCommonSleeveVersion);
+        }
         let (here, there) = (self.config.suites, offer.suites);
         here.common(there).ok_or(Reason::NoCommonCipher { here, there })
     }

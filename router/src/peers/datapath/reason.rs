@@ -91,6 +91,8 @@ pub enum Reason {
         /// The suites that the peer accepts.
         there: Suites,
     },
+    /// The two routers have no version of the sleeve protocol in common.
+    NoCommonSleeveVersion,
     /// No sleeve heartbeat has been answered yet.
     SleeveUntried,
     /// Sleeve heartbeats have timed out.
@@ -148,6 +150,7 @@ impl fmt::Display for Reason {
             Self::NoCommonCipher { here, there } => {
                 return write!(f, "no common cipher: {here} here, {there} at the peer (--cipher)");
             }
+            Self::NoCommonSleeveVersion => "no common version of the sleeve protocol",
             Self::SleeveUntried => "no UDP heartbeat has been answered yet",
             Self::SleeveSilent => "UDP heartbeats are not answered",
             Self::NativeOffThere => "native routing is off at the peer (--native-routing is not set there)",

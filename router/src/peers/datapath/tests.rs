@@ -135,7 +135,15 @@ impl Scene {
 fn offer() -> Offer {
     let fastpath = Fastpath::Port(6784);
     let suites = Suites::accepted(true);
-    Offer { sleeve: Some(6783), fastpath, vni: 1, plaintext: Plaintext::Everywhere, native: None, suites }
+    Offer {
+        sleeve: Some(6783),
+        fastpath,
+        vni: 1,
+        plaintext: Plaintext::Everywhere,
+        native: None,
+        suites,
+        sleeve_versions: weft_sleeve::VERSIONS,
+    }
 }
 
 /// The MAC address of the peer's NIC.

@@ -49,7 +49,8 @@ impl Endpoints {
             self.attached.keys().chain(self.learned.iter().filter(|mac| !self.attached.contains_key(mac)))
         {
             let endpoint = self.attached.get(mac).cloned().unwrap_or_default();
-            let known = before.get::<Endpoint>(mac).filter(|known| known.attached == endpoint.attached);
+            let known =
+                before.get::<Endpoint>(mac).readable().filter(|known| known.attached == endpoint.attached);
             let moves = known.map_or_else(|| locations.next_move(*mac, me), |known| known.moves);
             all.insert(*mac, Endpoint { moves, ..endpoint });
         }
@@ -87,7 +88,7 @@ mod tests {
         locations: &Locations,
     ) -> Option<Endpoint> {
         record.set_all(endpoints.announce(record, ME, locations));
-        record.get(&MAC)
+        record.get(&MAC).readable()
     }
 
     fn elsewhere(moves: u32) -> Locations {

@@ -52,7 +52,7 @@ impl Locator {
     /// Passes the leases in a router's record to the arbiter, and locates the endpoints that its verdicts concern.
     pub(super) fn arbitrate(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
         let entries = mesh.record_entries(peer).filter(|_| !mesh.is_of_other_cluster(peer));
-        let leases = entries.map(|entries| entries.all().collect()).unwrap_or_default();
+        let leases = entries.map(|entries| entries.readable().collect()).unwrap_or_default();
         let presence =
             if self.cached.contains(&peer) { Presence::Cached } else { Presence::of(is_heard(peer, mesh)) };
         for concerned in self.arbiter.set(peer, presence, leases).into_iter().chain([peer]) {
@@ -62,7 +62,7 @@ impl Locator {
 
     /// Reads the MAC addresses that `peer` claims. Also forgets learned MAC addresses that have moved to another peer.
     fn locate(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
-        let endpoints = mesh.record_entries(peer).into_iter().flat_map(|entries| entries.all());
+        let endpoints = mesh.record_entries(peer).into_iter().flat_map(|entries| entries.readable());
         let affected =
             self.locations.replace(peer, claims(peer, is_heard(peer, mesh), endpoints, &self.arbiter));
         if affected.contains(&mesh.name()) {
@@ -113,7 +113,7 @@ impl Locator {
     pub(super) fn take_new_winners(&mut self, mesh: &Mesh) -> Vec<(Ipv4Addr, MacAddr)> {
         let winner = |address: Ipv4Addr| {
             self.arbiter.claims(address).find(|claim| claim.lease.has_yielded)?;
-            let mut endpoints = mesh.record_entries(self.arbiter.winner(address)?)?.all::<Endpoint>();
+            let mut endpoints = mesh.record_entries(self.arbiter.winner(address)?)?.readable::<Endpoint>();
             let (mac, _) = endpoints.find(|(_, endpoint)| endpoint.addresses.contains(&address.into()))?;
             Some((address, mac))
         };

@@ -16,9 +16,8 @@ pub(super) fn dial_error(error: &ConnectionError) -> DialError {
     match error {
         ConnectionError::Unresolved(_) => DialError::Unresolved,
         ConnectionError::PathTooSmall(_) => DialError::PathTooSmall,
-        ConnectionError::Hello(HelloError::Older { .. } | HelloError::Newer { .. }) => {
-            DialError::OtherVersion
-        }
+        ConnectionError::Hello(HelloError::Older { .. } | HelloError::Newer { .. })
+        | ConnectionError::Refused(Refusal::Unknown(_)) => DialError::OtherVersion,
         ConnectionError::Secret => DialError::OtherSecret,
         ConnectionError::NotGateway | ConnectionError::Refused(Refusal::OtherSite(..)) => {
             DialError::NoGateway
@@ -55,7 +54,8 @@ impl Network {
             ConnectionError::Hello(HelloError::Older { .. }) => {
                 (Code::VersionMismatch, "upgrade the other host".to_owned())
             }
-            ConnectionError::Hello(HelloError::Newer { .. }) => {
+            ConnectionError::Hello(HelloError::Newer { .. })
+            | ConnectionError::Refused(Refusal::Unknown(_)) => {
                 (Code::VersionMismatch, "upgrade this host".to_owned())
             }
             ConnectionError::Secret => (Code::SecretMismatch, self.same_secret()),

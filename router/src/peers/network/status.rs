@@ -9,7 +9,7 @@ use weft_sleeve::dataplane::Counters;
 
 use super::{Network, refusals};
 use crate::peers::datapath::{self, Datapaths};
-use crate::peers::entries::{Endpoint, LinkQuality, RelayedPeer};
+use crate::peers::entries::{Endpoint, LinkQuality, RelayedPeer, Software};
 
 /// The datapath to a peer, as `weft status` presents it.
 #[derive(Default)]
@@ -110,12 +110,13 @@ fn peer(network: &Network, record: &Record, counters: &Counters, now: Instant) -
         name: record.name.to_string(),
         nickname: record.nickname.clone(),
         site: record.site.clone(),
+        version: Software::version_of(record),
         reachable,
         hops: reachable.then(|| u32::try_from(relays.len()).unwrap_or(u32::MAX).saturating_add(1)),
         via: relays.first().map(ToString::to_string),
         path: relays.iter().map(ToString::to_string).collect(),
         links: links.filter(|_| reachable).chain(native).collect(),
-        relayed: record.entries.all::<RelayedPeer>().map(|(peer, _)| peer.to_string()).collect(),
+        relayed: record.entries.readable::<RelayedPeer>().map(|(peer, _)| peer.to_string()).collect(),
         gateway: record.gateway.is_some(),
         datapath,
         reason,
@@ -171,7 +172,7 @@ fn other_prefix(network: &Network, record: &Record) -> Option<Problem> {
         IpAddr::V4(four) => Some(*four).filter(|four| range.contains(four)),
         IpAddr::V6(_) => None,
     };
-    let (four, there) = record.entries.all::<Endpoint>().find_map(|(_, endpoint)| {
+    let (four, there) = record.entries.readable::<Endpoint>().find_map(|(_, endpoint)| {
         let all = &endpoint.addresses;
         Some((all.iter().find_map(given_out)?, all.iter().copied().find(IpAddr::is_ipv6)))
     })?;

@@ -60,7 +60,15 @@ impl Sites {
         let datapaths = (0..ROUTERS).map(|_| Datapaths::new(config.clone())).collect();
         let mut sites = Self { net, datapaths, mark: 0 };
         let fastpath = Fastpath::Port(6784);
-        let offer = Offer { sleeve: Some(6783), fastpath, vni: 1, plaintext, native: None, suites };
+        let offer = Offer {
+            sleeve: Some(6783),
+            fastpath,
+            vni: 1,
+            plaintext,
+            native: None,
+            suites,
+            sleeve_versions: weft_sleeve::VERSIONS,
+        };
         for (one, two) in (0..ROUTERS).flat_map(|one| (0..ROUTERS).map(move |two| (one, two))) {
             if one == two {
                 continue;

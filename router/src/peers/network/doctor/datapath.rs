@@ -83,7 +83,7 @@ impl Advice<'_> {
         }
         if is_relayed {
             // Acks return through the relay too, so each router has tested the direction in which it sends.
-            let is_mutual = record.entries.get::<RelayedPeer>(&self.network.settings.me).is_some();
+            let is_mutual = record.entries.contains::<RelayedPeer>(&self.network.settings.me);
             let text = "frames are relayed through other hosts, because the direct UDP path is down";
             let advice = (Code::DatapathFailed, self.open_sleeve(is_mutual));
             return Some(Fault { severity: Severity::Warning, text: text.to_owned(), advice });
@@ -134,7 +134,7 @@ impl Advice<'_> {
             }
             Reason::OtherVni { .. } => same("vni"),
             Reason::NoCommonCipher { .. } => same("cipher"),
-            Reason::NoOffer => (
+            Reason::NoOffer | Reason::NoCommonSleeveVersion => (
                 Code::VersionMismatch,
                 "if this lasts, run the same version of Weft on both hosts".to_owned(),
             ),

@@ -1,0 +1,30 @@
+//! Reads an entry of any of the kinds that the mesh itself defines.
+
+use super::former::Recovering;
+use super::secrets::SecretProofs;
+use crate::cluster_entries::{Checkpoint, Membership};
+use crate::cluster_id::ClusterId;
+use crate::record::{MeshAddresses, NoSession};
+use crate::record_entries::{RawEntry, RecordEntry};
+use crate::schema::Unreadable;
+use crate::startup::Stage;
+
+impl RawEntry<'_> {
+    /// Like [`Self::reencode`] for the kinds of this crate; `None` for any other kind.
+    pub fn reencode_mesh_kind(self) -> Option<Result<Vec<u8>, Unreadable>> {
+        Some(match self.kind {
+            MeshAddresses::KIND => self.reencode::<MeshAddresses>(),
+            NoSession::KIND => self.reencode::<NoSession>(),
+            Membership::KIND => self.reencode::<Membership>(),
+            Checkpoint::KIND => self.reencode::<Checkpoint>(),
+            SecretProofs::KIND => self.reencode::<SecretProofs>(),
+            Stage::KIND => self.reencode::<Stage>(),
+            Recovering::KIND => self.reencode::<Recovering>(),
+            ClusterId::KIND => self.reencode::<ClusterId>(),
+            _ => return None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,123 @@
+//! The messages of the mesh itself, named after their working types. A number is never changed or reused.
+
+#![expect(missing_docs, reason = "the working types document the fields")]
+
+use prost::{Message, Oneof};
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Introduction {
+    #[prost(bytes, tag = "1")]
+    pub signing_key: Vec<u8>,
+    #[prost(bytes, tag = "2")]
+    pub signature: Vec<u8>,
+    #[prost(fixed64, tag = "3")]
+    pub boot: u64,
+    #[prost(uint32, tag = "4")]
+    pub listen_port: u32,
+    #[prost(string, tag = "5")]
+    pub site: String,
+    #[prost(uint32, optional, tag = "6")]
+    pub gateway: Option<u32>,
+    /// Cluster entries in their frozen encoding.
+    #[prost(bytes, repeated, tag = "7")]
+    pub authorizations: Vec<Vec<u8>>,
+    #[prost(bytes, optional, tag = "8")]
+    pub cluster_id: Option<Vec<u8>>,
+    #[prost(string, tag = "9")]
+    pub nickname: String,
+    #[prost(bool, tag = "10")]
+    pub is_alone: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SessionRefusal {
+    #[prost(bytes, optional, tag = "1")]
+    pub cluster_id: Option<Vec<u8>>,
+    /// The reason in words, for a router that does not know its case.
+    #[prost(string, tag = "2")]
+    pub text: String,
+    #[prost(oneof = "Reason", tags = "3, 4, 5, 6, 7, 8")]
+    pub reason: Option<Reason>,
+}
+
+#[derive(Clone, PartialEq, Eq, Oneof)]
+pub enum Reason {
+    #[prost(message, tag = "3")]
+    Ourselves(()),
+    #[prost(fixed64, tag = "4")]
+    Clone(u64),
+    #[prost(message, tag = "5")]
+    OtherSite(Sites),
+    #[prost(message, tag = "6")]
+    OtherCluster(Parties),
+    #[prost(bytes, tag = "7")]
+    NotAuthorized(Vec<u8>),
+    #[prost(fixed64, tag = "8")]
+    Revoked(u64),
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Sites {
+    #[prost(string, tag = "1")]
+    pub refusing: String,
+    #[prost(string, tag = "2")]
+    pub refused: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Parties {
+    #[prost(message, optional, tag = "1")]
+    pub one: Option<Party>,
+    #[prost(message, optional, tag = "2")]
+    pub two: Option<Party>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Party {
+    #[prost(string, tag = "1")]
+    pub nickname: String,
+    #[prost(fixed64, tag = "2")]
+    pub name: u64,
+    #[prost(bool, tag = "3")]
+    pub is_alone: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct MeshAddresses {
+    #[prost(bytes, repeated, tag = "1")]
+    pub addresses: Vec<Vec<u8>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SecretProofs {
+    #[prost(bytes, repeated, tag = "1")]
+    pub proofs: Vec<Vec<u8>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Stage {
+    /// 1: new, 2: provisional, 3: joining, 4: member.
+    #[prost(uint32, tag = "1")]
+    pub stage: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Membership {
+    /// 1: authorized, 2: revoked. Routers refuse every other value, so there will be none.
+    #[prost(uint32, tag = "1")]
+    pub decision: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Checkpoint {
+    #[prost(message, repeated, tag = "1")]
+    pub keys: Vec<EntryKey>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct EntryKey {
+    #[prost(uint32, tag = "1")]
+    pub kind: u32,
+    #[prost(bytes, tag = "2")]
+    pub id: Vec<u8>,
+}

@@ -1,0 +1,106 @@
+//! Reads an entry of any kind, and reports the entries that this version of Weft cannot read.
+
+use std::collections::BTreeSet;
+
+use weft_api::{Code, Problem};
+use weft_gossip::schema::Unreadable;
+use weft_gossip::{ClusterEntry, RawEntry, Record, RecordEntry};
+use weft_ipam::arbiter::Lease;
+use weft_ipam::published::{AllocatorSummary, Denial, Query};
+use weft_ipam::ring::Segment;
+use weft_schema::Kind;
+
+use crate::containers::entries::{ContainerDetails, ContainerNames, Naming, NotServing, Reservation};
+use crate::peers::datapath::Offer;
+use crate::peers::entries::{
+    Endpoint, HostInstallation, LinkQuality, RelayedPeer, RemovalVote, RemoveAfter, Software, VxlanSource,
+};
+use crate::peers::network::Network;
+use crate::policy::entries::{Denied, PolicySet, PolicyState};
+use crate::vip::election::Candidate;
+use crate::vip::entries::{Egress, EgressUsers, Inquiry, Published};
+
+/// The most peers and the most cluster entries that `weft status` reports as unreadable.
+const REPORT_LIMIT: usize = 10;
+
+/// Decodes an entry, and returns its value as this version would encode it; `None` for an unknown kind.
+#[must_use]
+pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
+    let Ok(kind) = Kind::try_from(i32::from(entry.kind)) else { return entry.reencode_mesh_kind() };
+    Some(match kind {
+        Kind::Offer => entry.reencode::<Offer>(),
+        Kind::Endpoint => entry.reencode::<Endpoint>(),
+        Kind::ContainerNames => entry.reencode::<ContainerNames>(),
+        Kind::LinkQuality => entry.reencode::<LinkQuality>(),
+        Kind::RelayedPeer => entry.reencode::<RelayedPeer>(),
+        Kind::AllocatorSummary => entry.reencode::<AllocatorSummary>(),
+        Kind::Segment => entry.reencode::<Segment>(),
+        Kind::Query => entry.reencode::<Query>(),
+        Kind::Denial => entry.reencode::<Denial>(),
+        Kind::RemoveAfter => entry.reencode::<RemoveAfter>(),
+        Kind::RemovalVote => entry.reencode::<RemovalVote>(),
+        Kind::PolicySet => entry.reencode::<PolicySet>(),
+        Kind::Published => entry.reencode::<Published>(),
+        Kind::Egress => entry.reencode::<Egress>(),
+        Kind::Candidate => entry.reencode::<Candidate>(),
+        Kind::Inquiry => entry.reencode::<Inquiry>(),
+        Kind::EgressUsers => entry.reencode::<EgressUsers>(),
+        Kind::ContainerDetails => entry.reencode::<ContainerDetails>(),
+        Kind::Denied => entry.reencode::<Denied>(),
+        Kind::Reservation => entry.reencode::<Reservation>(),
+        Kind::PolicyState => entry.reencode::<PolicyState>(),
+        Kind::VxlanSource => entry.reencode::<VxlanSource>(),
+        Kind::Naming => entry.reencode::<Naming>(),
+        Kind::NotServing => entry.reencode::<NotServing>(),
+        Kind::Lease => entry.reencode::<Lease>(),
+        Kind::HostInstallation => entry.reencode::<HostInstallation>(),
+        Kind::Software => entry.reencode::<Software>(),
+    })
+}
+
+/// Reports the records and cluster entries that this router cannot read.
+pub(super) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
+    let records = network.mesh.records().filter_map(|record| unreadable_record(network, record));
+    let entries = network.mesh.cluster_entries().in_force().filter_map(unreadable_cluster_entry);
+    records.take(REPORT_LIMIT).chain(entries.take(REPORT_LIMIT))
+}
+
+/// A record entry of an unknown kind is no problem: it describes its owner, and asks nothing of this router.
+fn unreadable_record(network: &Network, record: &Record) -> Option<Problem> {
+    let kinds = network.unreadable_kinds.get(&record.name)?.get_or_init(|| {
+        let unreadable = record.entries.iter().filter(|entry| reencode(*entry) == Some(Err(Unreadable)));
+        unreadable.map(|entry| entry.kind).collect::<BTreeSet<_>>()
+    });
+    if kinds.is_empty() || network.is_other_cluster(record.name) {
+        return None;
+    }
+    let names: Vec<String> = kinds.iter().copied().map(kind_name).collect();
+    let text =
+        format!("{}: this router cannot read part of its record ({})", record.nickname, names.join(", "));
+    let advice = match Software::version_of(record) {
+        Some(version) => format!("upgrade this host to Weft {version}, or roll {} back", record.nickname),
+        None => format!("run the same version of Weft here and on {}", record.nickname),
+    };
+    Some(Problem::error(Code::EntryUnreadable, &record.nickname, text, advice).about([record.name]))
+}
+
+/// A cluster entry is configuration, so one of an unknown kind is a problem too. Policies have a problem of their own.
+fn unreadable_cluster_entry(entry: &ClusterEntry) -> Option<Problem> {
+    let raw = entry.raw().filter(|raw| raw.kind != PolicySet::KIND)?;
+    if matches!(reencode(raw), Some(Ok(_))) {
+        return None;
+    }
+    let name = super::name(entry);
+    let author = super::author(entry);
+    let text =
+        format!("this router cannot read the cluster entry {name}, so it is not in force on this host");
+    let advice = format!("upgrade this host to the version of {author}, or remove the entry there");
+    Some(Problem::error(Code::EntryUnreadable, name, text, advice))
+}
+
+fn kind_name(number: u16) -> String {
+    Kind::try_from(i32::from(number)).map_or_else(|_| format!("kind {number}"), |kind| format!("{kind:?}"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,226 @@
+//! Reads the golden file of every kind of entry.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weft_api::{DeniedConnection, Installation, PodName};
+use weft_fastpath::MacAddr;
+use weft_fastpath::nat::Protocol;
+use weft_gossip::golden::Golden;
+use weft_gossip::schema::{self, Message as _, Schema as _};
+use weft_gossip::{ClusterId, Incarnation, PeerName};
+use weft_ipam::address::Span;
+use weft_ipam::arbiter::{Lessee, Timestamp};
+use weft_ipam::published::{Ballot, Decree, Goal, Vote};
+use weft_ipam::ring::{Assignment, Epoch};
+use weft_sleeve::suite::Suites;
+
+use super::*;
+use crate::containers::attachments::Pod;
+use crate::peers::datapath::{Fastpath, Plaintext};
+use crate::vip::election::CandidateState;
+
+const ROUTER: &str = include_str!("../../../../tests/golden/0.1/entries/router.txt");
+/// Every golden file with entries.
+const FILES: [&str; 2] = [ROUTER, include_str!("../../../../tests/golden/0.1/entries/mesh.txt")];
+
+const PEER: PeerName = PeerName::from_u64(0x0102_0304_0506_0708);
+const MAC: MacAddr = MacAddr::new([0x0a, 0x58, 10, 32, 0, 2]);
+const NOON: Timestamp = Timestamp(1_767_268_800_000);
+
+fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+    text.parse().unwrap()
+}
+
+fn offer() -> Offer {
+    Offer {
+        sleeve: Some(6783),
+        fastpath: Fastpath::Port(6784),
+        vni: 7,
+        plaintext: Plaintext::Everywhere,
+        native: Some(MAC),
+        suites: Suites::accepted(true),
+        sleeve_versions: 2..=3,
+    }
+}
+
+fn peers(golden: &mut Golden) {
+    golden.entry("software", &(), &Software { version: "0.1.0".into() });
+    golden.entry("service", &(), &HostInstallation(Installation::Service));
+    let pod = Installation::DaemonSet { namespace: "weft".into(), pod: "weft-x7".into() };
+    golden.entry("daemon-set", &(), &HostInstallation(pod));
+    golden.entry(
+        "manual",
+        &(),
+        &HostInstallation(Installation::Manual { pid: 42, socket: Some("/run/a".into()) }),
+    );
+    golden.entry("offer", &(), &offer());
+    let plaintext = Plaintext::Within(vec![parse("192.0.2.0/24"), parse("2001:db8::/32")]);
+    golden.entry(
+        "offer-without-fastpath",
+        &(),
+        &Offer { fastpath: Fastpath::SwitchedOff, plaintext, ..offer() },
+    );
+    let fastpath = Fastpath::Impossible("no VXLAN".into());
+    golden.entry("offer-without-vxlan", &(), &Offer { sleeve: None, fastpath, native: None, ..offer() });
+    let addresses = [parse("10.32.0.2"), parse("fd00::2")].into();
+    golden.entry("endpoint", &MAC, &Endpoint { addresses, moves: 3, attached: true, is_pinned: false });
+    golden.entry("endpoint-pinned", &MAC, &Endpoint { is_pinned: true, ..Endpoint::default() });
+    golden.entry("link-quality", &PEER, &LinkQuality { round_trip: 300, loss: 5 });
+    golden.entry("relayed-peer", &PEER, &RelayedPeer);
+    golden.entry("vxlan-source", &PEER, &VxlanSource(parse("192.0.2.9")));
+    golden.entry("remove-after", &(), &RemoveAfter(Duration::from_secs(600)));
+    let vote =
+        RemovalVote { is_proposal: true, incarnation: Some(Incarnation(4)), silence: Duration::from_secs(9) };
+    golden.entry("removal-vote", &PEER, &vote);
+}
+
+fn ipam(golden: &mut Golden) {
+    let cluster_id = ClusterId::from_bytes([0xc1; 16]);
+    let ballot = |round| Ballot { round, proposer: PEER };
+    let vote = Vote {
+        promised: Some(ballot(3)),
+        accepted: Some((ballot(2), Decree { cluster_id, members: vec![PEER] })),
+    };
+    let summary = AllocatorSummary {
+        range: parse("10.32.0.0/12"),
+        cluster: Some(cluster_id),
+        free: 1000,
+        vote: Some(vote),
+        awaited: vec!["host2".into()],
+    };
+    golden.entry("allocator-summary", &(), &summary);
+    let assignment = Assignment { owner: PEER, epoch: Epoch { fence: 1, grant: 2, bid: 3 } };
+    let span = Span::new(0x0a20_0000, 0x0a20_00ff).unwrap();
+    golden.entry("segment", &span.first(), &Segment { span, assignment });
+    golden.entry(
+        "query-within",
+        &9,
+        &Query { goal: Goal::Within(parse("10.32.0.0/24")), asked: [PEER].into() },
+    );
+    golden.entry("query-exactly", &9, &Query { goal: Goal::Exactly(0x0a20_0002), asked: [].into() });
+    golden.entry("denial", &(PEER, 9), &Denial);
+    for (name, lessee, has_yielded) in [
+        ("lease-container", Lessee::Container, true),
+        ("lease-bridge", Lessee::Bridge, false),
+        ("lease-external", Lessee::External(Some("vm1".into())), false),
+    ] {
+        golden.entry(name, &parse("10.32.0.2"), &Lease { since: NOON, lessee, has_yielded });
+    }
+}
+
+fn containers(golden: &mut Golden) {
+    golden.entry("container-names", &MAC, &ContainerNames(["web.shop".into(), "www.shop".into()].into()));
+    let labels = [("app".into(), "web".into())].into();
+    golden.entry("container-details", &MAC, &ContainerDetails { id: "c1".into(), labels });
+    let pod = Pod {
+        network: "weft".into(),
+        name: Some(PodName { namespace: "shop".into(), name: "web-0".into() }),
+        mtu: Some(1400),
+        hairpin: true,
+        ports: vec![parse("192.0.2.1:8080:80/tcp"), parse("5353:53/udp")],
+    };
+    let naming =
+        Naming { at: NOON, addresses: vec![parse("10.32.0.2/12")], spoof_check: true, pod: Some(pod) };
+    golden.entry("naming", &MAC, &naming);
+    golden.entry("not-serving", &MAC, &NotServing);
+    golden.entry(
+        "reservation",
+        &parse("10.32.0.2"),
+        &Reservation { cluster: "k1".into(), name: "shop/db-0".into() },
+    );
+}
+
+fn policies(golden: &mut Golden) {
+    golden.entry("policy-set", &"base".to_owned(), &PolicySet("[]".into()));
+    golden.entry("policy-state", &(), &PolicyState { known: Some(1), enforced: Some(2) });
+    let denied = DeniedConnection {
+        time: "2026-01-01T12:00:00Z".into(),
+        from: "web".into(),
+        to: "db".into(),
+        port: "53/udp".into(),
+        from_port: 40_000,
+        policy: "shop/deny".into(),
+        direction: "ingress".into(),
+        host: "host1".into(),
+    };
+    golden.entry("denied", &300, &Denied(denied));
+}
+
+fn vips(golden: &mut Golden) {
+    let vip: IpAddr = parse("192.0.2.50");
+    for (name, at, protocol) in [
+        ("published-tcp", "192.0.2.50:80", Protocol::Tcp),
+        ("published-udp", "[2001:db8::50]:53", Protocol::Udp),
+        ("published-sctp", "192.0.2.50:9", Protocol::Sctp),
+    ] {
+        golden.entry(name, &(parse(at), protocol), &Published { name: "web".into(), port: 8080 });
+    }
+    golden.entry("egress", &("web".to_owned(), false), &Egress(vip));
+    golden.entry("egress-users", &vip, &EgressUsers([parse("10.32.0.2")].into()));
+    golden.entry("inquiry", &parse("2001:db8::50"), &Inquiry);
+    for (name, state) in [
+        ("candidate-ineligible", CandidateState::Ineligible("no carrier".into())),
+        ("candidate-probing", CandidateState::Probing),
+        ("candidate-silent", CandidateState::Silent),
+        ("candidate-in-use", CandidateState::InUse(MacAddr::new([2, 0, 0, 0, 0, 7]))),
+        ("candidate-owner", CandidateState::Owner(3)),
+    ] {
+        golden.entry(name, &vip, &Candidate { mac: MAC, state, has_container: true });
+    }
+}
+
+#[test]
+fn the_entries_of_version_0_1_keep_their_meaning() {
+    let mut golden = Golden::parse(ROUTER);
+    for samples in [peers, ipam, containers, policies, vips] {
+        samples(&mut golden);
+    }
+    golden.finish();
+}
+
+#[test]
+fn every_kind_has_a_golden_entry() {
+    let files = FILES.map(Golden::parse);
+    let pinned: BTreeSet<u16> = files.iter().flat_map(Golden::entries).map(|entry| entry.kind).collect();
+    let is_known = |kind: &u16| reencode(RawEntry { kind: *kind, id: &[], value: &[] }).is_some();
+    assert_eq!(pinned, (0..=u16::MAX).filter(is_known).collect());
+}
+
+#[test]
+fn no_kind_reads_a_value_above_its_size_limit() {
+    let files = FILES.map(Golden::parse);
+    for entry in files.iter().flat_map(Golden::entries) {
+        let is_large = entry.kind == PolicySet::KIND || entry.kind == 0xff03;
+        let padding = weft_gossip::golden::UNKNOWN_FIELD.repeat(if is_large { 1_400_000 } else { 11_000 });
+        let value = [entry.value, &padding].concat();
+        assert!(matches!(reencode(entry), Some(Ok(_))), "kind {}", entry.kind);
+        assert_eq!(
+            reencode(RawEntry { value: &value, ..entry }),
+            Some(Err(Unreadable)),
+            "kind {}",
+            entry.kind
+        );
+    }
+}
+
+#[test]
+fn an_offer_with_unknown_cases_still_offers_sleeve_and_no_plaintext() {
+    let mut wire = offer().to_wire();
+    wire.fastpath = None;
+    wire.plaintext = None;
+    wire.suites |= 1 << 20;
+    let read: Offer = schema::decode(&wire.encode_to_vec(), 100).unwrap();
+    assert!(matches!(read.fastpath, Fastpath::Impossible(_)));
+    assert!(!read.plaintext.allows(Some(parse("192.0.2.1"))));
+    assert_eq!((read.sleeve, read.suites), (offer().sleeve, offer().suites));
+}
+
+#[test]
+fn a_lease_for_an_unknown_purpose_keeps_its_address() {
+    let wire = weft_schema::ipam::Lease { since: NOON.0, ..Default::default() };
+    assert_eq!(
+        Lease::from_wire(wire),
+        Ok(Lease { since: NOON, lessee: Lessee::External(None), has_yielded: false })
+    );
+}

@@ -1,0 +1,75 @@
+//! Tests of what a router makes of the entries that a later version has written.
+
+use weft_gossip::{ClusterEntry, RecordEntry};
+use weft_schema::Kind;
+
+use super::*;
+use crate::peers::entries::Software;
+
+/// A value without any field that this version knows.
+struct Later<const KIND: u16>;
+
+impl<const KIND: u16> weft_gossip::schema::Schema for Later<KIND> {
+    type Wire = ();
+
+    fn to_wire(&self) {}
+
+    fn from_wire((): ()) -> Result<Self, weft_gossip::schema::Unreadable> {
+        Ok(Self)
+    }
+}
+
+impl<const KIND: u16> RecordEntry for Later<KIND> {
+    const KIND: u16 = KIND;
+    type Id = ();
+}
+
+/// Returns a router that knows the record of a peer with Weft 0.2.0 and an entry of this kind.
+fn beside_later<const KIND: u16>() -> Bench {
+    let other =
+        |mesh| MeshConfig { identity: Identity::from_secret([8; 32]), nickname: "there".into(), ..mesh };
+    let mut there = Bench::launched(State::default(), None, None, other);
+    let mesh = &mut there.node.peers.network.mesh;
+    mesh.set(&(), Some(&Software { version: "0.2.0".into() }), there.now);
+    mesh.set(&(), Some(&Later::<KIND>), there.now);
+    there.quiet();
+    let mesh = &there.node.peers.network.mesh;
+    let directory = mesh.directory();
+    let cluster_id = mesh.cluster_id();
+    Bench::launched(State::default(), None, None, |mesh| MeshConfig { directory, cluster_id, ..mesh })
+}
+
+fn is_reported(bench: &Bench) -> bool {
+    bench.node.status(bench.now).problems.iter().any(|problem| problem.code == Code::EntryUnreadable)
+}
+
+#[test]
+fn an_unreadable_record_entry_is_reported_with_the_version_that_reads_it() {
+    let problem = beside_later::<{ Kind::AllocatorSummary as u16 }>().assert_problem(Code::EntryUnreadable);
+    assert_eq!(problem.message, "there: this router cannot read part of its record (AllocatorSummary)");
+    assert!(problem.remedy.text.contains("upgrade this host to Weft 0.2.0"), "{problem:?}");
+}
+
+#[test]
+fn a_record_entry_of_an_unknown_kind_is_no_problem() {
+    let bench = beside_later::<1000>();
+    assert_eq!(bench.node.status(bench.now).peers[0].version.as_deref(), Some("0.2.0"));
+    assert!(!is_reported(&bench));
+}
+
+#[test]
+fn a_cluster_entry_of_an_unknown_kind_is_reported_and_survives_a_restart_until_it_is_removed() {
+    let write = |bench: &mut Bench, value: Option<&Later<1000>>| {
+        bench.node.peers.network.mesh.set_cluster_entry(ClusterEntry::new(&(), value, 1), bench.now).unwrap();
+        bench.quiet();
+    };
+    let mut bench = Bench::new();
+    bench.attached("web");
+    write(&mut bench, Some(&Later));
+    let state = State::decode(&bench.node.state().encode()).unwrap();
+    let cluster_entries = state.cluster_entries.clone();
+    let mut bench = Bench::launched(state, None, None, |mesh| MeshConfig { cluster_entries, ..mesh });
+    assert_eq!(bench.assert_problem(Code::EntryUnreadable).subject, "unknown/1000");
+    write(&mut bench, None);
+    assert!(!is_reported(&bench));
+}
