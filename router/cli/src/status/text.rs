@@ -84,7 +84,7 @@ pub(super) fn peers(status: &Status) -> String {
     };
     let mut peers: Vec<_> = status.peers.iter().collect();
     peers.sort_by_key(|peer| &peer.nickname);
-    let mut table = Table::new(["NICKNAME", "ID", "SITE", "REACHABLE", "HOPS", "VIA", "LINKS", "VERSION"]);
+    let mut table = Table::new(["NICKNAME", "ID", "SITE", "REACHABLE", "HOPS", "VIA", "VERSION"]);
     for peer in &peers {
         table.row([
             peer.nickname.clone(),
@@ -93,13 +93,12 @@ pub(super) fn peers(status: &Status) -> String {
             yes(peer.reachable).to_owned(),
             or_nothing(peer.hops),
             or_nothing(peer.via.as_ref().map(nickname)),
-            peer.links.len().to_string(),
             or_nothing(peer.version.as_ref()),
         ]);
     }
     let held = peers.iter().filter(|peer| !peer.reachable && peer.datapath.is_some_and(Datapath::is_kernel));
     let silent = "its router is unreachable; the kernel datapath to its host is still up";
-    table.render(&["HOPS", "LINKS"])
+    table.render(&["HOPS"])
         + &notes(held.map(|peer| (peer.nickname.clone(), silent.to_owned())))
         + &remote_sites(&peers, &status.peer.site, &nickname)
 }

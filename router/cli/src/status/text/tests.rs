@@ -148,10 +148,10 @@ fn each_section_has_a_table() {
   host2          secret set and link not trusted
 ";
     assert_eq!(connections(&status()), expected);
-    let expected = "  NICKNAME  ID                SITE     REACHABLE  HOPS  VIA    LINKS  VERSION
-  host2     1111222233334444  default  yes           1  -          1  0.1.0
-  host5     5555666677778888  default  yes           2  host2      1  0.1.0
-  host6     9999aaaabbbbcccc  default  no            -  -          0  0.1.0
+    let expected = "  NICKNAME  ID                SITE     REACHABLE  HOPS  VIA    VERSION
+  host2     1111222233334444  default  yes           1  -      0.1.0
+  host5     5555666677778888  default  yes           2  host2  0.1.0
+  host6     9999aaaabbbbcccc  default  no            -  -      0.1.0
 ";
     assert_eq!(peers(&status()), expected);
     let expected = "  State       ready
