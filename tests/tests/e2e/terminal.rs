@@ -127,7 +127,8 @@ fn a_host_alone() -> Result<()> {
         }
         transcript.does(host, "weft reset", "n\n")?;
         transcript.does(host, "weft reset", "y\n")?;
-        transcript.shows(host, "cat /var/log/weft.log", "")?;
+        // The first attach founds the cluster, so the two are logged in any order.
+        transcript.shows(host, "grep -v member /var/log/weft.log", "")?;
         transcript.finish()
     })
 }
