@@ -64,8 +64,8 @@ test-all: test ## tier 2, before a merge: also every real-host test and the long
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
 NIGHTLY := test-timed e2e-internet e2e-chaos fuzz fuzz-tenant bench-instructions check-features e2e-kernel e2e-package \
-  e2e-admission e2e-kubernetes-all
-test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, other kernels, all Kubernetes modes
+  e2e-upgrade e2e-admission e2e-kubernetes-all
+test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 
 check: setup-check ## format, vocabulary, lints, documentation, licences and bans
@@ -73,6 +73,7 @@ check: setup-check ## format, vocabulary, lints, documentation, licences and ban
 	tests/vocabulary.sh
 	$(CARGO) deny --log-level error check bans licenses sources
 	$(CARGO) clippy --quiet --workspace --all-targets -- -D warnings
+	$(CARGO) clippy --quiet --workspace --test upgrade -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --quiet --workspace --document-private-items --no-deps
 	$(call reference_in,$(TARGET)/reference)
 	@diff -ru docs/reference $(TARGET)/reference || { echo 'docs/reference is stale: run `make reference`'; exit 1; }
@@ -148,12 +149,18 @@ e2e-chaos: tested ### real routers under random faults, one seed after the other
 	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SECONDS=60 WEFT_MINUTES=$(or $(MINUTES),60) \
 	  $(RUN_TESTS) --test=chaos -- --nocapture random_faults
 
+# WEFT_BASELINE=v0.1.0: another commit than that of tests/upgrade/baseline.
+e2e-upgrade: setup-test ### three hosts are upgraded from the baseline and rolled back, under traffic; docs/upgrading.md
+	$(CARGO) build $(TESTED) --bin weft --bin weft-net --test upgrade
+	baseline=$$(tests/upgrade/baseline.sh) && \
+	  WEFT_BASELINE_BIN=$$baseline/bin $(RUN_TESTS) --test=upgrade -- --test-threads=1 $(ONLY)
+
 # DEBIAN=12: only this release. QUICK=1: only the part that CI runs.
 e2e-kernel: tested ### the important tests of real hosts on the kernels of Debian 12 and 13, in a virtual machine
 	@tests/setup.sh kernels
 	@tests/kernels/e2e.sh $(DEBIAN)
 
-# BEFORE=weft.deb: upgrades from an earlier build, and not from this one.
+# BEFORE=weft.deb: upgrades from this package, and not from that of the baseline.
 e2e-package: tested ### the Debian package and the archive, on a fresh Debian in a virtual machine
 	@tests/package/debian.sh $(BEFORE)
 	@tests/package/archive.sh
@@ -163,8 +170,11 @@ e2e-kubernetes: tested ### the DaemonSet on real clusters; docs/kubernetes-testi
 	@tests/kubernetes/install.sh $(MODES)
 	@tests/kubernetes/e2e.sh $(MODES)
 
-e2e-kubernetes-all: ### the same in every mode
-	@$(MAKE) --no-print-directory e2e-kubernetes \
+BASELINE_IMAGE := $(TARGET)/image/baseline.tar
+e2e-kubernetes-all: tested ### the same in every mode, with a rollback to the baseline and an upgrade from it
+	@baseline=$$(tests/upgrade/baseline.sh) && PROGRAMS=$$baseline/bin IMAGE=weft.invalid/weft:baseline \
+	  $$baseline/source/examples/daemonset/build.sh $(BASELINE_IMAGE)
+	@BEFORE=$(or $(BEFORE),$(BASELINE_IMAGE)) $(MAKE) --no-print-directory e2e-kubernetes \
 	  MODES="encrypted clear native dual k3s rke2 microk8s ipvs helm flannel weave overlap crowd neighbours"
 
 # Needs etcd, kube-apiserver and kubectl in the PATH, or micromamba, which installs them into the target directory.

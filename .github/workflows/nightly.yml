@@ -26,6 +26,7 @@ jobs:
           - fuzz-tenant
           - bench-instructions
           - check-features audit
+          - e2e-upgrade
           - e2e-kernel e2e-package
           - e2e-admission e2e-kubernetes-all
     container:
@@ -34,6 +35,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
+          fetch-depth: 0 # the tests of upgrades build the baseline, an earlier commit
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory '*'

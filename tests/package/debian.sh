@@ -1,7 +1,7 @@
 #!/bin/bash
 # debian.sh [OLD.deb]: tries the package on a fresh Debian 12 in a virtual machine, beside a router on this host. It is installed as
 # docs/installation.md says, upgraded under traffic and purged; then nothing may be left. guest.sh does that inside.
-#   OLD.deb            the build to upgrade from; by default this one
+#   OLD.deb            the build to upgrade from; by default the baseline (tests/upgrade/baseline)
 #   PROGRAMS=DIR       the binaries to package; by default those of the tests
 # Needs root, and no KVM. The first time takes five minutes more, because Debian is unpacked.
 set -euo pipefail
@@ -67,12 +67,16 @@ attach() { # waits until Debian has joined, because two routers are needed to bo
   until "$PROGRAMS/weft" attach "/run/netns/$container" --address 10.32.0.200 >/dev/null 2>&1; do sleep 1; done
 }
 
-rm -rf "$work/new" "$work/state"
+rm -rf "$work/old" "$work/new" "$work/state"
 mkdir -p "$work/new" "$work/state"
 "$PROGRAMS/weft" secret generate >"$work/state/secret"
 "$root/packages/build.sh" "$work/new"
-new=$(echo "$work"/new/*.deb)
-disk "${1:-$new}" "$new"
+if [ $# = 0 ]; then
+  baseline=$("$root/tests/upgrade/baseline.sh")
+  PROGRAMS=$baseline/bin "$baseline/source/packages/build.sh" "$work/old"
+  set -- "$work"/old/*.deb
+fi
+disk "$1" "$work"/new/*.deb
 neighbour
 attach &
 running+=($!)

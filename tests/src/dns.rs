@@ -45,12 +45,27 @@ pub fn query(name: &str) -> Vec<u8> {
 /// # Errors
 /// When no answer comes.
 pub fn ask(from: &Netns, name: &str) -> Result<Code> {
+    Ok(Code::of(*exchange(from, name)?.first_chunk().context("the answer has no header")?))
+}
+
+/// Sends one query over UDP, and returns the address if the answer has exactly one record.
+///
+/// # Errors
+/// When no answer comes.
+pub fn resolve(from: &Netns, name: &str) -> Result<Option<Ipv4Addr>> {
+    let answer = exchange(from, name)?;
+    // The numbers of answer, authority and additional records.
+    let has_one_record = answer.get(6..12) == Some(&[0, 1, 0, 0, 0, 0]);
+    Ok(answer.last_chunk::<4>().filter(|_| has_one_record).map(|octets| Ipv4Addr::from(*octets)))
+}
+
+fn exchange(from: &Netns, name: &str) -> Result<Vec<u8>> {
     let socket = from.run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.send_to(&query(name), NAME_SERVER)?;
-    let mut header = [0; 4];
-    socket.recv(&mut header).with_context(|| format!("no answer about {name}"))?;
-    Ok(Code::of(header))
+    let mut answer = [0; 512];
+    let length = socket.recv(&mut answer).with_context(|| format!("no answer about {name}"))?;
+    Ok(answer[..length].to_vec())
 }
 
 /// Connects to the DNS server.

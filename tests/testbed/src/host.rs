@@ -38,6 +38,7 @@ pub struct Host {
     addresses: Vec<Ipv4Addr>,
     home: PathBuf,
     log: PathBuf,
+    binary: Option<PathBuf>,
     secret: Option<String>,
     capture: Option<String>,
     clock: i64,
@@ -57,6 +58,7 @@ impl Host {
             addresses,
             home,
             log,
+            binary: None,
             secret: None,
             capture: None,
             clock: 0,
@@ -85,6 +87,11 @@ impl Host {
     /// Its addresses, one per segment.
     pub fn addresses(&self) -> &[Ipv4Addr] {
         &self.addresses
+    }
+
+    /// Uses this `weft` instead of [`binary`] for later launches and client commands.
+    pub fn set_binary(&mut self, binary: &Path) {
+        self.binary = Some(binary.to_owned());
     }
 
     /// Sets the secrets for later launches, one per line. Arbitrary text is padded into a valid secret; real secrets
@@ -174,7 +181,7 @@ impl Host {
     /// # Errors
     /// When it has not ended within ten seconds.
     pub fn launch_refused(&self, arguments: &[&str]) -> Result<Outcome> {
-        let mut weft = self.binary()?;
+        let mut weft = self.named(Command::new(self.binary()?));
         weft.arg("launch").args(arguments).envs(self.secret.iter().map(|secret| ("WEFT_SECRET", secret)));
         self.netns.execute(&mut weft, "", Duration::from_secs(10))
     }
@@ -188,18 +195,17 @@ impl Host {
         let mut command = match words.next() {
             Some(program) => {
                 let mut command = Command::new(program);
-                command.args(words).arg(binary()?);
+                command.args(words).arg(self.binary()?);
                 command
             }
-            None => Command::new(binary()?),
+            None => Command::new(self.binary()?),
         };
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         Ok(self.named(command))
     }
 
-    /// The binary with this host's environment.
-    fn binary(&self) -> Result<Command> {
-        Ok(self.named(Command::new(binary()?)))
+    fn binary(&self) -> Result<PathBuf> {
+        self.binary.clone().map_or_else(binary, Ok)
     }
 
     fn named(&self, mut command: Command) -> Command {
@@ -213,7 +219,15 @@ impl Host {
     /// # Errors
     /// When it times out. A non-zero exit code is part of the [`Outcome`], not an error.
     pub fn weft(&self, arguments: &[&str]) -> Result<Outcome> {
-        let mut weft = self.binary()?;
+        self.weft_from(&self.binary()?, arguments)
+    }
+
+    /// As [`Self::weft`], with another `weft` as the client.
+    ///
+    /// # Errors
+    /// When it times out.
+    pub fn weft_from(&self, binary: &Path, arguments: &[&str]) -> Result<Outcome> {
+        let mut weft = self.named(Command::new(binary));
         weft.args(arguments);
         self.netns.execute(&mut weft, "", CLIENT_LIMIT)
     }
