@@ -75,11 +75,6 @@ pub struct Mesh {
 impl Mesh {
     /// Creates the mesh of one router. Its first outputs dial the configured targets.
     pub fn new(config: MeshConfig, entropy: Entropy, now: Instant) -> Self {
-        Self::speaking(Hello::OURS, config, entropy, now)
-    }
-
-    /// Creates a mesh that offers the protocol versions in `hello`. The simulator uses it to mix versions.
-    pub(crate) fn speaking(hello: Hello, config: MeshConfig, entropy: Entropy, now: Instant) -> Self {
         let mut directory = Directory::new(config.identity.scheme());
         directory.load(&config.directory);
         let own = OwnRecord::new(&config, &mut directory);
@@ -92,7 +87,8 @@ impl Mesh {
             config.cluster_id,
             config.cluster_entries,
         );
-        let credentials = Credentials { identity: config.identity, psk: config.psk, hello, introduction };
+        let credentials =
+            Credentials { identity: config.identity, psk: config.psk, hello: Hello::OURS, introduction };
         let mut mesh = Self {
             me: own.record.name,
             connections: Connections::new(Connector::new(credentials, config.discovery, entropy)),

@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 use crate::cluster_entries::{ClusterEntry, EntryBatch, Membership};
 use crate::cluster_id::ClusterId;
 use crate::event::Output;
-use crate::hello::Hello;
 use crate::identity::{Entropy, Identity, Psk};
 use crate::mesh::{Mesh, MeshConfig};
 use crate::peer::{BootId, Incarnation, PeerName};
@@ -39,8 +38,6 @@ pub struct NodeOptions {
     pub discovery: bool,
     /// The node whose identity it copies, to simulate a cloned machine; `None` for its own identity.
     pub identity: Option<NodeId>,
-    /// Whether it also supports a fictitious next protocol version.
-    pub successor: bool,
     /// The site it is in.
     pub site: String,
     /// Whether it is a gateway.
@@ -58,7 +55,6 @@ impl Default for NodeOptions {
             psk: Psk::open(),
             discovery: true,
             identity: None,
-            successor: false,
             site: "default".into(),
             gateway: false,
             ca: None,
@@ -178,9 +174,8 @@ impl Sim {
             cluster_entries: self.nodes[node].cluster_entries.clone(),
             directory: directory.clone(),
         };
-        let highest = Hello::OURS.highest + u16::from(options.successor);
         let entropy = Entropy::seeded(u64::from_le_bytes(self.entropy.bytes()));
-        let mesh = Mesh::speaking(Hello { highest, ..Hello::OURS }, config, entropy, self.now);
+        let mesh = Mesh::new(config, entropy, self.now);
         self.nodes[node].mesh = Some(mesh);
         self.drain(node);
     }

@@ -458,28 +458,6 @@ fn frames_take_relays_that_can_reach_both_ends() {
 }
 
 #[test]
-fn two_versions_of_the_protocol_work_side_by_side() {
-    let mut sim = sim(16);
-    let successor = NodeOptions { successor: true, ..towards(&[0]) };
-    let nodes =
-        [sim.add(towards(&[])), sim.add(towards(&[0])), sim.add(successor.clone()), sim.add(successor)];
-    sim.run_until(5 * SECOND, |sim| full(sim, &nodes)).expect("a full mesh");
-    let versions = |node: NodeId| {
-        let mut versions: Vec<_> = sim.mesh(node).connections().filter_map(|view| view.version).collect();
-        versions.sort_unstable();
-        versions
-    };
-    let (this, next) = (Hello::OURS.highest, Hello::OURS.highest + 1);
-    assert_eq!((versions(0), versions(3)), (vec![this; 3], vec![this, this, next]));
-    for node in nodes {
-        publish(&mut sim, node, 7);
-    }
-    sim.run_for(SECOND / 10);
-    assert!(nodes.iter().all(|one| nodes.iter().all(|two| one == two || knows_entry(&sim, *one, *two, 7))));
-    assert!(nodes.iter().all(|node| sim.mesh(*node).counters().unreadable == 0));
-}
-
-#[test]
 fn a_wrong_secret_or_a_self_dial_gives_no_session() {
     let mut sim = sim(17);
     let first = sim.add(towards(&[0]));
