@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fs, io, path::Path};
 use clap::{Arg, ArgAction, Command, CommandFactory, builder::Resettable};
 use toml::de::{DeTable, DeValue};
 
-use super::{args::Args, error::CliError, hints};
+use super::{args::Args, error::CliError};
 
 /// The default config file. It need not exist.
 pub(super) const DEFAULT_PATH: &str = "/etc/weft/weft.toml";
@@ -87,9 +87,6 @@ pub(super) fn keys() -> BTreeMap<String, Arg> {
 
 /// Returns the error message for an unknown key, with the closest known key as a suggestion.
 fn unknown<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
-    if let Some(message) = hints::renamed_key(name) {
-        return message;
-    }
     let similar = known.map(|known| (strsim::jaro(name, known), known));
     match similar.max_by(|(one, _), (two, _)| one.total_cmp(two)) {
         Some((similarity, nearest)) if similarity > SIMILAR => {
@@ -218,8 +215,6 @@ mod tests {
             ("port = 7000\ntrusted_subnet = \"10.0.0.0/8\"", 2, "did you mean 'trusted-subnets'?"),
             ("\n\npeer = \"host2\"", 3, "did you mean 'peers'?"),
             ("output = \"json\"", 1, "unknown setting 'output'"),
-            ("operator = \"weft-operator-00\"", 1, "is now called 'ca'"),
-            ("direct = \"eth0\"", 1, "is now called 'native-routing'"),
             ("xyzzy = 1", 1, "weft launch --help"),
             ("# a comment\nport = 70000", 2, "70000"),
             ("port = [1, 2]", 1, "cannot be used multiple times"),

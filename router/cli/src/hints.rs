@@ -114,32 +114,7 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
     ("launch", "--subnet", "use --range"),
     ("launch", "--hostname --name", "use --nickname"),
     ("attach", "--ip", "use --address"),
-    ("weft", "operator", "it is now called `ca`, see `weft ca --help`"),
-    ("peer", "admit", "use `weft peer authorize`"),
-    ("peer", "expel", "use `weft peer revoke`"),
-    ("launch", "--operator", "use --ca"),
-    ("launch", "--direct", "use --native-routing"),
-    ("attach", "--no-lock", "use --no-spoof-check"),
 ];
-
-/// Settings of `weft launch` that were renamed: the old name and the new one.
-const RENAMED_SETTINGS: [(&str, &str); 2] = [("operator", "ca"), ("direct", "native-routing")];
-
-/// Returns an error message if `key` is the old name of a renamed config file setting.
-pub(super) fn renamed_key(key: &str) -> Option<String> {
-    let (old, new) = RENAMED_SETTINGS.into_iter().find(|(old, _)| *old == key)?;
-    Some(format!("the setting '{old}' is now called '{new}'; rename it"))
-}
-
-/// Returns an error message if the environment still uses the old name of a renamed setting.
-///
-/// clap ignores unknown variables. Silently ignoring `WEFT_OPERATOR` (now `WEFT_CA`) would make the router accept peers
-/// that the CA has not authorized.
-pub(super) fn renamed_variable(is_set: impl Fn(&str) -> bool) -> Option<String> {
-    let variable = |setting: &str| format!("WEFT_{}", setting.to_uppercase().replace('-', "_"));
-    let (old, new) = RENAMED_SETTINGS.into_iter().find(|(old, _)| is_set(&variable(old)))?;
-    Some(format!("{} is now called {}; rename it", variable(old), variable(new)))
-}
 
 /// Returns a hint that replaces clap's error message, or `None` if clap's message should be used.
 #[expect(clippy::wildcard_enum_match_arm, reason = "clap explains all other kinds well")]
@@ -218,15 +193,6 @@ mod tests {
             if let Err(error) = command().try_get_matches_from(line.split(' ')) {
                 assert_eq!(error.kind(), ErrorKind::DisplayHelp, "{line}: {error}");
             }
-        }
-    }
-
-    #[test]
-    fn a_variable_with_its_old_name_is_reported_with_the_new_one() {
-        for (old, new) in [("WEFT_OPERATOR", "WEFT_CA"), ("WEFT_DIRECT", "WEFT_NATIVE_ROUTING")] {
-            let message = renamed_variable(|name| name == old).unwrap();
-            assert!(message.contains(old) && message.contains(new), "{message}");
-            assert_eq!(renamed_variable(|name| name == new), None);
         }
     }
 }

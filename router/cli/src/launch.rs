@@ -27,11 +27,8 @@ pub(super) const NONE: &str = "none";
 /// Maximum size of the secret file in bytes. A larger file was probably specified by mistake.
 const SECRET_FILE_LIMIT: u64 = 4096;
 
-/// Checks the environment, and returns the value of `WEFT_SECRET`.
+/// Returns the value of `WEFT_SECRET`.
 fn environment_secret() -> Result<Option<String>, CliError> {
-    if let Some(message) = super::hints::renamed_variable(|name| std::env::var_os(name).is_some()) {
-        return Err(CliError::Usage(message));
-    }
     let secret = std::env::var_os("WEFT_SECRET").map(|secret| secret.into_string());
     secret.transpose().map_err(|_| CliError::Usage("WEFT_SECRET is not valid UTF-8".to_owned()))
 }

@@ -185,21 +185,6 @@ fn the_config_file_applies_to_every_command_and_its_errors_are_usage_errors() {
 }
 
 #[test]
-fn a_renamed_command_or_flag_is_refused_with_its_new_name() {
-    for (line, new) in [
-        ("operator generate", "`weft ca --help`"),
-        ("peer admit host2", "`weft peer authorize`"),
-        ("peer expel host2", "`weft peer revoke`"),
-        ("launch --operator weft-operator-00", "--ca"),
-        ("launch --direct=eth0", "--native-routing"),
-        ("attach --no-lock c1", "--no-spoof-check"),
-    ] {
-        let (code, message) = weft(line);
-        assert!(code == ExitCode::Usage && message.contains(new), "weft {line}: {message}");
-    }
-}
-
-#[test]
 fn every_command_has_a_man_page() {
     let dir = weft_testbed::Directory::new();
     let (code, text) = weft(&format!("man {}", dir.path().display()));

@@ -198,17 +198,6 @@ fn a_malformed_launch_exits_2_and_touches_nothing() -> Result<()> {
 }
 
 #[test]
-fn a_launch_with_the_old_variable_for_the_ca_is_refused() -> Result<()> {
-    scenario(|fabric| {
-        let host = fabric.host("host1")?;
-        let mut weft = std::process::Command::new(weft_tests::host::binary()?);
-        weft.arg("launch").arg("--state-dir").arg(host.state_dir()).env("WEFT_SOCKET", host.socket());
-        weft.env("WEFT_CONFIG", "/dev/null").env("WEFT_OPERATOR", "weft-operator-00");
-        one_clear_line(&host.netns().execute(&mut weft, "", Duration::from_secs(10))?, 2, "WEFT_CA")
-    })
-}
-
-#[test]
 fn waiting_ends_with_exit_4_at_its_deadline() -> Result<()> {
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;

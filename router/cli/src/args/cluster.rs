@@ -65,7 +65,7 @@ pub(crate) enum PolicyCommand {
         #[arg(short, long, value_name = "GROUP")]
         namespace: Option<ContainerName>,
         /// Keep the file as a policy set of its own, and replace that set as a whole
-        #[arg(long, alias = "set", value_name = "NAME")]
+        #[arg(long, value_name = "NAME")]
         name: Option<ContainerName>,
         /// Delete the policies of the default set that are not in the file; implied by --print
         #[arg(long)]
@@ -82,7 +82,7 @@ pub(crate) enum PolicyCommand {
         #[arg(value_name = "NAME", default_value = DEFAULT_POLICY_SET)]
         name: ContainerName,
         /// The same as NAME, spelled as in 'policy apply'
-        #[arg(long = "name", alias = "set", value_name = "NAME", conflicts_with = "name")]
+        #[arg(long = "name", value_name = "NAME", conflicts_with = "name")]
         set: Option<ContainerName>,
         /// Remove only this policy from the set, such as web, or shop/web in a namespace; repeatable
         #[arg(long = "policy", value_name = "POLICY")]
