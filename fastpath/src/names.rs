@@ -1,4 +1,4 @@
-//! The names of our interfaces, and the marks by which we recognise them.
+//! The names of our interfaces and nftables tables, and the marks by which we recognise them.
 //!
 //! A Linux interface name has at most 15 bytes. All names are derived from the bridge name, so two routers with
 //! different bridges can share a host:
@@ -262,9 +262,22 @@ fn fnv1a(bytes: &[u8]) -> u64 {
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// The name of our nftables tables for a bridge, in every family.
-pub fn table_name(bridge: &BridgeName) -> String {
-    format!("weft-{bridge}")
+/// Returns the name of one of our nftables tables: `weft<purpose>-<bridge>`, in every family.
+///
+/// `purpose` consists of lower-case ASCII letters and digits, and may be empty. The first hyphen therefore ends it, and
+/// no name belongs to two bridges.
+pub fn table_name(purpose: &str, bridge: &BridgeName) -> String {
+    let name = format!("weft{purpose}-{bridge}");
+    debug_assert!(is_table_of(&name, bridge), "{name} would outlive a rollback");
+    name
+}
+
+/// Whether [`table_name`] could return this name for the bridge, in this or any other version of Weft.
+pub fn is_table_of(table: &str, bridge: &BridgeName) -> bool {
+    let parts = table.strip_prefix("weft").and_then(|rest| rest.split_once('-'));
+    parts.is_some_and(|(purpose, owner)| {
+        owner == bridge.as_str() && purpose.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
+    })
 }
 
 /// The prefix (top eight bits) of the packet marks, routing table IDs and address metrics that Weft uses for VIPs.
@@ -323,6 +336,21 @@ mod tests {
         assert!(error.contains("at most 12 bytes"), "{error}");
         for name in ["", ".", "..", "a/b", "a b", "a:b", "we%d", "sixteen-bytes-xx"] {
             assert!(name.parse::<BridgeName>().is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_table_belongs_to_one_bridge_at_most() {
+        let bridges =
+            ["weft", "a", "b", "a-b", "-b", "policy-b"].map(|name| name.parse::<BridgeName>().unwrap());
+        for owner in &bridges {
+            for table in ["", "a", "policy", "nat64"].map(|purpose| table_name(purpose, owner)) {
+                let owners: Vec<_> = bridges.iter().filter(|bridge| is_table_of(&table, bridge)).collect();
+                assert_eq!(owners, [owner], "{table}");
+            }
+        }
+        for foreign in ["weft", "filter", "myweft-weft", "weft_mine-weft", "weftMine-weft", "weft-weft2"] {
+            assert!(!is_table_of(foreign, &BridgeName::default()), "{foreign}");
         }
     }
 

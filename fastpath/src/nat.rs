@@ -93,5 +93,5 @@ impl NatTarget {
 
 /// Returns the family and the name of the table that belongs to this bridge.
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: format!("{}/ports", table_name(bridge)), what: WHAT }
+    TableId { family: Family::Inet, name: table_name("ports", bridge), what: WHAT }
 }

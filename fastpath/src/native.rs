@@ -232,7 +232,7 @@ impl fmt::Display for NativeRouting {
 
 /// Returns the family and the name of the table that belongs to this bridge.
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Device, name: table_name(bridge), what: WHAT }
+    TableId { family: Family::Device, name: table_name("", bridge), what: WHAT }
 }
 
 /// Returns the MAC addresses from which this table accepts natively routed packets.

@@ -68,7 +68,7 @@ use weft_nftables::{
 use weft_policy::{Direction, Policies};
 
 use crate::drops::with_counters;
-use crate::names::BridgeName;
+use crate::names::{BridgeName, table_name};
 pub use marks::Marks;
 pub use permits::{Grant, Permits};
 use secondary::BridgePort;
@@ -265,10 +265,9 @@ impl Enforcement {
     }
 }
 
-/// Identifies the `inet` table. The prefix is `weftpolicy-`, not `weft-policy-`, so that the name cannot collide with
-/// the `weft-<bridge>` table of another bridge.
+/// Identifies the `inet` table.
 pub(crate) fn packets_table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: format!("weftpolicy-{bridge}"), what: PACKETS }
+    TableId { family: Family::Inet, name: table_name("policy", bridge), what: PACKETS }
 }
 
 /// Identifies the `bridge` table.

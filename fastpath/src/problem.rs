@@ -36,6 +36,8 @@ pub enum Component {
     VipRules,
     /// The VIPs on the NICs, and the routes to their owners.
     VipAddresses,
+    /// The removal of nftables tables that another version of Weft has left.
+    UnknownTables,
     /// Our rules in the FORWARD chains of iptables.
     OtherFirewalls,
     /// The chains of other programs that our packets must pass.
@@ -67,6 +69,7 @@ impl Component {
             | Self::PortRules
             | Self::ConntrackLimits
             | Self::Translation
+            | Self::UnknownTables
             | Self::OtherFirewalls
             | Self::OtherChains => "firewall",
             Self::Settings => "settings",

@@ -533,6 +533,7 @@ pub(crate) fn family(family: Family) -> u8 {
         Family::Ipv6 => NFPROTO_IPV6,
         Family::Bridge => NFPROTO_BRIDGE,
         Family::Device => NFPROTO_NETDEV,
+        Family::Arp => NFPROTO_ARP,
     }
 }
 

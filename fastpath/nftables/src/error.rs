@@ -84,6 +84,7 @@ fn option(family: Family) -> &'static str {
         Family::Ipv6 => "CONFIG_NF_TABLES_IPV6, module nf_tables",
         Family::Bridge => "CONFIG_NF_TABLES_BRIDGE, module nf_tables",
         Family::Device => "CONFIG_NF_TABLES_NETDEV, module nf_tables",
+        Family::Arp => "CONFIG_NF_TABLES_ARP, module nf_tables",
     }
 }
 

@@ -22,6 +22,7 @@
 //! builder nat         helpers that build rules and NAT maps
 //! conntrack           lists and deletes conntrack entries
 //! connection          reconciles one table that the caller owns
+//! list                lists and deletes the tables of all families
 //! chain               edits individual rules in a chain that other software owns
 //! trace               predicts whether foreign chains drop a packet
 //! module              makes the kernel load br_netfilter
@@ -54,6 +55,7 @@ mod encode;
 mod error;
 mod io;
 mod keys;
+mod list;
 mod module;
 mod nat;
 mod plan;
@@ -67,6 +69,7 @@ pub use change::TableChange;
 pub use connection::{Connection, NOTIFICATION_GROUPS, OwnTransactions};
 pub use conntrack::{Conntrack, Flow};
 pub use error::Error;
+pub use list::TableList;
 pub use module::request_bridge_netfilter;
 pub use nat::{NatMap, Translation};
 pub use table::{

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::change::TableChange;
 use crate::table::{Chain, Element, Set, Table, TableState};
+use crate::uapi::{NFT_SET_ANONYMOUS, NFT_SET_MAP};
 
 impl Table {
     /// Describes the first difference from the desired table, ignoring set elements. `None` if there is none.
@@ -22,6 +23,12 @@ impl Table {
 fn new<T: Clone>(desired: &BTreeMap<String, T>, actual: &BTreeMap<String, T>) -> BTreeMap<String, T> {
     let new = desired.iter().filter(|(name, _)| !actual.contains_key(*name));
     new.map(|(name, part)| (name.clone(), part.clone())).collect()
+}
+
+/// Whether a set is part of a rule, or may have elements that keep a chain from being deleted.
+fn is_entangled(set: &Set) -> bool {
+    let may_jump = |element: &Element| matches!(element, Element::Chain(..) | Element::Other(_));
+    set.flags & NFT_SET_ANONYMOUS != 0 || (set.flags & NFT_SET_MAP != 0 && set.elements.iter().any(may_jump))
 }
 
 /// Describes the first chain or set that is missing, different or unexpected.
@@ -99,10 +106,15 @@ impl Table {
         changes
     }
 
-    /// Describes the first difference that needs a full replacement: table flags, a set's type or a chain's hook.
+    /// Describes the first difference that needs a full replacement: table flags, a set's type, a chain's hook, or
+    /// an unexpected set that cannot be removed by itself.
     fn incompatibility(&self, desired: &Self) -> Option<String> {
         if self.flags != desired.flags {
             return self.difference(desired);
+        }
+        let mut unexpected = self.sets.iter().filter(|(name, _)| !desired.sets.contains_key(*name));
+        if let Some((name, _)) = unexpected.find(|(_, set)| is_entangled(set)) {
+            return Some(format!("set {name} is unexpected"));
         }
         let set = |(name, set): &(&String, &Set)| {
             self.sets.get(*name).is_some_and(|actual| actual.kind() != set.kind())

@@ -43,6 +43,13 @@ pub enum Family {
     Bridge,
     /// `netdev`: all traffic of one interface.
     Device,
+    /// ARP packets to and from the host.
+    Arp,
+}
+
+impl Family {
+    /// All families.
+    pub const ALL: [Self; 6] = [Self::Inet, Self::Ipv4, Self::Ipv6, Self::Bridge, Self::Device, Self::Arp];
 }
 
 impl fmt::Display for Family {
@@ -53,6 +60,7 @@ impl fmt::Display for Family {
             Self::Ipv6 => "ip6",
             Self::Bridge => "bridge",
             Self::Device => "netdev",
+            Self::Arp => "arp",
         })
     }
 }

@@ -4,6 +4,7 @@
 pub(crate) const SUBSYSTEM: u16 = 10;
 pub(crate) const NFPROTO_INET: u8 = 1;
 pub(crate) const NFPROTO_IPV4: u8 = 2;
+pub(crate) const NFPROTO_ARP: u8 = 3;
 pub(crate) const NFPROTO_NETDEV: u8 = 5;
 pub(crate) const NFPROTO_BRIDGE: u8 = 7;
 pub(crate) const NFPROTO_IPV6: u8 = 10;
@@ -196,6 +197,7 @@ pub(crate) const NFT_RETURN: u32 = (-5_i32).cast_unsigned();
 /// The type of the values in a map of verdicts.
 pub(crate) const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
 /// `enum nft_set_flags`.
+pub(crate) const NFT_SET_ANONYMOUS: u32 = 0x1;
 pub(crate) const NFT_SET_INTERVAL: u32 = 0x4;
 pub(crate) const NFT_SET_MAP: u32 = 0x8;
 pub(crate) const NFT_SET_TIMEOUT: u32 = 0x10;

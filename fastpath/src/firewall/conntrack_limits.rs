@@ -33,7 +33,7 @@ use weft_nftables::{
 use weft_problem::{Code, Command, Problem, Remedy};
 
 use crate::drops::{Blame, reason, with_counters};
-use crate::names::BridgeName;
+use crate::names::{BridgeName, table_name};
 
 const WHAT: &str = "conntrack limits";
 /// The hook priority of the chain: just after conntrack (-200), and before DNAT.
@@ -136,7 +136,7 @@ impl ConntrackLimits {
 
 /// Returns the ID of the nftables table that holds the conntrack limits for a bridge.
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: format!("weftlimits-{bridge}"), what: WHAT }
+    TableId { family: Family::Inet, name: table_name("limits", bridge), what: WHAT }
 }
 
 /// Plans the changes to the nftables table that holds the conntrack limits.

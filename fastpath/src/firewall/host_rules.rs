@@ -152,12 +152,12 @@ fn plan_masquerade(
 
 /// Identifies the IPv4 masquerade table of a bridge.
 pub(crate) fn masquerade_table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Ipv4, name: table_name(bridge), what: MASQUERADE }
+    TableId { family: Family::Ipv4, name: table_name("", bridge), what: MASQUERADE }
 }
 
 /// Identifies the IPv6 masquerade table of a bridge.
 pub(crate) fn masquerade6_table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Ipv6, name: table_name(bridge), what: MASQUERADE6 }
+    TableId { family: Family::Ipv6, name: table_name("", bridge), what: MASQUERADE6 }
 }
 
 /// Returns the iptables FORWARD chain of a family, which must accept the traffic of our bridges.
@@ -168,7 +168,7 @@ pub(crate) fn forward_chain(family: Family) -> ForeignChain {
 
 /// Identifies the table for the local ports of a bridge.
 pub(crate) fn ports_table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Bridge, name: table_name(bridge), what: PORTS }
+    TableId { family: Family::Bridge, name: table_name("", bridge), what: PORTS }
 }
 
 #[cfg(test)]

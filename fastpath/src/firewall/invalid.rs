@@ -4,7 +4,7 @@
 //! reset ends the connection. One from a container leaves the host with the container's address.
 //!
 //! ```text
-//! table inet weft-<bridge>/invalid {                              (the rules for IPv6 are left out)
+//! table inet weftinvalid-<bridge> {                              (the rules for IPv6 are left out)
 //!   chain postrouting {
 //!     ct state != invalid accept
 //!     tcp flags == rst fib saddr type local counter drop
@@ -47,7 +47,7 @@ const FLAGS: u32 = 13;
 const RST: u8 = 4;
 
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: format!("{}/invalid", table_name(bridge)), what: WHAT }
+    TableId { family: Family::Inet, name: table_name("invalid", bridge), what: WHAT }
 }
 
 /// Returns the changes that bring the table in the kernel (`found`) to the desired state. A host on which Weft

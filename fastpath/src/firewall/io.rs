@@ -8,7 +8,9 @@ mod legacy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use weft_nftables::{Connection, Element, Key, OwnTransactions, Table, TableChange, TableId, TableState};
+use weft_nftables::{
+    Connection, Element, Key, OwnTransactions, Table, TableChange, TableId, TableList, TableState,
+};
 
 use super::conntrack_limits::ConntrackLimits;
 use super::host_rules::HostRules;
@@ -16,8 +18,9 @@ use super::tables::{OwnTable, Stage, tables};
 use crate::drops::{Dropped, io::Reading};
 use crate::error::Error;
 use crate::io::{Teardown, settings};
-use crate::names::BridgeName;
+use crate::names::{BridgeName, is_table_of};
 use crate::nat::Protocol;
+use crate::native;
 use crate::policy::{Enforcement, denied, permits};
 use crate::problem::Component;
 use crate::vip::ingress::IngressTable;
@@ -30,6 +33,7 @@ pub use forward::{ForwardChains, ForwardReport};
 pub struct Firewall {
     bridge: BridgeName,
     connections: Vec<(Component, Connection)>,
+    all_tables: TableList,
     /// The last drop counters of each table, by its position in `connections`.
     readings: BTreeMap<usize, Reading>,
     conntrack_limits: Option<ConntrackLimits>,
@@ -49,6 +53,7 @@ impl Firewall {
         Self {
             bridge: bridge.clone(),
             connections,
+            all_tables: TableList::open(),
             readings: BTreeMap::new(),
             conntrack_limits: None,
             conntrack: ConntrackCleaner::open(),
@@ -140,6 +145,35 @@ impl Firewall {
         Ok(())
     }
 
+    /// Lists the tables that are named like those of this bridge, but that only another version of Weft writes.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the request. A kernel without nf_tables has no tables.
+    pub fn unknown_tables(&self) -> Result<Vec<TableId>, Error> {
+        let native = native::table_id(&self.bridge);
+        let is_known = |table: &TableId| {
+            let mut known = self.connections.iter().map(|(_, one)| one.table_id()).chain([&native]);
+            known.any(|one| one.family == table.family && one.name == table.name)
+        };
+        let mut tables = self.all_tables.read()?;
+        tables.retain(|table| is_table_of(&table.name, &self.bridge) && !is_known(table));
+        Ok(tables)
+    }
+
+    /// Removes the [unknown tables](Self::unknown_tables), continuing after errors.
+    pub fn remove_unknown_tables(&self, done: &mut Teardown) {
+        let tables = match self.unknown_tables() {
+            Ok(tables) => tables,
+            Err(error) => return done.errors.push(error),
+        };
+        for table in tables {
+            match self.all_tables.delete(&table) {
+                Ok(()) => done.removed.push(table.to_string()),
+                Err(error) => done.errors.push(error.into()),
+            }
+        }
+    }
+
     /// Tells the conntrack cleaner about the changes to a table.
     fn table_changed(&mut self, table: &OwnTable<'_>, changes: &[TableChange], was_untracked: bool) {
         let has_rules = table.component == Component::Policies && table.stage != Stage::Permits;
@@ -226,6 +260,7 @@ impl Firewall {
                 Err(error) => done.errors.push(error.into()),
             }
         }
+        self.remove_unknown_tables(done);
         let report = self.forward.converge(&HostRules::default()).await;
         for change in report.changes {
             done.removed.push(format!("rule in the FORWARD chain of {}", change.backend()));

@@ -4,6 +4,9 @@
 //! restored when another program changes it, shown by `weft doctor --plan`, and removed by `weft reset`. Only the
 //! native routing table is not listed: it refers to interfaces by ifindex, so it is written after they have been
 //! created.
+//!
+//! Every table is named by [`table_name`](crate::names::table_name). After a rollback, a router recognises the tables
+//! of the later version by that pattern, and removes them.
 
 use weft_nftables::{Family, Table, TableChange, TableId};
 

@@ -1,7 +1,7 @@
 //! The NAT table for published and reserved ports. Only the first packet of a connection traverses its chains.
 //!
 //! ```text
-//! table inet weft-<bridge>/ports {                                (the rules for IPv6 are left out)
+//! table inet weftports-<bridge> {                                (the rules for IPv6 are left out)
 //!   chain reserved-in {                                           prerouting, before all other NAT
 //!     tcp dport 6783 fib daddr type local dnat ip to ip daddr     and so on, for each port of the router
 //!   }

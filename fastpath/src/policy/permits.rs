@@ -41,7 +41,7 @@ use weft_nftables::{Element, Expression, Family, Header, Key, Meta, Set, Table, 
 use super::add_chain;
 use crate::drops::reason::NO_PERMIT;
 use crate::drops::{Blame, with_counters};
-use crate::names::{BridgeName, GROUP};
+use crate::names::{BridgeName, GROUP, table_name};
 
 const WHAT: &str = "permits of containers";
 /// After anti-spoofing (-300), and before `br_netfilter` (0) may divert a packet from the bridge.
@@ -163,7 +163,7 @@ pub(crate) fn opens(changes: &[TableChange], port: &str) -> bool {
 }
 
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Bridge, name: format!("weftpermit-{bridge}"), what: WHAT }
+    TableId { family: Family::Bridge, name: table_name("permit", bridge), what: WHAT }
 }
 
 /// Returns the changes that reconcile the table. `isolated` are the host veths of the containers that need rules.

@@ -20,7 +20,7 @@ use weft_nftables::{Element, Expression, Family, Key, Meta, Set, Table, TableCha
 use weft_policy::Protocol;
 
 use crate::drops::{Blame, reason, with_counters};
-use crate::names::BridgeName;
+use crate::names::{BridgeName, table_name};
 use crate::vxlan::filter::{Filter, LOOPBACK};
 
 const WHAT: &str = "filter for secondary interfaces of containers";
@@ -74,7 +74,7 @@ pub struct BridgePort {
 }
 
 pub(crate) fn table_id(family: Family, bridge: &BridgeName) -> TableId {
-    TableId { family, name: format!("weftother-{bridge}"), what: WHAT }
+    TableId { family, name: table_name("other", bridge), what: WHAT }
 }
 
 /// Returns the changes that reconcile the table (`bridge` or `inet`) that blocks secondary interfaces from the mesh

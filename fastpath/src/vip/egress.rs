@@ -1,7 +1,7 @@
 //! VIP egress: external traffic of selected containers is routed to the owner of a VIP, and SNATed to that VIP.
 //!
 //! ```text
-//! table inet weft-<bridge>/egress {
+//! table inet weftegress-<bridge> {
 //!   chain prerouting {
 //!     iifgroup != <ours> iifname != @bridges accept
 //!     ct direction reply accept
@@ -58,7 +58,7 @@ const REDIRECTS: [(u8, u8); 2] = [(1, 5), (58, 137)];
 const NUMBER: u32 = 0x3fff;
 
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: format!("{}/egress", table_name(bridge)), what: WHAT }
+    TableId { family: Family::Inet, name: table_name("egress", bridge), what: WHAT }
 }
 
 /// Assigns a mark to each egress VIP. The mark is a hash of the VIP, so it is stable when other VIPs change.

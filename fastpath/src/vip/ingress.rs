@@ -1,7 +1,7 @@
 //! VIP ingress: connections to a port of a VIP are DNATed to the backend containers, round robin.
 //!
 //! ```text
-//! table inet weft-<bridge>/published {
+//! table inet weftpublished-<bridge> {
 //!   chain prerouting {
 //!     ip daddr 192.0.2.50 tcp dport 443 iifgroup <ours> ct label set 126
 //!     ip daddr 192.0.2.50 tcp dport 443 goto tcp-192.0.2.50-443
@@ -60,12 +60,8 @@ pub(crate) enum IngressTable {
 
 impl IngressTable {
     pub(crate) fn table_id(self, bridge: &BridgeName) -> TableId {
-        let ending = if self == Self::Persistent { "" } else { "-by-sleeve" };
-        TableId {
-            family: Family::Inet,
-            name: format!("{}/published{ending}", table_name(bridge)),
-            what: WHAT,
-        }
+        let purpose = if self == Self::Persistent { "published" } else { "viasleeve" };
+        TableId { family: Family::Inet, name: table_name(purpose, bridge), what: WHAT }
     }
 
     /// Returns the changes that bring this ingress table in the kernel (`found`) to the desired state.

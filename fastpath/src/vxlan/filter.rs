@@ -80,7 +80,7 @@ impl fmt::Display for Filter {
 
 /// Identifies the source filter table of a bridge.
 pub fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: table_name(bridge), what: WHAT }
+    TableId { family: Family::Inet, name: table_name("", bridge), what: WHAT }
 }
 
 /// Plans the changes to the source filter's nftables table. If `desired` is `None`, plans the table's removal.

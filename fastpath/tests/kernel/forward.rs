@@ -140,7 +140,7 @@ fn a_chain_that_drops_nothing_is_left_alone_and_none_is_made() {
     let world = world();
     assert_eq!(converge(&world.host, &desired_state()), Vec::<String>::new());
     let tables = world.host.run(|| run("nft", "list tables"));
-    assert_eq!(tables.trim(), "table ip weft-weft\ntable inet weft-weft/invalid");
+    assert_eq!(tables.trim(), "table ip weft-weft\ntable inet weftinvalid-weft");
     let in_use = || std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap();
     assert_eq!(world.host.run(in_use), "", "looking does not bring the older tables to life");
 

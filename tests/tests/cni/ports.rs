@@ -223,15 +223,15 @@ fn a_client_that_keeps_sending_gets_through_after_reloads_and_restarts() -> Resu
         let (to, client) = (node.at(5353), udp(node.outside.netns(), "0.0.0.0:0")?);
         for reload in [
             "nft flush ruleset",
-            "nft flush map inet weft-weft/ports all-addresses4",
-            "nft flush table inet weft-weft/ports",
+            "nft flush map inet weftports-weft all-addresses4",
+            "nft flush table inet weftports-weft",
         ] {
             shell(node.host.netns(), reload)?;
             let client = udp(node.outside.netns(), "0.0.0.0:0")?;
             until_true(reload, SOON, || arrives(&client, to, &web.udp))?;
         }
         node.host.kill()?;
-        shell(node.host.netns(), "nft delete table inet weft-weft/ports")?;
+        shell(node.host.netns(), "nft delete table inet weftports-weft")?;
         ensure!(!arrives(&client, to, &web.udp)?);
         launch(&mut node.host)?;
         until_true("the port is open again", SOON, || arrives(&client, to, &web.udp)).map(drop)

@@ -67,7 +67,7 @@ impl Socket {
     /// Requests one object and returns the attributes of the reply.
     pub(crate) fn get(&self, kind: u16, fill: impl FnOnce(&mut Attributes<'_>)) -> io::Result<Vec<u8>> {
         let mut found = None;
-        self.request(kind, ACK, fill, |reply| found = Some(reply.to_vec()))?;
+        self.request(kind, ACK, fill, |reply| found = Some(reply.attributes().to_vec()))?;
         found.ok_or_else(|| io::Error::other("empty netlink reply"))
     }
 
@@ -81,9 +81,15 @@ impl Socket {
         &self,
         kind: u16,
         fill: impl FnOnce(&mut Attributes<'_>),
-        each: impl FnMut(&[u8]),
+        mut each: impl FnMut(&[u8]),
     ) -> io::Result<()> {
-        self.request(kind, DUMP, fill, each)
+        self.request(kind, DUMP, fill, |entry| each(entry.attributes()))
+    }
+
+    /// Requests a dump and calls `each` with the address family and the attributes of every entry.
+    pub(crate) fn dump_families(&self, kind: u16, mut each: impl FnMut(u8, &[u8])) -> io::Result<()> {
+        let family = |entry: &Message<'_>| entry.payload.first().copied().unwrap_or_default();
+        self.request(kind, DUMP, |_| {}, |entry| each(family(entry), entry.attributes()))
     }
 
     fn request(
@@ -91,7 +97,7 @@ impl Socket {
         kind: u16,
         flags: u16,
         fill: impl FnOnce(&mut Attributes<'_>),
-        mut each: impl FnMut(&[u8]),
+        mut each: impl FnMut(&Message<'_>),
     ) -> io::Result<()> {
         let (kind, flags) = (self.subsystem << 8 | kind, flags | REQUEST);
         let mut writer = Writer::default();
@@ -109,7 +115,7 @@ impl Socket {
             match end(message) {
                 Some(Ok(())) if interrupted => Some(Err(Errno::EINTR.into())),
                 None => {
-                    each(message.attributes());
+                    each(message);
                     None
                 }
                 end => end,

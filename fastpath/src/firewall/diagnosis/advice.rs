@@ -57,7 +57,7 @@ fn iptables_binary(base: &BaseChain) -> Option<String> {
     let binary = match base.family {
         Family::Ipv4 => "iptables",
         Family::Ipv6 => "ip6tables",
-        Family::Inet | Family::Bridge | Family::Device => return None,
+        Family::Inet | Family::Bridge | Family::Device | Family::Arp => return None,
     };
     let is_built_in = ["filter", "mangle", "raw", "security"].contains(&base.table.as_str())
         && ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"].contains(&base.name.as_str());

@@ -14,7 +14,7 @@ use weft_problem::Problem;
 use super::legacy::{IPV4, IPV6};
 use crate::firewall::diagnosis::{HostView, NeededTraffic, Route, diagnose, flows};
 use crate::io::sys;
-use crate::names::GROUP;
+use crate::names::{GROUP, is_table_of};
 
 /// The socket option `IPT_SO_GET_INFO`, and the size of its reply (`struct ipt_getinfo`). The reply's last field is the
 /// total size of the table's rules.
@@ -64,8 +64,7 @@ impl OtherFirewalls {
     /// Fails if the kernel rejects a request, or the ruleset changes during the read.
     pub fn diagnose(&self, needs: &NeededTraffic) -> io::Result<Vec<Problem>> {
         let name = needs.bridge.to_string();
-        let is_ours = |table: &str| table.starts_with("weft") && table.ends_with(&format!("-{name}"));
-        let mut rules = Ruleset::read(self.legacy.clone(), |table| !is_ours(table))?;
+        let mut rules = Ruleset::read(self.legacy.clone(), |table| !is_table_of(table, &needs.bridge))?;
         if rules.is_empty() {
             return Ok(Vec::new());
         }

@@ -39,6 +39,7 @@ async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String
     for table in desired.tables(&desired.filter(), fastpath.firewall.conntrack_limits()) {
         lines.extend(fastpath.firewall.plan(&table)?.iter().map(ToString::to_string));
     }
+    lines.extend(fastpath.firewall.unknown_tables()?.iter().map(|table| format!("delete the {table}")));
     lines.extend(fastpath.plan(&desired.links(true)).await?.lines());
     // If the native routing interface is unusable, there are no rules to compare. `weft status` says why.
     let native = fastpath.native.plan(desired.native().as_ref()).await.unwrap_or_default();

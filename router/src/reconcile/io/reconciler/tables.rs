@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use weft_api::Problem;
 use weft_fastpath::{
-    Component, Error, Fastpath, Grant, Problems, Stage, check_bridge_netfilter, permits_table,
+    Component, Error, Fastpath, Grant, Problems, Stage, Teardown, check_bridge_netfilter, permits_table,
 };
 
 use crate::reconcile::{DesiredKernel, KernelStatus};
@@ -30,6 +30,15 @@ pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: 
     }
     if !enforcement.is_empty() {
         errors.entry(Component::Policies).or_default().extend(check_bridge_netfilter().err());
+    }
+    // Another version may have enforced policies in a table of its own, so that stays until ours are in effect.
+    if errors[&Component::Policies].is_empty() {
+        let mut done = Teardown::default();
+        firewall.remove_unknown_tables(&mut done);
+        for table in done.removed {
+            tracing::info!(%table, "removed a table of another version of Weft");
+        }
+        errors.insert(Component::UnknownTables, done.errors);
     }
     for (part, errors) in errors {
         problems.set(part, errors);
