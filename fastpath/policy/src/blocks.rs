@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// A CIDR block with exceptions, like the `ipBlock` of a `NetworkPolicy`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Block {
     /// The block.
     pub net: IpNet,

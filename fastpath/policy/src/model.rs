@@ -24,6 +24,7 @@ const SHARED_GROUPS: usize = 3;
 
 /// All resolved policies, with the endpoints and groups that they refer to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Policies {
     /// Every container that may be in a group. Groups refer to them by index.
     pub endpoints: Vec<Endpoint>,
@@ -42,6 +43,7 @@ pub struct Policies {
 
 /// A container or pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Endpoint {
     /// The container's name, or `NAMESPACE/NAME` for a pod.
     pub name: String,
@@ -51,6 +53,7 @@ pub struct Endpoint {
 
 /// The endpoints that a selector matches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Group {
     /// The selector as text, unique among groups.
     pub name: String,
@@ -60,6 +63,7 @@ pub struct Group {
 
 /// A policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Policy {
     /// The name, as `NAMESPACE/NAME` for a namespaced policy.
     pub name: String,
@@ -86,6 +90,7 @@ pub enum Tier {
 
 /// A rule of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Rule {
     /// The verdict for a matching connection. Always `Accept` in the `Network` tier.
     pub action: Action,
@@ -133,6 +138,7 @@ pub enum Action {
 
 /// The remote ends that a rule matches: its `from` or `to` list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Peers {
     /// The indices of the groups whose members match.
     pub groups: BTreeSet<usize>,
@@ -154,6 +160,7 @@ impl Peers {
 
 /// A range of ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Ports {
     /// The protocol.
     pub protocol: Protocol,

@@ -10,6 +10,7 @@ use crate::Request;
 
 /// Identifies a pod interface by container ID and interface name, which together are unique on a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CniName {
     /// `CNI_CONTAINERID`.
     pub container: String,
@@ -19,6 +20,7 @@ pub struct CniName {
 
 /// The parameters of a CNI `ADD`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CniAdd {
     /// The pod interface to create.
     pub name: CniName,
@@ -49,7 +51,7 @@ pub struct CniAdd {
     pub ports: Vec<String>,
     /// How long to wait for an address, in milliseconds.
     pub timeout_ms: u64,
-    /// The pod's Kubernetes name, for the status. Older plugins omit it.
+    /// The pod's Kubernetes name, for the status.
     #[serde(default)]
     pub pod: Option<PodName>,
     /// The pod's UID from the API server. Static pods have none, and some runtimes omit it.
@@ -78,6 +80,7 @@ impl std::fmt::Display for PodName {
 
 /// A route inside a pod.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CniRoute {
     /// The destination with its prefix length.
     pub dst: String,
@@ -113,6 +116,7 @@ pub struct CniAttached {
 
 /// A request to allocate a pod's address without connecting the pod (IPAM-only plugin). Idempotent for a given `name`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CniLease {
     /// The interface that the address is for. The allocation id is `container/ifname`.
     pub name: CniName,

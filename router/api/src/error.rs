@@ -6,14 +6,15 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorCode {
-    /// The request failed or was rejected.
-    Failed = 1,
     /// The request is malformed.
     Usage = 2,
     /// No router is listening on the socket.
     NoRouter = 3,
     /// A temporary failure (no addresses yet, or waiting for a peer); the same request may succeed later.
     NotNow = 4,
+    /// The request failed or was rejected. A code of a later version is read as this one.
+    #[serde(other)]
+    Failed = 1,
 }
 
 /// An error with a machine-readable code and a human-readable message.
@@ -35,6 +36,13 @@ impl ApiError {
     /// Creates the error for a malformed request.
     pub fn usage(message: impl Into<String>) -> Self {
         Self { code: ErrorCode::Usage, message: message.into() }
+    }
+
+    /// Creates the error for a request that the router cannot decode.
+    pub fn undecodable(cause: impl std::fmt::Display) -> Self {
+        Self::usage(format!(
+            "malformed request: {cause}; if the client is newer than the router, upgrade the router"
+        ))
     }
 
     /// Creates the error for a socket on which no router is listening.

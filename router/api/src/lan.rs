@@ -42,6 +42,7 @@ pub struct Vips {
 
 /// The VIP of a `LoadBalancer` service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ServiceAddress {
     /// The address.
     pub address: IpAddr,
@@ -57,6 +58,7 @@ pub struct ServiceAddress {
 
 /// The static IPs and egress VIPs that Kubernetes requests for pods, as seen by one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PodAddresses {
     /// The cluster's id. Other Kubernetes clusters on the same overlay may use the same pod names.
     pub cluster: String,
@@ -70,6 +72,7 @@ pub struct PodAddresses {
 
 /// A static IP request: a recreated pod gets the address of its predecessor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct FixedAddress {
     /// The `NAMESPACE/NAME` key under which the address is reserved.
     pub name: String,
@@ -80,6 +83,7 @@ pub struct FixedAddress {
 
 /// An egress VIP and the local pods that use it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PodEgress {
     /// The address.
     pub address: IpAddr,

@@ -9,6 +9,17 @@
 //!
 //! The crate needs no async runtime, because the CNI plugin that uses it runs only for milliseconds.
 //!
+//! # Across versions
+//!
+//! During an upgrade or a rollback, the router and its clients differ in version. `tests/golden/*/api` pins these rules:
+//!
+//! - **A request is honoured or refused.** The router refuses an unknown verb, field or value, and names it. So a new
+//!   field has `#[serde(default, skip_serializing_if = …)]`, and a client that does not use it still works with an older
+//!   router. Only what is merely displayed may have unknown fields: [`Problem`], [`PodName`] and [`DockerHeartbeat`].
+//! - **A response is read as far as it is understood.** Unknown fields are skipped, and a new field has
+//!   `#[serde(default)]`. An unknown enum value is read as `Unknown`, [`ErrorCode::Failed`] or [`Severity::Error`].
+//! - A verb keeps its variant of [`Response`]. Policies and routes are never read in part, because clients act on them.
+//!
 //! # Example
 //!
 //! A client distinguishes a stopped router from a failed request.

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use weft_policy::ContainerLabels;
 use weft_policy::Policies;
 
@@ -20,13 +20,16 @@ const TIMEOUT_LIMIT_MS: u64 = 3_600_000;
 
 /// One request to the router.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "verb", rename_all = "snake_case")]
+#[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
     /// The status document; answered with `Response::Status`.
+    #[serde(deserialize_with = "no_fields")]
     Status,
     /// Collect the diagnostic data for a bug report, without secrets; answered with `Response::Report`.
+    #[serde(deserialize_with = "no_fields")]
     Report,
     /// Status and counters for `/metrics`; answered with `Response::Metrics`.
+    #[serde(deserialize_with = "no_fields")]
     Metrics,
     /// Add addresses to dial, and dial them now; answered with `Response::Done`.
     PeerAdd {
@@ -80,6 +83,7 @@ pub enum Request {
         authorizes: bool,
     },
     /// List the cluster entries in force; answered with `Response::ClusterEntries`.
+    #[serde(deserialize_with = "no_fields")]
     ClusterEntries,
     /// Replace all cluster entries in one step. Answered with `Response::Done`, or `NotNow` while a peer is lost.
     RenewClusterEntries {
@@ -124,6 +128,7 @@ pub enum Request {
         cidr: Option<String>,
     },
     /// Remove the host's address from the bridge; answered with `Response::Done`.
+    #[serde(deserialize_with = "no_fields")]
     Hide,
     /// Allocate an address without attaching anything; the same id always gets the same address. Answered with
     /// `Response::Addresses`.
@@ -170,6 +175,7 @@ pub enum Request {
         timeout_ms: u64,
     },
     /// Check the host and the path to every peer; answered with `Response::Doctor`.
+    #[serde(deserialize_with = "no_fields")]
     Doctor,
     /// Ping a peer over the datapath; answered with `Response::Pong`, or fails with `NotNow` on timeout.
     Ping {
@@ -179,8 +185,10 @@ pub enum Request {
         timeout_ms: u64,
     },
     /// The location of every address on the overlay; answered with `Response::Endpoints`.
+    #[serde(deserialize_with = "no_fields")]
     Endpoints,
     /// List the kernel changes that the router would apply now; answered with `Response::Plan`.
+    #[serde(deserialize_with = "no_fields")]
     Plan,
     /// Connect a pod; sent over the attach socket with descriptors. Answered with `Response::CniAttached`.
     CniAdd(Box<CniAdd>),
@@ -203,6 +211,7 @@ pub enum Request {
     },
     /// Give the host an address on the bridge, which it needs to reach local and remote pods. Sent when the CNI plugin
     /// is installed. Fails until the host has the address; then answered with `Response::Done`.
+    #[serde(deserialize_with = "no_fields")]
     CniInstalled,
     /// Whether a pod could be connected now: answered with `Response::Done`, or fails with the reason.
     CniStatus {
@@ -232,11 +241,14 @@ pub enum Request {
     /// Replace the static IPs and egress VIPs of pods. Answered with `Response::Done`.
     SetPodAddresses(PodAddresses),
     /// The connections most recently denied by policy on any host; answered with `Response::Denied`.
+    #[serde(deserialize_with = "no_fields")]
     PolicyDrops,
     /// Wait a few seconds until every reachable host enforces this router's policy sets. Answered with
     /// `Response::Done`, with a line that names the hosts that do not.
+    #[serde(deserialize_with = "no_fields")]
     PolicyVerify,
     /// All network policies; answered with `Response::Policies`.
+    #[serde(deserialize_with = "no_fields")]
     PolicyShow,
     /// The content of one policy set; answered with `Response::PolicySet`.
     PolicySet {
@@ -253,6 +265,7 @@ pub enum Request {
         port: String,
     },
     /// Stop the router as SIGTERM does, keeping containers, addresses and state. Answered with `Response::Done`.
+    #[serde(deserialize_with = "no_fields")]
     Stop,
     /// Leave the cluster, remove all state and every kernel object, and exit. Answered with `Response::Done`.
     Reset {
@@ -261,8 +274,18 @@ pub enum Request {
     },
 }
 
+/// Rejects any field of a verb that has none. `deny_unknown_fields` does not cover such variants.
+fn no_fields<'de, D: Deserializer<'de>>(fields: D) -> Result<(), D::Error> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Empty {}
+
+    Empty::deserialize(fields).map(drop)
+}
+
 /// The parameters for attaching a network namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Attach {
     /// The id of the attachment; by default it is made from the inode of the namespace.
     pub id: Option<String>,

@@ -323,19 +323,23 @@ pub struct Attachment {
     pub labels: ContainerLabels,
 }
 
-/// Defines an enum whose variants have the same name in JSON and in text output.
+/// Defines an enum whose variants have the same name in JSON and in text output, and which reads any other name as
+/// `Unknown`.
 macro_rules! string_enum {
     ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $word:literal),+ $(,)? }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub enum $name {
-            $($(#[$variant_doc])* #[serde(rename = $word)] $variant),+
+            $($(#[$variant_doc])* #[serde(rename = $word)] $variant,)+
+            /// A value of a later version.
+            #[serde(rename = "unknown", other)]
+            Unknown,
         }
 
         impl $name {
             /// The name of the variant in JSON.
             pub fn as_str(self) -> &'static str {
-                match self { $(Self::$variant => $word),+ }
+                match self { $(Self::$variant => $word,)+ Self::Unknown => "unknown" }
             }
         }
 
@@ -397,7 +401,7 @@ impl Datapath {
     /// Whether the kernel forwards the frames. They are then unencrypted, and keep flowing while the router is down.
     #[must_use]
     pub fn is_kernel(self) -> bool {
-        self != Self::Sleeve
+        matches!(self, Self::Native | Self::Fastpath)
     }
 }
 
@@ -433,13 +437,13 @@ string_enum! {
         /// It was a bridge address, which the host has given up for a new one.
         Replaced = "replaced",
         /// Weft has not connected its user, and so cannot disconnect it.
-        Unwired = "unwired",
+        Unmanaged = "unmanaged",
         /// Its router is unreachable. The duplicate is decided again when that router answers.
         Unreachable = "unreachable",
     }
 }
 
 impl Settlement {
-    /// All values.
-    pub const ALL: [Self; 4] = [Self::Disconnected, Self::Replaced, Self::Unwired, Self::Unreachable];
+    /// All values that a router reports.
+    pub const ALL: [Self; 4] = [Self::Disconnected, Self::Replaced, Self::Unmanaged, Self::Unreachable];
 }

@@ -231,6 +231,7 @@ fn container(before: Option<&Attachment>, now: Option<&Attachment>) -> Option<St
     let addresses = now.addresses.join(" ");
     Some(match now.state {
         AttachmentState::Ok => format!("is attached with {addresses}"),
+        AttachmentState::Unknown => format!("has {addresses}, in a state that this version does not know"),
         AttachmentState::Conflict => {
             format!("is blocked by an address conflict: another host uses {addresses}")
         }

@@ -95,7 +95,7 @@ pub(super) fn result(status: &Status, target: &str) -> DialResult {
     let dialled = dial(status, target);
     let error = dialled.and_then(|connection| connection.error.as_deref()).unwrap_or_default();
     match dialled.map(|connection| connection.state) {
-        Some(ConnectionState::Connecting | ConnectionState::Retrying) => {
+        Some(ConnectionState::Connecting | ConnectionState::Retrying | ConnectionState::Unknown) => {
             let text = format!("{target}: {error}; the router keeps trying");
             Err(match dial_error(status, target) {
                 None => ApiError::not_now(format!("{target} has not responded yet; the router keeps trying")),

@@ -15,6 +15,9 @@ macro_rules! codes {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub enum Code {
             $($(#[doc = $meaning])+ #[serde(rename = $name)] $variant,)+
+            /// A code of a later version. It is not in [`Code::ALL`]; the message and the remedy still apply.
+            #[serde(rename = "unknown", other)]
+            Unknown,
         }
 
         impl Code {
@@ -23,16 +26,16 @@ macro_rules! codes {
 
             /// The name in JSON and in metrics.
             pub fn as_str(self) -> &'static str {
-                match self { $(Self::$variant => $name),+ }
+                match self { $(Self::$variant => $name,)+ Self::Unknown => "unknown" }
             }
 
             /// What the code means, in Markdown.
             pub fn meaning(self) -> &'static str {
-                match self { $(Self::$variant => concat!($($meaning),+).trim_start()),+ }
+                match self { $(Self::$variant => concat!($($meaning),+).trim_start(),)+ Self::Unknown => "A code of a later version." }
             }
 
             fn marks(self) -> &'static [&'static str] {
-                match self { $(Self::$variant => &[$(stringify!($mark)),*]),+ }
+                match self { $(Self::$variant => &[$(stringify!($mark)),*],)+ Self::Unknown => &[] }
             }
         }
     };

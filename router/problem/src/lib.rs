@@ -34,7 +34,8 @@ pub use remedy::{Command, Remedy};
 pub enum Severity {
     /// Something works, but is degraded or at risk.
     Warning,
-    /// Something does not work.
+    /// Something does not work. A severity of a later version is read as this one, so that it is not overlooked.
+    #[serde(other)]
     Error,
 }
 

@@ -115,7 +115,7 @@ impl Containers {
                 format!("the bridge of {loser} has given it up"),
                 "this ends by itself within seconds".into(),
             ),
-            (Settlement::Unwired, _) => {
+            (Settlement::Unmanaged | Settlement::Unknown, _) => {
                 let lessee = network.arbiter().claims(address).find(|claim| claim.peer == lost_by);
                 let release = match lessee.map(|claim| &claim.lease.lessee) {
                     Some(Lessee::External(Some(id))) => {
@@ -228,6 +228,6 @@ fn settlement(loser: Claim<'_>) -> Settlement {
         _ if !loser.is_reachable() && !loser.lease.has_yielded => Settlement::Unreachable,
         Lessee::Container => Settlement::Disconnected,
         Lessee::Bridge => Settlement::Replaced,
-        Lessee::External(_) => Settlement::Unwired,
+        Lessee::External(_) => Settlement::Unmanaged,
     }
 }

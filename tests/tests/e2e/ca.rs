@@ -155,7 +155,7 @@ fn a_dead_host_is_removed_without_the_ca_once_most_routers_have_lost_it_for_half
                 && status["attachments"][0]["state"] == "ok"
         })?;
         hosts[1].wait_status("the younger lease has lost", 20 * SECOND, |status| {
-            status["ipam"]["duplicates"][0]["settlement"] == "unwired"
+            status["ipam"]["duplicates"][0]["settlement"] == "unmanaged"
         })?;
         Ok(())
     })

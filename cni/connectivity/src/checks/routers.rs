@@ -110,7 +110,9 @@ fn addresses(known: &[(&str, &Status)]) -> Outcome {
         let reason = ipam.reason.clone().unwrap_or_default();
         match ipam.state {
             IpamState::Off | IpamState::Ready => None,
-            IpamState::Waiting | IpamState::Split => Some(failure(node, format!("{}: {reason}", ipam.state))),
+            IpamState::Waiting | IpamState::Split | IpamState::Unknown => {
+                Some(failure(node, format!("{}: {reason}", ipam.state)))
+            }
         }
     });
     Outcome::evaluated(

@@ -42,7 +42,9 @@ pub(super) fn lines(client: &Client, status: &Status, outside: Option<Ipv4Addr>)
 fn try_all(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Result<Vec<Finding>, String> {
     match status.ipam.state {
         IpamState::Off => return Err("IPAM is disabled".to_owned()),
-        IpamState::Waiting | IpamState::Split => return Err("IPAM cannot allocate an address".to_owned()),
+        IpamState::Waiting | IpamState::Split | IpamState::Unknown => {
+            return Err("IPAM cannot allocate an address".to_owned());
+        }
         // Do not trigger the first allocation: it would bootstrap the IPAM ring, after which this host could not join
         // another cluster.
         IpamState::Ready if status.ipam.owners.is_empty() => {

@@ -190,7 +190,7 @@ fn addresses(status: &Status) -> String {
                 ),
             }
         }
-        (state @ (IpamState::Waiting | IpamState::Split), Some(range)) => {
+        (state @ (IpamState::Waiting | IpamState::Split | IpamState::Unknown), Some(range)) => {
             format!("{state}; {} allocated on this host from {range}", ipam.used)
         }
     }

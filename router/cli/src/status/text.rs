@@ -41,6 +41,7 @@ pub(super) fn connections(status: &Status) -> String {
         let arrow = match connection.direction {
             Direction::Outbound => "→",
             Direction::Inbound => "←",
+            Direction::Unknown => "?",
         };
         let address = match &connection.remote {
             Some(remote) if !connection.address.ends_with(remote) => {

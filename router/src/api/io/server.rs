@@ -75,7 +75,7 @@ async fn call(State(calls): CallQueue, request: Result<Json<Request>, JsonReject
             "this request requires namespace file descriptors; send it to the attach socket",
         )),
         Ok(Json(request)) => ask(&calls, request, None).await,
-        Err(rejection) => Err(ApiError::usage(format!("malformed request: {}", rejection.body_text()))),
+        Err(rejection) => Err(ApiError::undecodable(rejection.body_text())),
     };
     let code = result.as_ref().map_or_else(http_status, |_| StatusCode::OK);
     (code, Json(Answer::from(result))).into_response()

@@ -125,7 +125,7 @@ fn decode(body: &[u8]) -> Result<Request, ApiError> {
     match serde_json::from_slice(body) {
         Ok(request @ (Request::Attach(_) | Request::CniAdd(_))) => Ok(request),
         Ok(_) => Err(ApiError::usage("only requests to attach a container can be sent to the attach socket")),
-        Err(error) => Err(ApiError::usage(format!("malformed request: {error}"))),
+        Err(error) => Err(ApiError::undecodable(error)),
     }
 }
 
