@@ -12,11 +12,15 @@
 //!  heartbeat 1, its ack 2:      kind 1 · path 1 · sequence 4
 //!  MTU probe 3, its ack 4:      kind 1 · path 1 · round 4 · size 2
 //!  lane probe 6, its ack 7:     kind 1 · lane 1
+//!  extension 8 to 15:           kind 1 · length 2 · that many bytes
 //!  padding 0:                   to the end of the datagram
 //! ```
 //!
 //! The high nibble of the first byte is the kind. Heartbeats and MTU probes carry the sender's number for their path,
 //! and acks repeat it. An ack therefore identifies the working path even if it returns over a different one.
+//!
+//! Extensions are for later versions, and are skipped: one may follow a heartbeat, for example, to add a field to it.
+//! Anything that a receiver must understand, such as a new flag of a frame, has to be agreed in the handshake.
 
 use super::RejectReason;
 
@@ -29,6 +33,8 @@ pub const NEEDS_CHECKSUM: u8 = 1;
 
 const FRAGMENT: u8 = 1;
 const VNET: u8 = 2;
+/// The lowest kind of an extension chunk.
+const EXTENSION: u8 = 8;
 
 /// One chunk of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -216,6 +222,12 @@ impl<'a> Chunks<'a> {
         })
     }
 
+    #[cold]
+    fn skip_extension(&mut self) -> Result<(), RejectReason> {
+        let length = self.integer::<2>()? as usize;
+        self.0.split_off(..length).map(drop).ok_or(RejectReason::Malformed)
+    }
+
     fn heartbeat(&mut self) -> Result<Heartbeat, RejectReason> {
         let [path] = self.take()?;
         Ok(Heartbeat { path, sequence: self.integer::<4>()? })
@@ -249,13 +261,19 @@ impl<'a> Iterator for Chunks<'a> {
     type Item = Result<Chunk<'a>, RejectReason>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let [first] = self.take().ok()?;
-        let chunk = match first >> 4 {
-            0 => return None,
-            5 => self.frame(first & 0x0f),
-            kind => self.control(kind).map(Chunk::Control),
-        };
-        Some(chunk.inspect_err(|_| self.0 = &[]))
+        loop {
+            let [first] = self.take().ok()?;
+            let chunk = match first >> 4 {
+                0 => return None,
+                5 => self.frame(first & 0x0f),
+                EXTENSION.. => match self.skip_extension() {
+                    Ok(()) => continue,
+                    Err(reason) => Err(reason),
+                },
+                kind => self.control(kind).map(Chunk::Control),
+            };
+            return Some(chunk.inspect_err(|_| self.0 = &[]));
+        }
     }
 }
 
@@ -312,6 +330,13 @@ mod tests {
         Chunk::Control(Control::Heartbeat(Heartbeat { path: 1, sequence: 2 })).write(&mut wire);
         Chunk::Control(Control::MtuAck(MtuProbe { path: 3, round: 4, size: 1500 })).write(&mut wire);
         assert_eq!(wire, [0x10, 1, 0, 0, 0, 2, 0x40, 3, 0, 0, 0, 4, 5, 220]);
+    }
+
+    #[test]
+    fn an_extension_is_skipped_unless_it_is_truncated() {
+        let probe = Ok(Chunk::Control(Control::LaneProbe(1)));
+        let wire = [0x80, 0, 2, 0x60, 9, 0x60, 1, 0xff, 0, 0, 0x60, 1, 0x90, 0, 3, 0x60, 1];
+        assert_eq!(Chunks::new(&wire).collect::<Vec<_>>(), [probe, probe, Err(RejectReason::Malformed)]);
     }
 
     #[test]

@@ -37,6 +37,7 @@ pub const HEADER: usize = 13;
 pub const LANES: u8 = 16;
 /// The number of counter bits below the lane number.
 const COUNT_BITS: u32 = 60;
+/// The format version, in the high nibble of every datagram's first byte.
 pub(crate) const VERSION: u8 = 2;
 /// The minimum fragment size, in bytes. If the current datagram has less room, the fragment starts a new one.
 const MIN_FRAGMENT: usize = 64;

@@ -22,6 +22,8 @@
 //! Each native probe uses different UDP ports, so that a network that allows only some ports is not mistaken for one
 //! that allows all.
 //!
+//! A router reads only the start of a probe, so a later version can put more into the padding.
+//!
 //! All probes are sent and received on the bridge. Local ports may not send from or to the MAC address of a VXLAN
 //! device (see `host_rules`), so a container cannot forge a reply.
 
@@ -321,6 +323,33 @@ mod tests {
         assert_eq!(event(&frame[..PACKET]), Some(ProbeEvent::Reflected(peer)));
         assert_eq!(packet(MacAddr::vxlan_of(US), peer, 0, between, 1).len(), PACKET);
         assert_eq!(event(&frame[..PACKET - 1]), None);
+    }
+
+    /// Reads a frame from each version in `tests/golden` that has it.
+    fn golden(name: &str) -> Vec<Vec<u8>> {
+        let versions = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden")).unwrap();
+        let paths = versions.map(|version| version.unwrap().path().join(format!("kernel/{name}.hex")));
+        let read = |path| hex::decode(std::fs::read_to_string(path).unwrap().trim()).unwrap();
+        let frames: Vec<_> = paths.filter(|path| path.exists()).map(read).collect();
+        assert!(!frames.is_empty(), "kernel/{name}.hex is missing");
+        frames
+    }
+
+    #[test]
+    fn golden_probes_are_written_and_read() {
+        let [us, peer] = [US, PEER].map(MacAddr::vxlan_of);
+        for frame in golden("vxlan-probe") {
+            assert_eq!(request(us, peer, 50)[..FRAME], frame[..FRAME]);
+            assert_eq!(event(&frame), Some(ProbeEvent::Request(us)));
+        }
+        for frame in golden("vxlan-probe-reply") {
+            assert_eq!(event(&frame), Some(ProbeEvent::Reply(peer)));
+        }
+        let between = probe_addresses("10.32.0.0/12".parse().unwrap());
+        for frame in golden("native-probe") {
+            assert_eq!(packet(us, peer, 50, between, 7919)[..PACKET], frame[..PACKET]);
+            assert_eq!(event(&frame), Some(ProbeEvent::Reflected(peer)));
+        }
     }
 
     #[test]

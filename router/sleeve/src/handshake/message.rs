@@ -9,6 +9,11 @@
 //! inside the second Noise message:  suite 1
 //! ```
 //!
+//! A later version may append an extension to either payload: protobuf fields, up to a message size of [`LONGEST`]. It
+//! is encrypted and authenticated with the rest, and skipped by a router that does not know it. So a feature is used
+//! only if the initiation offers it and the response confirms it. A response must never be longer than its initiation,
+//! or a forged source address would amplify traffic.
+//!
 //! The sender index is the key index that the other end must put in its data datagrams. `mac1` proves that the sender
 //! knows the cluster secret and the receiver's public key. `mac2` proves that the sender has received a cookie at its
 //! source address.
@@ -29,10 +34,13 @@ pub(super) type Mac = [u8; 16];
 const INDEX: usize = 4;
 /// The combined size of `mac1` and `mac2`, in bytes.
 const MACS: usize = 32;
-/// The size of the initiation's encrypted payload, in bytes.
+/// The size of the fixed part of the initiation's encrypted payload, in bytes.
 const OFFER: usize = 25;
+/// The sizes of the messages without an extension, in bytes.
 const INITIATION: usize = 1 + INDEX + 32 + 48 + OFFER + 16 + MACS;
 const RESPONSE: usize = 1 + 2 * INDEX + 32 + 1 + 16 + MACS;
+/// The maximum size of an initiation or response, in bytes. With the longest relay header, it fits IPv6's minimum MTU.
+pub(super) const LONGEST: usize = 1024;
 /// The size of a cookie's nonce, in bytes.
 pub(super) const NONCE: usize = 24;
 const COOKIE: usize = 1 + INDEX + NONCE + 32;
@@ -105,11 +113,11 @@ impl Mac1Check {
         }
     }
 
-    /// Whether the message has the right length for its kind and a valid `mac1`. A cookie reply has no `mac1`, and must
+    /// Whether the message has a valid length for its kind and a valid `mac1`. A cookie reply has no `mac1`, and must
     /// match a recent initiation instead.
     pub fn passes(&self, message: &[u8]) -> bool {
         match (Kind::of(message), message.len()) {
-            (Ok(Kind::Initiation), INITIATION) | (Ok(Kind::Response), RESPONSE) => {
+            (Ok(Kind::Initiation), INITIATION..=LONGEST) | (Ok(Kind::Response), RESPONSE..=LONGEST) => {
                 self.secret_of(message).is_some()
             }
             (Ok(Kind::Cookie), COOKIE) => {
@@ -149,12 +157,12 @@ impl<'a> Message<'a> {
     pub(super) fn parse(message: &'a [u8]) -> Option<Self> {
         let (kind, rest) = (Kind::of(message).ok()?, message.get(1..)?);
         match (kind, message.len()) {
-            (Kind::Initiation, INITIATION) => {
+            (Kind::Initiation, INITIATION..=LONGEST) => {
                 let (sender, rest) = rest.split_first_chunk()?;
                 let noise = &rest[..rest.len() - MACS];
                 Some(Self::Initiation { sender: u32::from_be_bytes(*sender), noise })
             }
-            (Kind::Response, RESPONSE) => {
+            (Kind::Response, RESPONSE..=LONGEST) => {
                 let (sender, rest) = rest.split_first_chunk()?;
                 let (receiver, rest) = rest.split_first_chunk()?;
                 let [sender, receiver] = [sender, receiver].map(|index| u32::from_be_bytes(*index));

@@ -1,6 +1,12 @@
 //! Tests of two handshake state machines that exchange messages.
 
-use super::{flood::COOKIE_LIFE, message::Message, *};
+mod golden;
+
+use super::{
+    flood::COOKIE_LIFE,
+    message::{LONGEST, Message},
+    *,
+};
 use crate::packet::Kind;
 
 const MILLI: Duration = Duration::from_millis(1);
@@ -241,4 +247,64 @@ fn a_forged_response_does_not_abort_the_handshake() {
     deliver(&mut two, &initiation, now);
     let (response, _) = outputs(&mut two);
     assert_eq!(deliver(&mut one, &response, now), [Ok(())]);
+}
+
+/// Starts the Noise handshake of a later version, which the test plays by hand.
+fn later_version(end: usize, responder: Option<usize>) -> Handshake {
+    let remote_key = responder.map(|other| *identity(ends()[other]).noise_key());
+    let psk = Psk::derive("secret");
+    Handshake::new(
+        Pattern::Sleeve { remote_key },
+        &identity(ends()[end]),
+        &psk,
+        PROLOGUE,
+        responder.is_some(),
+        [9; 32],
+    )
+}
+
+fn mac1_check(machine: &Handshakes) -> Mac1Check {
+    Mac1Check::new(machine.config.identity.noise_key(), &machine.config.psk)
+}
+
+#[test]
+fn an_extended_initiation_is_answered_up_to_the_size_limit_and_never_amplified() {
+    for (size, is_accepted) in [(158, true), (159, true), (LONGEST, true), (LONGEST + 1, false)] {
+        let ([one, mut two], now) = pair();
+        let HandshakeConfig { incarnation, boot, suites, psk, .. } = one.config;
+        let mut payload = Offer { incarnation, boot, secret: psk.tag(), counter: 1, suites }.write().to_vec();
+        payload.resize(payload.len() + size - 158, 0xee);
+        let mut later = later_version(0, Some(1));
+        let mut initiation = Message::Initiation { sender: 1, noise: &later.write(&payload) }.write();
+        mac1_check(&two).sign(&mut initiation, 0, None);
+        assert_eq!(initiation.len(), size);
+        assert_eq!(mac1_check(&two).passes(&initiation), is_accepted, "{size}");
+        assert_eq!(two.handle_message(from(1), &initiation, &known, now).is_ok(), is_accepted, "{size}");
+        if is_accepted {
+            let (response, keys) = outputs(&mut two);
+            assert!(response[0].len() <= size);
+            let Some(Message::Response { noise, .. }) = Message::parse(&response[0]) else {
+                panic!("a response")
+            };
+            later.read(noise).unwrap();
+            assert_eq!(later.split().initiator, *keys[0].receive);
+        }
+    }
+}
+
+#[test]
+fn an_extended_response_completes_the_handshake() {
+    let ([mut one, _], now) = pair();
+    want(&mut one, 1, &[Path::DIRECT], now);
+    let (initiation, _) = outputs(&mut one);
+    let Some(Message::Initiation { sender, noise }) = Message::parse(&initiation[0]) else {
+        panic!("an initiation")
+    };
+    let mut later = later_version(1, None);
+    later.read(noise).unwrap();
+    let noise = later.write(&[Suite::ChaCha as u8, 0x08, 0x01]);
+    let mut response = Message::Response { sender: 1, receiver: sender, noise: &noise }.write();
+    mac1_check(&one).sign(&mut response, 0, None);
+    assert_eq!(deliver(&mut one, &[response], now), [Ok(())]);
+    assert_eq!(later.split().initiator, *outputs(&mut one).1[0].send);
 }
