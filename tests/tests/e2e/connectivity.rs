@@ -116,6 +116,9 @@ impl Cluster {
         // Only two of the five pods exist, so the wait for the others times out.
         let outcome = weft_tests::command::run(&mut self.command("0")?, "", Duration::from_secs(90))?;
         let report: Value = serde_json::from_str(&outcome.stdout).with_context(|| format!("{outcome:?}"))?;
+        if outcome.code == 1 {
+            crate::golden::json::check("connectivity-test", &report)?;
+        }
         let check = move |name: &str| {
             let mut checks = report["checks"].as_array().into_iter().flatten();
             checks.find(|check| check["name"] == name).cloned().unwrap_or_default()

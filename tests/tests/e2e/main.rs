@@ -24,6 +24,7 @@ mod firewalls;
 mod founding;
 mod frag;
 mod gateway;
+mod golden;
 mod guide;
 mod idle;
 mod inbound;

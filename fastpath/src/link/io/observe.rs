@@ -378,3 +378,13 @@ fn read_port(link: &mut Link, options: &[InfoBridgePort]) {
     }
     link.flags.insert(Flag::Flood, floods);
 }
+
+#[cfg(test)]
+mod tests {
+    /// A router removes only addresses with this mark, which older versions of `ip` do not show.
+    #[test]
+    fn addresses_keep_their_golden_mark() {
+        let golden = include_str!("../../../../tests/golden/0.1/kernel/address-protocol.txt");
+        assert_eq!(u8::from(super::ADDRESS_MARK).to_string(), golden.trim());
+    }
+}
