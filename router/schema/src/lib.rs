@@ -11,5 +11,6 @@ pub mod ipam;
 mod kind;
 pub mod record;
 pub mod state;
+pub mod token;
 
 pub use kind::Kind;
