@@ -62,7 +62,7 @@ else
   holds "the container is back" within 300 is_running
   holds "a new container reaches it" reached
   holds "the router is healthy" within 60 weft status
-  holds "weft uninstall succeeds" weft uninstall
+  holds "weft uninstall succeeds" weft uninstall --yes
   holds "the container still runs" is_running
   docker rm --force web >/dev/null
   holds "nothing is left" within 10 clean

@@ -176,17 +176,15 @@ pub(super) enum Command {
     ConnectivityTest(ConnectivityTest),
     /// Leave the cluster, detach containers and remove all state
     Reset {
-        /// Reset even if the router is stopped or no peer can take over its addresses
-        #[arg(long)]
-        force: bool,
+        #[command(flatten)]
+        consent: Consent,
         #[command(flatten)]
         router: RouterFlags,
     },
     /// Leave the cluster, and remove what 'init' or 'join' set up
     Uninstall {
-        /// Do not ask, and go on even if the router is stopped or no peer can take over its addresses
-        #[arg(long)]
-        force: bool,
+        #[command(flatten)]
+        consent: Consent,
         #[command(flatten)]
         router: RouterFlags,
     },
@@ -223,6 +221,17 @@ pub(super) enum Command {
     /// Write the reference pages to a directory
     #[command(hide = true)]
     Reference { directory: PathBuf },
+}
+
+/// The flags with which `reset` and `uninstall` do not ask.
+#[derive(Clone, Copy, Debug, Group)]
+pub(super) struct Consent {
+    /// Do not ask for confirmation; required without a terminal
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Do not ask, and go on even if the router is stopped or no peer can take over its addresses
+    #[arg(long)]
+    pub force: bool,
 }
 
 /// A section of `weft status`.

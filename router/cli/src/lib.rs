@@ -217,7 +217,9 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
             setup::run(&mut context, config, Some(&token), &arguments, &flags.router)
         }
         args::Command::Token => setup::token(&mut context, config),
-        args::Command::Uninstall { force, router } => setup::uninstall(&mut context, config, force, &router),
+        args::Command::Uninstall { consent, router } => {
+            setup::uninstall(&mut context, config, consent, &router)
+        }
         args::Command::Launch { flags, check: true } => launch::check(&mut context, *flags),
         args::Command::Launch { flags, check: false } => {
             let invocation = launch::Invocation { arguments, config_path: args.config, file: settings };
@@ -260,7 +262,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
         }
         args::Command::Doctor { plan: false, outside, router } => doctor::run(&mut context, &router, outside),
         args::Command::ConnectivityTest(test) => connectivity::run(&mut context, test),
-        args::Command::Reset { force, router } => reset::run(&mut context, force, &router),
+        args::Command::Reset { consent, router } => reset::run(&mut context, consent, &router),
         args::Command::Secret(args::SecretCommand::Generate) => secret::generate(&mut context),
         args::Command::Entries { command } => entries::run(&mut context, command),
         args::Command::Ca(command) => secret::ca(&mut context, &command),

@@ -1,7 +1,7 @@
 //! `weft reset`: makes the router leave the cluster and remove its state. If the router is not running, `--force` makes
 //! the CLI clean up the host itself.
 //!
-//! Running containers lose their interface, so the command asks for confirmation when stdin is a terminal.
+//! Running containers lose their interface, so the command asks for confirmation. No terminal means no.
 
 use std::{
     io::{self, IsTerminal},
@@ -11,7 +11,12 @@ use std::{
 use anyhow::Context as _;
 use weft_api::{ApiError, Attachment, ErrorCode, Request, Response};
 
-use super::{Context, args::RouterFlags, error::CliError, table::printable};
+use super::{
+    Context,
+    args::{Consent, RouterFlags},
+    error::CliError,
+    table::printable,
+};
 use crate::exit_code::ExitCode;
 use weft_router::containers::io::resolver;
 use weft_router::daemon;
@@ -21,14 +26,14 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn run(
     context: &mut Context<'_>,
-    force: bool,
+    consent: Consent,
     router: &RouterFlags,
 ) -> Result<ExitCode, CliError> {
-    if !force && io::stdin().is_terminal() && !confirm(context)? {
+    if !confirm(context, consent, "reset")? {
         context.output.text("nothing was changed\n")?;
         return Ok(ExitCode::Failed);
     }
-    let response = leave(context, force, router, "reset")?;
+    let response = leave(context, consent.force, router, "reset")?;
     context.show(response)
 }
 
@@ -65,11 +70,24 @@ pub(super) fn leave(
     }
 }
 
-/// Lists the containers that would be detached, and asks for confirmation.
-pub(super) fn confirm(context: &mut Context<'_>) -> Result<bool, CliError> {
-    // Skip the prompt if the router is not running. The reset request will fail and tell the user what to do.
-    let Ok(Response::Status(status)) = context.client.call(&Request::Status) else { return Ok(true) };
-    context.output.text(&prompt(&status.peer.nickname, &status.attachments))?;
+/// Lists the containers that would be detached, and asks for confirmation, unless a flag of `command` has given it.
+pub(super) fn confirm(context: &mut Context<'_>, consent: Consent, command: &str) -> Result<bool, CliError> {
+    if consent.yes || consent.force {
+        return Ok(true);
+    }
+    if !io::stdin().is_terminal() {
+        return Err(CliError::Usage(format!(
+            "this removes the host from the cluster, and there is no terminal to ask on; confirm with \
+             `weft {command} --yes`"
+        )));
+    }
+    let question = match context.client.call(&Request::Status) {
+        Ok(Response::Status(status)) => prompt(&status.peer.nickname, &status.attachments),
+        // Without a router, the command refuses to touch a host that has state, and tells the user what to do.
+        Err(error) if error.code == ErrorCode::NoRouter => return Ok(true),
+        Ok(_) | Err(_) => prompt("this host", &[]),
+    };
+    context.output.text(&question)?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).context("cannot read the confirmation from stdin")?;
     Ok(matches!(answer.trim(), "y" | "yes"))

@@ -140,7 +140,7 @@ fn without_a_router_every_request_exits_with_3() {
         "entries renew",
         "entries keep policy/web",
         "doctor --plan",
-        "reset",
+        "reset --yes",
     ] {
         for line in [format!("{NO_ROUTER} {line}"), format!("{line} {NO_ROUTER}")] {
             let (code, message) = weft(&line);

@@ -150,7 +150,7 @@ impl Cluster<'_> {
         containers.iter().for_each(|container| self.ledger().end(container.lease));
         self.forget(&machine);
         *machine.backup() = None;
-        let outcome = machine.host.weft(&["reset"])?;
+        let outcome = machine.host.weft(&["reset", "--yes"])?;
         self.ledger().note(&format!("host{number}: reset: {outcome:?}"));
         self.ledger().left.extend((outcome.code == 0).then(|| machine.peer.clone()));
         machine.host.kill()?;

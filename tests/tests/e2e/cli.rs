@@ -306,7 +306,7 @@ fn reset_leaves_the_host_as_it_was_before_weft() -> Result<()> {
         let mut container = fabric.container("c1")?;
         host.attach(&mut container)?;
         host.expect(&["expose"])?;
-        host.expect(&["reset"])?;
+        host.expect(&["reset", "--yes"])?;
         host.process()?.wait(Duration::from_secs(10))?;
         let clean = || Ok(host.netns().snapshot()? == before);
         deadline::until_true("the kernel is as it was", Duration::from_secs(5), clean)?;
@@ -326,7 +326,7 @@ fn a_killed_router_can_be_reset_by_force() -> Result<()> {
         let mut container = fabric.container("c1")?;
         host.attach(&mut container)?;
         host.kill()?;
-        ensure!(host.weft(&["reset"])?.code == 3, "with the router down it takes --force");
+        ensure!(host.weft(&["reset", "--yes"])?.code == 3, "with the router down it takes --force");
         let state = host.state_dir();
         host.expect(&["reset", "--force", "--state-dir", &state.to_string_lossy()])?;
         let clean = || Ok(host.netns().snapshot()? == before);

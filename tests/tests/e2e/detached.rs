@@ -94,7 +94,7 @@ fn a_reset_keeps_the_resolver_files_of_another_router() -> Result<()> {
             &format!("ip netns add second; ip -n second link set lo up; {second} launch &> /run/log2 &"),
         )?;
         wait_for(host, &format!("{second} prime"))?;
-        run(host, &format!("weft attach web; {second} attach db; weft reset"))?;
+        run(host, &format!("weft attach web; {second} attach db; weft reset --yes"))?;
         run(
             host,
             "test ! -e /etc/netns/web; test -e /etc/netns/db/resolv.conf; kill $(ip netns pids second)",

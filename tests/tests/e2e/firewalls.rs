@@ -265,7 +265,7 @@ fn firewalld_trusts_the_bridge_from_its_start_until_a_reset() -> Result<()> {
         system.wait(IS_TRUSTED)?;
         site.wait_works()?;
 
-        site.hosts[0].expect(&["reset"])?;
+        site.hosts[0].expect(&["reset", "--yes"])?;
         ensure!(system.run("firewall-cmd --zone=trusted --list-interfaces")?.trim().is_empty());
         Ok(())
     })

@@ -97,7 +97,7 @@ fn a_rolling_reset_leaves_a_cluster_that_gives_out_addresses() -> Result<()> {
         hosts[0].allocated("a")?;
         hosts[1].allocated("b")?;
         for (index, other) in [(0, 1), (1, 0)] {
-            hosts[index].expect(&["reset"])?;
+            hosts[index].expect(&["reset", "--yes"])?;
             hosts[index].process()?.wait(Duration::from_secs(10))?;
             let peer = hosts[other].address().to_string();
             hosts[index].launch(&["--range", "10.32.0.0/25", &peer])?;

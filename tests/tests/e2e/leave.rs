@@ -79,7 +79,7 @@ fn nothing_is_left_in_the_kernel_of_a_peer_that_was_removed() -> Result<()> {
 fn nothing_is_left_in_the_kernel_of_a_peer_that_left() -> Result<()> {
     scenario(|fabric| {
         let (hosts, ..) = pair(fabric)?;
-        hosts[1].expect(&["reset"])?;
+        hosts[1].expect(&["reset", "--yes"])?;
         nothing_left_of(&hosts[1], &hosts[0])
     })
 }
@@ -90,7 +90,7 @@ fn the_address_of_a_peer_that_left_is_no_problem_and_leads_to_its_successor() ->
         let mut hosts = fabric.hosts(3)?;
         // Each is a target of both others.
         mesh(&mut hosts, &[])?;
-        hosts[2].expect(&["reset"])?;
+        hosts[2].expect(&["reset", "--yes"])?;
         ensure!(hosts[2].process()?.wait(Duration::from_secs(10))? == 0, "the router must end with 0");
         let has_left = |status: &serde_json::Value| peer(status, "host3").is_none();
         hosts[0].wait_status("host3 has left", Duration::from_secs(10), has_left)?;
@@ -117,13 +117,13 @@ fn a_host_whose_reset_fails_keeps_the_addresses_of_its_containers() -> Result<()
         let (mut hosts, c1, _) = pair(fabric)?;
         // It still counts as reachable, but would not pass on a tombstone.
         hosts[1].freeze()?;
-        let reset = hosts[0].weft(&["reset"])?;
+        let reset = hosts[0].weft(&["reset", "--yes"])?;
         ensure!(reset.code == 4 && reset.stderr.contains("no peer answers"), "{reset:?}");
         hosts[1].thaw()?;
         hosts[0].wait_reaches(&["host2"], Duration::from_secs(20))?;
         let claim = hosts[1].weft(&["ipam", "claim", "--id", "thief", &format!("{}/12", c1.address())])?;
         ensure!(claim.code == 1 && claim.stderr.contains("in use"), "{claim:?}");
         hosts[0].allocated("one-more")?;
-        hosts[0].expect(&["reset"]).map(drop)
+        hosts[0].expect(&["reset", "--yes"]).map(drop)
     })
 }

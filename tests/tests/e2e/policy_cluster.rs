@@ -113,7 +113,7 @@ fn a_host_that_was_offline_has_the_policies_for_its_first_container_and_revives_
         apply_set(fabric, &hosts[1], "new", "web", &[])?.success("apply")?;
         hosts[1].expect(&["policy", "remove", "--name", "old"])?;
         hosts[1].expect(&["publish", "--remove", "10.99.0.50:80"])?;
-        hosts[1].expect(&["reset"])?;
+        hosts[1].expect(&["reset", "--yes"])?;
         hosts[0].kill()?;
         hosts[0].launch(&[])?;
         hosts[0].wait_ready()?;

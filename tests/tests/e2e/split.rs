@@ -98,7 +98,7 @@ fn a_router_launched_with_a_peer_of_another_cluster_names_it_and_joins_once_that
             reports_split(host)?;
             host.allocated("during-the-split")?;
         }
-        hosts[1].expect(&["reset"])?;
+        hosts[1].expect(&["reset", "--yes"])?;
         hosts[1].process()?.wait(Duration::from_secs(10))?;
         hosts[1].launch(&[&first])?;
         host::settle(&mut hosts)
@@ -173,7 +173,7 @@ fn when_one_of_two_clusters_is_reset_its_hosts_join_the_other_and_the_split_ends
         hosts[0].peer_add_refused(&hosts[1].address().to_string(), "weft reset")?;
         let first = hosts[0].address().to_string();
         for (host, container) in hosts.iter_mut().zip(&mut containers).skip(1) {
-            host.expect(&["reset"])?;
+            host.expect(&["reset", "--yes"])?;
             host.process()?.wait(Duration::from_secs(10))?;
             host.launch(&[&first])?;
             host.wait_ready()?;

@@ -2,7 +2,6 @@
 //!
 //! Docker's networks go first, because Docker needs the plugin and the router to remove them.
 
-use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -14,16 +13,28 @@ use super::docker::Docker;
 use super::files::{self, Installed};
 use super::service::{self, Service};
 use super::{Host, OWNS_GATEWAY_BRIDGE, TEMPLATE, start_advice, systemd};
-use crate::{Context, args::RouterFlags, cni, error::CliError, exit_code::ExitCode, peer, reset};
+use crate::{
+    Context,
+    args::{Consent, RouterFlags},
+    cni,
+    error::CliError,
+    exit_code::ExitCode,
+    peer, reset,
+};
 
 pub(crate) fn run(
     context: &mut Context<'_>,
     config: Option<&Path>,
-    force: bool,
+    consent: Consent,
     router: &RouterFlags,
 ) -> Result<ExitCode, CliError> {
     let (host, mut installed) = Host::lock(config)?;
     let service = Service::new(&host, &context.socket)?;
+    if !reset::confirm(context, consent, "uninstall")? {
+        context.output.text("nothing was changed\n")?;
+        return Ok(ExitCode::Failed);
+    }
+    let force = consent.force;
     let is_running = service::is_listening(&context.socket);
     if !is_running
         && !force
@@ -33,10 +44,6 @@ pub(crate) fn run(
             "the router must run to hand its addresses to a peer: {}, or use `weft uninstall --force`",
             start_advice()
         ))));
-    }
-    if !force && io::stdin().is_terminal() && !reset::confirm(context)? {
-        context.output.text("nothing was changed\n")?;
-        return Ok(ExitCode::Failed);
     }
 
     let mut lines = Vec::new();

@@ -66,7 +66,7 @@ fn the_compose_project_of_the_readme_is_behind_one_vip_and_has_egress() -> Resul
 
         // The network of `weft join` works, and `weft uninstall` removes it although a container uses it.
         shell(&hosts[2], "docker run --detach --network weft busybox sleep 1000")?;
-        shell(&hosts[2], "weft uninstall")?;
+        shell(&hosts[2], "weft uninstall --yes")?;
         let left = shell(&hosts[2], "docker network ls; ip link; ls /run/docker/plugins /usr/local/bin")?;
         ensure!(!left.contains("weft") && !left.contains("docker_gwbridge"), "{left}");
 
