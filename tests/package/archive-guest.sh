@@ -32,6 +32,13 @@ repeated() {
   pid=$(systemctl show -P MainPID weft)
   weft init && unchanged && [ "$(systemctl show -P MainPID weft)" = "$pid" ]
 }
+runs() { cmp "$1" "/proc/$(systemctl show -P MainPID "$(basename "$1")")/exe"; }
+upgraded() { # another build is the same programs with other bytes
+  mkdir next && cp weft-*/weft{,-docker} next && echo next | tee -a next/* &&
+    not next/weft init --listen 198.51.100.1 && runs weft-*/weft &&
+    next/weft init && runs next/weft && runs next/weft-docker && unchanged
+}
+rolled_back() { weft-*/weft init && runs weft-*/weft && runs weft-*/weft-docker && services; }
 web() { docker run --detach --name web --restart always --stop-timeout 1 --network weft busybox /busybox sleep 9999; }
 reached() { docker run --rm --network weft busybox /busybox ping -c 1 -w 20 web; }
 is_running() { [ "$(docker inspect --format '{{.State.Running}}' web)" = true ]; }
@@ -55,6 +62,8 @@ if [ ! -e /srv/before ]; then
   holds "the router runs without root" unprivileged
   holds "a second weft init changes nothing" repeated
   holds "a container starts on the network weft" web
+  holds "weft init from another archive upgrades the host, or goes back" upgraded
+  holds "weft init from the first archive rolls it back" rolled_back
   holds "the secret is not in the journal" discreet
 else
   holds "after a reboot, the router and the plugin are back" within 300 services

@@ -151,6 +151,7 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
                 "weft-gossip",
                 "weft-policy",
                 "weft-router",
+                "weft-schema",
                 "weft-sleeve",
                 "weft-testbed",
             ],

@@ -61,7 +61,8 @@ const LAUNCH_FOOTER: &str =
     "Every flag can also be set in the config file (port = 7000) or the environment (WEFT_PORT=7000).";
 
 /// The footer of `weft init --help` and `weft join --help`.
-const SETUP_FOOTER: &str = "All flags of 'weft launch' are accepted, and are saved in the config file.";
+const SETUP_FOOTER: &str = "All flags of 'weft launch' are accepted, and are saved in the config file.
+On a host that is set up, this installs this build and applies changed flags.";
 
 /// Hides the less common flags of `weft launch` in the help of `weft init` and `weft join`.
 fn hide_uncommon(arg: Arg) -> Arg {

@@ -31,7 +31,7 @@ use weft_router::io::signals;
 use weft_router::reconcile::io::firewalld;
 
 /// The file name of the plugin.
-const PLUGIN: &str = "weft-net";
+pub(super) const PLUGIN: &str = "weft-net";
 /// The file name under which the same binary acts as an IPAM plugin.
 const IPAM: &str = "weft-ipam";
 /// The standard and the Debian CNI plugin directories, relative to the host's root directory.
@@ -124,6 +124,19 @@ fn store_note(socket: &Path) -> anyhow::Result<()> {
     install_text(&text, &path).with_context(|| format!("cannot write {}", path.display()))
 }
 
+/// Returns the copies of the plugin that exist in the default directories.
+pub(super) fn default_copies() -> Vec<PathBuf> {
+    let mut copies = copies(Path::new(CniDirs::BIN));
+    copies.retain(|path| fs::symlink_metadata(path).is_ok_and(|file| file.is_file()));
+    copies
+}
+
+/// Returns the paths at which an installation into `bin_dir` puts the plugin.
+fn copies(bin_dir: &Path) -> Vec<PathBuf> {
+    let directories = [bin_dir.to_owned()].into_iter().chain(debian_directory(bin_dir));
+    directories.flat_map(|directory| [directory.join(IPAM), directory.join(PLUGIN)]).collect()
+}
+
 /// Removes the plugin from the default directories.
 pub(super) fn uninstall_default(socket: &Path) -> anyhow::Result<Vec<String>> {
     uninstall(&CniDirs { bin_dir: CniDirs::BIN.into(), conf_dir: CniDirs::CONF.into() }, socket)
@@ -140,8 +153,7 @@ fn uninstall(dirs: &CniDirs, socket: &Path) -> anyhow::Result<Vec<String>> {
         Existing::Ours(_) => remove(&path, &mut lines)?,
         Existing::Changed(why) => lines.push(format!("did not remove {}: {why}", path.display())),
     }
-    let directories = [dirs.bin_dir.clone()].into_iter().chain(debian_directory(&dirs.bin_dir));
-    for path in directories.flat_map(|directory| [directory.join(IPAM), directory.join(PLUGIN)]) {
+    for path in copies(&dirs.bin_dir) {
         match fs::symlink_metadata(&path) {
             Ok(file) if file.is_file() => remove(&path, &mut lines)?,
             Ok(_) => lines.push(format!("did not remove {}: it is not a regular file", path.display())),

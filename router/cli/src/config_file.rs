@@ -14,8 +14,19 @@ pub(super) const DEFAULT_PATH: &str = "/etc/weft/weft.toml";
 const COMMANDS: [&str; 6] = ["launch", "init", "join", "doctor", "reset", "uninstall"];
 /// Flags that are not allowed in the config file, because they control the CLI rather than the router.
 pub(super) const CLI_ONLY_FLAGS: [&str; 4] = ["check", "config", "output", "json"];
+/// The settings by which a client command finds the router and what it has created.
+const CLIENT_KEYS: [&str; 5] = ["socket", "state-dir", "bridge", "port", "vxlan-port"];
 /// Minimum Jaro similarity (0 to 1) for suggesting a known key in place of an unknown one.
 const SIMILAR: f64 = 0.7;
+
+/// On whose behalf a config file is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reader {
+    /// The router honours every setting, so it refuses what it does not know.
+    Router,
+    /// A client command checks only [`CLIENT_KEYS`], so it works with the file of a newer version.
+    Client,
+}
 
 /// The values in a config file, by clap argument ID.
 #[derive(Debug, Default)]
@@ -23,10 +34,10 @@ pub(super) struct ConfigFile(BTreeMap<String, Vec<String>>);
 
 impl ConfigFile {
     /// Reads the given config file, or the default one if it exists.
-    pub(super) fn read(given: Option<&Path>) -> Result<Self, CliError> {
+    pub(super) fn read(given: Option<&Path>, reader: Reader) -> Result<Self, CliError> {
         let path = given.unwrap_or(Path::new(DEFAULT_PATH));
         match fs::read_to_string(path) {
-            Ok(text) => Self::parse(&text).map_err(|(line, error)| {
+            Ok(text) => Self::parse(&text, reader).map_err(|(line, error)| {
                 CliError::Usage(format!("{}, line {line}: {error}", path.display()))
             }),
             Err(error) if given.is_none() && error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
@@ -37,7 +48,7 @@ impl ConfigFile {
     }
 
     /// Parses a config file. An error includes its line number.
-    pub(super) fn parse(text: &str) -> Result<Self, (usize, String)> {
+    pub(super) fn parse(text: &str, reader: Reader) -> Result<Self, (usize, String)> {
         let line = |at: usize| text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
         let table = DeTable::parse(text)
             .map_err(|error| (line(error.span().map_or(0, |span| span.start)), error.message().to_owned()))?;
@@ -46,6 +57,11 @@ impl ConfigFile {
         for (key, value) in table.get_ref() {
             let name: &str = key.get_ref().as_ref();
             let at = line(key.span().start);
+            if reader == Reader::Client && !CLIENT_KEYS.contains(&name) {
+                let id = known.get(name).map(|arg| arg.get_id().to_string());
+                settings.extend(id.zip(words(value.get_ref())));
+                continue;
+            }
             let arg = known.get(name).ok_or_else(|| (at, unknown(name, known.keys().map(String::as_str))))?;
             let values = words(value.get_ref())
                 .ok_or_else(|| (at, format!("'{name}' must be a string, integer, boolean or list")))?;
@@ -88,14 +104,13 @@ pub(super) fn keys() -> BTreeMap<String, Arg> {
 /// Returns the error message for an unknown key, with the closest known key as a suggestion.
 fn unknown<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
     let similar = known.map(|known| (strsim::jaro(name, known), known));
-    match similar.max_by(|(one, _), (two, _)| one.total_cmp(two)) {
-        Some((similarity, nearest)) if similarity > SIMILAR => {
-            format!("unknown setting '{name}'; did you mean '{nearest}'?")
-        }
-        Some(_) | None => {
-            format!("unknown setting '{name}'; valid keys are the flag names in `weft launch --help`")
-        }
-    }
+    let advice = match similar.max_by(|(one, _), (two, _)| one.total_cmp(two)) {
+        Some((similarity, nearest)) if similarity > SIMILAR => format!("did you mean '{nearest}'?"),
+        Some(_) | None => "valid keys are the flag names in `weft launch --help`.".to_owned(),
+    };
+    format!(
+        "unknown setting '{name}'; {advice} If it is from a newer version of Weft, remove it or install that version"
+    )
 }
 
 /// Converts a TOML value to command-line words: one for a scalar, or one per list element.
@@ -137,7 +152,7 @@ mod tests {
 
     /// Parses `weft launch` with this config file and these arguments.
     fn launch(file: &str, arguments: &str) -> args::Launch {
-        let settings = ConfigFile::parse(file).unwrap();
+        let settings = ConfigFile::parse(file, Reader::Router).unwrap();
         let arguments =
             ["weft", "launch"].into_iter().chain(arguments.split_whitespace()).map(OsString::from);
         let command = parse(arguments, &settings).unwrap().command;
@@ -200,13 +215,28 @@ mod tests {
 
     #[test]
     fn other_commands_find_the_router_by_the_file() {
-        let settings =
-            ConfigFile::parse("socket = \"/x.sock\"\nstate-dir = \"/s\"\npeers = [\"host2\"]").unwrap();
+        let settings = ConfigFile::parse(
+            "socket = \"/x.sock\"\nstate-dir = \"/s\"\npeers = [\"host2\"]",
+            Reader::Client,
+        )
+        .unwrap();
         let parsed = |line: &str| parse(line.split(' ').map(OsString::from), &settings);
         assert_eq!(parsed("weft status").unwrap().socket, Path::new("/x.sock"));
         let args::Command::Reset { router, .. } = parsed("weft reset").unwrap().command else { panic!() };
         assert_eq!(router.state_dir, Path::new("/s"));
         assert!(parsed("weft forget").is_err(), "the peers in the file are not those of this command");
+    }
+
+    #[test]
+    fn only_the_router_refuses_the_keys_and_values_of_a_newer_version() {
+        for newer in ["uplink-colour = 'red'", "cipher = 'aegis'", "mtu = 1.5", "[limits]\nflows = 1"] {
+            let file = format!("socket = '/x.sock'\n{newer}");
+            assert_eq!(ConfigFile::parse(&file, Reader::Router).unwrap_err().0, 2);
+            let settings = ConfigFile::parse(&file, Reader::Client).unwrap();
+            let args = parse(["weft", "reset"].map(OsString::from), &settings).unwrap();
+            assert_eq!(args.socket, Path::new("/x.sock"));
+        }
+        assert!(ConfigFile::parse("bridge = 'a/b'", Reader::Client).is_err());
     }
 
     #[test]
@@ -226,7 +256,7 @@ mod tests {
             ("mtu = 1400\nmtu = 1500", 2, "duplicate key"),
             ("mtu: 1400", 1, ""),
         ] {
-            let (at, error) = ConfigFile::parse(file).unwrap_err();
+            let (at, error) = ConfigFile::parse(file, Reader::Router).unwrap_err();
             assert!(
                 at == line && error.contains(said) && !error.contains('\n'),
                 "{file:?}, line {at}: {error}"

@@ -58,7 +58,7 @@ use clap::{
 use weft_api::{Client, Request, Response};
 
 use args::{Args, OutputFormat};
-use config_file::ConfigFile;
+use config_file::{ConfigFile, Reader};
 use error::CliError;
 pub use exit_code::ExitCode;
 use output::Output;
@@ -175,8 +175,13 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
             args.command,
             args::Command::Init(_) | args::Command::Join { .. } | args::Command::Uninstall { .. }
         );
+        let starts_router = matches!(
+            args.command,
+            args::Command::Init(_) | args::Command::Join { .. } | args::Command::Launch { .. }
+        );
+        let reader = if starts_router { Reader::Router } else { Reader::Client };
         if !may_be_missing || args.config.as_ref().is_none_or(|path| path.exists()) {
-            settings = ConfigFile::read(args.config.as_deref())?;
+            settings = ConfigFile::read(args.config.as_deref(), reader)?;
         }
         parsed = parse(arguments.iter().cloned(), &settings);
     }

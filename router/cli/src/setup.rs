@@ -4,13 +4,16 @@
 //!  flags, token ──► secret and config file ──► binaries and units ──► start the router ──► found or join ──► Docker
 //! ```
 //!
-//! Every step leaves alone what already exists, so a repeated command only completes what is missing. The config file
-//! holds the cluster ID before the router first starts, and only the call that has generated the ID founds the cluster.
+//! Every step converges: it changes only what differs from this build and these flags, and a failed call takes its
+//! changes back. The config file holds the cluster ID before the router first starts, and only the call that has
+//! generated the ID founds the cluster.
 
 mod cluster;
 mod docker;
 mod files;
 mod plan;
+mod rollout;
+mod secrets;
 mod service;
 mod settings;
 mod systemd;
@@ -21,9 +24,10 @@ use std::ffi::OsString;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, anyhow, ensure};
-use weft_api::{Command, Remedy, Response};
+use weft_api::{Command, Remedy};
 use weft_router::daemon;
 use weft_router::store::io::{self as store, Condition};
 
@@ -31,10 +35,12 @@ use super::{
     Context, args::RouterFlags, config_file, error::CliError, exit_code::ExitCode, launch::NONE, peer,
 };
 use cluster::Answer;
-use config_file::ConfigFile;
+use config_file::{ConfigFile, Reader};
 use docker::Docker;
 use files::Installed;
-use plan::Plan;
+use plan::{Plan, STALE_TOKEN};
+use rollout::Rollout;
+use secrets::Offer;
 use service::Service;
 use settings::Settings;
 use token::JoinToken;
@@ -66,7 +72,11 @@ impl Host {
     fn read(given: Option<&Path>) -> Result<Self, CliError> {
         let path = given.unwrap_or(Path::new(config_file::DEFAULT_PATH));
         let path = std::path::absolute(path).context("invalid path of the config file")?;
-        let config = if path.exists() { ConfigFile::read(Some(&path))? } else { ConfigFile::default() };
+        let config = if path.exists() {
+            ConfigFile::read(Some(&path), Reader::Client)?
+        } else {
+            ConfigFile::default()
+        };
         Ok(Self { path, config })
     }
 
@@ -108,6 +118,12 @@ impl Host {
             read => read.map(Some).with_context(|| format!("cannot read the secret file {}", path.display())),
         }
     }
+
+    /// Returns when the secret file was last written, since the Unix epoch; zero if there is none.
+    fn secrets_written(&self) -> Duration {
+        let written = fs::metadata(self.secret_file()).and_then(|file| file.modified()).ok();
+        written.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default()
+    }
 }
 
 /// Says how to start the router of this host. It never suggests a bare `weft launch`, which may lack settings.
@@ -143,40 +159,71 @@ pub(super) fn run(
     }
     let has_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
     let service = Service::new(host, &context.socket)?;
-    let mut lines = Vec::new();
-    let started = plan.write(host, &mut installed).and_then(|()| service.install(&mut installed));
-    let started = started.and_then(|()| service.start_router(&mut installed)).map_err(CliError::from);
-    let answer = started.and_then(|()| match &token {
+    let had_its_ports = cluster::check_ports(context).is_ok();
+    let mut rollout = Rollout::new(&service);
+    let answer = rollout.apply(host, &plan, &mut installed).map_err(CliError::from);
+    let answer = answer.and_then(|()| match &token {
         None => cluster::found(context, plan.is_first),
-        Some(_) => cluster::join(context, &plan.peers, plan.has_guessed_peers),
+        Some(_) => cluster::join(context, &plan),
     });
+    let answer = answer.and_then(|answer| match answer {
+        Answer::Pending(_) if plan.offer == Offer::Unrelated => Err(anyhow!(
+            "no peer answers that has the token's secret; repeat this when one runs, unless {STALE_TOKEN}"
+        )
+        .into()),
+        Answer::Pending(_) | Answer::Member(_) if had_its_ports => {
+            cluster::check_ports(context).map(|()| answer)
+        }
+        Answer::Pending(_) | Answer::Member(_) => Ok(answer),
+    });
+    let answer = match answer {
+        Ok(answer) => answer,
+        Err(error) => {
+            let outcome = if plan.is_first {
+                let undone = undo(&service, installed, router, has_bridge);
+                undone.map(|()| "this host is unchanged").context("run `weft uninstall --force`")
+            } else {
+                rollout.go_back(&mut installed).context("going back has failed too")
+            };
+            let outcome = outcome.map_or_else(|left| format!("{left:#}"), str::to_owned);
+            return Err(anyhow!("{error}; {outcome}").into());
+        }
+    };
+    let mut changes = rollout.describe(host, &plan, &installed);
+    installed.commit()?;
+
+    let mut lines = Vec::new();
     let pending = match answer {
-        Ok(Answer::Member(line)) => {
+        Answer::Member(line) => {
             if token.is_some() && plan.is_first && plan.has_guessed_peers {
                 plan.keep_peers(host, peer::status(context)?.targets)?;
             }
             lines.push(line);
             None
         }
-        Ok(Answer::Pending(error)) => Some(error),
-        Err(error) if plan.is_first => {
-            let undone = undo(host, &plan, &service, installed, router, has_bridge);
-            let message = match undone {
-                Ok(()) => format!("{error}; this host is unchanged"),
-                Err(left) => format!("{error}; run `weft uninstall --force`, because {left:#}"),
-            };
-            return Err(anyhow!(message).into());
-        }
-        Err(error) => return Err(error),
+        Answer::Pending(error) => Some(error),
     };
+    if plan.offer == Offer::Earlier {
+        lines.push(format!("kept the secrets of this host, because {STALE_TOKEN}"));
+    }
     lines.extend(service.describe());
     let docker = Docker::find().filter(|_| host.is_default());
-    let docker = docker.map(|docker| set_up_docker(context, &docker, &service, &mut installed)).transpose();
+    let docker = docker.map(|docker| set_up_docker(context, &docker, &service, &mut installed, &mut changes));
+    let docker = docker.transpose();
     lines.extend(docker.iter().flatten().cloned());
-    if token.is_none() && pending.is_none() && !context.json {
+    let is_changed = !changes.is_empty();
+    if !is_changed {
+        lines.push("nothing was changed".to_owned());
+    } else if !plan.is_first {
+        lines.extend(changes);
+    } else if token.is_none() && pending.is_none() && !context.json {
         lines.extend(HOW_TO_JOIN.map(str::to_owned));
     }
-    context.show(Response::Done(lines))?;
+    if context.json {
+        context.output.json(&serde_json::json!({ "changed": is_changed, "messages": lines }))?;
+    } else {
+        context.output.lines(&lines)?;
+    }
     docker.context("the router runs, but Docker is not set up; fix this and repeat the command")?;
     pending.map_or(Ok(ExitCode::Done), |error| Err(CliError::Api(error)))
 }
@@ -198,10 +245,8 @@ fn check_is_unused(context: &Context<'_>, router: &RouterFlags) -> anyhow::Resul
 
 /// Takes a failed first call back. A bridge that existed before stays, because containers may be using it.
 fn undo(
-    host: &Host,
-    plan: &Plan,
     service: &Service,
-    installed: Installed,
+    mut installed: Installed,
     router: &RouterFlags,
     has_bridge: bool,
 ) -> anyhow::Result<()> {
@@ -211,23 +256,31 @@ fn undo(
     } else {
         daemon::offline_reset(&router.state_dir, &router.bridge)?;
     }
-    plan.restore(host)?;
+    installed.restore()?;
     service.uninstall(installed)
 }
 
+/// Starts the plugin and creates the network, and adds a line to `changes` for each that was missing.
 fn set_up_docker(
     context: &Context<'_>,
     docker: &Docker,
     service: &Service,
     installed: &mut Installed,
+    changes: &mut Vec<String>,
 ) -> anyhow::Result<String> {
     let Some(range) = peer::status(context)?.ipam.range else {
         return Ok("Docker is not set up, because IPAM is off".to_owned());
     };
+    let was_running = service.is_plugin_running();
     service.start_plugin(installed)?;
+    if !was_running {
+        changes.push("started the Docker plugin".to_owned());
+    }
     if !docker.has_gateway_bridge()? {
         installed.create(Path::new(OWNS_GATEWAY_BRIDGE), std::io::empty(), 0o644)?;
     }
-    docker.create_network(&range)?;
+    if docker.create_network(&range)? {
+        changes.push(format!("created the Docker network '{}'", docker::NETWORK));
+    }
     Ok(format!("Docker can use the network '{}'", docker::NETWORK))
 }

@@ -179,9 +179,15 @@ fn the_config_file_applies_to_every_command_and_its_errors_are_usage_errors() {
         "{text}"
     );
     std::fs::write(&file, "mtu = 1400\nnick-name = \"h\"\n").unwrap();
-    let expected =
-        format!("{}, line 2: unknown setting 'nick-name'; did you mean 'nickname'?", file.display());
-    assert_eq!(weft(&format!("launch {given}")), (ExitCode::Usage, expected));
+    let expected = format!(
+        "{}, line 2: unknown setting 'nick-name'; did you mean 'nickname'? If it is from a newer version of Weft, \
+         remove it or install that version",
+        file.display()
+    );
+    for command in ["launch", "init"] {
+        assert_eq!(weft(&format!("{command} {given}")), (ExitCode::Usage, expected.clone()));
+    }
+    assert_eq!(weft(&format!("status {NO_ROUTER} {given}")).0, ExitCode::NoRouter);
 }
 
 #[test]

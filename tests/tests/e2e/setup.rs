@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use weft_api::{Code, Diagnosis};
+use weft_api::{Code, Diagnosis, Status};
 use weft_tests::{Machine, deadline, scenario};
 
 use crate::guide::page::shell;
@@ -43,6 +43,12 @@ fn refused(machine: &Machine, arguments: &str, input: &str, code: i32, reason: &
     Ok(())
 }
 
+/// Runs `weft init` or `weft join`, and returns whether it says that it has changed the host.
+fn changes(machine: &Machine, command: &str, input: &str) -> Result<bool> {
+    let printed = machine.run(&format!("{command} -o json"), input)?.success(command)?;
+    serde_json::from_str::<serde_json::Value>(&printed)?["changed"].as_bool().context(printed)
+}
+
 fn check_is_clean(machine: &Machine) -> Result<()> {
     let traces = shell(machine, TRACES)?;
     ensure!(traces.is_empty(), "{} still has\n{traces}", machine.host().name());
@@ -69,7 +75,10 @@ fn the_commands_can_be_repeated_reveal_no_secret_and_are_undone_by_uninstall() -
         for (host, again) in hosts.iter().zip(["init", "join -"]) {
             let before = shell(host, IDENTITY)?;
             printed += &weft(host, again, &token, 0)?;
-            refused(host, "init --mtu 1300", "", 1, "already set up")?;
+            ensure!(!changes(host, "./weft join -", &token)?);
+            refused(host, "init --bridge other", "", 1, "'bridge' cannot change")?;
+            refused(host, "uninstall", "y\n", 2, "`weft uninstall --yes`")?;
+            refused(host, "reset", "y\n", 2, "`weft reset --yes`")?;
             ensure!(shell(host, IDENTITY)? == before, "`weft {again}` has changed the host");
             ensure!(shell(host, "stat -c %a /etc/weft/secret")? == "600\n");
             printed += &shell(host, "cat /var/log/weft.log /etc/weft/weft.toml; ps axeww; weft report")?;
@@ -82,11 +91,13 @@ fn the_commands_can_be_repeated_reveal_no_secret_and_are_undone_by_uninstall() -
         refused(&hosts[1], "status", "", 3, "`weft init`")?;
         refused(&hosts[1], "launch --config /dev/null", "", 2, "was made with a secret")?;
         refused(&hosts[1], "launch --config /dev/null --check", "", 2, "was made with a secret")?;
-        refused(&hosts[1], "uninstall", "", 3, "must run")?;
+        refused(&hosts[1], "uninstall --yes", "", 3, "must run")?;
         follow_remedy(&hosts[1], Code::NoRouter)?;
 
         for host in hosts.iter().rev() {
-            deadline::until_true("the host leaves", SOON, || weft(host, "uninstall", "", 0).map(|_| true))?;
+            deadline::until_true("the host leaves", SOON, || {
+                weft(host, "uninstall --yes", "", 0).map(|_| true)
+            })?;
             check_is_clean(host)?;
             let is_alone = || Ok(!hosts[0].run("./weft peer list", "")?.stdout.contains("host2"));
             deadline::until_true("host1 forgets host2", SOON, is_alone)?;
@@ -108,14 +119,102 @@ fn a_failed_attempt_leaves_the_host_as_it_was() -> Result<()> {
         check_is_clean(&hosts[1])?;
 
         // The token outlives its cluster, and the new cluster on that host refuses its secret.
-        weft(&hosts[0], "uninstall", "", 0)?;
+        weft(&hosts[0], "uninstall --yes", "", 0)?;
         weft(&hosts[0], "init", "", 0)?;
-        refused(&hosts[1], "join -", &token, 1, "secrets differ")?;
+        refused(&hosts[1], "join -", &token, 1, "the token is stale")?;
         check_is_clean(&hosts[1])?;
 
         let before = shell(&hosts[0], IDENTITY)?;
         refused(&hosts[0], "join -", &token, 1, "belongs to another cluster")?;
         ensure!(shell(&hosts[0], IDENTITY)? == before, "the host of another cluster has changed");
         Ok(())
+    })
+}
+
+#[test]
+fn another_build_and_other_flags_are_applied_or_taken_back() -> Result<()> {
+    const RUNS: &str = "/proc/$(cat /var/lib/weft/lock)/exe";
+    const FILES: &str = "cat /etc/weft/weft.toml; ls -A /etc/weft /usr/local/bin";
+    scenario(|fabric| {
+        let host = &Machine::several(fabric, 1)?[0];
+        host.run("cp weft /root/weft && echo next >> /root/weft", "")?.success("making another build")?;
+        ensure!(changes(host, "./weft init", "")?);
+        shell(host, "ip netns add web; weft attach web; echo 'mtu = 1400 # VPN' >> /etc/weft/weft.toml")?;
+        let check_runs = |binary: &str| {
+            let check = format!("cmp {binary} /usr/local/bin/weft && cmp {binary} {RUNS}");
+            host.run(&check, "")?.success(&check)?;
+            shell(host, "weft status attachments | grep web").map(drop)
+        };
+
+        // The check refuses the first, and the second shows only when the router binds its port.
+        let before = shell(host, FILES)?;
+        for (flags, outcome) in
+            [("--gateway --no-sleeve", "is unchanged"), ("--listen 192.0.2.99", "previous build")]
+        {
+            let failed = host.run(&format!("/root/weft init {flags}"), "")?;
+            ensure!(failed.code == 1 && failed.stderr.contains(outcome), "{failed:?}");
+            ensure!(shell(host, FILES)? == before);
+            check_runs("weft")?;
+        }
+
+        ensure!(changes(host, "/root/weft init --gateway --mtu 1300", "")?);
+        check_runs("/root/weft")?;
+        shell(host, "grep -x 'mtu = 1300 # VPN' /etc/weft/weft.toml")?;
+        let status: Status = serde_json::from_str(&shell(host, "weft status -o json")?)?;
+        ensure!(status.peer.gateway);
+        ensure!(!changes(host, "/root/weft init --gateway", "")?);
+
+        shell(host, "sed -i 's/^gateway = true/gateway = false/' /etc/weft/weft.toml")?;
+        ensure!(changes(host, "/root/weft init", "")?, "an edit by hand is not applied");
+
+        // A key of the newer version stops the rollback before it begins.
+        shell(host, "echo 'later = true' >> /etc/weft/weft.toml")?;
+        refused(host, "init", "", 2, "from a newer version")?;
+        check_runs("/root/weft")?;
+        shell(host, "sed -i /^later/d /etc/weft/weft.toml")?;
+        ensure!(changes(host, "./weft init", "")?);
+        check_runs("weft")
+    })
+}
+
+#[test]
+fn joining_again_spreads_a_rotation_and_a_stale_token_harms_nothing() -> Result<()> {
+    const SECRETS: &str = "cat /etc/weft/secret";
+    const PID: &str = "cat /var/lib/weft/lock";
+    scenario(|fabric| {
+        let hosts = Machine::several(fabric, 2)?;
+        // Edits the secret file of host1, and returns its token.
+        let step = |edit: &str| {
+            shell(&hosts[0], &format!("sed -i \"{edit}\" /etc/weft/secret; kill -HUP $({PID})"))?;
+            weft(&hosts[0], "token", "", 0)
+        };
+        let follow = |token: &str| {
+            ensure!(changes(&hosts[1], "./weft join -", token)?);
+            ensure!(shell(&hosts[1], SECRETS)? == shell(&hosts[0], SECRETS)?);
+            Ok(())
+        };
+        let ignore = |token: &str, code| {
+            let before = shell(&hosts[1], IDENTITY)?;
+            refused(&hosts[1], "join -", token, code, "the token is stale")?;
+            ensure!(shell(&hosts[1], IDENTITY)? == before, "a stale token has changed the host");
+            Ok(())
+        };
+        weft(&hosts[0], "init", "", 0)?;
+        let old = weft(&hosts[0], "token", "", 0)?;
+        weft(&hosts[1], "join -", &old, 0)?;
+        let pid = shell(&hosts[1], PID)?;
+
+        let both = step("1i $(weft secret generate)")?;
+        follow(&both)?;
+        ignore(&old, 0)?;
+        let is_spread = || Ok(hosts[0].run("./weft status -o json", "")?.stdout.contains("no peer needs it"));
+        deadline::until_true("host2 uses the new secret", SOON, is_spread)?;
+        follow(&step("2d")?)?;
+        ignore(&both, 0)?;
+        ignore(&old, 1)?;
+        ensure!(shell(&hosts[1], PID)? == pid, "a rotation has restarted the router");
+
+        // host2 misses a whole rotation.
+        follow(&step("1c $(weft secret generate)")?)
     })
 }

@@ -8,7 +8,7 @@ use weft_router::daemon::Reloaded;
 use weft_router::store::io::protection;
 
 use crate::args::Command;
-use crate::config_file::ConfigFile;
+use crate::config_file::{ConfigFile, Reader};
 use crate::error::CliError;
 use crate::log::LogFilter;
 
@@ -26,7 +26,7 @@ impl Invocation {
     /// Validates all settings, and only then applies the log filter.
     pub(super) fn reload(&self, secret: Option<String>, log: &LogFilter) -> Result<Reloaded, CliError> {
         check_rereadable(self.config_path.as_deref())?;
-        let file = ConfigFile::read(self.config_path.as_deref())?;
+        let file = ConfigFile::read(self.config_path.as_deref(), Reader::Router)?;
         let args = crate::parse(self.arguments.clone(), &file).map_err(|error| CliError::usage(&error))?;
         let Command::Launch { flags, .. } = args.command else { return Err(CliError::Unexpected) };
         check_rereadable(flags.secret_file.as_deref())?;

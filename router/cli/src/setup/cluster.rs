@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use weft_api::{ApiError, Code, ConnectionState, DialError, ErrorCode, Request, Status};
+use weft_api::{ApiError, Code, ConnectionState, DialError, ErrorCode, Request, Severity, Status};
 use weft_gossip::Target;
 use weft_router::io::clock;
 
+use super::plan::{Plan, STALE_TOKEN};
 use crate::peer::{self, status};
 use crate::{Context, error::CliError};
 
@@ -42,6 +43,18 @@ fn wait(
     }
 }
 
+/// Checks that the router runs and has bound its ports. One that has run on the host before also starts without them.
+pub(super) fn check_ports(context: &Context<'_>) -> Result<(), CliError> {
+    // These problems come with the reconciler's first report, which precedes its answer to any call.
+    context.call(&Request::Plan)?;
+    let mut errors =
+        status(context)?.problems.into_iter().filter(|problem| problem.severity == Severity::Error);
+    match errors.find(|problem| matches!(problem.code, Code::PortUnavailable | Code::ListenAddressMissing)) {
+        Some(problem) => Err(ApiError::failed(problem.message).into()),
+        None => Ok(()),
+    }
+}
+
 /// Founds the cluster if its ID `is_new`. A router with an older ID must not, because it may have lost its state while
 /// other hosts own the addresses.
 pub(super) fn found(context: &Context<'_>, is_new: bool) -> Result<Answer, CliError> {
@@ -66,10 +79,10 @@ pub(super) fn found(context: &Context<'_>, is_new: bool) -> Result<Answer, CliEr
     Ok(Answer::Member(format!("{} {verb} the cluster {id}", status.peer.nickname)))
 }
 
-/// Waits for one of `peers` to answer. If they `are_guessed`, the router forgets those that stay silent: a token lists
+/// Waits for a peer to answer. If the plan's peers are guessed, the router forgets those that stay silent: a token lists
 /// addresses that not every host can reach, and `weft status` would report them for ever.
-pub(super) fn join(context: &Context<'_>, peers: &[String], are_guessed: bool) -> Result<Answer, CliError> {
-    let targets = peers.iter().filter_map(|peer| peer.parse::<Target>().ok());
+pub(super) fn join(context: &Context<'_>, plan: &Plan) -> Result<Answer, CliError> {
+    let targets = plan.peers.iter().filter_map(|peer| peer.parse::<Target>().ok());
     let targets: Vec<String> = targets.map(|target| target.to_string()).collect();
     let errors = |status: &Status| -> Vec<(String, ApiError)> {
         let error = |target: &String| Some((target.clone(), peer::result(status, target).err()?));
@@ -81,12 +94,14 @@ pub(super) fn join(context: &Context<'_>, peers: &[String], are_guessed: bool) -
     };
     let is_refusal = |(_, error): &(String, ApiError)| error.code == ErrorCode::Failed;
 
-    let before = status(context)?;
+    // A member that has just restarted needs no new targets.
+    let before = wait(context, GRACE, |status| plan.is_first || is_connected(status))?;
     if !is_connected(&before) && targets.iter().any(|target| !before.targets.contains(target)) {
         context.call(&Request::PeerAdd { peers: targets.clone(), replace: false })?;
     }
     let status = wait(context, ANSWER_TIMEOUT, |status| {
-        is_connected(status) || errors(status).into_iter().filter(is_refusal).count() == targets.len()
+        let refusals = errors(status).into_iter().filter(is_refusal).count();
+        is_connected(status) || refusals > 0 && refusals == targets.len()
     })?;
     if !is_connected(&status) {
         let errors = errors(&status);
@@ -108,9 +123,13 @@ pub(super) fn join(context: &Context<'_>, peers: &[String], are_guessed: bool) -
         }
         let dialled = peer::dial(&status, target);
         let reason = dialled.and_then(|connection| connection.error.as_deref()).unwrap_or(&refusal.message);
-        return Err(ApiError::failed(format!("cannot join through {target}: {reason}")).into());
+        let mut message = format!("cannot join through {target}: {reason}");
+        if peer::dial_error(&status, target) == Some(DialError::OtherSecret) {
+            message = format!("{message}; {STALE_TOKEN}");
+        }
+        return Err(ApiError::failed(message).into());
     }
-    if are_guessed {
+    if plan.has_guessed_peers {
         let status = wait(context, GRACE, |status| errors(status).is_empty())?;
         let silent: Vec<String> = errors(&status).into_iter().map(|(target, _)| target).collect();
         if !silent.is_empty() && silent.len() < targets.len() {
@@ -119,5 +138,6 @@ pub(super) fn join(context: &Context<'_>, peers: &[String], are_guessed: bool) -
     }
     let status = wait(context, READY_TIMEOUT, |status| status.ready)?;
     let id = status.cluster_id.unwrap_or_default();
-    Ok(Answer::Member(format!("{} joined the cluster {id}", status.peer.nickname)))
+    let verb = if plan.is_first { "joined" } else { "already belongs to" };
+    Ok(Answer::Member(format!("{} {verb} the cluster {id}", status.peer.nickname)))
 }

@@ -60,19 +60,19 @@ impl Docker {
         super::service::is_listening(&socket).then_some(Self(socket))
     }
 
-    /// Creates [`NETWORK`] for the whole IPAM range, unless it exists.
-    pub(super) fn create_network(&self, range: &str) -> Result<()> {
+    /// Creates [`NETWORK`] for the whole IPAM range, unless it exists. Returns whether it is new.
+    pub(super) fn create_network(&self, range: &str) -> Result<bool> {
         if let Some(found) = self.list()?.into_iter().find(|network| network.name == NETWORK) {
             ensure!(
                 found.driver == DRIVER,
                 "Docker has a network '{NETWORK}' with the driver {}",
                 found.driver
             );
-            return Ok(());
+            return Ok(false);
         }
         let ipam = json!({"Driver": DRIVER, "Config": [{"Subnet": range}]});
         let network = json!({"Name": NETWORK, "Driver": DRIVER, "IPAM": ipam, "CheckDuplicate": true});
-        self.request("POST /networks/create", Some(&network)).map(drop)
+        self.request("POST /networks/create", Some(&network)).map(|_| true)
     }
 
     /// Returns the networks that use Weft's driver, with their containers.

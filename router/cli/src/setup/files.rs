@@ -2,6 +2,9 @@
 //!
 //! A path is listed before it is created, and only if it did not exist. So a failed call and `weft uninstall` remove
 //! exactly what Weft has added, even after an interruption.
+//!
+//! A file that is replaced stays as `.NAME.old` until the router runs with the new one. If that exists when a command
+//! begins, an earlier one was interrupted, and the router may still need its restart.
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read};
@@ -21,6 +24,8 @@ pub(super) struct Installed {
     /// Whether the directory is removed on drop, if it is empty.
     is_own_directory: bool,
     paths: Vec<PathBuf>,
+    /// The files that this command has changed, each with whether it existed before.
+    changed: Vec<(PathBuf, bool)>,
     lock: File,
 }
 
@@ -32,8 +37,13 @@ impl Installed {
             create_directory(directory)?;
         }
         let lock = lock(&directory.join(LOCK))?;
-        let mut installed =
-            Self { directory: directory.to_owned(), is_own_directory, paths: Vec::new(), lock };
+        let mut installed = Self {
+            directory: directory.to_owned(),
+            is_own_directory,
+            paths: Vec::new(),
+            changed: Vec::new(),
+            lock,
+        };
         installed.paths =
             read(&directory.join(LIST))?.unwrap_or_default().lines().map(PathBuf::from).collect();
         Ok(installed)
@@ -54,6 +64,50 @@ impl Installed {
         }
         self.add(file)?;
         replace(file, content, mode).map(|()| true)
+    }
+
+    /// Gives a file this content, until [`Self::restore`]. A new one gets `mode`. Returns whether it has changed.
+    pub(super) fn put(&mut self, path: &Path, content: &[u8], mode: u32) -> Result<bool> {
+        if self.create(path, content, mode)? {
+            self.changed.push((path.to_owned(), false));
+            return Ok(true);
+        }
+        let shown = path.display();
+        let backup = beside(path, "old");
+        let is_same = fs::read(path).with_context(|| format!("cannot read {shown}"))? == content;
+        if is_same && !backup.exists() {
+            return Ok(false);
+        }
+        ensure!(!path.is_symlink(), "{shown} is a symbolic link; change the file that it leads to yourself");
+        remove_file(&backup)?;
+        fs::hard_link(path, &backup).with_context(|| format!("cannot keep a copy of {shown}"))?;
+        self.changed.push((path.to_owned(), true));
+        replace(path, content, mode).map(|()| true)
+    }
+
+    /// Returns the files that [`Self::put`] has changed.
+    pub(super) fn changed(&self) -> impl Iterator<Item = &Path> {
+        self.changed.iter().map(|(path, _)| path.as_path())
+    }
+
+    /// Makes the changes final.
+    pub(super) fn commit(&mut self) -> Result<()> {
+        self.changed.drain(..).try_for_each(|(path, _)| remove_file(&beside(&path, "old")))
+    }
+
+    /// Takes the changes back. That needs no free space.
+    pub(super) fn restore(&mut self) -> Result<()> {
+        while let Some((path, has_existed)) = self.changed.pop() {
+            if has_existed {
+                let backup = beside(&path, "old");
+                fs::rename(&backup, &path).with_context(|| format!("cannot restore {}", path.display()))?;
+                // A rename does nothing if both names are links to one file.
+                remove_file(&backup)?;
+            } else {
+                remove_file(&path)?;
+            }
+        }
+        Ok(())
     }
 
     fn add(&mut self, path: &Path) -> Result<()> {
@@ -119,14 +173,25 @@ pub(super) fn read(path: &Path) -> Result<Option<String>> {
     }
 }
 
-/// Writes a file atomically and durably. A symbolic link or a device at `path` is an error.
+/// Returns the path of a hidden file that belongs to `path`.
+fn beside(path: &Path, suffix: &str) -> PathBuf {
+    path.with_file_name(format!(".{}.{suffix}", path.file_name().unwrap_or_default().display()))
+}
+
+/// Writes a file atomically and durably. An existing one keeps its owner and mode, and a new one gets `mode`. A symbolic
+/// link or a device at `path` is an error.
 pub(super) fn replace(path: &Path, mut content: impl Read, mode: u32) -> Result<()> {
     let shown = path.display();
-    ensure!(!fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()), "{shown} is not a regular file");
-    let temporary = path.with_file_name(format!(".{}.new", path.file_name().unwrap_or_default().display()));
-    remove(&temporary)?;
+    let found = fs::symlink_metadata(path).ok();
+    ensure!(found.as_ref().is_none_or(fs::Metadata::is_file), "{shown} is not a regular file");
+    let mode = found.as_ref().map_or(mode, |found| found.mode() & 0o777);
+    let temporary = beside(path, "new");
+    remove_file(&temporary)?;
     let mut write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        if let Some(found) = &found {
+            std::os::unix::fs::fchown(&file, Some(found.uid()), Some(found.gid()))?;
+        }
         io::copy(&mut content, &mut file)?;
         file.set_permissions(Permissions::from_mode(mode))?;
         file.sync_all()?;
@@ -138,8 +203,13 @@ pub(super) fn replace(path: &Path, mut content: impl Read, mode: u32) -> Result<
         .with_context(|| format!("cannot write {shown}"))
 }
 
-/// Removes a regular file. Anything else at `path` was not created by Weft, and stays.
+/// Removes a file, and what an interrupted command has left of it.
 pub(super) fn remove(path: &Path) -> Result<()> {
+    [beside(path, "new"), beside(path, "old"), path.to_owned()].iter().try_for_each(|path| remove_file(path))
+}
+
+/// Removes a regular file. Anything else at `path` was not created by Weft, and stays.
+fn remove_file(path: &Path) -> Result<()> {
     if fs::symlink_metadata(path).is_ok_and(|found| found.is_file()) {
         fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
@@ -157,6 +227,28 @@ mod tests {
         directory.lock().unwrap();
         let installed = Installed::open(root.path()).unwrap();
         assert_eq!(installed.lock.metadata().unwrap().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn changes_are_taken_back_or_finished_by_the_next_command() {
+        let root = weft_testbed::Directory::new();
+        let [old, new] = ["old", "new"].map(|name| root.path().join(name));
+        replace(&old, &b"1"[..], 0o640).unwrap();
+        let mut installed = Installed::open(root.path()).unwrap();
+        assert!(!installed.put(&old, b"1", 0o600).unwrap());
+        assert!(installed.put(&old, b"2", 0o600).unwrap());
+        assert!(installed.put(&new, b"2", 0o600).unwrap());
+        assert_eq!(fs::metadata(&old).unwrap().mode() & 0o777, 0o640);
+        installed.restore().unwrap();
+        assert_eq!(fs::read(&old).unwrap(), b"1");
+        assert!(!new.exists());
+
+        installed.put(&old, b"2", 0o600).unwrap();
+        drop(installed);
+        let mut installed = Installed::open(root.path()).unwrap();
+        assert!(installed.put(&old, b"2", 0o600).unwrap(), "the interrupted change still counts");
+        installed.commit().unwrap();
+        assert!(!installed.put(&old, b"2", 0o600).unwrap());
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! Installs, starts and stops the router and the Docker plugin: as systemd services, or else as detached processes.
+//! Installs, replaces, starts and stops the router and the Docker plugin: as systemd services, or else as detached processes.
 //!
 //! A detached process has no pid file. It is identified by the socket that it listens on, so a reused pid is never
 //! signalled.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
@@ -20,9 +20,10 @@ use weft_router::io::clock;
 use super::Host;
 use super::files::Installed;
 use super::systemd;
+use crate::cni;
 
 /// The binaries of the archive. All but the first are optional.
-const BINARIES: [&str; 3] = [ROUTER, "weft-net", PLUGIN];
+const BINARIES: [&str; 3] = [ROUTER, cni::PLUGIN, PLUGIN];
 /// The names of the two binaries that run as services, and of their units.
 const ROUTER: &str = "weft";
 const PLUGIN: &str = "weft-docker";
@@ -37,6 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_millis(50);
 
 /// The two long-running processes of a host.
+#[derive(Clone)]
 pub(super) struct Service {
     config: PathBuf,
     socket: PathBuf,
@@ -69,31 +71,117 @@ impl Service {
         })
     }
 
-    /// Installs the binaries and the units that the host lacks.
-    pub(super) fn install(&self, installed: &mut Installed) -> Result<()> {
-        for name in BINARIES {
-            let from = if name == ROUTER { self.binary.clone() } else { self.binary.with_file_name(name) };
-            let to = self.bin.join(name);
-            if from == to || !from.exists() {
-                continue;
-            }
-            let source = File::open(&from).with_context(|| format!("cannot read {}", from.display()))?;
-            let is_new = installed.create(&to, source, 0o755)?;
+    /// Installs the binaries and the units of this build. Returns whether a file has changed.
+    pub(super) fn install(&self, installed: &mut Installed) -> Result<bool> {
+        let mut is_changed = false;
+        if self.is_default && self.bin == Path::new(PACKAGE_BIN) {
             ensure!(
-                is_new || fs::read(&from).ok() == fs::read(&to).ok(),
-                "{} is another build of Weft; run that one, or replace it with {}",
-                to.display(),
-                from.display()
+                have_same_content(&self.binary, &self.bin.join(ROUTER)),
+                "{PACKAGE_BIN}/{ROUTER} is another build of Weft, and belongs to a package; upgrade the package, or \
+                 run that binary"
             );
+        } else if self.is_default {
+            for name in BINARIES {
+                is_changed |= self.install_binary(name, installed)?;
+            }
         }
-        if self.uses_systemd { systemd::install(&self.bin, installed) } else { Ok(()) }
+        if self.uses_systemd {
+            is_changed |= systemd::install(&self.bin, installed)?;
+        }
+        Ok(is_changed)
+    }
+
+    fn install_binary(&self, name: &str, installed: &mut Installed) -> Result<bool> {
+        let from = if name == ROUTER { self.binary.clone() } else { self.binary.with_file_name(name) };
+        if !from.exists() {
+            return Ok(false);
+        }
+        let content = fs::read(&from).with_context(|| format!("cannot read {}", from.display()))?;
+        let is_changed = installed.put(&self.bin.join(name), &content, 0o755)?;
+        if is_changed && name == cni::PLUGIN {
+            for copy in cni::default_copies() {
+                installed.put(&copy, &content, 0o755)?;
+            }
+        }
+        Ok(is_changed)
+    }
+
+    /// Returns the service as it runs now; `None` if the router is stopped.
+    pub(super) fn running(&self) -> Option<Self> {
+        if self.is_default {
+            return is_listening(&self.socket).then(|| self.clone());
+        }
+        let binary = fs::read_link(self.router_binary()?).ok()?;
+        Some(Self { bin: binary.parent()?.to_owned(), ..self.clone() })
+    }
+
+    /// Whether the router runs from another binary than a start would use, or has started before the last edit of its
+    /// config file.
+    pub(super) fn is_outdated(&self) -> bool {
+        let Some(binary) = self.router_binary() else { return false };
+        let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
+        modified(&self.config) > modified(&self.socket) || !have_same_content(&binary, &self.bin.join(ROUTER))
+    }
+
+    fn router_binary(&self) -> Option<PathBuf> {
+        let pid = listener(ROUTER, &self.socket).ok().flatten()?;
+        Some(format!("/proc/{pid}/exe").into())
+    }
+
+    /// Asks the installed binary whether it accepts the config and the state, so that a refusal costs no traffic.
+    pub(super) fn check(&self) -> Result<()> {
+        let mut check = self.launch();
+        let output = as_service(&mut check).arg("--check").output().context("cannot run the new router")?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "the router would not start: {}", last_words(&said));
+        Ok(())
+    }
+
+    fn launch(&self) -> Command {
+        let mut launch = Command::new(self.bin.join(ROUTER));
+        launch.arg("launch").arg("--config").arg(&self.config);
+        launch
+    }
+
+    /// Restarts the router. Containers stay attached.
+    pub(super) fn restart_router(&self, installed: &mut Installed) -> Result<()> {
+        self.end_for_restart(ROUTER, &self.socket).context("the router does not restart")?;
+        self.start_router(installed)
+    }
+
+    pub(super) fn restart_plugin(&self, installed: &mut Installed) -> Result<()> {
+        self.end_for_restart(PLUGIN, Path::new(PLUGIN_SOCKET))
+            .context("the Docker plugin does not restart")?;
+        self.start_plugin(installed)
+    }
+
+    /// Ends a process. systemd also starts the next one, even if this command is interrupted.
+    fn end_for_restart(&self, name: &str, socket: &Path) -> Result<()> {
+        if self.uses_systemd { systemd::control(&["restart"], name) } else { terminate(name, socket) }
+    }
+
+    /// Makes the router read its secrets again, which interrupts no traffic.
+    pub(super) fn reload_router(&self) -> Result<()> {
+        if self.uses_systemd {
+            return systemd::control(&["reload"], ROUTER);
+        }
+        let pid = listener(ROUTER, &self.socket)?.context("the router has ended")?;
+        kill(pid, Signal::SIGHUP).with_context(|| format!("cannot reload the router (pid {pid})"))
+    }
+
+    /// Puts the files back as they were before this command.
+    pub(super) fn restore(&self, installed: &mut Installed) -> Result<()> {
+        installed.restore()?;
+        if self.uses_systemd { systemd::read_units() } else { Ok(()) }
+    }
+
+    pub(super) fn is_plugin_running(&self) -> bool {
+        self.is_default && is_listening(Path::new(PLUGIN_SOCKET))
     }
 
     /// Starts the router unless it runs, and waits for its socket.
     pub(super) fn start_router(&self, installed: &mut Installed) -> Result<()> {
-        let mut launch = Command::new(self.bin.join(ROUTER));
-        launch.arg("launch").arg("--config").arg(&self.config);
-        self.start(ROUTER, launch, &self.socket, installed).context("the router does not start")
+        self.start(ROUTER, self.launch(), &self.socket, installed).context("the router does not start")
     }
 
     /// Starts the Docker plugin unless it runs, and waits for its socket.
@@ -108,7 +196,7 @@ impl Service {
 
     fn start(&self, name: &str, command: Command, socket: &Path, installed: &mut Installed) -> Result<()> {
         if self.uses_systemd {
-            systemd::enable(name)?;
+            systemd::control(&["enable", "--now"], name)?;
             ensure!(wait(|| is_listening(socket)), "see `journalctl -u {name}`");
             return Ok(());
         }
@@ -126,10 +214,7 @@ impl Service {
         if has_ended || !is_decided {
             let _ = child.kill().and_then(|()| child.wait());
             let log = fs::read_to_string(&log).unwrap_or_default();
-            bail!(
-                "{}",
-                log.lines().last().map_or("it has logged nothing", |line| line.trim_start_matches("weft: "))
-            );
+            bail!("{}", last_words(&log));
         }
         Ok(())
     }
@@ -146,19 +231,7 @@ impl Service {
         if self.uses_systemd {
             systemd::disable(name)?;
         }
-        let Ok(stream) = UnixStream::connect(socket) else { return Ok(()) };
-        let pid =
-            getsockopt(&stream, PeerCredentials).with_context(|| format!("cannot identify {name}"))?.pid();
-        drop(stream);
-        ensure!(pid > 0, "{name} runs in another PID namespace; stop it there");
-        kill(Pid::from_raw(pid), Signal::SIGTERM)
-            .with_context(|| format!("cannot stop {name} (pid {pid})"))?;
-        // The socket closes before the locks are released. A process that has exited has no executable.
-        ensure!(
-            wait(|| fs::read_link(format!("/proc/{pid}/exe")).is_err()),
-            "{name} (pid {pid}) does not stop"
-        );
-        Ok(())
+        terminate(name, socket)
     }
 
     /// Removes all that was installed. The processes must have been stopped.
@@ -185,16 +258,47 @@ impl Service {
     }
 }
 
-/// Starts a process that outlives this one and its terminal. Like a service, it takes no settings from the environment.
+/// Returns the process that listens on a socket; `None` if there is none.
+fn listener(name: &str, socket: &Path) -> Result<Option<Pid>> {
+    let Ok(stream) = UnixStream::connect(socket) else { return Ok(None) };
+    let pid = getsockopt(&stream, PeerCredentials).with_context(|| format!("cannot identify {name}"))?.pid();
+    ensure!(pid > 0, "{name} runs in another PID namespace; stop it there");
+    Ok(Some(Pid::from_raw(pid)))
+}
+
+/// Ends the process that listens on a socket, if there is one.
+fn terminate(name: &str, socket: &Path) -> Result<()> {
+    let Some(pid) = listener(name, socket)? else { return Ok(()) };
+    kill(pid, Signal::SIGTERM).with_context(|| format!("cannot stop {name} (pid {pid})"))?;
+    // The socket closes before the locks are released. A process that has exited has no executable.
+    ensure!(wait(|| fs::read_link(format!("/proc/{pid}/exe")).is_err()), "{name} (pid {pid}) does not stop");
+    Ok(())
+}
+
+fn have_same_content(one: &Path, other: &Path) -> bool {
+    fs::read(one).ok() == fs::read(other).ok()
+}
+
+/// Returns the reason why a process has ended, given its log.
+fn last_words(log: &str) -> &str {
+    log.lines().last().map_or("it has logged nothing", |line| line.trim_start_matches("weft: "))
+}
+
+/// Makes a command run like a service, which takes no settings from the environment.
+fn as_service(command: &mut Command) -> &mut Command {
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"WEFT_")) {
+        command.env_remove(name);
+    }
+    command.current_dir("/").stdin(Stdio::null())
+}
+
+/// Starts a process that outlives this one and its terminal.
 fn detach(mut command: Command, log: &Path) -> Result<Child> {
     let log = OpenOptions::new()
         .append(true)
         .open(log)
         .with_context(|| format!("cannot open {}", log.display()))?;
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"WEFT_")) {
-        command.env_remove(name);
-    }
-    command.current_dir("/").process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    as_service(&mut command).process_group(0).stdout(log.try_clone()?).stderr(log);
     command.spawn().with_context(|| format!("cannot run {}", command.get_program().display()))
 }
 

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fmt;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use clap::{ArgAction, parser::ValueSource};
-use serde::{Deserialize, Serialize};
+use toml::de::DeTable;
 
 use crate::config_file::{self, ConfigFile};
 
@@ -15,8 +14,8 @@ const PATHS: [&str; 2] = ["state-dir", "socket"];
 /// The settings that are written as lists, even with one element.
 const LISTS: [&str; 3] = ["peers", "trusted-subnets", "routed-subnets"];
 
-/// A set of settings. It is displayed as lines of the config file.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A set of settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Settings(BTreeMap<String, Vec<String>>);
 
 impl Settings {
@@ -61,42 +60,60 @@ impl Settings {
         self.0.remove(key)
     }
 
-    pub(super) fn keys(&self) -> impl Iterator<Item = &String> {
-        self.0.keys()
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &[String])> {
+        self.0.iter().map(|(key, words)| (key.as_str(), words.as_slice()))
     }
 
-    /// Returns the settings that `file` lacks, or an error if it gives one of them another value.
-    pub(super) fn missing_in(mut self, file: &ConfigFile) -> anyhow::Result<Self> {
-        for (key, wanted) in &self.0 {
-            let found = file.get(key).unwrap_or(wanted);
-            ensure!(found == wanted, "it sets '{key}' to {}, not {}", found.join(","), wanted.join(","));
+    /// Keeps the settings that differ from `file`, or from the default where that has none.
+    pub(super) fn changes_to(mut self, file: &ConfigFile) -> Self {
+        let keys = config_file::keys();
+        let default = |key: &str| match keys.get(key)? {
+            arg if matches!(arg.get_action(), ArgAction::SetTrue) => Some("false".to_owned()),
+            arg => Some(arg.get_default_values().first()?.to_string_lossy().into_owned()),
+        };
+        self.0.retain(|key, words| {
+            let found = file.get(key).map(|found| found.join(",")).or_else(|| default(key));
+            found != Some(words.join(","))
+        });
+        self
+    }
+
+    /// Returns the text of a config file with these settings. Only their values change; new keys are appended.
+    pub(super) fn edit(&self, text: &str) -> anyhow::Result<String> {
+        let mut text = text.to_owned();
+        let mut added = String::new();
+        for (key, words) in self.iter() {
+            let span = {
+                let table = DeTable::parse(&text).context("the config file is not valid TOML")?;
+                table.get_ref().iter().find(|(name, _)| name.get_ref() == key).map(|(_, value)| value.span())
+            };
+            match span {
+                Some(span) => text.replace_range(span, &value(key, words)),
+                None => added.push_str(&format!("{key} = {}\n", value(key, words))),
+            }
         }
-        self.0.retain(|key, _| file.get(key).is_none());
-        Ok(self)
+        Ok(if added.is_empty() { text } else { format!("{text}\n{added}") })
     }
 }
 
-impl fmt::Display for Settings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A JSON string is also a TOML string.
-        let quoted = |word: &String| serde_json::Value::from(word.as_str()).to_string();
-        let is_bare = |word: &str| {
-            word.parse::<bool>().is_ok() || word.parse::<u32>().is_ok_and(|number| number.to_string() == word)
-        };
-        for (key, words) in &self.0 {
-            match words.as_slice() {
-                [word] if is_bare(word) => writeln!(f, "{key} = {word}"),
-                [word] if !LISTS.contains(&key.as_str()) => writeln!(f, "{key} = {}", quoted(word)),
-                _ => writeln!(f, "{key} = [{}]", words.iter().map(quoted).collect::<Vec<_>>().join(", ")),
-            }?;
-        }
-        Ok(())
+/// Spells the value of a setting in TOML.
+fn value(key: &str, words: &[String]) -> String {
+    // A JSON string is also a TOML string.
+    let quoted = |word: &String| serde_json::Value::from(word.as_str()).to_string();
+    let is_bare = |word: &str| {
+        word.parse::<bool>().is_ok() || word.parse::<u32>().is_ok_and(|number| number.to_string() == word)
+    };
+    match words {
+        [word] if is_bare(word) => word.clone(),
+        [word] if !LISTS.contains(&key) => quoted(word),
+        _ => format!("[{}]", words.iter().map(quoted).collect::<Vec<_>>().join(", ")),
     }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::config_file::Reader;
 
     /// The settings of `weft init` with these flags.
     pub(in crate::setup) fn given(flags: &str) -> Settings {
@@ -108,26 +125,38 @@ pub(super) mod tests {
     fn the_given_flags_and_no_defaults_become_a_config_file() {
         let settings =
             given("--gateway --port 7000 --nickname 007 --trusted-subnets 10.0.0.0/8,fd00::/64 host2");
-        let text = "gateway = true\nnickname = \"007\"\npeers = [\"host2\"]\nport = 7000\n\
+        let text = "\ngateway = true\nnickname = \"007\"\npeers = [\"host2\"]\nport = 7000\n\
                     trusted-subnets = [\"10.0.0.0/8\", \"fd00::/64\"]\n";
-        assert_eq!(settings.to_string(), text);
-        assert_eq!(settings.missing_in(&ConfigFile::parse(text).unwrap()).unwrap(), Settings::default());
+        assert_eq!(settings.edit("").unwrap(), text);
+        assert_eq!(
+            settings.changes_to(&ConfigFile::parse(text, Reader::Router).unwrap()),
+            Settings::default()
+        );
     }
 
     #[test]
     fn paths_are_made_absolute_and_quoted() {
         let settings = given("--state-dir a\"\\b --socket /x.sock");
-        let file = ConfigFile::parse(&settings.to_string()).unwrap();
+        let file = ConfigFile::parse(&settings.edit("").unwrap(), Reader::Router).unwrap();
         let expected = std::env::current_dir().unwrap().join("a\"\\b");
         assert_eq!(file.get("state-dir").unwrap(), [expected.display().to_string()]);
         assert_eq!(file.get("socket").unwrap(), ["/x.sock"]);
     }
 
     #[test]
-    fn a_setting_that_the_file_contradicts_is_named() {
-        let file = ConfigFile::parse("mtu = 1400").unwrap();
-        assert_eq!(given("--mtu 1400 --vni 9").missing_in(&file).unwrap(), given("--vni 9"));
-        let error = given("--mtu 1300").missing_in(&file).unwrap_err();
-        assert_eq!(error.to_string(), "it sets 'mtu' to 1400, not 1300");
+    fn a_flag_that_repeats_the_file_or_a_default_is_no_change() {
+        let file = ConfigFile::parse("mtu = 1400\nport = 7000", Reader::Router).unwrap();
+        let flags = given("--mtu 1400 --port 6783 --site default --vni 9");
+        assert_eq!(flags.changes_to(&file), given("--port 6783 --vni 9"));
+    }
+
+    #[test]
+    fn an_edit_keeps_comments_and_other_settings() {
+        let before =
+            "# mtu = 9000\n'mtu'  = 1400 # the VPN\npeers = [\n  'a',\n  'b',\n] # two\nlog = 'debug'";
+        let after =
+            "# mtu = 9000\n'mtu'  = 1300 # the VPN\npeers = [\"c\"] # two\nlog = 'debug'\ngateway = true\n";
+        assert_eq!(given("--mtu 1300 --gateway c").edit(before).unwrap(), after);
+        assert_eq!(given("").edit(before).unwrap(), before);
     }
 }

@@ -50,10 +50,11 @@ pub(super) fn is_packaged() -> bool {
     UNIT_DIRECTORIES[1..].iter().any(|directory| Path::new(directory).join("weft.service").exists())
 }
 
-/// Installs the user and the units for binaries in `bin`, unless the package has done that.
-pub(super) fn install(bin: &Path, installed: &mut Installed) -> Result<()> {
+/// Installs the user and the units for binaries in `bin`, unless the package has done that. A file that Weft has not
+/// created stays as it is. Returns whether a file has changed.
+pub(super) fn install(bin: &Path, installed: &mut Installed) -> Result<bool> {
     if is_packaged() {
-        return Ok(());
+        return Ok(false);
     }
     if !has_user() {
         installed.create(Path::new(SYSUSERS), packaged!("weft.sysusers").as_bytes(), 0o644)?;
@@ -62,16 +63,25 @@ pub(super) fn install(bin: &Path, installed: &mut Installed) -> Result<()> {
     let mut is_changed = false;
     for (program, path, text) in FILES.into_iter().filter(|(program, ..)| Path::new(program).is_dir()) {
         let text = text.replace("=/usr/bin/", &format!("={}/", bin.display()));
-        is_changed |= installed.create(&Path::new(program).join(path), text.as_bytes(), 0o644)?;
+        let path = Path::new(program).join(path);
+        // A symbolic link is how systemd masks a unit.
+        if !path.is_symlink() && (installed.contains(&path) || !path.exists()) {
+            is_changed |= installed.put(&path, text.as_bytes(), 0o644)?;
+        }
     }
     if is_changed {
-        run(&["systemctl", "daemon-reload"])?;
+        read_units()?;
         for (unit, reload) in RELOADS {
             // `weft doctor` reports a manager that still interferes.
             let _ = run(&["systemctl", "is-active", unit]).and_then(|_| run(reload));
         }
     }
-    Ok(())
+    Ok(is_changed)
+}
+
+/// Makes systemd read the units again.
+pub(super) fn read_units() -> Result<()> {
+    run(&["systemctl", "daemon-reload"]).map(drop)
 }
 
 /// Removes all that was installed, and the user if [`install`] has created it.
@@ -83,12 +93,12 @@ pub(super) fn uninstall(installed: Installed) -> Result<()> {
         let _ = run(&["groupdel", USER]); // Most systems remove the group with its user.
     }
     installed.remove_all()?;
-    run(&["systemctl", "daemon-reload"]).map(drop)
+    read_units()
 }
 
-/// Starts a service now and at every boot. The error holds the last words of a service that has failed.
-pub(super) fn enable(name: &str) -> Result<()> {
-    run(&["systemctl", "enable", "--now", name]).map(drop).map_err(|error| {
+/// Runs `systemctl` with a verb for a service. The error holds the last words of a service that has failed.
+pub(super) fn control(verb: &[&str], name: &str) -> Result<()> {
+    run(&[&["systemctl"], verb, &[name]].concat()).map(drop).map_err(|error| {
         let _ = run(&["journalctl", "--sync"]);
         let log = run(&["journalctl", "--unit", name, "--since=-2min", "--output=cat"]).unwrap_or_default();
         let reason = log.lines().rev().find_map(|line| line.strip_prefix("weft: "));

@@ -1,14 +1,17 @@
 //! The join token: the part of a member's configuration that a new host needs. It is no protocol, and does not expire.
 
+mod schema;
+
 use std::io::{self, IsTerminal, Read};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use nix::net::if_::InterfaceFlags;
-use serde::{Deserialize, Serialize};
 use weft_api::{ConnectionState, Direction, Status, Token, Transport};
-use weft_gossip::{ClusterId, Target, codec};
+use weft_gossip::{ClusterId, Target};
+use weft_router::config::Secret;
 
 use super::settings::Settings;
 use super::{Host, NONE};
@@ -26,15 +29,17 @@ const OF_SITE: [&str; 3] = ["site", "trusted-subnets", "mtu"];
 const LOCAL_INTERFACES: [&str; 5] = ["docker", "br-", "cni", "podman", "virbr"];
 /// The most addresses of this host, and of other hosts, in a token. More would make it hard to copy.
 const ADDRESSES: usize = 3;
-/// The maximum size of a token, in bytes.
+/// The maximum length of the text of a token, in bytes.
 const LIMIT: usize = 16 << 10;
 
 /// The content of a token. It has no `Debug`, so that the secret cannot be logged.
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Eq)]
 pub(super) struct JoinToken {
     pub(super) cluster: ClusterId,
-    /// `None` for a cluster without encryption.
-    secret: Option<[u8; 32]>,
+    /// The secret in use, then the others that the issuer accepts. `None` admits routers without a secret.
+    secrets: Vec<Option<[u8; 32]>>,
+    /// When the issuer's secret file was last written, since the Unix epoch.
+    pub(super) secrets_written: Duration,
     settings: Settings,
     /// Routers of the issuer's site, each with whether it is a gateway.
     peers: Vec<(SocketAddr, bool)>,
@@ -61,7 +66,9 @@ impl JoinToken {
         );
         let secrets =
             host.secrets()?.with_context(|| format!("{} is missing", host.secret_file().display()))?;
-        let secret = secrets.split_whitespace().find(|secret| *secret != NONE);
+        Secret::new(&secrets)
+            .with_context(|| format!("invalid secret file {}", host.secret_file().display()))?;
+        let key = |secret: &str| (secret != NONE).then(|| Token::Secret.read_key(secret)).transpose();
         let cluster =
             status.cluster_id.as_ref().context("this router belongs to no cluster yet; see `weft status`")?;
         let mut settings = Settings::default();
@@ -78,14 +85,15 @@ impl JoinToken {
         let own = own.into_iter().map(|ip| (SocketAddr::new(ip, port), status.peer.gateway));
         Ok(Self {
             cluster: cluster.parse()?,
-            secret: secret.map(|secret| Token::Secret.read_key(secret)).transpose()?,
+            secrets: secrets.split_whitespace().map(key).collect::<Result<_, _>>()?,
+            secrets_written: host.secrets_written(),
             settings,
             peers: own.chain(neighbours(status, port)).collect(),
         })
     }
 
     fn encode(&self) -> String {
-        Token::Join.write(&codec::encode(self))
+        Token::Join.write(&weft_gossip::schema::encode(self))
     }
 
     /// Decodes the argument of `weft join`; `-` reads the token from stdin.
@@ -98,7 +106,7 @@ impl JoinToken {
             output.progress("Paste the output of `weft token`, and press Enter:");
             io::stdin().read_line(&mut text)
         } else {
-            io::stdin().take(LIMIT as u64).read_to_string(&mut text)
+            io::stdin().take(LIMIT as u64 + 1).read_to_string(&mut text)
         };
         read.context("cannot read the join token from stdin")?;
         Self::decode(&text)
@@ -106,15 +114,23 @@ impl JoinToken {
 
     /// Ignores whitespace, because terminals and mail programs break long lines.
     fn decode(text: &str) -> Result<Self, CliError> {
+        if text.len() > LIMIT {
+            return Err(CliError::Usage(format!(
+                "the join token is longer than {LIMIT} bytes; copy only the output of `weft token`"
+            )));
+        }
         let bytes = Token::Join.read(&text.split_whitespace().collect::<String>())?;
-        let other_version =
-            "the join token is from another version of Weft; install the same version on both hosts";
-        codec::decode::<Self, LIMIT>(&bytes).map_err(|_| anyhow!(other_version).into())
+        // The checksum is right, so a version of Weft has written these bytes.
+        let too_new =
+            "the join token is from a newer version of Weft; install the newer version on this host";
+        weft_gossip::schema::decode(&bytes, LIMIT).map_err(|_| anyhow!(too_new).into())
     }
 
-    /// Returns the line for the secret file.
-    pub(super) fn secret(&self) -> String {
-        self.secret.map_or_else(|| NONE.to_owned(), |key| Token::Secret.write(&key))
+    /// Returns the lines for the secret file.
+    pub(super) fn secrets(&self) -> String {
+        let line =
+            |key: &Option<[u8; 32]>| key.map_or_else(|| NONE.to_owned(), |key| Token::Secret.write(&key));
+        self.secrets.iter().map(line).collect::<Vec<_>>().join("\n")
     }
 
     /// Adds the cluster ID, the shared settings and the peers to the `flags` of a host whose config file is `file`.
@@ -127,16 +143,19 @@ impl JoinToken {
             "the token names another cluster ID, {id}"
         );
         flags.set("cluster-id", id);
+        let is_member = file.get("cluster-id").is_some();
         for (key, default) in FIXED {
             let shared = shared(key).unwrap_or_else(|| default.to_owned());
             if let Some(own) = own(flags, key).filter(|own| *own != shared) {
-                bail!("'{key}' must be the same on every host: the cluster has {shared}, not {own}");
+                let advice =
+                    if is_member { "; if the token is stale, get a new one with `weft token`" } else { "" };
+                bail!("'{key}' must be the same on every host: the cluster has {shared}, not {own}{advice}");
             }
         }
         let site = shared("site").unwrap_or_else(|| "default".to_owned());
         let is_same_site = own(flags, "site").is_none_or(|own| own == site);
         // A host that is set up keeps its settings, whatever the issuer has changed since.
-        if file.get("cluster-id").is_none() {
+        if !is_member {
             let of_site = OF_SITE.into_iter().filter(|_| is_same_site);
             for key in FIXED.map(|(key, _)| key).into_iter().chain(INHERITED).chain(of_site) {
                 if let Some(words) = self.settings.get(key).filter(|_| own(flags, key).is_none()) {
@@ -146,7 +165,9 @@ impl JoinToken {
         }
         if flags.get("peers").is_none() {
             let is_gateway = own(flags, "gateway").is_some_and(|gateway| gateway == "true");
-            flags.set_list("peers", self.targets(is_same_site, is_gateway)?);
+            let targets = self.targets(is_same_site, is_gateway);
+            // A member has its own peers, so it can take the secrets from a token of any site.
+            flags.set_list("peers", if is_member { targets.unwrap_or_default() } else { targets? });
         }
         Ok(())
     }
@@ -165,8 +186,7 @@ impl JoinToken {
         let targets: Vec<String> = gateways.map(|(address, _)| Target::quic(*address).to_string()).collect();
         ensure!(
             !targets.is_empty(),
-            "the token's site has no gateway: set `gateway = true` in the config file of a host there, restart its \
-             router, and use its token"
+            "the token's site has no gateway: run `weft init --gateway` on a host there, and use its token"
         );
         Ok(targets)
     }
@@ -223,7 +243,8 @@ mod tests {
         let peers = [("192.0.2.1:6783", false), ("192.0.2.2:6783", has_gateway)];
         JoinToken {
             cluster: ClusterId::from_bytes([0xab; 16]),
-            secret: Some([7; 32]),
+            secrets: vec![Some([7; 32])],
+            secrets_written: Duration::ZERO,
             settings: given(flags),
             peers: peers.map(|(address, is_gateway)| (address.parse().unwrap(), is_gateway)).into(),
         }
