@@ -1,4 +1,4 @@
-//! The output of `weft status -o json`. Scripts depend on the names, order and nullability of its fields.
+//! The output of `weft status -o json`. Scripts depend on the names, types and nullability of its fields.
 
 use std::{collections::BTreeMap, fmt};
 

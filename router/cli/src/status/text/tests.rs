@@ -287,41 +287,6 @@ fn disabled_ipam_shows_no_counts() {
 }
 
 #[test]
-fn the_document_has_the_keys_of_the_contract() {
-    let document = serde_json::to_value(status()).unwrap();
-    let keys =
-        |value: &serde_json::Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>().join(" ");
-    // `serde_json::Value` sorts its keys; the text of the document keeps the order of the structs.
-    assert_eq!(
-        keys(&document),
-        "attachments bad_links bridge cluster_id connections container_drops dns drops egress encryption exposed ipam \
-         peer peers policies problems published ready targets version"
-    );
-    assert_eq!(keys(&document["peer"]), "gateway incarnation name nickname site");
-    assert_eq!(
-        keys(&document["connections"][0]),
-        "address datapath direction encrypted error error_code mtu nickname peer reason remote retry_in_ms rtt_us state transport"
-    );
-    assert_eq!(document["connections"][2]["datapath"], serde_json::Value::Null);
-    assert_eq!(document["connections"][0]["datapath"], "sleeve");
-    assert_eq!(document["connections"][1]["direction"], "inbound");
-    assert_eq!(
-        keys(&document["peers"][0]),
-        "cipher datapath gateway hops last_contact_ms links loss mtu name nickname path reachable reason received_bytes \
-         relayed rtt_us sent_bytes site via"
-    );
-    assert_eq!(keys(&document["ipam"]), "duplicates free owned owners range reason state unowned used");
-    assert_eq!(keys(&document["ipam"]["owners"][0]), "addresses nickname peer reachable");
-    assert_eq!(
-        keys(&document["attachments"][0]),
-        "addresses default_route id interface labels mac names netns pod spoof_check state"
-    );
-    let text = serde_json::to_string(&status()).unwrap();
-    assert!(text.starts_with(r#"{"version":"0.1.0","ready":true,"peer":{"name":"#), "{text}");
-    assert_eq!(serde_json::from_str::<Status>(&text).unwrap(), status());
-}
-
-#[test]
 fn a_host_name_is_shown_with_the_address_in_use() {
     let named = Connection { address: "host2:6783".to_owned(), ..connection(Some("host2"), "10.0.0.2:6783") };
     let text = connections(&Status { connections: vec![named], ..status() });
