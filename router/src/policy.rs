@@ -88,6 +88,8 @@ pub struct SavedPolicies {
     /// The policies of Kubernetes, as JSON.
     pub(crate) kubernetes: Option<Vec<u8>>,
     pub(crate) fallbacks: Fallbacks,
+    /// The policies that only keep containers isolated while an entry is unreadable, as JSON.
+    pub(crate) isolation: Option<String>,
     pub(crate) had_policy: bool,
 }
 
@@ -155,12 +157,12 @@ struct LocalContainer {
 impl PolicyEngine {
     /// Restores the saved policies. `version` is a random initial version for the conntrack marks.
     pub(crate) fn new(saved: Option<SavedPolicies>, mesh: &Mesh, start: PolicyStart, version: u64) -> Self {
-        let SavedPolicies { kubernetes, fallbacks, had_policy } = saved.unwrap_or_default();
-        let policies = kubernetes.and_then(|json| serde_json::from_slice(&json).ok());
-        let sets = PolicySets::restore(fallbacks, mesh.cluster_entries());
+        let SavedPolicies { kubernetes, fallbacks, isolation, had_policy } = saved.unwrap_or_default();
+        let kubernetes = Kubernetes::restore(kubernetes);
+        let sets = PolicySets::restore(fallbacks, isolation.as_deref(), mesh.cluster_entries());
         let mut engine = Self {
-            had_policy: had_policy || start.stamp.is_some(),
-            kubernetes: Kubernetes { policies, confirmed: None },
+            had_policy: had_policy || start.stamp.is_some() || kubernetes.unreadable.is_some(),
+            kubernetes,
             hash: sets.hash(),
             sets,
             marks: Marks::new(version),
@@ -191,10 +193,12 @@ impl PolicyEngine {
     /// Returns the policy state to write to the state file.
     pub(crate) fn saved(&self) -> SavedPolicies {
         let encode = |policies| serde_json::to_vec(policies).expect("all maps have string keys");
-        let kubernetes = self.kubernetes.policies.as_ref();
+        let readable = self.kubernetes.policies.as_ref();
+        let readable = readable.map(|policies| self.encoded.get_or_init(|| encode(policies)));
         SavedPolicies {
-            kubernetes: kubernetes.map(|policies| self.encoded.get_or_init(|| encode(policies)).clone()),
+            kubernetes: readable.or(self.kubernetes.unreadable.as_ref()).cloned(),
             fallbacks: self.sets.fallbacks(),
+            isolation: self.sets.saved_isolation(),
             had_policy: self.had_policy,
         }
     }
@@ -238,6 +242,7 @@ impl PolicyEngine {
         let state = PolicyState {
             known: self.known_hash(),
             enforced: if is_final { in_kernel } else { self.published.enforced },
+            has_unreadable: !self.sets.are_readable(),
         };
         if std::mem::replace(&mut self.published, state) != state {
             mesh.set(&(), Some(&state), now);
@@ -328,6 +333,7 @@ impl PolicyEngine {
         if let Some(before) = &mut self.kubernetes.confirmed {
             before.clone_from(confirmed);
         }
+        self.kubernetes.unreadable = None;
         let is_new = self.kubernetes.policies.as_ref() != Some(policies);
         if is_new {
             self.kubernetes.policies = Some(policies.clone());
@@ -335,6 +341,16 @@ impl PolicyEngine {
             self.policies_changed();
         }
         Ok(is_new)
+    }
+
+    /// Notes that `weft-kube` has sent this JSON, which is unreadable. Returns whether the state file must be rewritten.
+    pub(crate) fn set_unreadable(&mut self, json: Vec<u8>) -> bool {
+        let before = self.kubernetes.unreadable.replace(json);
+        let closes_pods = before.is_none() && self.kubernetes.policies.is_none();
+        if closes_pods {
+            self.policies_changed();
+        }
+        closes_pods
     }
 
     /// Reloads the policy sets from the cluster entries.

@@ -23,6 +23,9 @@ use crate::blocks::Block;
 const SHARED_GROUPS: usize = 3;
 
 /// All resolved policies, with the endpoints and groups that they refer to.
+///
+/// `weft-kube` sends them as JSON, and the router saves that. An unknown field is an error at every depth, because it
+/// may restrict traffic. So a new field must be omitted while it has its default value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policies {

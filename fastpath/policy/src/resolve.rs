@@ -81,7 +81,7 @@ impl Resolver<'_> {
     /// Resolves an oversized policy as deny-all for the pods that it selects. Returns `false` if even that exceeds the
     /// budget.
     fn read_without_rules(&mut self, object: &Object) -> bool {
-        let fits = self.read(&without_rules(object));
+        let fits = self.read(&object.without_rules());
         if fits {
             let name = object.full_name();
             self.read.too_large.push(format!("policy {name} allows nothing: it exceeds the size limit, alone or together with the other policies of its namespace"));
@@ -106,15 +106,18 @@ fn isolate_all(object: &Object, groups: &mut Groups<'_>) -> Policy {
     Policy { name: object.full_name(), tier: Tier::Network, selects, ingress, egress }
 }
 
-/// Returns a `NetworkPolicy` that isolates the same pods in the same directions, and allows nothing.
-fn without_rules(object: &Object) -> Object {
-    let spec = &object.spec;
-    let types = match (spec["policyTypes"].get(0), spec["egress"].get(0)) {
-        (None, Some(_)) => &json!(["Ingress", "Egress"]),
-        _ => &spec["policyTypes"],
-    };
-    let spec = json!({"podSelector": spec["podSelector"], "policyTypes": types});
-    Object { kind: object.kind, namespace: object.namespace.clone(), name: object.name.clone(), spec }
+impl Object {
+    /// Returns a `NetworkPolicy` that isolates the same pods in the same directions, and allows nothing.
+    #[must_use]
+    pub fn without_rules(&self) -> Self {
+        let spec = &self.spec;
+        let types = match (spec["policyTypes"].get(0), spec["egress"].get(0)) {
+            (None, Some(_)) => &json!(["Ingress", "Egress"]),
+            _ => &spec["policyTypes"],
+        };
+        let spec = json!({"podSelector": spec["podSelector"], "policyTypes": types});
+        Self { kind: self.kind, namespace: self.namespace.clone(), name: self.name.clone(), spec }
+    }
 }
 
 /// The spec of a `NetworkPolicy`. Each rule is parsed separately, so an invalid one does not affect the others.
@@ -229,8 +232,15 @@ impl Reader<'_, '_> {
         selects: usize,
     ) -> Option<Vec<Rule>> {
         let rules = if direction == Direction::Ingress { &spec.ingress } else { &spec.egress };
+        let before = self.groups.all.len();
         let read = |(at, rule)| self.network_rule(direction, at, rule, selects);
-        spec.isolates(direction).then(|| (1..).zip(rules).filter_map(read).collect())
+        let rules = (1..).zip(rules).filter_map(read).collect();
+        if !spec.isolates(direction) {
+            // The rules have no effect. They were parsed only to report unknown fields.
+            self.groups.truncate(before);
+            return None;
+        }
+        Some(rules)
     }
 
     fn network_rule(&mut self, direction: Direction, at: u32, value: &Value, selects: usize) -> Option<Rule> {

@@ -67,7 +67,9 @@ pub use names::{
     parse_full_name, split_name,
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
-pub use policy::{DEFAULT_POLICY_SET, DeniedConnection, PolicyStatus, PolicyVerdict, PolicyView};
+pub use policy::{
+    DEFAULT_POLICY_SET, DeniedConnection, PolicyStatus, PolicyVerdict, PolicyView, SentPolicies,
+};
 pub use reach::{Endpoint, Pong};
 pub use report::{CallTimes, Counter, Metrics, Report};
 pub use request::{Attach, Request, attachment_id};

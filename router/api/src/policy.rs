@@ -1,9 +1,26 @@
 //! The output of `weft policy`.
 
 use serde::{Deserialize, Serialize};
+use weft_policy::Policies;
 
 /// The name of the policy set that is used when the user does not specify one.
 pub const DEFAULT_POLICY_SET: &str = "default";
+
+/// The policies that `weft-kube` sends. Those of a later version reach the router too, so that it can report them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum SentPolicies {
+    /// This version knows every field and every value.
+    Readable(Box<Policies>),
+    /// Any other JSON.
+    Unreadable(serde_json::Value),
+}
+
+impl From<Policies> for SentPolicies {
+    fn from(policies: Policies) -> Self {
+        Self::Readable(Box::new(policies))
+    }
+}
 
 /// A network policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

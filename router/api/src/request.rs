@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use weft_policy::ContainerLabels;
-use weft_policy::Policies;
 
 use crate::{
     ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerHeartbeat, Namespace, PodAddresses,
-    Problem, ServiceAddress,
+    Problem, SentPolicies, ServiceAddress,
 };
 
 /// Longest timeout of any request, in milliseconds: one hour.
@@ -221,7 +220,7 @@ pub enum Request {
     /// Replace all Kubernetes network policies. Answered with `Response::Done` once they are enforced.
     SetPolicies {
         /// The policies, with all pods of the cluster. The router fills in the addresses of its local pods.
-        policies: Box<Policies>,
+        policies: SentPolicies,
         /// The UIDs of the local pods that may start. A pod is listed once `policies` includes every policy that was
         /// created before the pod.
         #[serde(default)]

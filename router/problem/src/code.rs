@@ -156,7 +156,7 @@ codes! {
     EntryConflict = "entry-conflict" [commands],
     /// The router lacks the cluster's network policies, so it attaches no container.
     PoliciesUnknown = "policies-unknown" [],
-    /// A later version of Weft has written a policy that this router cannot read.
+    /// A later version of Weft has written a policy that this router or a peer cannot read.
     PolicyUnreadable = "policy-unreadable" [],
     /// A policy has a rule that Weft does not understand, or exceeds a size limit. That part allows no traffic.
     PolicyInvalid = "policy-invalid" [],

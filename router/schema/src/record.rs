@@ -202,6 +202,8 @@ pub struct PolicyState {
     pub known: Option<u64>,
     #[prost(fixed64, optional, tag = "2")]
     pub enforced: Option<u64>,
+    #[prost(bool, tag = "3")]
+    pub has_unreadable: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

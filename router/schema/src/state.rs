@@ -147,6 +147,8 @@ pub struct SavedPolicies {
     pub fallbacks: BTreeMap<String, PolicySet>,
     #[prost(bool, tag = "3")]
     pub had_policy: bool,
+    #[prost(string, optional, tag = "4")]
+    pub isolation: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -11,9 +11,8 @@ use std::time::{Duration, Instant};
 use ipnet::Ipv4Net;
 use weft_api::{
     ApiError, CniLease, CniName, ContainerLabels, DockerHeartbeat, PodAddresses, Problem, Request, Response,
-    ServiceAddress, Vips, selectable_labels,
+    SentPolicies, ServiceAddress, Vips, selectable_labels,
 };
-use weft_policy::Policies;
 use weft_sleeve::dataplane::Command;
 
 use super::local::LocalHost;
@@ -318,7 +317,18 @@ impl Calls<'_> {
 
     // Calls from `weft-kube`, and policy queries.
 
-    fn set_policies(&mut self, policies: &Policies, confirmed: &BTreeSet<String>) -> Attempt {
+    fn set_policies(&mut self, policies: &SentPolicies, confirmed: &BTreeSet<String>) -> Attempt {
+        let policies = match policies {
+            SentPolicies::Readable(policies) => policies,
+            SentPolicies::Unreadable(json) => {
+                if self.local.policies.set_unreadable(json.to_string().into_bytes()) {
+                    self.durability.change();
+                }
+                return reject(
+                    "the router cannot read these policies: run the same version of Weft and weft-kube",
+                );
+            }
+        };
         if self.local.policies.set_cluster(policies, confirmed)? {
             self.durability.change();
         }

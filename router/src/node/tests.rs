@@ -445,6 +445,7 @@ mod names;
 mod pods;
 mod policies;
 mod serving;
+mod unreadable_policies;
 mod versions;
 
 /// Otherwise a peer could dial it again and keep its record.

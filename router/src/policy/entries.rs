@@ -42,6 +42,8 @@ pub struct PolicyState {
     /// The sets that are both in the kernel and on disk; `None` if the kernel rejected the rules or has none yet, or
     /// if the router cannot read a policy.
     pub enforced: Option<PolicyHash>,
+    /// Whether the router cannot read one of its policies.
+    pub has_unreadable: bool,
 }
 
 impl PolicyState {
@@ -81,11 +83,11 @@ impl Schema for PolicyState {
     type Wire = wire::PolicyState;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { known: self.known, enforced: self.enforced }
+        Self::Wire { known: self.known, enforced: self.enforced, has_unreadable: self.has_unreadable }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { known: wire.known, enforced: wire.enforced })
+        Ok(Self { known: wire.known, enforced: wire.enforced, has_unreadable: wire.has_unreadable })
     }
 }
 

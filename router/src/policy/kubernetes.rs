@@ -4,11 +4,14 @@
 //! address first, because it allocates it. So the policies refer to pods by name, and the router fills in the addresses
 //! of local pods. A new pod waits until its policies are known (`node/local.rs`). If that times out, the kubelet
 //! retries.
+//!
+//! Policies of a later version that cannot be read in full are not used at all. The previous ones stay in force. If
+//! there are none, as after a rollback, containers are closed until `weft-kube` sends readable ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_api::PodName;
+use weft_api::{Code, PodName, Problem};
 use weft_policy::{Policies, Policy};
 
 use super::LocalContainer;
@@ -21,12 +24,42 @@ pub(super) struct Kubernetes {
     /// The UIDs of the pods that may start; `None` if pods start without waiting. The UIDs are not persisted, because
     /// policies may change while the host is off.
     pub(super) confirmed: Option<BTreeSet<String>>,
+    /// The JSON of the latest policies, if it is unreadable.
+    pub(super) unreadable: Option<Vec<u8>>,
 }
 
 impl Kubernetes {
+    /// Reads the JSON in the saved state.
+    pub(super) fn restore(json: Option<Vec<u8>>) -> Self {
+        let policies =
+            json.as_ref().and_then(|json| serde_json::from_slice(json).ok()).filter(Policies::is_sound);
+        Self { unreadable: json.filter(|_| policies.is_none()), policies, confirmed: None }
+    }
+
+    /// Whether there are policies, and no version of them is readable.
+    pub(super) fn has_only_unreadable(&self) -> bool {
+        self.policies.is_none() && self.unreadable.is_some()
+    }
+
+    /// Reports unreadable policies.
+    pub(super) fn problem(&self) -> Option<Problem> {
+        let effect = match self.policies {
+            Some(_) => "the previous ones stay in force",
+            None => "containers have no network",
+        };
+        self.unreadable.is_some().then(|| {
+            Problem::error(
+                Code::PolicyUnreadable,
+                "weft-kube",
+                format!("cannot read the network policies from a later version of weft-kube; {effect}"),
+                "run the same version of Weft and weft-kube on this node",
+            )
+        })
+    }
+
     /// Whether all policies that apply to a pod are known.
     pub(super) fn knows(&self, pod: &PodName) -> bool {
-        let Some(all) = &self.policies else { return true };
+        let Some(all) = &self.policies else { return self.unreadable.is_none() };
         let full_name = pod.to_string();
         // A namespaced policy applies to the pods of its namespace; a cluster-wide one can apply to any pod.
         let concerns = |policy: &Policy| {
@@ -47,7 +80,7 @@ impl Kubernetes {
 
     /// Whether pods get their policies from `weft-kube`.
     pub(super) fn is_in_use(&self) -> bool {
-        self.policies.is_some() || self.confirmed.is_some()
+        self.policies.is_some() || self.confirmed.is_some() || self.unreadable.is_some()
     }
 
     /// Whether `weft-kube` is expected to send the policies, and has not done so.
@@ -56,7 +89,7 @@ impl Kubernetes {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.policies.as_ref().is_none_or(|all| all.policies.is_empty())
+        self.policies.as_ref().map_or(self.unreadable.is_none(), |all| all.policies.is_empty())
     }
 
     /// Returns the policies with the local containers' addresses filled in, and each container's endpoint in them.

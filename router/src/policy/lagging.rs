@@ -20,6 +20,8 @@ struct Host {
     name: PeerName,
     nickname: String,
     is_reachable: bool,
+    /// Whether the host is a peer that cannot read a policy.
+    cannot_read: bool,
 }
 
 impl Lagging {
@@ -34,6 +36,7 @@ impl Lagging {
                 name: record.name,
                 nickname: record.nickname.clone(),
                 is_reachable: record.name == mesh.name() || mesh.reaches(record.name),
+                cannot_read: record.name != mesh.name() && PolicyState::of(record).has_unreadable,
             })
             .collect();
         hosts.sort_by(|one, other| one.nickname.cmp(&other.nickname));
@@ -51,7 +54,7 @@ impl Lagging {
 
     /// Whether waiting a moment may shorten the list.
     pub(crate) fn may_catch_up(&self) -> bool {
-        self.0.iter().any(|host| host.is_reachable)
+        self.0.iter().any(|host| host.is_reachable && !host.cannot_read)
     }
 
     pub(crate) fn nicknames(&self) -> Vec<String> {
@@ -76,7 +79,19 @@ impl Lagging {
         PolicyVerdict { reason, lagging: self.nicknames(), ..verdict }
     }
 
-    pub(super) fn problem(&self) -> Option<Problem> {
+    /// Reports the peers that cannot read a policy, and then the other hosts.
+    pub(super) fn problems(self) -> impl Iterator<Item = Problem> {
+        let (older, others) = self.0.into_iter().partition(|host| host.cannot_read);
+        [Self(older).unreadable_problem(), Self(others).stale_problem()].into_iter().flatten()
+    }
+
+    fn unreadable_problem(&self) -> Option<Problem> {
+        let text = format!("a network policy is {}, whose version of Weft cannot read it", self.describe()?);
+        let advice = "upgrade Weft on those hosts; their status names the policy";
+        Some(Problem::error(Code::PolicyUnreadable, self.nicknames().join(", "), text, advice))
+    }
+
+    fn stale_problem(&self) -> Option<Problem> {
         let text = format!("the current network policies are {}", self.describe()?);
         let advice = match self.may_catch_up() {
             true => "if this lasts, solve the problems in the status of those hosts",

@@ -153,7 +153,8 @@ impl Admission<'_> {
         let lacks_all = self.had_policy && self.kubernetes.is_awaited() && (is_pod || is_lost);
         let lacks_pod = endpoints.kubernetes.is_none()
             && container.pod.as_ref().is_some_and(|pod| !self.kubernetes.knows(pod));
-        if lacks_all || lacks_pod {
+        // Unreadable policies may select any container, by its address.
+        if lacks_all || lacks_pod || self.kubernetes.has_only_unreadable() {
             return Err(Wait::Kubernetes);
         }
         // Policy sets do not select pods. A running container that the kernel never restricted stays as it is.

@@ -27,8 +27,8 @@ impl PolicyEngine {
     ) -> Vec<Finding> {
         // A router that cannot attach containers yet already reports the peers that it waits for.
         let knowledge = self.knowledge_problem(network).filter(|_| is_ready || self.had_policy);
-        let lagging = self.lagging(network).problem().filter(|_| self.missing_sets.is_none());
-        let problems = knowledge.into_iter().chain(self.sets.problems());
+        let lagging = self.lagging(network).problems().filter(|_| self.missing_sets.is_none());
+        let problems = knowledge.into_iter().chain(self.sets.problems()).chain(self.kubernetes.problem());
         let problems = problems.chain(self.resolved.problems(network, now)).chain(lagging);
         self.kernel_line(result).into_iter().chain(problems.map(Finding::from)).collect()
     }

@@ -2,6 +2,9 @@
 //!
 //! An entry that this router cannot read in full, such as one from a later version, is never used in part. The version
 //! before it stays in force. If there is none, the containers that the entry could select get no permit.
+//!
+//! The unreadable version may have taken over containers from another policy. So they stay isolated if that policy is
+//! removed or selects fewer, until every entry that could select them is readable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,17 +29,28 @@ pub(crate) struct PolicySets {
     in_force: BTreeMap<String, (PolicySet, Vec<Object>)>,
     /// Why the current version of an entry cannot be read.
     unreadable: BTreeMap<String, String>,
+    /// Former policies without their rules, whose containers an unreadable entry could select.
+    isolation: Vec<Object>,
     hash: PolicyHash,
 }
 
 impl PolicySets {
     /// Reads the sets from the saved cluster entries.
-    pub(super) fn restore(fallbacks: Fallbacks, cluster_entries: &ClusterEntries) -> Self {
+    pub(super) fn restore(
+        fallbacks: Fallbacks,
+        isolation: Option<&str>,
+        cluster_entries: &ClusterEntries,
+    ) -> Self {
+        let (fallbacks, isolation) = match isolation.map_or(Ok(Vec::new()), serde_json::from_str) {
+            Ok(isolation) => (fallbacks, isolation),
+            // Without its fallback, an unreadable entry closes all that it could select.
+            Err(_) => Default::default(),
+        };
         let parsed = fallbacks.into_iter().filter_map(|(id, set)| {
             let objects = readable(&id, &set).ok()?;
             Some((id, (set, objects)))
         });
-        let mut sets = Self { in_force: parsed.collect(), ..Self::default() };
+        let mut sets = Self { in_force: parsed.collect(), isolation, ..Self::default() };
         sets.read(cluster_entries);
         sets
     }
@@ -48,6 +62,8 @@ impl PolicySets {
         if std::mem::replace(&mut self.hash, hash) == hash {
             return false;
         }
+        let isolated: Vec<Object> =
+            self.in_force.values().flat_map(|(_, objects)| objects).map(isolation).collect();
         let mut before = std::mem::take(&mut self.in_force);
         self.unreadable.clear();
         for entry in entries() {
@@ -72,7 +88,31 @@ impl PolicySets {
             }
             self.in_force.extend(version.map(|version| (id, version)));
         }
+        self.keep_isolation(isolated);
         true
+    }
+
+    /// Keeps what was `isolated` before a change, if no policy isolates it now and an unreadable entry could.
+    fn keep_isolation(&mut self, isolated: Vec<Object>) {
+        let mut kept = std::mem::take(&mut self.isolation);
+        if self.are_readable() {
+            return;
+        }
+        kept.extend(isolated);
+        let selection = |object: &Object| (object.namespace.clone(), object.spec.to_string());
+        let in_force = self.in_force.values().flat_map(|(_, objects)| objects);
+        let mut covered: BTreeSet<_> = in_force.map(|object| selection(&object.without_rules())).collect();
+        kept.retain(|object| {
+            self.unreadable.keys().any(|id| could_select(id, &object.namespace))
+                && covered.insert(selection(object))
+        });
+        self.isolation = kept;
+    }
+
+    /// Returns the policies that only keep containers isolated, as JSON; `None` if there are none.
+    pub(super) fn saved_isolation(&self) -> Option<String> {
+        let encode = || serde_json::to_string(&self.isolation).expect("all maps have string keys");
+        (!self.isolation.is_empty()).then(encode)
     }
 
     pub(super) fn fallbacks(&self) -> Fallbacks {
@@ -98,16 +138,17 @@ impl PolicySets {
     pub(super) fn miss_policy_for(&self, group: Option<&str>) -> bool {
         let own = namespace_of(group);
         let mut missing = self.unreadable.keys().filter(|id| !self.in_force.contains_key(*id));
-        missing.any(|id| namespace_in(id).is_none_or(|namespace| namespace == own))
+        missing.any(|id| could_select(id, own))
     }
 
     /// Returns an error for each unreadable entry.
     pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.unreadable.iter().map(|(id, error)| {
-            let effect = if self.in_force.contains_key(id) {
-                "its previous version stays in force"
-            } else {
-                "the containers that it could select have no network"
+            let keeps_isolation = self.isolation.iter().any(|object| could_select(id, &object.namespace));
+            let effect = match (self.in_force.contains_key(id), keeps_isolation) {
+                (true, false) => "its previous version stays in force",
+                (true, true) => "its previous version stays in force, and the containers of removed policies stay isolated",
+                (false, _) => "the containers that it could select have no network",
             };
             Problem::error(
                 Code::PolicyUnreadable,
@@ -130,7 +171,8 @@ impl PolicySets {
         workloads: &Workloads<'_>,
         has_kubernetes: bool,
     ) -> u32 {
-        let mut objects = with_containers(self.objects(|_| true), workloads);
+        let mut objects =
+            with_containers([self.objects(|_| true), self.isolation.clone()].concat(), workloads);
         for (pod, container) in objects.pods.iter_mut().zip(&workloads.here) {
             // Any host can apply a policy set, so sets must not override Kubernetes policies.
             if has_kubernetes && container.pod.is_some() {
@@ -208,6 +250,16 @@ fn set_in(id: &str) -> &str {
 fn namespace_in(id: &str) -> Option<&str> {
     let policy = id.strip_prefix(DEFAULT_POLICY_SET)?.strip_prefix('/')?;
     Some(namespace_of(policy.split_once('/').map(|(namespace, _)| namespace)))
+}
+
+/// Whether the entry with this ID can have policies in this namespace.
+fn could_select(id: &str, namespace: &str) -> bool {
+    namespace_in(id).is_none_or(|only| only == namespace)
+}
+
+/// Returns a policy without its rules, under a name that says so.
+fn isolation(object: &Object) -> Object {
+    Object { name: format!("removed:{}", object.name), ..object.without_rules() }
 }
 
 /// Combines `policies` with all containers of the cluster. The local containers come first, in their original order.

@@ -158,6 +158,7 @@ impl Schema for SavedPolicies {
         Self::Wire {
             kubernetes: self.kubernetes.clone(),
             fallbacks: fallbacks.map(|(id, PolicySet(json))| (id, record::PolicySet { json })).collect(),
+            isolation: self.isolation.clone(),
             had_policy: self.had_policy,
         }
     }
@@ -166,6 +167,7 @@ impl Schema for SavedPolicies {
         Ok(Self {
             kubernetes: wire.kubernetes,
             fallbacks: wire.fallbacks.into_iter().map(|(id, set)| (id, PolicySet(set.json))).collect(),
+            isolation: wire.isolation,
             had_policy: wire.had_policy,
         })
     }

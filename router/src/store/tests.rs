@@ -54,6 +54,7 @@ fn filled() -> State {
     let policies = SavedPolicies {
         kubernetes: Some(KUBERNETES.into()),
         fallbacks: [("default/db".into(), PolicySet(POLICY.into()))].into(),
+        isolation: Some(POLICY.into()),
         had_policy: true,
     };
     State {

@@ -54,6 +54,7 @@ mod policy_gaps;
 mod policy_limits;
 mod policy_matrix;
 mod policy_permits;
+mod policy_unreadable;
 mod privileges;
 mod recipes;
 mod reconcile;

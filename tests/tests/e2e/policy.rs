@@ -63,7 +63,7 @@ impl Cluster {
 }
 
 fn enforce(host: &Host, policies: &Policies) -> Result<()> {
-    let request = Request::SetPolicies { policies: Box::new(policies.clone()), confirmed: [].into() };
+    let request = Request::SetPolicies { policies: policies.clone().into(), confirmed: [].into() };
     Client::new(host.socket()).call(&request).with_context(|| host.name().to_owned())?;
     Ok(())
 }

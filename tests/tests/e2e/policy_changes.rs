@@ -84,12 +84,13 @@ fn send(
 }
 
 fn enforce(hosts: &[Host], objects: &Objects) -> Result<()> {
-    let policies = Box::new(objects.resolve());
+    let policies = objects.resolve();
     std::thread::scope(|scope| {
         let calls: Vec<_> = hosts
             .iter()
             .map(|host| {
-                let request = Request::SetPolicies { policies: policies.clone(), confirmed: [].into() };
+                let request =
+                    Request::SetPolicies { policies: policies.clone().into(), confirmed: [].into() };
                 scope.spawn(move || Client::new(host.socket()).call(&request))
             })
             .collect();

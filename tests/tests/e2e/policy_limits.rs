@@ -110,7 +110,7 @@ fn thousands_of_policies_in_one_namespace_cost_only_that_namespace() -> Result<(
                 policies: (1..5000).map(|at| policy("greedy", at, shape(at))).chain([modest]).collect(),
                 ..Objects::default()
             };
-            let (policies, before) = (Box::new(objects.resolve()), host.running()?.cpu_time()?);
+            let (policies, before) = (objects.resolve().into(), host.running()?.cpu_time()?);
             // The request costs about a second of CPU time, so a starved router misses its timeout. Like weft-kube,
             // send it again.
             let request = Request::SetPolicies { policies, confirmed: [].into() };

@@ -55,9 +55,12 @@ impl<'a> Cluster<'a> {
                 self.hosts[at].wait_status("is ready", SOON, |status| status["ready"] == true)?;
             }
         }
-        let policies =
-            if self.policies.is_empty() { Box::default() } else { Box::new(self.objects().resolve()) };
-        let request = weft_api::Request::SetPolicies { policies, confirmed: [].into() };
+        let policies = if self.policies.is_empty() {
+            weft_policy::Policies::default()
+        } else {
+            self.objects().resolve()
+        };
+        let request = weft_api::Request::SetPolicies { policies: policies.into(), confirmed: [].into() };
         // These must never be refused, because the policies of all other tenants come in the same call.
         let tell = |host: &Host| {
             let call = || Ok(Some(Client::new(host.socket()).call(&request)?));

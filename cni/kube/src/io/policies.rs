@@ -84,7 +84,7 @@ pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infal
                     let client = client.clone();
                     reads.spawn(async move { (namespace.clone(), read_snapshot(client, &namespace).await) });
                 }
-                let policies = Request::SetPolicies { policies: Box::new(policies), confirmed: confirmations.confirmed().clone() };
+                let policies = Request::SetPolicies { policies: policies.into(), confirmed: confirmations.confirmed().clone() };
                 pusher.push([Request::SetPodAddresses(known.addresses()), policies], begin).await;
             }
         }

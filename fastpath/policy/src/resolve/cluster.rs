@@ -79,7 +79,7 @@ struct Destination {
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 enum Numbers {
     Number(u16),
     Range { start: u16, end: u16 },

@@ -133,7 +133,9 @@ fn containers(golden: &mut Golden) {
 
 fn policies(golden: &mut Golden) {
     golden.entry("policy-set", &"base".to_owned(), &PolicySet("[]".into()));
-    golden.entry("policy-state", &(), &PolicyState { known: Some(1), enforced: Some(2) });
+    let state = PolicyState { known: Some(1), enforced: Some(2), has_unreadable: false };
+    golden.entry("policy-state", &(), &state);
+    golden.entry("policy-state-unreadable", &(), &PolicyState { has_unreadable: true, ..state });
     let denied = DeniedConnection {
         time: "2026-01-01T12:00:00Z".into(),
         from: "web".into(),

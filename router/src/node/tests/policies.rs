@@ -17,7 +17,7 @@ pub(super) fn apply(policies: &[Object]) -> Request {
 }
 
 /// Policies that isolate all pods of the namespace `default` and list these pods as endpoints.
-fn isolate(pods: &[&str]) -> Policies {
+pub(super) fn isolate(pods: &[&str]) -> Policies {
     let pod = |name: &&str| Pod { namespace: "default".into(), name: (*name).to_owned(), ..Pod::default() };
     let spec = json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]});
     Objects {
@@ -34,7 +34,7 @@ fn isolate(pods: &[&str]) -> Policies {
     .resolve()
 }
 
-fn named(namespace: &str, name: &str) -> CniAdd {
+pub(super) fn named(namespace: &str, name: &str) -> CniAdd {
     CniAdd { pod: Some(PodName { namespace: namespace.into(), name: name.into() }), ..add(name) }
 }
 
@@ -53,7 +53,7 @@ fn jobs(outputs: &[Output]) -> Vec<usize> {
 
 impl Bench {
     fn set_policies(&mut self, policies: &Policies) -> CallId {
-        self.call(Request::SetPolicies { policies: Box::new(policies.clone()), confirmed: [].into() })
+        self.call(Request::SetPolicies { policies: policies.clone().into(), confirmed: [].into() })
     }
 
     /// Returns the reason why this connection is allowed or denied.
@@ -106,7 +106,10 @@ fn beside_weft_kube_a_pod_starts_only_when_it_is_confirmed() {
     };
     assert!(!starts(&mut bench, "web", Some("1-1")), "weft-kube has said nothing yet");
     assert!(!starts(&mut bench, "static", None));
-    bench.call(Request::SetPolicies { policies: Box::default(), confirmed: ["1-1".to_owned()].into() });
+    bench.call(Request::SetPolicies {
+        policies: Policies::default().into(),
+        confirmed: ["1-1".to_owned()].into(),
+    });
     assert!(!starts(&mut bench, "web", Some("2-2")), "another pod of that name may have other policies");
     assert!(starts(&mut bench, "web", Some("1-1")));
     assert!(starts(&mut bench, "static", None));
@@ -245,7 +248,7 @@ impl Bench {
         bench
     }
 
-    fn closed(&self) -> Vec<String> {
+    pub(super) fn closed(&self) -> Vec<String> {
         self.node.status(self.now).policies.closed
     }
 }
@@ -289,7 +292,7 @@ fn a_pod_whose_name_was_lost_is_recognised_by_its_address() {
 }
 
 /// Stores a policy entry without the checks of the API, as gossip from a later version does.
-fn receive(bench: &mut Bench, id: &str, objects: Option<serde_json::Value>) {
+pub(super) fn receive(bench: &mut Bench, id: &str, objects: Option<serde_json::Value>) {
     let set = objects.map(|objects| PolicySet(objects.to_string()));
     let entry = ClusterEntry::new(&id.to_owned(), set.as_ref(), 0);
     bench.node.peers.network.mesh.set_cluster_entry(entry, bench.now).unwrap();

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, from_value, json, to_value};
 use weft_api::{
     Answer, ApiError, AttachmentState, Code, ConnectionState, Datapath, DialError, Direction, ErrorCode,
-    IpamState, Request, Response, Settlement, Severity, Transport,
+    IpamState, Request, Response, SentPolicies, Settlement, Severity, Transport,
 };
 
 fn documents(name: &str) -> Result<Vec<Value>> {
@@ -52,6 +52,9 @@ fn every_verb_has_a_golden_request() -> Result<()> {
 #[test]
 fn an_unknown_field_anywhere_in_a_request_is_refused_unless_it_is_only_displayed() -> Result<()> {
     for golden in documents("requests.jsonl")? {
+        if let Request::SetPolicies { policies, .. } = from_value(golden.clone())? {
+            ensure!(matches!(policies, SentPolicies::Readable(_)), "{golden}");
+        }
         for (pointer, _) in nodes(&golden).into_iter().filter(|(_, value)| value.is_object()) {
             let is_map = pointer == "/labels" || pointer == "/fixed";
             if is_map {
@@ -62,6 +65,8 @@ fn an_unknown_field_anywhere_in_a_request_is_refused_unless_it_is_only_displayed
             let mut later = golden.clone();
             later.pointer_mut(&pointer).context("it was listed")?["later"] = json!(true);
             match from_value::<Request>(later.clone()) {
+                // The router refuses these itself, so that it can report them.
+                Ok(Request::SetPolicies { policies: SentPolicies::Unreadable(_), .. }) => {}
                 Ok(_) => ensure!(is_displayed, "the field is ignored: {later}"),
                 Err(error) => {
                     ensure!(!is_displayed && error.to_string().contains("`later`"), "{later}: {error}")

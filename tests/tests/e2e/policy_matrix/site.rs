@@ -229,7 +229,7 @@ impl<'a> Site<'a> {
             ],
             ..Objects::default()
         };
-        let request = Request::SetPolicies { policies: Box::new(objects.resolve()), confirmed: [].into() };
+        let request = Request::SetPolicies { policies: objects.resolve().into(), confirmed: [].into() };
         self.hosts.iter().try_for_each(|host| Ok(Client::new(host.socket()).call(&request).map(drop)?))
     }
 
