@@ -47,7 +47,7 @@ const DAMAGED: &str = "state.damaged";
 const PREVIOUS_DAMAGED: &str = "state.previous.damaged";
 const DIRECTORY: &str = "directory";
 /// All files that may be in the directory, except the lock and the marks of `protection.rs`.
-const FILES: [&str; 9] =
+pub(super) const FILES: [&str; 9] =
     [IDENTITY, "identity.new", CURRENT, PREVIOUS, NEW, DAMAGED, PREVIOUS_DAMAGED, DIRECTORY, "directory.new"];
 
 /// Why the state directory cannot be used.

@@ -1,5 +1,7 @@
 //! Tests that the state can grow, and that every released state directory still loads.
 
+mod golden;
+
 use std::net::Ipv4Addr;
 
 use weft_api::{PodEgress, PodName, ServiceAddress, Vips};

@@ -8,8 +8,8 @@ use super::{StoreError, remove, sync_directory, write};
 use crate::config::{Config, ConfigError, Secret};
 
 /// The names of the marks.
-pub(super) const SECRET: &str = "needs-secret";
-pub(super) const CA: &str = "needs-ca";
+pub(in crate::store) const SECRET: &str = "needs-secret";
+pub(in crate::store) const CA: &str = "needs-ca";
 
 /// Checks that the configuration sets, or turns off on purpose, each protection that the state was made with.
 ///

@@ -1,0 +1,80 @@
+//! Loads the state directory of every released version, from `tests/golden`.
+
+use std::fs;
+use std::path::Path;
+use std::time::Instant;
+
+use weft_gossip::{BootId, Entropy, EntryBatch, Identity, Incarnation, Mesh, MeshConfig, Psk};
+use weft_policy::Policies;
+use weft_testbed::Directory;
+
+use super::{POLICY, assert_filled};
+use crate::policy::entries::PolicySet;
+use crate::store::State;
+use crate::store::io::{self, Store, protection};
+
+fn mesh(key: [u8; 32], state: &State, directory: Vec<u8>) -> Mesh {
+    let config = MeshConfig {
+        identity: Identity::from_secret(key),
+        cluster_id: state.launch.cluster_id,
+        incarnation: Incarnation(state.launch.incarnation),
+        boot: BootId(1),
+        nickname: format!("host{}", key[0]),
+        site: "default".into(),
+        psk: Psk::open(),
+        ca: None,
+        addresses: vec![([192, 0, 2, key[0]], 6783).into()],
+        listen_port: 6783,
+        gateway: None,
+        discovery: true,
+        targets: Vec::new(),
+        cluster_entries: state.cluster_entries.clone(),
+        directory,
+    };
+    #[expect(clippy::disallowed_methods, reason = "any instant will do")]
+    let now = Instant::now();
+    Mesh::new(config, Entropy::seeded(1), now)
+}
+
+/// Makes a state directory from one file of hexadecimal text for each of its files.
+fn unpack(golden: &Path) -> Directory {
+    let dir = Directory::new();
+    for file in fs::read_dir(golden).unwrap() {
+        let file = file.unwrap().path();
+        let text: String = fs::read_to_string(&file).unwrap().split_whitespace().collect();
+        fs::write(dir.path().join(file.file_stem().unwrap()), hex::decode(text).unwrap()).unwrap();
+    }
+    dir
+}
+
+#[test]
+fn every_golden_state_directory_is_loaded_with_its_meaning() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden");
+    let all = fs::read_dir(root).unwrap().map(|version| version.unwrap().path().join("state"));
+    let unpacked: Vec<Directory> =
+        all.filter(|golden| golden.exists()).map(|golden| unpack(&golden)).collect();
+    // A name with a dot is another generation of a file.
+    let kinds = io::FILES.into_iter().filter(|name| !name.contains('.'));
+    for name in kinds.chain([protection::SECRET, protection::CA]) {
+        assert!(unpacked.iter().any(|dir| dir.path().join(name).exists()), "add a golden file for `{name}`");
+    }
+    for dir in unpacked {
+        let (store, loaded) = Store::open(dir.path()).unwrap();
+        assert_eq!(loaded.note, None);
+        let state = loaded.state(dir.path()).unwrap();
+        assert_filled(&State { cluster_entries: EntryBatch::lost(), ..state.clone() });
+        let kubernetes = state.policies.clone().unwrap().kubernetes.unwrap();
+        let kubernetes: Policies = serde_json::from_slice(&kubernetes).unwrap();
+        assert_eq!(
+            kubernetes.policies[0].ingress.as_ref().unwrap()[0].port_sets().unwrap()[0].ranges,
+            [(80, 81)]
+        );
+
+        let key = io::identity(dir.path()).unwrap().unwrap();
+        assert_eq!(key, [1; 32]);
+        let mesh = mesh(key, &state, store.directory());
+        assert!(mesh.records().map(|record| &record.nickname).eq(["host2"]));
+        let sets: Vec<(String, PolicySet)> = mesh.cluster_entries().readable().collect();
+        assert_eq!(sets, [("default/db".to_owned(), PolicySet(POLICY.into()))]);
+    }
+}
