@@ -79,7 +79,7 @@ pub(super) async fn router(count: usize) -> Result<()> {
         serve(&mut mesh, &mut transport, quiet).await;
     }
     let (published, worked) = (microseconds()?, sys::cpu_time()?);
-    for (id, entry) in endpoints().all::<SampleEntry>() {
+    for (id, entry) in endpoints().readable::<SampleEntry>() {
         mesh.set(&id, Some(&entry), clock());
     }
     mesh.handle_timeout(clock());
