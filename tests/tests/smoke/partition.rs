@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use weft_tests::{Host, host, scenario};
+use weft_tests::{Host, deadline, host, scenario};
 
 const RANGE: &str = "10.32.0.0/26";
 
@@ -82,6 +82,9 @@ fn both_sides_of_a_partition_allocate_and_no_address_is_given_twice() -> Result<
         // An address that one side releases can now be allocated by the other.
         hosts[0].expect(&["ipam", "release", "--id", "host1-0"])?;
         let freed = sides[0]["host1-0"];
+        deadline::until_true("host2 hears of the release", Duration::from_secs(10), || {
+            Ok(hosts[1].allocate("late")?.code == 0)
+        })?;
         ensure!(hosts[1].allocated("late")? == freed, "the freed address did not travel");
         Ok(())
     })
