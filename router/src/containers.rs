@@ -9,6 +9,7 @@
 pub(crate) mod arguments;
 pub mod attachments;
 pub(crate) mod docker;
+pub(crate) mod docker_dns;
 pub(crate) mod duplicates;
 pub mod entries;
 mod host;

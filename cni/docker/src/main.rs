@@ -4,7 +4,7 @@
 //!            /run/docker/plugins/weft.sock
 //!  dockerd ──► driver ──► router: allocate an address; create a veth pair whose end dockerd moves into the container
 //!     │
-//!     └─ Docker API ──► reconcile ──► router: register container names; remove stale attachments; heartbeats
+//!     └─ Docker API ──► reconcile ──► router: register names and health; remove stale attachments; heartbeats
 //! ```
 //!
 //! The plugin saves no state. Docker gives every endpoint (a container's connection to a network) an ID and a MAC
@@ -12,6 +12,7 @@
 //! address, even after a restart.
 
 mod driver;
+mod health;
 mod io;
 mod members;
 mod messages;

@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use weft_api::{
-    Attachment, ContainerLabels, DNS_ADDRESS, container_name, full_name, selectable_labels, split_name,
+    Attachment, ContainerLabels, DNS_ADDRESS, DNS_DOMAIN, Health, NAMES_LIMIT, Registration, container_name,
+    dns_name, full_name, selectable_labels,
 };
 
 use crate::driver::netns;
+use crate::health::{State, Stop};
 
 /// The label in which Compose records the project of a container.
 const PROJECT: &str = "com.docker.compose.project";
@@ -17,6 +19,9 @@ const PROJECT: &str = "com.docker.compose.project";
 const GONE_AFTER: Duration = Duration::from_secs(1);
 /// The same for a container without a name. It may still be starting, and no name or VIP leads to it.
 const NEVER_STARTED_AFTER: Duration = Duration::from_secs(60);
+
+/// The most characters of an unusable name that are reported.
+const SHOWN_LENGTH: usize = 100;
 
 /// A network in the Docker API.
 #[derive(Debug, Deserialize)]
@@ -32,42 +37,18 @@ pub(crate) struct Network {
 
 #[derive(Debug, Deserialize)]
 struct Connected {
-    #[serde(rename = "Name")]
-    name: String,
     #[serde(rename = "EndpointID")]
     endpoint: String,
 }
 
-/// A container on a network.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Member {
-    /// The container ID.
-    pub(crate) container: String,
-    /// The container name.
-    name: String,
-}
-
-/// The containers on all Docker networks, keyed by the placeholder that the router stores as their namespace path.
-/// Containers on other drivers' networks are included, but match no attachment.
-pub(crate) type Members = BTreeMap<String, Member>;
+/// The IDs of the containers on all Docker networks, keyed by the placeholder that the router stores as their namespace
+/// path. Containers on other drivers' networks are included, but match no attachment.
+pub(crate) type Members = BTreeMap<String, String>;
 
 /// Collects the containers of all the given networks.
 pub(crate) fn members(networks: Vec<Network>) -> Members {
     let containers = networks.into_iter().flat_map(|network| network.containers.unwrap_or_default());
-    let member = |(container, connected): (String, Connected)| {
-        (netns(&connected.endpoint), Member { container, name: connected.name })
-    };
-    containers.map(member).collect()
-}
-
-impl Member {
-    /// Whether the router has the container's name, which it lacks for a new or a renamed container.
-    pub(crate) fn is_registered(&self, known: &Attachment) -> bool {
-        match container_name(&self.name) {
-            Some(name) => known.names.iter().any(|full| split_name(full).0 == name),
-            None => !known.names.is_empty(), // The name is not a DNS label, but an alias may be.
-        }
-    }
+    containers.map(|(container, connected)| (netns(&connected.endpoint), container)).collect()
 }
 
 /// The attachments whose endpoints Docker does not list, by their `netns`, with the time at which each becomes stale.
@@ -101,6 +82,8 @@ impl Unlisted {
 /// A container in the Docker API.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Container {
+    #[serde(rename = "Id", default)]
+    id: String,
     #[serde(rename = "Name")]
     name: String,
     #[serde(rename = "NetworkSettings")]
@@ -109,6 +92,21 @@ pub(crate) struct Container {
     config: Config,
     #[serde(rename = "HostConfig", default)]
     host_config: HostConfig,
+    #[serde(rename = "State", default)]
+    state: State,
+}
+
+/// All that a container is called on one network.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Names {
+    /// The full names, which policies and VIPs can select.
+    pub(crate) full: BTreeSet<String>,
+    /// See [`Registration::aliases`].
+    pub(crate) aliases: Vec<String>,
+    /// See [`Registration::network`].
+    pub(crate) network: Option<String>,
+    /// The names that are no DNS names, or exceed the limits.
+    pub(crate) unusable: BTreeSet<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -122,6 +120,13 @@ struct HostConfig {
 struct Config {
     #[serde(rename = "Labels")]
     labels: Option<ContainerLabels>,
+    /// The value of `--hostname`, or else the short container ID.
+    #[serde(rename = "Hostname", default)]
+    hostname: String,
+    #[serde(rename = "Domainname", default)]
+    domain: String,
+    #[serde(flatten)]
+    stop: Stop,
 }
 
 #[derive(Debug, Deserialize)]
@@ -143,17 +148,46 @@ struct Connection {
 }
 
 impl Container {
-    /// Returns the container's name and its network aliases. `of` selects the endpoint, by the placeholder that the
-    /// router stores as its namespace path. Names that are not valid in Weft are omitted.
-    pub(crate) fn names(&self, of: &str) -> Vec<String> {
-        let here = self.settings.networks.values().filter(|connection| netns(&connection.endpoint) == of);
-        let others =
-            here.flat_map(|connection| connection.aliases.iter().chain(&connection.dns_names)).flatten();
-        let name = self.name.trim_start_matches('/');
-        let names: BTreeSet<String> =
-            others.map(String::as_str).chain([name]).filter_map(container_name).collect();
+    /// Returns the container's name, host name, short ID and network aliases. `of` selects the endpoint, by the
+    /// placeholder that the router stores as its namespace path. `None` until Docker lists that endpoint.
+    pub(crate) fn names(&self, of: &str) -> Option<Names> {
+        let (network, connection) =
+            self.settings.networks.iter().find(|(_, one)| netns(&one.endpoint) == of)?;
+        let Config { hostname, domain, .. } = &self.config;
+        let short_id = self.id.get(..12);
+        let hostname = Some(hostname.as_str()).filter(|name| !name.is_empty() && Some(*name) != short_id);
+        let qualified = hostname.filter(|_| !domain.is_empty()).map(|name| format!("{name}.{domain}"));
+        // Reverse lookups prefer these, in this order.
+        let own = [qualified.as_deref(), hostname, Some(self.name.trim_start_matches('/'))];
+        let own = own.into_iter().flatten().map(|name| (name, true));
+        let others = connection.aliases.iter().chain(&connection.dns_names).flatten().map(String::as_str);
         let group = self.group();
-        names.iter().map(|name| full_name(name, group.as_deref())).collect()
+        let mut names = Names { network: dns_name(network), ..Names::default() };
+        for (given, is_own) in own.chain(short_id.into_iter().chain(others).map(|name| (name, false))) {
+            let Some(name) = dns_name(given) else {
+                names.unusable.insert(given.chars().take(SHOWN_LENGTH).collect());
+                continue;
+            };
+            let name = name.strip_suffix(DNS_DOMAIN).and_then(|name| name.strip_suffix('.')).unwrap_or(&name);
+            let full = container_name(name).map(|name| full_name(&name, group.as_deref()));
+            let full = full.filter(|full| names.full.len() < NAMES_LIMIT || names.full.contains(full));
+            if (is_own || full.is_none()) && names.aliases.iter().all(|known| known != name) {
+                names.aliases.push(name.to_owned());
+            }
+            names.full.extend(full);
+        }
+        names.unusable.extend(names.aliases.drain(names.aliases.len().min(Registration::ALIAS_LIMIT)..));
+        Some(names)
+    }
+
+    /// Returns what Docker says about the container. Docker does not show that a container is stopping.
+    pub(crate) fn health(&self) -> Health {
+        self.state.health()
+    }
+
+    /// Returns how the container is stopped.
+    pub(crate) fn stop(&self) -> &Stop {
+        &self.config.stop
     }
 
     /// Returns the container's labels, including those of its image and of Compose, as far as policies can select on
@@ -200,6 +234,8 @@ mod tests {
             pod: None,
             names: names.iter().map(|&name| name.to_owned()).collect(),
             labels: ContainerLabels::new(),
+            health: Health::Ready,
+            network: None,
         }
     }
 
@@ -214,20 +250,14 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_named_when_it_is_new_or_renamed() {
-        let web = &two_containers()["docker/e1"];
-        let is_registered = |names: &[&str]| web.is_registered(&attachment("docker/e1", names));
-        assert!(is_registered(&["shop-web-1.shop", "web.shop"]));
-        assert!(!is_registered(&[]) && !is_registered(&["old"]));
-    }
-
-    #[test]
     fn the_names_of_a_compose_service_belong_to_its_project_whatever_that_is_called() {
         let names = |project: &str| {
             let networks = json!({"Networks": {"n": {"EndpointID": "e1", "Aliases": ["db.bank"]}}});
             let config = json!({"Labels": {PROJECT: project}});
             let container = json!({"Name": "/db", "Config": config, "NetworkSettings": networks});
-            serde_json::from_value::<Container>(container).unwrap().names("docker/e1")
+            Vec::from_iter(
+                serde_json::from_value::<Container>(container).unwrap().names("docker/e1").unwrap().full,
+            )
         };
         assert_eq!(names("shop"), ["db.shop"]);
         assert!(names("shop-")[0].starts_with("db.project-"));
@@ -258,6 +288,24 @@ mod tests {
             "other": {"EndpointID": "e9", "Aliases": ["elsewhere"]},
         }}});
         let container: Container = serde_json::from_value(container).unwrap();
-        assert_eq!(container.names("docker/e1"), ["1a2b3c4d5e6f", "shop-web-1", "web"]);
+        let names = container.names("docker/e1").unwrap();
+        assert_eq!(Vec::from_iter(names.full), ["1a2b3c4d5e6f", "shop-web-1", "web"]);
+        assert_eq!(names.aliases, ["shop-web-1", "web.example"]);
+        assert_eq!(names.network.unwrap(), "shop_default");
+    }
+
+    #[test]
+    fn every_name_is_served_or_reported() {
+        let long = "x".repeat(64);
+        let mut aliases: Vec<String> = (0..40).map(|number| format!("a{number}")).collect();
+        aliases.extend(["Web-", "*.example", "Dot.Example.", &long].map(str::to_owned));
+        let container = json!({"Id": "1a2b3c4d5e6f7", "Name": "/peer0.org",
+            "Config": {"Hostname": "h1", "Domainname": "lab"},
+            "NetworkSettings": {"Networks": {"n": {"EndpointID": "e1", "Aliases": aliases}}}});
+        let names = serde_json::from_value::<Container>(container).unwrap().names("docker/e1").unwrap();
+        assert!(names.full.len() == NAMES_LIMIT && names.full.contains("1a2b3c4d5e6f"));
+        assert_eq!(names.aliases[..4], ["h1.lab", "h1", "peer0.org", "a30"]);
+        assert_eq!(names.aliases[12..], ["a39", "web-", "dot.example"]);
+        assert_eq!(Vec::from_iter(names.unusable), ["*.example", &long]);
     }
 }

@@ -1,6 +1,6 @@
 //! What `weft-docker` tells the router about itself, for `weft status` and `weft doctor`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,12 @@ pub struct DockerHeartbeat {
     pub error: Option<String>,
     /// The ids of the attachments whose containers were not given the router's DNS server.
     pub without_dns: BTreeSet<String>,
+    /// The names that Docker has accepted and DNS cannot serve, by the id of the attachment.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unusable_names: BTreeMap<String, BTreeSet<String>>,
+    /// Whether the plugin keeps the health of containers up to date. Older versions do not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_health: bool,
 }
 
 impl DockerHeartbeat {

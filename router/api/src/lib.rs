@@ -63,8 +63,8 @@ pub use entries::{EntryState, ListedEntry};
 pub use error::{ApiError, ErrorCode};
 pub use lan::{Egress, FixedAddress, PodAddresses, PodEgress, Published, ServiceAddress, Vips};
 pub use names::{
-    DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, best_name_first, container_name, default_name, full_name,
-    parse_full_name, split_name,
+    DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, NAMES_LIMIT, Registration, best_name_first, container_name,
+    default_name, dns_name, full_name, parse_full_name, split_name,
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
 pub use policy::{
@@ -75,7 +75,7 @@ pub use report::{CallTimes, Counter, Metrics, Report};
 pub use request::{Attach, Request, attachment_id};
 pub use status::{
     Attachment, AttachmentState, BadLink, Connection, ConnectionState, ContainerDrops, Datapath, DialError,
-    Direction, Duplicate, Ipam, IpamState, Owner, Peer, Settlement, Status, ThisPeer, Transport,
+    Direction, Duplicate, Health, Ipam, IpamState, Owner, Peer, Settlement, Status, ThisPeer, Transport,
 };
 pub use sys::receive;
 pub use token::{Token, TokenError};

@@ -2,12 +2,14 @@
 //!
 //! A name belongs to a *group*: the container's Compose project or Kubernetes namespace, or the value of `--group`.
 //! The *full name* of `db` in the group `shop` is `db.shop`. Routers store and gossip only full names, so names in
-//! different groups never collide.
+//! different groups never collide. Other DNS names, such as `xmpp.meet.example`, are in a [`Registration`].
 
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use crate::Attachment;
+use serde::{Deserialize, Serialize};
+
+use crate::{Attachment, Health};
 
 /// The link-local address on which every router serves DNS to its containers (UDP and TCP port 53). It is the same on
 /// all hosts, so one resolver setting works wherever a container runs.
@@ -23,12 +25,47 @@ pub const DOCKER_NETNS: &str = "docker/";
 /// The longest label of a domain name, in bytes (RFC 1035).
 const LABEL_LIMIT: usize = 63;
 
+/// The longest domain name, in bytes, without the final dot (RFC 1035).
+const DOMAIN_LIMIT: usize = 253;
+
+/// The most full names that a container can have.
+pub const NAMES_LIMIT: usize = 32;
+
+/// What a runtime adds to a container's full names for service discovery. Policies do not depend on it. All names are in
+/// the form that [`dns_name`] returns.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Registration {
+    /// At most [`Self::ALIAS_LIMIT`] DNS names, without the group. Reverse lookups prefer them, in this order. They may
+    /// repeat the container's other names.
+    pub aliases: Vec<String>,
+    /// The name of the runtime's network. The containers of one network resolve each other's names across groups.
+    pub network: Option<String>,
+    /// Whether the container should get new clients.
+    pub health: Health,
+}
+
+impl Registration {
+    /// The most aliases that a container can have.
+    pub const ALIAS_LIMIT: usize = 256;
+}
+
+/// Returns a domain name in lowercase and without a final dot. `None` unless it has at most 253 bytes, in labels of 1
+/// to 63 letters, digits, hyphens and underscores.
+pub fn dns_name(name: &str) -> Option<String> {
+    let name = name.strip_suffix('.').unwrap_or(name);
+    (name.len() <= DOMAIN_LIMIT && name.split('.').all(is_label)).then(|| name.to_ascii_lowercase())
+}
+
+fn is_label(label: &str) -> bool {
+    let letter = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    (1..=LABEL_LIMIT).contains(&label.len()) && label.bytes().all(letter)
+}
+
 /// Validates a container name and returns it in lowercase. `None` unless it is a single DNS label of letters, digits,
 /// hyphens and underscores, without a hyphen at either end.
 pub fn container_name(name: &str) -> Option<String> {
-    let letter = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-    let fits = (1..=LABEL_LIMIT).contains(&name.len()) && name.bytes().all(letter);
-    (fits && !name.starts_with('-') && !name.ends_with('-')).then(|| name.to_ascii_lowercase())
+    (is_label(name) && !name.starts_with('-') && !name.ends_with('-')).then(|| name.to_ascii_lowercase())
 }
 
 /// Returns the default name of a container: the name of its network namespace, if that is in `/run/netns`.

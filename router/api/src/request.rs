@@ -11,7 +11,7 @@ use weft_policy::ContainerLabels;
 
 use crate::{
     ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerHeartbeat, Namespace, PodAddresses,
-    Problem, SentPolicies, ServiceAddress,
+    Problem, Registration, SentPolicies, ServiceAddress,
 };
 
 /// Longest timeout of any request, in milliseconds: one hour.
@@ -118,6 +118,13 @@ pub enum Request {
         /// The complete new labels, as in [`Attach::labels`].
         #[serde(default)]
         labels: ContainerLabels,
+    },
+    /// Replace the aliases and the health of an attachment. Answered with `Response::Done`.
+    Register {
+        /// The id of the attachment.
+        id: String,
+        /// The complete new registration.
+        registration: Registration,
     },
     /// Report that `weft-docker` is running. Answered with `Response::Done`.
     DockerHeartbeat(DockerHeartbeat),

@@ -321,6 +321,12 @@ pub struct Attachment {
     /// The labels that policies select on.
     #[serde(default)]
     pub labels: ContainerLabels,
+    /// Whether the container gets new clients. JSON omits `ready`.
+    #[serde(default, skip_serializing_if = "Health::is_ready")]
+    pub health: Health,
+    /// The Docker network of the container, once it is [registered](crate::Registration).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
 }
 
 /// Defines an enum whose variants have the same name in JSON and in text output, and which reads any other name as
@@ -349,6 +355,32 @@ macro_rules! string_enum {
             }
         }
     };
+}
+
+string_enum! {
+    /// What a container's runtime says about it. Only a ready container is a backend of VIPs, and answers for a name
+    /// that it shares.
+    #[derive(Default)]
+    Health {
+        /// It is healthy, or has no health check.
+        #[default]
+        Ready = "ready",
+        /// Its health check has not passed yet.
+        Starting = "starting",
+        /// Its health check fails.
+        Unhealthy = "unhealthy",
+        /// Its processes are frozen.
+        Paused = "paused",
+        /// It has been sent its stop signal.
+        Stopping = "stopping",
+    }
+}
+
+impl Health {
+    /// Whether the container should get new clients.
+    pub fn is_ready(&self) -> bool {
+        *self == Self::Ready
+    }
 }
 
 string_enum! {

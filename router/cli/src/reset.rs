@@ -128,6 +128,8 @@ mod tests {
             pod: None,
             names: Vec::new(),
             labels: weft_api::ContainerLabels::new(),
+            health: weft_api::Health::Ready,
+            network: None,
         };
         let names = vec!["web.shop".to_owned(), "0c97fabc4ac4.shop".to_owned()];
         let in_docker = Attachment { netns: "docker/78c48b79aea2".to_owned(), names, ..attachment.clone() };

@@ -9,10 +9,9 @@ use domain::base::iana::{Class, Opcode, OptRcode, Rcode};
 use domain::base::message_builder::{AdditionalBuilder, PushError, StaticCompressor};
 use domain::base::{Message, MessageBuilder, Name, RecordData as _, Rtype, Serial, Ttl};
 use domain::rdata::{A, Aaaa, AllRecordData, Ns, Ptr, Soa, ZoneRecordData};
-use weft_api::{DNS_DOMAIN, best_name_first};
 
-use super::Zone;
 use super::zone::Found;
+use super::{Scope, Zone};
 
 /// The maximum UDP response size in bytes, which avoids IP fragmentation (DNS Flag Day 2020).
 const MAX_UDP_SIZE: u16 = 1232;
@@ -45,9 +44,9 @@ pub enum Reply {
 /// The data (RDATA) of a resource record.
 type Data = ZoneRecordData<Vec<u8>, Name<Vec<u8>>>;
 
-/// Answers a wire-format query from the zone. Names are looked up in the client's `group` first.
+/// Answers a wire-format query from the zone, for a client in `scope`.
 #[must_use]
-pub fn reply(zone: &Zone, group: Option<&str>, query: &[u8], transport: Transport) -> Reply {
+pub fn reply(zone: &Zone, scope: Scope<'_>, query: &[u8], transport: Transport) -> Reply {
     let Ok(query) = Message::from_octets(query) else { return Reply::Ignore };
     if query.header().qr() {
         return Reply::Ignore;
@@ -59,7 +58,7 @@ pub fn reply(zone: &Zone, group: Option<&str>, query: &[u8], transport: Transpor
         return Reply::Answer(error(&query, OptRcode::FORMERR));
     };
     let name = asked.qname().to_string().to_ascii_lowercase();
-    let Some(found) = zone.find(&name, group) else { return Reply::Forward };
+    let Some(found) = zone.find(&name, scope) else { return Reply::Forward };
     if query.opt().is_some_and(|opt| opt.version() != 0) {
         return Reply::Answer(error(&query, OptRcode::BADVERS));
     }
@@ -154,9 +153,8 @@ fn records(name: &str, found: &Found<'_>) -> Result<Vec<Data>, EncodeError> {
         IpAddr::V4(four) => Data::A(A::new(*four)),
         IpAddr::V6(six) => Data::Aaaa(Aaaa::new(*six)),
     }));
-    // Most clients show only the first name.
-    for name in best_name_first(found.names.iter().copied()) {
-        records.push(Ptr::new(parse(&format!("{name}.{DNS_DOMAIN}"))?).into());
+    if let Some(target) = &found.name {
+        records.push(Ptr::new(parse(target)?).into());
     }
     if name == found.zone {
         records.extend([start_of_authority(found.zone)?, Ns::new(parse(found.zone)?).into()]);

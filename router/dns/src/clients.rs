@@ -20,6 +20,8 @@ pub struct Client {
     pub spoof_check: bool,
     /// The container's group (such as its Compose project), in which queried names are looked up first.
     pub group: Option<String>,
+    /// The name of the container's Docker network.
+    pub network: Option<String>,
     /// Whether the container's names are still pending from Docker. Until they arrive, the container's group is
     /// unknown.
     pub awaits_names: bool,

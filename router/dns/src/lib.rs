@@ -12,17 +12,17 @@
 //! The zone answers an A query for a container.
 //!
 //! ```
-//! use weft_dns::{Named, Reply, Transport, Zone, reply};
+//! use weft_dns::{Named, Reply, Scope, Transport, Zone, reply};
 //! use weft_gossip::PeerName;
 //!
 //! let mut zone = Zone::new(vec!["10.32.0.0/12".parse()?]);
 //! let addresses = ["10.32.0.7".parse()?].into();
-//! let web = Named { names: ["web".to_owned()].into(), addresses, unreachable: false };
+//! let web = Named { names: ["web".to_owned()].into(), addresses, ..Named::default() };
 //! zone.replace(PeerName::from_u64(1), vec![web]);
 //!
 //! let header = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00";
 //! let query = [&header[..], b"\x03web\x04weft\x08internal\x00", b"\x00\x01\x00\x01"].concat();
-//! let Reply::Answer(answer) = reply(&zone, None, &query, Transport::Udp) else {
+//! let Reply::Answer(answer) = reply(&zone, Scope::default(), &query, Transport::Udp) else {
 //!     panic!("the server is authoritative for this name");
 //! };
 //! assert!(answer.ends_with(&[10, 32, 0, 7]));
@@ -44,4 +44,4 @@ pub use clients::{Client, Clients};
 pub use io::{Event, NameServer, container_resolv_conf};
 use resolvers::resolvers;
 use slots::Slots;
-pub use zone::{Named, Zone};
+pub use zone::{Named, Scope, Zone};

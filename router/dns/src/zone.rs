@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_api::{DNS_DOMAIN, full_name, split_name};
+use weft_api::{DNS_DOMAIN, Registration, best_name_first, dns_name, full_name, split_name};
 use weft_gossip::PeerName;
 
 use super::reverse;
@@ -21,11 +21,71 @@ const PROTECTED_DOMAINS: [&str; 15] = [
 pub struct Named {
     /// The container's full names (`NAME.GROUP` or `NAME`), in lowercase.
     pub names: BTreeSet<String>,
+    /// The container's aliases, network and health.
+    pub registration: Registration,
     /// The container's IP addresses.
     pub addresses: BTreeSet<IpAddr>,
     /// Whether the data plane currently cannot reach the container's host.
     pub unreachable: bool,
 }
+
+impl Named {
+    /// Returns the container's group.
+    #[must_use]
+    pub fn group(&self) -> Option<&str> {
+        split_name(self.names.first()?).1
+    }
+
+    /// Returns the container's names and aliases, without the group.
+    #[must_use]
+    pub fn short_names(&self) -> BTreeSet<&str> {
+        let aliases = self.registration.aliases.iter().map(String::as_str);
+        self.names.iter().map(|full| split_name(full).0).chain(aliases).collect()
+    }
+
+    /// Returns a name that no other container has, such as `ip-10-32-0-7`.
+    fn address_name(&self) -> Option<String> {
+        Some(format!("ip-{}", self.addresses.first()?).replace(['.', ':'], "-"))
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        let realms =
+            [Some(Realm::group(self.group())), self.registration.network.clone().map(Realm::Network)];
+        let mut keys = Vec::from_iter(self.address_name().map(|name| (Realm::Ungrouped, name)));
+        for realm in realms.into_iter().flatten() {
+            keys.extend(self.short_names().into_iter().map(|name| (realm.clone(), name.to_owned())));
+        }
+        keys
+    }
+}
+
+/// Where a client's names are looked up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Scope<'a> {
+    /// The client's group.
+    pub group: Option<&'a str>,
+    /// The name of the client's Docker network.
+    pub network: Option<&'a str>,
+}
+
+/// A set of containers within which a name is shared.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Realm {
+    Ungrouped,
+    Group(String),
+    Network(String),
+}
+
+impl Realm {
+    fn group(group: Option<&str>) -> Self {
+        group.map_or(Self::Ungrouped, |group| Self::Group(group.to_owned()))
+    }
+}
+
+/// A name without its group, and where it applies.
+type Key = (Realm, String);
+/// Containers, each by its peer and its position in that peer's list.
+type Holders = BTreeSet<(PeerName, usize)>;
 
 /// The DNS data of all named containers in the cluster.
 #[derive(Debug, Default)]
@@ -33,10 +93,9 @@ pub struct Zone {
     /// The ranges of the containers' addresses.
     ranges: Vec<IpNet>,
     of_peer: BTreeMap<PeerName, Vec<Named>>,
-    /// The addresses for each name. Containers can share a name and even an address, so each address is paired with
-    /// the peer that announced it.
-    addresses: BTreeMap<String, BTreeSet<(IpAddr, PeerName)>>,
-    names: BTreeMap<IpAddr, BTreeSet<(String, PeerName)>>,
+    by_name: BTreeMap<Key, Holders>,
+    /// Two hosts announce the same address while it moves.
+    by_address: BTreeMap<IpAddr, Holders>,
 }
 
 /// The result of looking up a name in one of this server's zones.
@@ -48,8 +107,8 @@ pub(super) struct Found<'a> {
     pub(super) exists: bool,
     /// The addresses of the containers with this name.
     pub(super) addresses: BTreeSet<IpAddr>,
-    /// For a reverse name: the names of the containers with that address.
-    pub(super) names: BTreeSet<&'a str>,
+    /// For a reverse name: a domain name that resolves to the container with that address, and to no other.
+    pub(super) name: Option<String>,
 }
 
 impl Zone {
@@ -61,75 +120,116 @@ impl Zone {
 
     /// Replaces all containers of a peer.
     pub fn replace(&mut self, peer: PeerName, containers: Vec<Named>) {
-        for (name, address) in self.of_peer.remove(&peer).iter().flatten().flat_map(pairs) {
-            remove(&mut self.addresses, name, &(address, peer));
-            remove(&mut self.names, &address, &(name.clone(), peer));
+        for (at, old) in self.of_peer.remove(&peer).iter().flatten().enumerate() {
+            old.keys().iter().for_each(|key| remove(&mut self.by_name, key, &(peer, at)));
+            old.addresses.iter().for_each(|address| remove(&mut self.by_address, address, &(peer, at)));
         }
-        for (name, address) in containers.iter().flat_map(pairs) {
-            self.addresses.entry(name.clone()).or_default().insert((address, peer));
-            self.names.entry(address).or_default().insert((name.clone(), peer));
+        for (at, new) in containers.iter().enumerate() {
+            for key in new.keys() {
+                self.by_name.entry(key).or_default().insert((peer, at));
+            }
+            for address in &new.addresses {
+                self.by_address.entry(*address).or_default().insert((peer, at));
+            }
         }
         if !containers.is_empty() {
             self.of_peer.insert(peer, containers);
         }
     }
 
-    /// Returns the addresses of `name`, trying `NAME.GROUP` first and then `name` itself. Containers on unreachable
-    /// hosts are omitted unless no others exist, because clients cope better with a timeout than with NXDOMAIN.
-    fn addresses_of(&self, name: &str, group: Option<&str>) -> Option<BTreeSet<IpAddr>> {
-        let all = self.addresses.get(&full_name(name, group)).or_else(|| self.addresses.get(name))?;
-        let reachable = |peer| self.of_peer.get(peer).into_iter().flatten().any(|one| !one.unreachable);
-        let none_reachable = !all.iter().any(|(_, peer)| reachable(peer));
-        Some(
-            all.iter()
-                .filter(|(_, peer)| none_reachable || reachable(peer))
-                .map(|(address, _)| *address)
-                .collect(),
-        )
+    fn containers(&self, holders: &Holders) -> Vec<&Named> {
+        holders.iter().filter_map(|(peer, at)| self.of_peer.get(peer)?.get(*at)).collect()
     }
 
-    /// Looks up a lowercase name for a client in `group`; `None` if this server is not authoritative for it.
-    pub(super) fn find<'a>(&'a self, name: &'a str, group: Option<&str>) -> Option<Found<'a>> {
-        if is_short_name(name, group)
-            && let Some(addresses) = self.addresses_of(name, group)
-        {
-            return Some(Found { zone: name, exists: true, addresses, names: BTreeSet::new() });
+    fn named(&self, realm: Realm, name: &str) -> Option<Vec<&Named>> {
+        self.by_name.get(&(realm, name.to_owned())).map(|holders| self.containers(holders))
+    }
+
+    /// Looks up `NAME.GROUP`.
+    fn qualified(&self, name: &str) -> Option<Vec<&Named>> {
+        let (name, group) = name.rsplit_once('.')?;
+        self.named(Realm::group(Some(group)), name)
+    }
+
+    /// Looks up a name in the client's group, and then among the containers without a group.
+    fn nearby(&self, name: &str, scope: Scope<'_>) -> Option<Vec<&Named>> {
+        self.named(Realm::group(scope.group), name).or_else(|| self.named(Realm::Ungrouped, name))
+    }
+
+    /// Looks up the part of a name before [`DNS_DOMAIN`].
+    fn in_domain(&self, name: &str, scope: Scope<'_>) -> Option<Vec<&Named>> {
+        self.qualified(name).or_else(|| self.nearby(name, scope))
+    }
+
+    /// Looks up a name that lacks the domain. Whatever Docker resolves for a container on the client's own host, `NAME`
+    /// and `NAME.NETWORK`, resolves for those on other hosts too.
+    fn without_domain(&self, name: &str, scope: Scope<'_>) -> Option<Vec<&Named>> {
+        let on_network = || {
+            let network = scope.network?;
+            let find = |name| self.named(Realm::Network(network.to_owned()), name);
+            find(name).or_else(|| find(name.strip_suffix(network)?.strip_suffix('.')?))
+        };
+        let qualified = || self.qualified(name).filter(|_| is_short_name(name, scope.group));
+        self.nearby(name, scope).or_else(qualified).or_else(on_network)
+    }
+
+    /// Returns the first of a container's names that leads the client back to that container alone.
+    fn reverse_name(&self, container: &Named, scope: Scope<'_>) -> Option<String> {
+        let aliases = container.registration.aliases.iter().map(|alias| full_name(alias, container.group()));
+        let names = aliases.chain(best_name_first(&container.names)).chain(container.address_name());
+        let leads_back = |name: &String| {
+            let found = self.in_domain(name, scope);
+            found.is_some_and(|all| all.iter().all(|one| one.addresses == container.addresses))
+        };
+        names.filter(leads_back).find_map(|name| dns_name(&format!("{name}.{DNS_DOMAIN}")))
+    }
+
+    /// Looks up a lowercase name for a client; `None` if this server is not authoritative for it.
+    pub(super) fn find<'a>(&self, name: &'a str, scope: Scope<'_>) -> Option<Found<'a>> {
+        if name == DNS_DOMAIN {
+            return Some(Found { zone: DNS_DOMAIN, exists: true, addresses: BTreeSet::new(), name: None });
         }
-        if let Some(label) = name.strip_suffix(DNS_DOMAIN) {
-            let addresses = match label.strip_suffix('.') {
-                Some(label) => self.addresses_of(label, group).unwrap_or_default(),
-                None if label.is_empty() => BTreeSet::new(),
-                None => return None, // such as `myweft.internal`
-            };
-            let exists = label.is_empty() || !addresses.is_empty();
-            return Some(Found { zone: DNS_DOMAIN, exists, addresses, names: BTreeSet::new() });
+        if let Some(name) = name.strip_suffix(DNS_DOMAIN).and_then(|name| name.strip_suffix('.')) {
+            let addresses = best_addresses(&self.in_domain(name, scope).unwrap_or_default());
+            return Some(Found { zone: DNS_DOMAIN, exists: !addresses.is_empty(), addresses, name: None });
         }
-        let network = reverse::network(name)?;
+        let Some(network) = reverse::network(name) else {
+            let addresses = best_addresses(&self.without_domain(name, scope)?);
+            return Some(Found { zone: name, exists: true, addresses, name: None });
+        };
         let whole = network.prefix_len() == network.max_prefix_len();
-        let names = self.names.get(&network.addr()).filter(|_| whole);
-        let names: BTreeSet<&str> = names.into_iter().flatten().map(|(name, _)| name.as_str()).collect();
+        let holders = self.by_address.get(&network.addr()).filter(|_| whole);
+        let containers = holders.map(|holders| self.containers(holders)).unwrap_or_default();
+        let target = containers.into_iter().find_map(|container| self.reverse_name(container, scope));
         let zone = match self.ranges.iter().find(|range| range.contains(&network)) {
             Some(range) => reverse::zone(name, *range),
-            None if names.is_empty() => return None,
+            None if target.is_none() => return None,
             None => name, // a container with an address of another range
         };
-        Some(Found { zone, exists: !whole || !names.is_empty(), addresses: BTreeSet::new(), names })
+        Some(Found { zone, exists: !whole || target.is_some(), addresses: BTreeSet::new(), name: target })
     }
 }
 
-/// Whether a client in `group` may mean a container by `name`, which lacks the domain: `NAME` or `NAME.GROUP`.
+/// Returns the addresses of containers that share a name. Those on unreachable hosts, and then those that are not ready,
+/// are omitted unless no others exist: clients cope better with a timeout than with NXDOMAIN, and the members of a
+/// cluster must find each other before they become healthy.
+fn best_addresses(containers: &[&Named]) -> BTreeSet<IpAddr> {
+    let rank = |one: &Named| (!one.unreachable, one.registration.health.is_ready());
+    let best = containers.iter().map(|one| rank(one)).max();
+    let chosen = containers.iter().filter(|one| Some(rank(one)) == best);
+    chosen.flat_map(|one| &one.addresses).copied().collect()
+}
+
+/// Whether a client in `group` may mean a container by `name`, which lacks the domain, as `NAME.GROUP`.
 ///
 /// The server resolves these itself, because some clients add no search domain, and the others would ask the host's
 /// resolvers for `web.shop` first. A group called `com` must not capture the external names of other groups, though.
 fn is_short_name(name: &str, group: Option<&str>) -> bool {
-    let (_, Some(suffix)) = split_name(name) else { return true };
+    let Some((_, suffix)) = name.split_once('.').filter(|(_, suffix)| !suffix.contains('.')) else {
+        return false;
+    };
     let is_country = suffix.len() == 2 && suffix.bytes().all(|byte| byte.is_ascii_alphabetic());
-    name != DNS_DOMAIN && (group == Some(suffix) || !(is_country || PROTECTED_DOMAINS.contains(&suffix)))
-}
-
-/// Returns every (name, address) pair of a container.
-fn pairs(container: &Named) -> impl Iterator<Item = (&String, IpAddr)> {
-    container.names.iter().flat_map(|name| container.addresses.iter().map(move |address| (name, *address)))
+    group == Some(suffix) || !(is_country || PROTECTED_DOMAINS.contains(&suffix))
 }
 
 fn remove<K: Ord + Clone, V: Ord>(index: &mut BTreeMap<K, BTreeSet<V>>, key: &K, value: &V) {
@@ -143,6 +243,8 @@ fn remove<K: Ord + Clone, V: Ord>(index: &mut BTreeMap<K, BTreeSet<V>>, key: &K,
 
 #[cfg(test)]
 mod tests {
+    use weft_api::Health;
+
     use super::*;
 
     const ONE: PeerName = PeerName::from_u64(1);
@@ -152,12 +254,64 @@ mod tests {
         Named {
             names: names.iter().map(ToString::to_string).collect(),
             addresses: [address.parse().unwrap()].into(),
-            unreachable: false,
+            ..Named::default()
+        }
+    }
+
+    fn within(group: Option<&str>) -> Scope<'_> {
+        Scope { group, network: None }
+    }
+
+    fn in_docker(names: &[&str], aliases: &[&str], health: Health, address: &str) -> Named {
+        let aliases = aliases.iter().map(ToString::to_string).collect();
+        let registration = Registration { aliases, network: Some("front".to_owned()), health };
+        Named { registration, ..container(names, address) }
+    }
+
+    #[test]
+    fn a_container_that_is_not_ready_keeps_only_the_names_that_no_ready_one_has() {
+        let mut zone = Zone::default();
+        zone.replace(ONE, vec![in_docker(&["web", "a"], &[], Health::Starting, "10.32.0.1")]);
+        assert_eq!(addresses(&zone, "web"), ["10.32.0.1"]);
+        zone.replace(TWO, vec![container(&["web"], "10.40.0.1")]);
+        assert_eq!(addresses(&zone, "web"), ["10.40.0.1"]);
+        assert_eq!(addresses(&zone, "a"), ["10.32.0.1"]);
+    }
+
+    #[test]
+    fn an_alias_resolves_in_its_group_and_on_its_network_and_captures_nothing_elsewhere() {
+        let mut zone = Zone::default();
+        let aliases = ["example.com", "db.bank"];
+        zone.replace(ONE, vec![in_docker(&["web.shop"], &aliases, Health::Ready, "10.32.0.1")]);
+        zone.replace(TWO, vec![container(&["db.bank"], "10.40.0.1")]);
+        let found = |name, scope| zone.find(name, scope).map(|found| format!("{:?}", found.addresses));
+        let neighbour = Scope { group: Some("blog"), network: Some("front") };
+        for name in ["example.com", "web", "web.front", "example.com.front"] {
+            assert_eq!(found(name, neighbour).unwrap(), "{10.32.0.1}", "{name}");
+            assert_eq!(found(name, within(Some("blog"))), None, "{name}");
+        }
+        assert_eq!(found("example.com", within(Some("shop"))).unwrap(), "{10.32.0.1}");
+        assert_eq!(found("example.com.shop.weft.internal", within(None)).unwrap(), "{10.32.0.1}");
+        assert_eq!(found("db.bank", neighbour).unwrap(), "{10.40.0.1}");
+    }
+
+    #[test]
+    fn a_reverse_name_leads_back_to_its_container_alone() {
+        let mut zone = Zone::default();
+        let node = |own, address| in_docker(&["node.shop", own], &["twin"], Health::Starting, address);
+        let master = in_docker(&["m.shop"], &["master.example"], Health::Ready, "10.32.0.3");
+        zone.replace(ONE, vec![node("first.shop", "10.32.0.1"), container(&["web"], "10.32.0.2"), master]);
+        zone.replace(TWO, vec![node("second.shop", "10.40.0.1"), container(&["web"], "10.40.0.2")]);
+        for (last, expected) in [(1, "first.shop"), (2, "ip-10-32-0-2"), (3, "master.example.shop")] {
+            let name =
+                zone.find(&format!("{last}.0.32.10.in-addr.arpa"), within(None)).unwrap().name.unwrap();
+            assert_eq!(name, format!("{expected}.weft.internal"));
+            assert_eq!(addresses(&zone, &name), [format!("10.32.0.{last}")]);
         }
     }
 
     fn addresses(zone: &Zone, name: &str) -> Vec<String> {
-        zone.find(name, None).unwrap().addresses.iter().map(ToString::to_string).collect()
+        zone.find(name, within(None)).unwrap().addresses.iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -167,12 +321,15 @@ mod tests {
         zone.replace(TWO, vec![container(&["web"], "10.40.0.1")]);
         assert_eq!(addresses(&zone, "web.weft.internal"), ["10.32.0.1", "10.32.0.2", "10.40.0.1"]);
         assert_eq!(addresses(&zone, "a"), ["10.32.0.1"], "without the domain");
-        assert_eq!(zone.find("1.0.32.10.in-addr.arpa", None).unwrap().names, ["a", "web"].into());
+        assert_eq!(
+            zone.find("1.0.32.10.in-addr.arpa", within(None)).unwrap().name.unwrap(),
+            "a.weft.internal"
+        );
         zone.replace(ONE, vec![container(&["a"], "10.32.0.1")]);
         assert_eq!(addresses(&zone, "web.weft.internal"), ["10.40.0.1"]);
         zone.replace(TWO, Vec::new());
-        assert!(!zone.find("web.weft.internal", None).unwrap().exists);
-        assert!(!zone.find("1.0.40.10.in-addr.arpa", None).unwrap().exists);
+        assert!(!zone.find("web.weft.internal", within(None)).unwrap().exists);
+        assert!(!zone.find("1.0.40.10.in-addr.arpa", within(None)).unwrap().exists);
     }
 
     #[test]
@@ -182,7 +339,7 @@ mod tests {
         zone.replace(TWO, vec![container(&["web"], "10.32.0.1")]);
         zone.replace(ONE, Vec::new());
         assert_eq!(addresses(&zone, "web.weft.internal"), ["10.32.0.1"]);
-        assert_eq!(zone.find("1.0.32.10.in-addr.arpa", None).unwrap().zone, "1.0.32.10.in-addr.arpa");
+        assert_eq!(zone.find("1.0.32.10.in-addr.arpa", within(None)).unwrap().zone, "1.0.32.10.in-addr.arpa");
     }
 
     #[test]
@@ -190,7 +347,8 @@ mod tests {
         let mut zone = Zone::default();
         zone.replace(ONE, vec![container(&["db.shop"], "10.32.0.1"), container(&["db"], "10.32.0.2")]);
         zone.replace(TWO, vec![container(&["db.com", "example.com"], "10.40.0.1")]);
-        let found = |name, group| zone.find(name, group).map(|found| format!("{:?}", found.addresses));
+        let found =
+            |name, group| zone.find(name, within(group)).map(|found| format!("{:?}", found.addresses));
         assert_eq!(found("db", Some("shop")).unwrap(), "{10.32.0.1}");
         assert_eq!(found("db.shop.weft.internal", Some("com")).unwrap(), "{10.32.0.1}");
         assert_eq!(found("db", None).unwrap(), "{10.32.0.2}");
@@ -201,12 +359,14 @@ mod tests {
     #[test]
     fn a_name_with_its_group_resolves_without_the_domain() {
         let mut zone = Zone::default();
-        zone.replace(ONE, vec![container(&["web.shop", "docker.io", "vault.internal"], "10.32.0.1")]);
-        let finds = |name, group| zone.find(name, group).is_some_and(|found| found.addresses.len() == 1);
+        let names = ["web.shop", "docker.io", "vault.internal"];
+        zone.replace(ONE, names.map(|name| container(&[name], "10.32.0.1")).into());
+        let finds =
+            |name, group| zone.find(name, within(group)).is_some_and(|found| found.addresses.len() == 1);
         assert!([None, Some("shop"), Some("blog")].into_iter().all(|group| finds("web.shop", group)));
         assert!(finds("docker.io", Some("io")));
         for external in ["other.shop", "www.web.shop", "docker.io", "vault.internal"] {
-            assert_eq!(zone.find(external, Some("shop")), None, "{external}");
+            assert_eq!(zone.find(external, within(Some("shop"))), None, "{external}");
         }
     }
 
@@ -216,10 +376,10 @@ mod tests {
         for other in
             ["example.com", "web", "myweft.internal", "internal", "10.in-addr.arpa", "1.0.0.127.in-addr.arpa"]
         {
-            assert_eq!(zone.find(other, None), None, "{other}");
+            assert_eq!(zone.find(other, within(None)), None, "{other}");
         }
-        assert!(zone.find("weft.internal", None).unwrap().exists);
-        assert!(zone.find("32.10.in-addr.arpa", None).unwrap().exists, "there are names below it");
-        assert!(!zone.find("a.b.weft.internal", None).unwrap().exists);
+        assert!(zone.find("weft.internal", within(None)).unwrap().exists);
+        assert!(zone.find("32.10.in-addr.arpa", within(None)).unwrap().exists, "there are names below it");
+        assert!(!zone.find("a.b.weft.internal", within(None)).unwrap().exists);
     }
 }

@@ -176,6 +176,10 @@ codes! {
     DockerUnreachable = "docker-unreachable" [],
     /// Docker containers were started without the router's DNS server. That is harmless if `daemon.json` sets it.
     DockerWithoutDns = "docker-without-dns" [doctor],
+    /// Docker has accepted a name, alias or host name that is not a DNS name, so other hosts cannot resolve it.
+    NameUnusable = "name-unusable" [],
+    /// Docker answers a name itself, with a local container that belongs to another project or has failed.
+    NameShadowed = "name-shadowed" [],
     /// A container's names and labels are too large to gossip, so other hosts do not know them.
     LabelsTooLarge = "labels-too-large" [],
     /// The pod range overlaps the service CIDR of Kubernetes, so pods cannot reach those services.

@@ -30,4 +30,5 @@ pub enum Kind {
     Lease = 25,
     HostInstallation = 26,
     Software = 27,
+    Registration = 32,
 }

@@ -127,6 +127,17 @@ pub struct ContainerNames {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
+pub struct Registration {
+    #[prost(string, repeated, tag = "1")]
+    pub aliases: Vec<String>,
+    #[prost(string, optional, tag = "2")]
+    pub network: Option<String>,
+    /// 0 is ready, 1 starting, 2 unhealthy, 3 paused and 4 stopping. No other value is ready.
+    #[prost(uint32, tag = "3")]
+    pub health: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct ContainerDetails {
     #[prost(string, tag = "1")]
     pub id: String,

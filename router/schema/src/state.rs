@@ -110,6 +110,8 @@ pub struct Attachment {
     pub conflicts: Vec<Vec<u8>>,
     #[prost(message, optional, tag = "16")]
     pub pod: Option<Pod>,
+    #[prost(message, optional, tag = "24")]
+    pub registration: Option<crate::record::Registration>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

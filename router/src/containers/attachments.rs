@@ -10,7 +10,9 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use weft_api::{AttachmentState, CniName, ContainerLabels, DOCKER_NETNS, PodName, best_name_first};
+use weft_api::{
+    AttachmentState, CniName, ContainerLabels, DOCKER_NETNS, PodName, Registration, best_name_first,
+};
 use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{AttachedLink, ContainerPort, MacAddr, PortId};
 use weft_ipam::arbiter::{Lease, Lessee, Timestamp};
@@ -76,6 +78,8 @@ pub struct Attachment {
     pub names: Names,
     /// The labels that policies select on.
     pub labels: ContainerLabels,
+    /// The container's aliases and health.
+    pub registration: Registration,
     /// When the names and labels were last set; `None` if they were lost with the state.
     pub named_at: Option<Timestamp>,
     /// Whether the container should get a default route.
@@ -125,6 +129,8 @@ impl Attachment {
             pod: self.pod_name().cloned(),
             names: best_name_first(&self.names),
             labels: self.labels.clone(),
+            health: self.registration.health,
+            network: self.registration.network.clone(),
         }
     }
 

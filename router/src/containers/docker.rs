@@ -5,7 +5,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use weft_api::{Code, DNS_ADDRESS, DockerHeartbeat, Finding, Host, Installation, Problem, Remedy};
+use weft_api::{
+    Code, DNS_ADDRESS, DockerHeartbeat, Finding, Host, Installation, Problem, Registration, Remedy,
+};
 
 use super::Containers;
 use super::attachments::Attachment;
@@ -39,6 +41,9 @@ impl DockerPlugin {
     ) {
         if let Some(has_networks) = heartbeat.has_networks {
             containers.edit_host(|host| host.has_docker_networks = has_networks);
+        }
+        if !heartbeat.follows_health {
+            containers.forget_docker_health();
         }
         *self = Self { last: Some(heartbeat.clone()), since: now };
     }
@@ -74,6 +79,26 @@ impl DockerPlugin {
             ),
             _ => Finding::passed("docker", "weft-docker is running"),
         })
+    }
+
+    /// Reports the containers with names that DNS cannot serve.
+    pub(crate) fn container_problems(&self, containers: &Containers) -> Vec<Problem> {
+        let Some(last) = &self.last else { return Vec::new() };
+        let unusable = containers.iter().filter_map(|one| {
+            let names = last.unusable_names.get(&one.key.id)?;
+            let names: Vec<String> = names.iter().take(NAMED).map(|name| format!("{name:?}")).collect();
+            Some(Problem::warning(
+                Code::NameUnusable,
+                one.name(),
+                format!("other hosts cannot resolve these names of {}: {}", one.name(), names.join(", ")),
+                format!(
+                    "use at most {} names of up to 253 characters, with 1 to 63 letters, digits, hyphens and \
+                     underscores between dots",
+                    Registration::ALIAS_LIMIT
+                ),
+            ))
+        });
+        unusable.collect()
     }
 
     /// Names the containers that do not use the router's DNS server.

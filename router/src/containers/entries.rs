@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use weft_api::ContainerLabels;
+use weft_api::{ContainerLabels, Registration};
 use weft_fastpath::MacAddr;
 use weft_gossip::RecordEntry;
 use weft_ipam::arbiter::Timestamp;
@@ -19,6 +19,22 @@ pub struct ContainerNames(pub BTreeSet<String>);
 impl RecordEntry for ContainerNames {
     const KIND: u16 = Kind::ContainerNames as u16;
     type Id = MacAddr;
+}
+
+/// The aliases and the health of one container. A container without this entry has no aliases, and is ready.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Registered(pub Registration);
+
+impl RecordEntry for Registered {
+    const KIND: u16 = Kind::Registration as u16;
+    type Id = MacAddr;
+}
+
+impl Registered {
+    /// Returns the entry for a registration, unless that says nothing.
+    pub(crate) fn of(registration: &Registration) -> Option<Self> {
+        (*registration != Registration::default()).then(|| Self(registration.clone()))
+    }
 }
 
 /// What policies select a container by, apart from its names. Kubernetes pods have no such entry.

@@ -10,16 +10,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::{
-    ApiError, Code, ContainerLabels, Problem, best_name_first, parse_full_name, selectable_labels, split_name,
+    ApiError, Code, ContainerLabels, NAMES_LIMIT, Problem, Registration, best_name_first, dns_name,
+    full_name, parse_full_name, selectable_labels, split_name,
 };
 use weft_dns::Named;
 use weft_fastpath::MacAddr;
 use weft_gossip::schema::Read;
-use weft_gossip::{Mesh, PeerName};
+use weft_gossip::{Mesh, PeerName, RecordEntries};
 
 use super::Containers;
 use super::attachments::Attachment;
-use super::entries::{ContainerDetails, ContainerNames, Naming, NotServing};
+use super::entries::{ContainerDetails, ContainerNames, Naming, NotServing, Registered};
 use crate::config::Settings;
 use crate::peers::network::Network;
 
@@ -37,9 +38,6 @@ const CONTAINER_LIMIT: usize = 48 << 10;
 /// An upper bound on the bytes that encode the length of a string.
 const LENGTH_PREFIX: usize = 3;
 
-/// The maximum number of names per container.
-const NAMES_LIMIT: usize = 32;
-
 /// The names of the containers on all hosts.
 #[derive(Debug)]
 pub(crate) struct NameIndex {
@@ -55,6 +53,26 @@ pub(crate) struct Listed {
     pub(crate) named: Named,
     /// See [`Containers::can_serve`].
     pub(crate) can_serve: bool,
+}
+
+impl Listed {
+    /// Whether VIPs may send new clients to the container.
+    pub(crate) fn is_backend(&self) -> bool {
+        self.can_serve && self.named.registration.health.is_ready()
+    }
+}
+
+/// Returns a registration without the names that are malformed or exceed the limit.
+pub(super) fn usable(mut registration: Registration) -> Registration {
+    let is_valid = |name: &String| dns_name(name).as_ref() == Some(name);
+    registration.aliases.retain(is_valid);
+    registration.aliases.truncate(Registration::ALIAS_LIMIT);
+    registration.network = registration.network.filter(is_valid);
+    registration
+}
+
+fn registration(entries: &RecordEntries, mac: MacAddr) -> Registration {
+    entries.get(&mac).readable().map(|Registered(registration)| usable(registration)).unwrap_or_default()
 }
 
 /// Validates the container names given in an API call: their number, their syntax, and that they share one group.
@@ -83,10 +101,15 @@ pub(crate) fn group<'a>(names: impl IntoIterator<Item = &'a String>) -> Option<&
     split_name(names.into_iter().next()?).1
 }
 
-/// Returns the names that a router has published for one of its containers.
+/// Returns the names that a router has published for one of its containers, with the aliases in the same form.
 pub(crate) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String> {
-    let names = mesh.record_entries(peer).and_then(|entries| entries.get::<ContainerNames>(&mac).readable());
-    best_name_first(names.into_iter().flat_map(|names| names.0))
+    let Some(entries) = mesh.record_entries(peer) else { return Vec::new() };
+    let names = entries.get::<ContainerNames>(&mac).readable().map(|names| names.0).unwrap_or_default();
+    let aliases = registration(entries, mac).aliases;
+    let aliases = aliases.iter().map(|alias| full_name(alias, group(&names)));
+    let mut all = best_name_first(&names);
+    all.extend(aliases.filter(|alias| !names.contains(alias)));
+    all
 }
 
 /// Publishes the names, ids and labels of the local containers in our record.
@@ -97,6 +120,7 @@ pub(crate) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
     mesh.set_all(plain.map(|one| (one.mac, details(one))), now);
     let named = fitting.iter().filter(|one| !one.names.is_empty());
     mesh.set_all(named.map(|one| (one.mac, ContainerNames(one.names.clone()))), now);
+    mesh.set_all(fitting.iter().filter_map(|one| Some((one.mac, Registered::of(&one.registration)?))), now);
     let lists_ports = fitting.iter().map(|one| one.ports().len()).sum::<usize>() <= LISTED_PORTS;
     mesh.set_all(fitting.iter().filter_map(|one| Some((one.mac, naming(one, lists_ports)?))), now);
     let not_serving = fitting.iter().filter(|one| !containers.can_serve(one));
@@ -143,7 +167,9 @@ fn split_at_limits(containers: &Containers) -> (Vec<&Attachment>, Vec<&Attachmen
         let labels = one.labels.iter().flat_map(|(key, value)| [key, value]);
         let pod = one.pod_name().into_iter().flat_map(|pod| [&pod.namespace, &pod.name]);
         let network = one.pod.iter().map(|pod| &pod.network);
-        let texts = one.names.iter().chain(labels).chain([&one.key.id]).chain(pod).chain(network);
+        let aliases = one.registration.aliases.iter().chain(&one.registration.network);
+        let texts =
+            one.names.iter().chain(aliases).chain(labels).chain([&one.key.id]).chain(pod).chain(network);
         texts.map(|text| LENGTH_PREFIX + text.len()).sum()
     };
     let mut all: Vec<&Attachment> = containers.iter().collect();
@@ -185,6 +211,11 @@ impl NameIndex {
     pub(crate) fn elsewhere(&self) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
         let others = self.known.iter().filter(|(peer, _)| **peer != self.settings.me);
         others.flat_map(|(peer, listed)| listed.iter().map(|one| (*peer, one)))
+    }
+
+    /// Returns the containers on all hosts.
+    pub(super) fn all(&self) -> impl Iterator<Item = (PeerName, &Listed)> {
+        self.known.iter().flat_map(|(peer, listed)| listed.iter().map(|one| (*peer, one)))
     }
 
     fn names(&self) -> impl Iterator<Item = &String> {
@@ -233,7 +264,7 @@ fn listed(peer: PeerName, network: &Network) -> Vec<Listed> {
         Some(Listed {
             id,
             labels: labels.unwrap_or_default(),
-            named: Named { names, addresses, unreachable },
+            named: Named { names, registration: registration(entries, mac), addresses, unreachable },
             can_serve: !entries.contains::<NotServing>(&mac),
         })
     };

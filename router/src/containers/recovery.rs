@@ -14,7 +14,7 @@ use weft_ipam::arbiter::Lease;
 
 use super::Containers;
 use super::attachments::{Attachment, LinkKey};
-use super::entries::{ContainerDetails, ContainerNames, Naming};
+use super::entries::{ContainerDetails, ContainerNames, Naming, Registered};
 use super::{names, published};
 use crate::peers::addresses::Addresses;
 
@@ -118,6 +118,9 @@ impl<'a> Former<'a> {
     fn restore_names(self, attachment: &mut Attachment) {
         if let Some(details) = self.record.get::<ContainerDetails>(&self.mac).readable() {
             attachment.labels = selectable_labels(&details.labels);
+        }
+        if let Some(Registered(registration)) = self.record.get(&self.mac).readable() {
+            attachment.registration = names::usable(registration);
         }
         attachment.names = self.names;
         attachment.named_at = Some(self.naming.at);

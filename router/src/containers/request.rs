@@ -121,6 +121,7 @@ impl AttachRequest {
         again.addresses.clone_from(&known.addresses);
         (again.mac, again.since, again.is_connected) = (known.mac, known.since, known.is_connected);
         again.named_at = known.named_at;
+        again.registration.clone_from(&known.registration);
         if again.names.is_empty() {
             again.names.clone_from(if known.is_adopted() { &self.default_names } else { &known.names });
         }

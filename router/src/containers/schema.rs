@@ -1,13 +1,13 @@
 //! Converts the entries about containers to and from their messages.
 
-use weft_api::PodName;
+use weft_api::{Health, PodName, Registration};
 use weft_fastpath::nat::{HostPort, Protocol, PublishedPort};
 use weft_gossip::schema::{Schema, Unreadable};
 use weft_ipam::arbiter::Timestamp;
 use weft_schema::record as wire;
 
 use super::attachments::Pod;
-use super::entries::{ContainerDetails, ContainerNames, Naming, NotServing, Reservation};
+use super::entries::{ContainerDetails, ContainerNames, Naming, NotServing, Registered, Reservation};
 
 weft_gossip::empty_schema!(NotServing);
 
@@ -20,6 +20,26 @@ impl Schema for ContainerNames {
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         Ok(Self(wire.names.into_iter().collect()))
+    }
+}
+
+/// The states of health, in the order of their numbers.
+const HEALTH: [Health; 5] =
+    [Health::Ready, Health::Starting, Health::Unhealthy, Health::Paused, Health::Stopping];
+
+impl Schema for Registered {
+    type Wire = wire::Registration;
+
+    fn to_wire(&self) -> Self::Wire {
+        let Registration { aliases, network, health } = self.0.clone();
+        let number = HEALTH.into_iter().zip(0..).find(|(known, _)| *known == health);
+        Self::Wire { aliases, network, health: number.map_or(u32::MAX, |(_, number)| number) }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let health = HEALTH.into_iter().zip(0..).find(|(_, number)| *number == wire.health);
+        let health = health.map_or(Health::Unknown, |(health, _)| health);
+        Ok(Self(Registration { aliases: wire.aliases, network: wire.network, health }))
     }
 }
 

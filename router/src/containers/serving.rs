@@ -1,9 +1,14 @@
 //! Decides which containers can serve. Only those are in DNS answers and behind VIPs, on every host.
+//!
+//! A container that can serve but is not ready, by the word of its runtime, is no backend either. It stays in DNS under
+//! the names that no ready container has.
 
 use std::collections::BTreeSet;
 
-use super::Containers;
+use weft_api::{ApiError, Health, Registration};
+
 use super::attachments::Attachment;
+use super::{Containers, names};
 
 impl Containers {
     /// Whether clients may be sent to a container: its address is not a duplicate, and it has a permit.
@@ -13,9 +18,36 @@ impl Containers {
         container.conflicts.is_empty() && !is_closed
     }
 
-    /// Returns the containers that have this name and can serve.
+    /// Returns the containers that have this name, can serve and are ready.
     pub(crate) fn serving(&self, name: &str) -> impl Iterator<Item = &Attachment> {
-        self.iter().filter(move |one| one.names.contains(name) && self.can_serve(one))
+        let ready = self.iter().filter(|one| one.registration.health.is_ready());
+        ready.filter(move |one| one.names.contains(name) && self.can_serve(one))
+    }
+
+    /// Sets the aliases and the health of all attachments with this id.
+    pub(crate) fn register(&mut self, id: &str, registration: &Registration) -> Result<(), ApiError> {
+        if names::usable(registration.clone()) != *registration || registration.health == Health::Unknown {
+            return Err(ApiError::usage(format!(
+                "cannot register {id}: expected at most {} lowercase DNS names, and a known state of health",
+                Registration::ALIAS_LIMIT
+            )));
+        }
+        let mut attached = self.attachments.values_mut().filter(|one| one.key.id == id).peekable();
+        attached.peek().ok_or_else(|| ApiError::failed(format!("no attachment has the id {id}")))?;
+        for attachment in attached.filter(|one| one.registration != *registration) {
+            tracing::info!(id, name = attachment.name(), health = %registration.health, "container registered");
+            attachment.registration.clone_from(registration);
+            self.changes.any = true;
+        }
+        Ok(())
+    }
+
+    /// Counts Docker's containers as ready, because no plugin would report that they have recovered.
+    pub(super) fn forget_docker_health(&mut self) {
+        for attachment in self.attachments.values_mut().filter(|one| one.is_docker()) {
+            self.changes.any |= !attachment.registration.health.is_ready();
+            attachment.registration.health = Health::Ready;
+        }
     }
 
     /// Sets the host veths of the containers that have no permit.

@@ -10,7 +10,9 @@ use weft_ipam::published::{AllocatorSummary, Denial, Query};
 use weft_ipam::ring::Segment;
 use weft_schema::Kind;
 
-use crate::containers::entries::{ContainerDetails, ContainerNames, Naming, NotServing, Reservation};
+use crate::containers::entries::{
+    ContainerDetails, ContainerNames, Naming, NotServing, Registered, Reservation,
+};
 use crate::peers::datapath::Offer;
 use crate::peers::entries::{
     Endpoint, HostInstallation, LinkQuality, RelayedPeer, RemovalVote, RemoveAfter, Software, VxlanSource,
@@ -55,6 +57,7 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::Lease => entry.reencode::<Lease>(),
         Kind::HostInstallation => entry.reencode::<HostInstallation>(),
         Kind::Software => entry.reencode::<Software>(),
+        Kind::Registration => entry.reencode::<Registered>(),
     })
 }
 

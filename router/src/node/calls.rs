@@ -93,6 +93,7 @@ impl Calls<'_> {
             Request::Attach(_) | Request::CniAdd(_) => reject("only `Node` can attach a container"),
             Request::Detach { id, netns, netns_inode } => self.detach(id.clone(), netns, *netns_inode),
             Request::SetNames { id, names, labels } => self.set_names(id, names, labels),
+            Request::Register { id, registration } => self.register(id, registration),
             Request::DockerHeartbeat(heartbeat) => Ok(self.note_docker_plugin(heartbeat)),
             Request::CniDel(name) => Ok(self.detach_pod(&name.clone().into())),
             Request::CniCheck(name) => Ok(Now(self.local.containers.check(&name.clone().into())?)),
@@ -186,6 +187,12 @@ impl Calls<'_> {
     fn set_names(&mut self, id: &str, names: &[String], labels: &ContainerLabels) -> Attempt {
         self.local.containers.set_names(id, &names::checked(names)?, &selectable_labels(labels), self.now)?;
         Ok(Success::Saved(done()))
+    }
+
+    fn register(&mut self, id: &str, registration: &weft_api::Registration) -> Attempt {
+        self.local.containers.register(id, registration)?;
+        // The plugin repeats a registration that a crash has lost, so the reply need not wait for the disk.
+        Ok(Success::Now(done()))
     }
 
     fn note_docker_plugin(&mut self, heartbeat: &DockerHeartbeat) -> Success {

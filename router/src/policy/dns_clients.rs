@@ -36,6 +36,7 @@ impl DnsClients {
             Client {
                 addresses: attachment.addresses.iter().map(|address| address.addr().into()).collect(),
                 spoof_check: attachment.spoof_check,
+                network: attachment.registration.network.clone(),
                 awaits_names: attachment.awaits_docker(),
                 awaits_policies: pod.is_some_and(|pod| !engine.knows(pod)),
                 group: group(names).or(pod.map(|pod| pod.namespace.as_str())).map(str::to_owned),

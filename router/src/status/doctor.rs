@@ -7,6 +7,7 @@ use weft_api::{Code, Diagnosis, Finding};
 use weft_fastpath::Component;
 
 use super::Overview;
+use crate::containers::docker_dns;
 use crate::containers::names::unpublished;
 use crate::entries;
 use crate::peers::Electorate;
@@ -40,6 +41,8 @@ impl Overview<'_> {
         lines.extend(self.unusable_addresses().map(Finding::from));
         lines.extend(self.containers.duplicate_problems(self.network, is_full).map(Finding::from));
         lines.extend(self.docker.line(self.containers, &self.settings.host, self.now));
+        lines.extend(self.docker.container_problems(self.containers).into_iter().map(Finding::from));
+        lines.extend(docker_dns::problems(self.names, self.settings.me).into_iter().map(Finding::from));
         lines.extend(unpublished(self.containers).map(Finding::from));
         lines.extend(self.mismatches().into_iter().map(Finding::from));
         lines.extend(self.network.shared_macs().map(Finding::from));

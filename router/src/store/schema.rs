@@ -10,6 +10,7 @@ use weft_schema::{record, state as wire};
 use super::state::{LIMIT, State};
 use crate::containers::HostState;
 use crate::containers::attachments::{Attachment, LinkKey};
+use crate::containers::entries::Registered;
 use crate::peers::Launch;
 use crate::policy::SavedPolicies;
 use crate::policy::entries::PolicySet;
@@ -92,6 +93,7 @@ impl Schema for Attachment {
             is_connected: self.is_connected,
             conflicts: self.conflicts.to_wire(),
             pod: self.pod.to_wire(),
+            registration: Registered::of(&self.registration).to_wire(),
         }
     }
 
@@ -112,6 +114,9 @@ impl Schema for Attachment {
             is_connected: wire.is_connected,
             conflicts: Schema::from_wire(wire.conflicts)?,
             pod: Schema::from_wire(wire.pod)?,
+            registration: Option::<Registered>::from_wire(wire.registration)?
+                .map(|one| one.0)
+                .unwrap_or_default(),
         })
     }
 }

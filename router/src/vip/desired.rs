@@ -151,8 +151,10 @@ impl VipController {
             })
         };
         let mut backends: Vec<Backend> = context.containers.serving(&to.name).filter_map(local).collect();
-        let elsewhere =
-            context.names.elsewhere().filter(|(_, one)| one.can_serve && one.named.names.contains(&to.name));
+        let elsewhere = context
+            .names
+            .elsewhere()
+            .filter(|(_, one)| one.is_backend() && one.named.names.contains(&to.name));
         let has_reachable = !backends.is_empty() || elsewhere.clone().any(|(_, one)| !one.named.unreachable);
         for (peer, one) in elsewhere.filter(|(_, one)| !has_reachable || !one.named.unreachable) {
             let needs_router = !context.network.is_reached_by_kernel(peer);

@@ -188,9 +188,9 @@ impl PlanContext<'_> {
     fn count_backends(&self, vip: IpAddr, name: &str) -> usize {
         let fits = |addresses: &BTreeSet<IpAddr>| addresses.iter().any(|one| one.is_ipv4() == vip.is_ipv4());
         let here = self.containers.serving(name).filter(|one| fits(&self.containers.all_addresses(one)));
-        let elsewhere = self
-            .named_elsewhere(name)
-            .filter(|(peer, one)| one.can_serve && fits(&one.named.addresses) && !self.is_lost(*peer, one));
+        let elsewhere = self.named_elsewhere(name).filter(|(peer, one)| {
+            one.is_backend() && fits(&one.named.addresses) && !self.is_lost(*peer, one)
+        });
         here.count() + elsewhere.count()
     }
 
@@ -218,8 +218,8 @@ impl PlanContext<'_> {
         } else if self.names.has(name) {
             (
                 format!("no container called {name} can serve it"),
-                "each is closed, has a duplicate address, or lacks an address of that IP version; see `weft status` \
-                 on its host"
+                "each is starting, unhealthy, paused, stopping or closed, has a duplicate address, or lacks an address \
+                 of that IP version; see `docker ps` and `weft status` on its host"
                     .to_owned(),
             )
         } else {

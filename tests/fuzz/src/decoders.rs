@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use weft_api::{Attach, Request};
-use weft_dns::{Named, Reply, Transport, Zone};
+use weft_dns::{Named, Reply, Scope, Transport, Zone};
 use weft_gossip::golden::Golden;
 use weft_gossip::{PeerName, RawEntry, fuzz as gossip};
 use weft_router::entries::kinds::reencode;
@@ -42,11 +42,13 @@ pub(super) fn dns(bytes: &[u8]) {
     let web = Named {
         names: ["web".into()].into(),
         addresses: ["10.32.0.1".parse().expect("an address")].into(),
-        unreachable: false,
+        ..Named::default()
     };
     zone.replace(PeerName::from_u64(1), vec![web]);
     for (transport, longest) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
-        if let Reply::Answer(answer) = weft_dns::reply(&zone, Some("shop"), bytes, transport) {
+        if let Reply::Answer(answer) =
+            weft_dns::reply(&zone, Scope { group: Some("shop"), network: Some("weft") }, bytes, transport)
+        {
             assert!(answer.len() <= longest, "{} bytes", answer.len());
         }
     }

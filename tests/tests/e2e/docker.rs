@@ -1,5 +1,6 @@
 //! Docker's containers on two hosts: one network, names, restarts, and nothing left at the end.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -153,4 +154,62 @@ fn doctor_names_a_container_without_dns(host: &Host, docker: &Docker) -> Result<
     deadline::until_true("doctor names the container", SERVICES, is_named)?;
     ensure!(wait_problem(host, Code::DockerWithoutDns)?.subject == "plain");
     docker.expect(&["rm", "-f", "plain"]).map(drop)
+}
+
+/// Waits until a name has exactly these addresses for a container.
+fn wait_resolves(docker: &Docker, client: &str, name: &str, expected: &[&str]) -> Result<()> {
+    let resolves = || {
+        let said = docker.docker(&["exec", client, "/bin/nslookup", "-type=a", name])?.stdout;
+        let found: BTreeSet<&str> = said.split_whitespace().filter(|word| word.starts_with("10.")).collect();
+        Ok(found == expected.iter().copied().collect())
+    };
+    deadline::until_true(&format!("{name} is {expected:?}"), SERVICES, resolves).map(drop)
+}
+
+#[test]
+fn other_hosts_resolve_what_docker_does_and_follow_its_health_checks() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        let mut dockers = hosts.iter().map(|host| Docker::start(fabric, host)).collect::<Result<Vec<_>>>()?;
+        mesh(&mut hosts, &[])?;
+        for docker in &dockers {
+            docker.wait()?;
+            docker.expect(&CREATE)?;
+        }
+        let run = |docker: &Docker, name: &str, options: &str| -> Result<String> {
+            let common = format!("run -d --name {name} --network mynet --dns 169.254.32.53 --stop-timeout 0");
+            let words = format!("{common} {options} {IMAGE} /bin/sleep 1000");
+            docker.expect(&Vec::from_iter(words.split_whitespace()))?;
+            docker.expect(&["inspect", "-f", "{{.NetworkSettings.Networks.mynet.IPAddress}}", name])
+        };
+        let replica = "--network-alias web --label com.docker.compose.project=shop";
+        let check = "--health-cmd cat</tmp/up --health-interval 1s --health-retries 1";
+        let first = run(&dockers[0], "Peer_0.Example.com", &format!("{replica} {check} --hostname node1"))?;
+        run(&dockers[1], "client", "")?;
+        for name in ["peer_0.example.com", "node1", "web", "web.mynet", "web.shop"] {
+            wait_resolves(&dockers[1], "client", name, &[&first])?;
+        }
+        let reverse = dockers[1].expect(&["exec", "client", "/bin/nslookup", &first])?;
+        ensure!(reverse.contains("node1.shop.weft.internal"), "{reverse}");
+
+        let second = run(&dockers[0], "second", &format!("{replica} --network-alias *.example"))?;
+        ensure!(wait_problem(&hosts[0], Code::NameUnusable)?.message.contains("*.example"));
+        wait_resolves(&dockers[1], "client", "web", &[&second])?;
+        wait_resolves(&dockers[1], "client", "node1", &[&first])?;
+        dockers[0].expect(&["exec", "Peer_0.Example.com", "/bin/sh", "-c", "echo > /tmp/up"])?;
+        dockers[0].expect(&["kill", "--signal", "HUP", "second"])?;
+        wait_resolves(&dockers[1], "client", "web", &[&first, &second])?;
+        dockers[0].expect(&["pause", "second"])?;
+        wait_resolves(&dockers[1], "client", "web", &[&first])?;
+        dockers[0].expect(&["unpause", "second"])?;
+        wait_resolves(&dockers[1], "client", "web", &[&first, &second])?;
+
+        // As the first process of its container, `sleep` ignores the signal.
+        dockers[0].expect(&["kill", "--signal", "TERM", "second"])?;
+        wait_resolves(&dockers[1], "client", "web", &[&first])?;
+        dockers[0].restart_plugin()?;
+        dockers[0].expect(&["rename", "second", "renamed.example"])?;
+        wait_resolves(&dockers[1], "client", "renamed.example", &[&second])?;
+        wait_resolves(&dockers[1], "client", "web", &[&first])
+    })
 }

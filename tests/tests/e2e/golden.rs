@@ -30,7 +30,7 @@ fn files(area: &str) -> Result<Vec<(String, String)>> {
 
 /// Returns the lines of the file with this name in every version.
 fn lines(area: &str, name: &str) -> Result<Vec<String>> {
-    let texts = files(area)?.into_iter().filter(|(file, _)| file == name);
+    let texts = files(area)?.into_iter().filter(|(file, _)| file.ends_with(name));
     let lines: Vec<_> = texts.flat_map(|(_, text)| Vec::from_iter(text.lines().map(str::to_owned))).collect();
     ensure!(!lines.is_empty(), "{area}/{name} is missing");
     Ok(lines)

@@ -1,15 +1,17 @@
 //! A client for the Docker Engine API, which provides networks, containers and events.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use axum::body::{Body, BodyDataStream, to_bytes};
 use axum::http::{Request, header};
-use futures_util::future::{FutureExt as _, try_join_all};
+use futures_util::future::try_join_all;
 use futures_util::stream::StreamExt as _;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
@@ -20,8 +22,19 @@ use crate::members::{Container, Network};
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size in bytes.
 const ANSWER_LIMIT: usize = 64 << 20;
-/// The events that change the networks, or a container's names or connections.
-const EVENTS: [&str; 6] = ["create", "destroy", "connect", "disconnect", "rename", "start"];
+/// The events that change the networks, or a container's names, connections or health.
+const EVENTS: [&str; 10] = [
+    "create",
+    "destroy",
+    "connect",
+    "disconnect",
+    "rename",
+    "start",
+    "health_status",
+    "pause",
+    "unpause",
+    "kill",
+];
 
 /// A client for Docker's unix socket. Every request opens its own connection.
 #[derive(Clone, Debug)]
@@ -32,22 +45,53 @@ pub(crate) struct Docker {
 /// A subscription to Docker's events.
 pub(crate) struct Events {
     stream: BodyDataStream,
+    /// What has been received and not yet returned. Each event is a line of JSON.
+    buffer: Vec<u8>,
     /// Dropping the sender closes the connection.
     _sender: SendRequest<Body>,
 }
 
+/// One of Docker's events.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Event {
+    action: String,
+    actor: Actor,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Actor {
+    #[serde(rename = "ID")]
+    id: String,
+    #[serde(rename = "Attributes")]
+    attributes: BTreeMap<String, String>,
+}
+
+impl Event {
+    /// The ID of the container or network that the event is about.
+    pub(crate) fn subject(&self) -> &str {
+        &self.actor.id
+    }
+
+    /// The signal that Docker has sent to the container, if this is a `kill` event.
+    pub(crate) fn signal(&self) -> Option<i32> {
+        self.actor.attributes.get("signal").filter(|_| self.action == "kill")?.parse().ok()
+    }
+}
+
 impl Events {
-    /// Waits for the next Docker event, and discards any further events that are already queued.
-    pub(crate) async fn next(&mut self) -> Result<()> {
-        let mut event = self.stream.next().await;
-        while let Some(Ok(_)) = event {
-            match self.stream.next().now_or_never() {
-                Some(next) => event = next,
-                None => return Ok(()),
+    /// Waits for the next event.
+    pub(crate) async fn next(&mut self) -> Result<Event> {
+        loop {
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
+                return serde_json::from_slice(&line).context("cannot decode an event of Docker");
             }
+            ensure!(self.buffer.len() <= ANSWER_LIMIT, "an event of Docker is too large");
+            let chunk = self.stream.next().await.context("Docker closed the event stream")??;
+            self.buffer.extend_from_slice(&chunk);
         }
-        event.transpose()?;
-        anyhow::bail!("Docker closed the event stream")
     }
 }
 
@@ -61,7 +105,7 @@ impl Docker {
         let path = format!("/events?filters=%7B%22event%22%3A%5B%22{}%22%5D%7D", EVENTS.join("%22%2C%22"));
         let (stream, sender) =
             timeout(TIMEOUT, self.get(&path)).await.context("subscribing to Docker events timed out")??;
-        Ok(Events { stream: stream.into_data_stream(), _sender: sender })
+        Ok(Events { stream: stream.into_data_stream(), buffer: Vec::new(), _sender: sender })
     }
 
     /// Returns all networks with their containers.

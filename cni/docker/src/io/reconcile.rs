@@ -1,20 +1,24 @@
-//! Reconciles the router's attachments with the Docker API. It registers container names, which Docker does not pass
-//! to network drivers, and removes the attachments of containers that exited while this plugin or the router was down.
-//! What it finds goes into the plugin's heartbeats.
+//! Reconciles the router's attachments with the Docker API. It registers the names and the health of containers, which
+//! Docker does not pass to network drivers, and removes the attachments of containers that exited while this plugin or
+//! the router was down. What it finds goes into the plugin's heartbeats.
+//!
+//! Events are read beside the scans, because a scan can wait seconds for Docker, and a container that is stopping must
+//! lose its clients at once.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
-use futures_util::future::join_all;
-use tokio::sync::watch;
+use anyhow::{Context as _, Result, bail};
+use futures_util::future::{join, join_all};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
-use weft_api::{ApiError, Attachment, DockerHeartbeat, Request, Response};
+use weft_api::{ApiError, Attachment, DockerHeartbeat, ErrorCode, Health, Registration, Request, Response};
 
-use super::docker::Docker;
+use super::docker::{Docker, Event};
 use super::host::Host;
-use crate::members::{Member, Members, Unlisted, members};
+use crate::members::{Container, Members, Names, Unlisted, members};
 
 /// Retry interval while Docker or the router is down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,11 +32,33 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 /// Sends the router the latest `findings` at regular intervals. Never returns.
 pub(crate) async fn send_heartbeats(host: &Host, findings: watch::Receiver<DockerHeartbeat>) {
     loop {
-        let heartbeat = findings.borrow().clone();
+        let heartbeat = DockerHeartbeat { follows_health: true, ..findings.borrow().clone() };
         if let Err(error) = host.call(Request::DockerHeartbeat(heartbeat)).await {
             tracing::debug!(%error, "cannot send a heartbeat to the router");
         }
         sleep(DockerHeartbeat::INTERVAL).await;
+    }
+}
+
+/// A container that Docker has described.
+struct Inspected {
+    /// The id of its attachment.
+    id: String,
+    /// Docker's ID.
+    container_id: String,
+    container: Container,
+    names: Names,
+    stopping_since: Option<Instant>,
+    /// What the router was last sent.
+    sent: Option<Registration>,
+}
+
+impl Inspected {
+    fn registration(&self) -> Registration {
+        let is_stopping =
+            self.stopping_since.is_some_and(|since| since.elapsed() < self.container.stop().limit());
+        let health = if is_stopping { Health::Stopping } else { self.container.health() };
+        Registration { aliases: self.names.aliases.clone(), network: self.names.network.clone(), health }
     }
 }
 
@@ -43,10 +69,12 @@ pub(crate) struct Reconciler {
     /// The name by which Docker knows this plugin.
     driver: String,
     findings: watch::Sender<DockerHeartbeat>,
-    /// Whether each registered container uses the router's DNS server, by the `netns` of its attachment.
-    uses_dns: BTreeMap<String, bool>,
-    /// Since when Docker's API has been failing.
-    failing_since: Option<Instant>,
+    /// The containers by the `netns` of their attachments, which is new at each start. The lock is held while the router
+    /// is called, so that registrations arrive in order, but never while Docker is.
+    inspected: Mutex<BTreeMap<String, Inspected>>,
+    /// The IDs of the containers that have had no event since they were inspected.
+    unchanged: RefCell<BTreeSet<String>>,
+    needs_scan: Notify,
 }
 
 impl Reconciler {
@@ -56,101 +84,187 @@ impl Reconciler {
         driver: String,
         findings: watch::Sender<DockerHeartbeat>,
     ) -> Self {
-        Self { docker, host, driver, findings, uses_dns: BTreeMap::new(), failing_since: None }
+        Self {
+            docker,
+            host,
+            driver,
+            findings,
+            inspected: Mutex::default(),
+            unchanged: RefCell::default(),
+            needs_scan: Notify::new(),
+        }
     }
 
     /// Follows Docker, and starts again after each failure. Never returns.
-    pub(crate) async fn run(mut self) {
-        let mut last_error = String::new();
+    pub(crate) async fn run(self) {
+        join(self.keep_listening(), self.keep_scanning()).await;
+    }
+
+    async fn keep_listening(&self) {
         loop {
-            let Err(error) = self.follow().await;
-            let text = format!("{error:#}");
-            if !error.is::<ApiError>() {
-                self.note_docker_failure(&text);
-            }
-            if text != last_error {
-                tracing::info!(error = text, "cannot register container names; retrying");
-                last_error = text;
-            }
+            let Err(error) = self.listen().await;
+            tracing::debug!(error = format!("{error:#}"), "cannot follow Docker's events; retrying");
+            self.rescan_all();
             sleep(RETRY_INTERVAL).await;
         }
     }
 
-    fn note_docker_failure(&mut self, error: &str) {
-        let lasted = self.failing_since.get_or_insert_with(Instant::now).elapsed();
+    fn rescan_all(&self) {
+        self.unchanged.borrow_mut().clear();
+        self.needs_scan.notify_one();
+    }
+
+    async fn listen(&self) -> Result<Infallible> {
+        let mut events = self.docker.events().await?;
+        self.rescan_all();
+        loop {
+            let event = events.next().await?;
+            self.note_stop(&event).await;
+            self.unchanged.borrow_mut().remove(event.subject());
+            self.needs_scan.notify_one();
+        }
+    }
+
+    /// Tells the router if the event begins the stop of a container. After a failure, the next scan does.
+    async fn note_stop(&self, event: &Event) {
+        let Some(signal) = event.signal() else { return };
+        let mut inspected = self.inspected.lock().await;
+        let found = inspected.values_mut().find(|one| one.container_id == event.subject());
+        let Some(one) = found.filter(|one| one.container.stop().is_requested_by(signal)) else { return };
+        one.stopping_since = Some(Instant::now());
+        if let Err(error) = self.send_registration(one).await {
+            tracing::debug!(id = one.id, %error, "cannot report that a container is stopping");
+        }
+    }
+
+    /// Scans at once, and then after Docker's events.
+    async fn keep_scanning(&self) {
+        let mut unlisted = Unlisted::default();
+        let mut last_error = String::new();
+        let mut failing_since = None;
+        loop {
+            match self.scan(&mut unlisted).await {
+                Ok(pause) => {
+                    failing_since = None;
+                    let next = unlisted.poll_timeout().map(Instant::from).into_iter();
+                    let next = next.fold(Instant::now() + pause, Instant::min);
+                    let _ = timeout_at(next, self.needs_scan.notified()).await; // Either is a reason to scan.
+                }
+                Err(error) => {
+                    unlisted = Unlisted::default();
+                    let text = format!("{error:#}");
+                    if !error.is::<ApiError>() {
+                        self.note_docker_failure(
+                            &text,
+                            failing_since.get_or_insert_with(Instant::now).elapsed(),
+                        );
+                    }
+                    if text != last_error {
+                        tracing::info!(error = text, "cannot register container names; retrying");
+                        last_error = text;
+                    }
+                    sleep(RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    fn note_docker_failure(&self, error: &str, lasted: Duration) {
         self.findings.send_modify(|findings| {
             findings.error = (lasted >= REPORT_AFTER).then(|| error.to_owned());
             findings.has_networks = (lasted >= FORGET_AFTER).then_some(false);
         });
     }
 
-    /// Scans at once, and then after each of Docker's events.
-    async fn follow(&mut self) -> Result<Infallible> {
-        let mut events = self.docker.events().await?;
-        let mut unlisted = Unlisted::default();
-        loop {
-            self.scan(&mut unlisted).await?;
-            let next_scan =
-                unlisted.poll_timeout().map_or_else(|| Instant::now() + SCAN_INTERVAL, Instant::from);
-            if let Ok(event) = timeout_at(next_scan, events.next()).await {
-                event?;
-            }
-        }
-    }
-
-    async fn scan(&mut self, unlisted: &mut Unlisted) -> Result<()> {
+    /// Compares the router with Docker. Returns the longest time until the next scan.
+    async fn scan(&self, unlisted: &mut Unlisted) -> Result<Duration> {
         // Ask the router first: a container that has a name by then is one that Docker has already listed.
         let Response::Status(status) = self.host.call(Request::Status).await? else {
             bail!(ApiError::failed("unexpected response to a status request"));
         };
         let networks = self.docker.networks().await?;
-        self.failing_since = None;
         let has_networks = Some(networks.iter().any(|network| network.driver == self.driver));
         let (attachments, members) = (status.attachments, members(networks));
-        self.register_new(&attachments, &members).await;
-        let without_dns = attachments.iter().filter(|known| self.uses_dns.get(&known.netns) == Some(&false));
-        let without_dns = without_dns.map(|known| known.id.clone()).collect();
-        self.findings.send_replace(DockerHeartbeat { has_networks, error: None, without_dns });
+        let is_complete = self.register_all(&attachments, &members).await;
+        let mut findings = DockerHeartbeat { has_networks, ..DockerHeartbeat::default() };
+        for one in self.inspected.lock().await.values() {
+            findings.without_dns.extend((!one.container.uses_router_dns()).then(|| one.id.clone()));
+            if !one.names.unusable.is_empty() {
+                findings.unusable_names.insert(one.id.clone(), one.names.unusable.clone());
+            }
+        }
+        self.findings.send_replace(findings);
         for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {
             tracing::info!(netns, "removing a stale attachment: Docker no longer lists its container");
             self.host.call(Request::Detach { id: None, netns, netns_inode: None }).await?;
         }
-        Ok(())
+        Ok(if is_complete { SCAN_INTERVAL } else { RETRY_INTERVAL })
     }
 
-    /// Registers the containers that are new to this process or to the router, or were renamed. That can fail while a
-    /// container starts or stops; it is then retried on the next Docker event.
-    async fn register_new(&mut self, attachments: &[Attachment], members: &Members) {
-        self.uses_dns.retain(|netns, _| members.contains_key(netns));
+    /// Registers all containers. Returns whether that has succeeded; it can fail while a container starts or stops.
+    async fn register_all(&self, attachments: &[Attachment], members: &Members) -> bool {
+        self.inspected.lock().await.retain(|netns, _| members.contains_key(netns));
+        self.unchanged.borrow_mut().retain(|id| members.values().any(|member| member == id));
         let listed = attachments.iter().filter_map(|known| Some((known, members.get(&known.netns)?)));
-        let new: Vec<(&Attachment, &Member)> = listed
-            .filter(|(known, member)| {
-                !member.is_registered(known) || !self.uses_dns.contains_key(&known.netns)
-            })
-            .collect();
-        let results = join_all(new.iter().map(|(known, member)| self.register(known, member))).await;
-        for ((known, _), result) in new.into_iter().zip(results) {
-            match result {
-                Ok(uses_dns) => _ = self.uses_dns.insert(known.netns.clone(), uses_dns),
-                Err(error) => {
-                    tracing::debug!(
-                        id = known.id,
-                        error = format!("{error:#}"),
-                        "cannot register container names yet"
-                    );
-                }
-            }
-        }
+        let attempts = listed.map(async |(known, container_id)| {
+            let Err(error) = self.register(known, container_id).await else { return true };
+            tracing::debug!(id = known.id, error = format!("{error:#}"), "cannot register a container yet");
+            self.unchanged.borrow_mut().remove(container_id);
+            false
+        });
+        !join_all(attempts).await.contains(&false)
     }
 
-    /// Sends a container's names and labels to the router. Returns whether the container uses the router's DNS server.
-    async fn register(&self, known: &Attachment, member: &Member) -> Result<bool> {
-        let container = self.docker.container(&member.container).await?;
-        let (names, (labels, not_selectable)) = (container.names(&known.netns), container.labels());
-        if !member.is_registered(known) {
+    /// Sends the router what it lacks about a container. The health goes first, because the names make it a backend.
+    async fn register(&self, known: &Attachment, container_id: &str) -> Result<()> {
+        let has_changed = self.unchanged.borrow_mut().insert(container_id.to_owned());
+        let is_new = !self.inspected.lock().await.contains_key(&known.netns);
+        if has_changed || is_new {
+            self.inspect(known, container_id).await?;
+        }
+        let mut inspected = self.inspected.lock().await;
+        let one = inspected.get_mut(&known.netns).context("the container is not inspected")?;
+        let registration = one.registration();
+        let is_lost = known.health != registration.health || known.network != registration.network;
+        if is_lost || one.sent != Some(registration) {
+            self.send_registration(one).await?;
+        }
+        if known.names.iter().ne(&weft_api::best_name_first(&one.names.full)) {
+            let names = Vec::from_iter(one.names.full.clone());
+            let (labels, not_selectable) = one.container.labels();
             self.host.call(Request::SetNames { id: known.id.clone(), names: names.clone(), labels }).await?;
             tracing::info!(id = known.id, ?names, ?not_selectable, "registered container names and labels");
         }
-        Ok(container.uses_router_dns())
+        Ok(())
+    }
+
+    async fn inspect(&self, known: &Attachment, container_id: &str) -> Result<()> {
+        let container = self.docker.container(container_id).await?;
+        let names = container.names(&known.netns).context("Docker does not list the endpoint yet")?;
+        let mut inspected = self.inspected.lock().await;
+        let (stopping_since, sent) = match inspected.remove(&known.netns) {
+            Some(before) => (before.stopping_since, before.sent),
+            // Only the router remembers a stop that began before this process did.
+            None => ((known.health == Health::Stopping).then(Instant::now), None),
+        };
+        let container_id = container_id.to_owned();
+        let one = Inspected { id: known.id.clone(), container_id, container, names, stopping_since, sent };
+        inspected.insert(known.netns.clone(), one);
+        Ok(())
+    }
+
+    async fn send_registration(&self, one: &mut Inspected) -> Result<(), ApiError> {
+        let registration = one.registration();
+        let request = Request::Register { id: one.id.clone(), registration: registration.clone() };
+        match self.host.call(request).await {
+            Ok(_) => {}
+            // An older router does not know the request, and must still get the container's names.
+            Err(error) if error.code == ErrorCode::Usage => {
+                tracing::debug!(id = one.id, %error, "the router takes no aliases and no health");
+            }
+            Err(error) => return Err(error),
+        }
+        one.sent = Some(registration);
+        Ok(())
     }
 }

@@ -8,14 +8,14 @@ use domain::rdata::{AllRecordData, Soa};
 use proptest::prelude::*;
 use weft_gossip::PeerName;
 
-use super::super::{Named, Reply, Transport, Zone, failure, reply};
+use super::super::{Named, Reply, Scope, Transport, Zone, failure, reply};
 
 fn zone() -> Zone {
     let mut zone = Zone::new(vec!["10.32.0.0/12".parse().unwrap(), "fd00:32::a20:0/108".parse().unwrap()]);
     let container = |names: &[&str], addresses: &[&str]| Named {
         names: names.iter().map(ToString::to_string).collect(),
         addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
-        unreachable: false,
+        ..Named::default()
     };
     let here = vec![
         container(&["web", "www"], &["10.32.0.1", "fd00:32::a20:1"]),
@@ -47,7 +47,9 @@ fn query(name: &str, kind: Rtype, size: Option<u16>) -> Vec<u8> {
 }
 
 fn ask(query: &[u8], transport: Transport) -> Message<Vec<u8>> {
-    let Reply::Answer(answer) = reply(&zone(), None, query, transport) else { panic!("no answer") };
+    let Reply::Answer(answer) = reply(&zone(), Scope::default(), query, transport) else {
+        panic!("no answer")
+    };
     let answer = Message::from_octets(answer).unwrap();
     assert!(answer.is_answer(Message::from_slice(query).unwrap()), "it repeats the question");
     answer
@@ -85,12 +87,12 @@ fn a_name_resolves_to_all_its_containers_ignoring_case() {
 }
 
 #[test]
-fn a_ptr_query_returns_the_names_of_an_address() {
+fn a_ptr_query_returns_the_name_that_no_other_container_has() {
     let found = lookup("1.0.32.10.in-addr.arpa", Rtype::PTR);
-    assert_eq!(found, (Rcode::NOERROR, words(&["web.weft.internal.", "www.weft.internal."]), None));
+    assert_eq!(found, (Rcode::NOERROR, words(&["www.weft.internal."]), None));
     let six: IpAddr = "fd00:32::a20:1".parse().unwrap();
     let six = Name::<Vec<u8>>::reverse_from_addr(six).unwrap().to_string();
-    assert_eq!(lookup(&six, Rtype::PTR).1, words(&["web.weft.internal.", "www.weft.internal."]));
+    assert_eq!(lookup(&six, Rtype::PTR).1, words(&["www.weft.internal."]));
     let unassigned = lookup("9.0.32.10.in-addr.arpa", Rtype::PTR);
     assert_eq!(unassigned, (Rcode::NXDOMAIN, Vec::new(), Some("32.10.in-addr.arpa".to_owned())));
 }
@@ -110,7 +112,7 @@ fn a_missing_type_is_nodata_and_a_missing_name_is_nxdomain() {
 fn other_names_are_forwarded() {
     for name in ["example.com", "gone", "1.1.1.1.in-addr.arpa", "."] {
         let asked = query(name, Rtype::A, Some(4096));
-        assert_eq!(reply(&zone(), None, &asked, Transport::Udp), Reply::Forward, "{name}");
+        assert_eq!(reply(&zone(), Scope::default(), &asked, Transport::Udp), Reply::Forward, "{name}");
         let failed = Message::from_octets(failure(&asked)).unwrap();
         assert!(failed.is_answer(Message::from_slice(&asked).unwrap()));
         assert_eq!(failed.header().rcode(), Rcode::SERVFAIL);
@@ -146,7 +148,9 @@ fn unsupported_queries_get_the_standard_rcodes() {
     let version = newer.len() - 5; // The OPT record ends with: version (1 byte), flags (2), length (2).
     newer[version] = 1;
     assert_eq!(ask(&newer, Transport::Udp).opt_rcode(), OptRcode::BADVERS);
-    let Reply::Answer(nothing) = reply(&zone(), None, &[0; 12], Transport::Udp) else { panic!("no answer") };
+    let Reply::Answer(nothing) = reply(&zone(), Scope::default(), &[0; 12], Transport::Udp) else {
+        panic!("no answer")
+    };
     assert_eq!(Message::from_octets(nothing).unwrap().header().rcode(), Rcode::FORMERR);
 }
 
@@ -156,7 +160,7 @@ fn multiple_questions_get_a_header_only_formerr() {
     for _ in 0..200 {
         message.push(Question::new_in(Name::vec_from_str("web.weft.internal").unwrap(), Rtype::A)).unwrap();
     }
-    let Reply::Answer(answer) = reply(&zone(), None, &message.finish(), Transport::Udp) else {
+    let Reply::Answer(answer) = reply(&zone(), Scope::default(), &message.finish(), Transport::Udp) else {
         panic!("no answer")
     };
     let answer = Message::from_octets(answer).unwrap();
@@ -167,20 +171,20 @@ fn multiple_questions_get_a_header_only_formerr() {
 fn an_answer_is_never_answered() {
     let mut answer = Message::from_octets(query("web.weft.internal", Rtype::A, None)).unwrap();
     answer.header_mut().set_qr(true);
-    assert_eq!(reply(&zone(), None, answer.as_slice(), Transport::Udp), Reply::Ignore);
-    assert_eq!(reply(&zone(), None, b"short", Transport::Udp), Reply::Ignore);
+    assert_eq!(reply(&zone(), Scope::default(), answer.as_slice(), Transport::Udp), Reply::Ignore);
+    assert_eq!(reply(&zone(), Scope::default(), b"short", Transport::Udp), Reply::Ignore);
 }
 
 proptest! {
     #[test]
     fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), cut in 0usize..60, at in 0usize..60, byte in any::<u8>()) {
-        let _ = reply(&zone(), None, &bytes, Transport::Udp);
+        let _ = reply(&zone(), Scope::default(), &bytes, Transport::Udp);
         let mut damaged = query("web.weft.internal", Rtype::A, Some(1232));
         damaged.truncate(damaged.len().saturating_sub(cut));
         if let Some(hit) = damaged.get_mut(at) {
             *hit = byte;
         }
-        if let Reply::Answer(answer) = reply(&zone(), None, &damaged, Transport::Udp) {
+        if let Reply::Answer(answer) = reply(&zone(), Scope::default(), &damaged, Transport::Udp) {
             prop_assert!(answer.len() <= 1232);
         }
         let _ = failure(&damaged);

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::{Event, Shared, Sockets, upstream};
-use crate::{Reply, Slots, Transport};
+use crate::{Reply, Scope, Slots, Transport};
 
 /// The read and write timeout of a TCP connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,10 +92,11 @@ pub(super) async fn serve(
 }
 
 fn reply(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transport) -> Reply {
-    let group = shared.clients().get(sender).and_then(|client| client.group.clone());
+    let client = shared.clients().get(sender).map(|client| (client.group.clone(), client.network.clone()));
+    let (group, network) = client.unwrap_or_default();
     crate::reply(
         &shared.zone.read().unwrap_or_else(PoisonError::into_inner),
-        group.as_deref(),
+        Scope { group: group.as_deref(), network: network.as_deref() },
         query,
         transport,
     )

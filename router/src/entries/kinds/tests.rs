@@ -21,8 +21,10 @@ use crate::peers::datapath::{Fastpath, Plaintext};
 use crate::vip::election::CandidateState;
 
 const ROUTER: &str = include_str!("../../../../tests/golden/0.1/entries/router.txt");
+const REGISTRATION: &str = include_str!("../../../../tests/golden/0.1/entries/registration.txt");
 /// Every golden file with entries.
-const FILES: [&str; 2] = [ROUTER, include_str!("../../../../tests/golden/0.1/entries/mesh.txt")];
+const FILES: [&str; 3] =
+    [ROUTER, REGISTRATION, include_str!("../../../../tests/golden/0.1/entries/mesh.txt")];
 
 const PEER: PeerName = PeerName::from_u64(0x0102_0304_0506_0708);
 const MAC: MacAddr = MacAddr::new([0x0a, 0x58, 10, 32, 0, 2]);
@@ -177,6 +179,19 @@ fn the_entries_of_version_0_1_keep_their_meaning() {
     let mut golden = Golden::parse(ROUTER);
     for samples in [peers, ipam, containers, policies, vips] {
         samples(&mut golden);
+    }
+    golden.finish();
+}
+
+#[test]
+fn a_registration_keeps_its_meaning() {
+    use weft_api::Health::{Paused, Ready, Starting, Stopping, Unhealthy};
+
+    let mut golden = Golden::parse(REGISTRATION);
+    for health in [Ready, Starting, Unhealthy, Paused, Stopping] {
+        let registration =
+            weft_api::Registration { aliases: vec!["a.b".into()], network: Some("n".into()), health };
+        golden.entry(health.as_str(), &MAC, &Registered(registration));
     }
     golden.finish();
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_api::DockerHeartbeat;
+use weft_api::{ContainerLabels, DockerHeartbeat, Health, Registration};
 
 use super::*;
 
@@ -46,4 +46,43 @@ fn a_plugin_that_cannot_use_docker_is_reported() {
     let error = Some("connection refused".to_owned());
     bench.call(Request::DockerHeartbeat(DockerHeartbeat { error, ..DockerHeartbeat::default() }));
     bench.assert_problem(Code::DockerUnreachable);
+}
+
+/// Attaches a container as the plugin does.
+fn run(bench: &mut Bench, id: &str, name: &str, network: &str, health: Health) {
+    let call = bench
+        .call(Request::Attach(Attach { netns: format!("{}{id}", weft_api::DOCKER_NETNS), ..attach(id) }));
+    bench.quiet();
+    bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+    let registration = Registration { aliases: Vec::new(), network: Some(network.to_owned()), health };
+    bench.call(Request::Register { id: id.into(), registration });
+    bench.call(Request::SetNames { id: id.into(), names: vec![name.into()], labels: ContainerLabels::new() });
+    bench.quiet();
+}
+
+fn is_shadowed(bench: &Bench) -> bool {
+    bench.node.status(bench.now).problems.iter().any(|problem| problem.code == Code::NameShadowed)
+}
+
+#[test]
+fn a_name_of_two_projects_is_reported_only_where_docker_answers_with_the_wrong_one() {
+    let mut bench = Bench::new();
+    run(&mut bench, "c1", "app.shop", "shared", Health::Ready);
+    run(&mut bench, "c2", "db.blog", "shared", Health::Ready);
+    run(&mut bench, "c3", "app.wiki", "wiki", Health::Ready);
+    assert!(!is_shadowed(&bench));
+    run(&mut bench, "c4", "db.shop", "shop", Health::Ready);
+    assert_eq!(bench.assert_problem(Code::NameShadowed).subject, "db.shop");
+}
+
+#[test]
+fn a_failed_replica_that_docker_still_resolves_is_reported_until_an_older_plugin_takes_over() {
+    let mut bench = Bench::new();
+    run(&mut bench, "c1", "web.shop", "shop", Health::Unhealthy);
+    run(&mut bench, "c2", "proxy.shop", "shop", Health::Ready);
+    assert!(!is_shadowed(&bench), "there is no better answer");
+    run(&mut bench, "c3", "web.shop", "shop", Health::Ready);
+    assert!(is_shadowed(&bench));
+    heartbeat(&mut bench, Some(true));
+    assert!(!is_shadowed(&bench) && bench.node.status(bench.now).attachments[0].health.is_ready());
 }

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use weft_api::{Health, Registration};
 use weft_fastpath::nat::Protocol;
 use weft_fastpath::vip::{LanNic, Nics};
 use weft_gossip::ClusterEntry;
@@ -169,4 +170,18 @@ fn a_closed_container_is_no_backend() {
     let bench = Bench::with(without_policies(published()));
     bench.assert_problem(Code::VipWithoutBackend);
     assert!(has_backends(&bench, 0));
+}
+
+#[test]
+fn a_container_that_is_not_ready_is_no_backend_but_stays_in_dns_also_after_a_restart() {
+    let mut bench = Bench::with(published());
+    let me = bench.node.local.settings.me;
+    for (health, backends) in [(Health::Starting, 0), (Health::Ready, 1), (Health::Stopping, 0)] {
+        let registration = Registration { health, ..Registration::default() };
+        bench.call(Request::Register { id: "web".into(), registration });
+        bench.quiet();
+        bench = Bench::with(State::decode(&bench.node.state().encode()).unwrap());
+        assert_eq!((backends_as_owner(&mut bench), in_dns(&bench, me)), (Some(backends), 1), "{health}");
+    }
+    bench.assert_problem(Code::VipWithoutBackend);
 }

@@ -126,6 +126,8 @@ pub(crate) fn status() -> Status {
             pod: None,
             names: vec!["c1".to_owned(), "web".to_owned()],
             labels: weft_api::ContainerLabels::new(),
+            health: weft_api::Health::Ready,
+            network: None,
         }],
         exposed: vec![],
         container_drops: Vec::new(),
