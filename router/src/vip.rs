@@ -220,15 +220,22 @@ impl VipController {
         let addresses: BTreeSet<IpAddr> =
             self.config.addresses().chain(asked).chain(self.advertisements.inquiries()).collect();
         let (mut before, mut candidates) = (std::mem::take(&mut self.electors), Vec::new());
-        let served = self.config.served(containers);
         for address in addresses {
             let Some((name, nic, net)) = self.nics.as_ref().and_then(|nics| nics.towards(address)) else {
                 continue;
             };
+            // A move breaks all established connections. An owner that has had a backend therefore keeps the VIP while
+            // that backend is replaced, unless it cannot forward to other hosts meanwhile.
+            let keeps = !self.config.has_local_port(address)
+                && before.get(&address).is_some_and(|(_, elector)| elector.is_owner())
+                && self
+                    .advertisements
+                    .candidates(address)
+                    .any(|(peer, was)| peer == self.settings.me && was.has_container);
             let mut own = Candidate {
                 mac: nic.mac,
                 state: CandidateState::Probing,
-                has_container: served.contains(&address),
+                has_container: keeps || self.config.is_served(address, containers),
             };
             if let Some(state) = self.ineligible_state(address, (name, nic, net)) {
                 candidates.push((address, Candidate { state, ..own }));

@@ -16,6 +16,9 @@ pub struct Published {
     pub protocol: String,
     /// The backend: `NAME:PORT` of the containers, or `NAMESPACE/NAME` of a Kubernetes service.
     pub to: String,
+    /// Whether the port was published with `--local`. JSON omits `false`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_local: bool,
     /// The nickname of the host that currently owns the VIP.
     pub host: Option<String>,
 }

@@ -136,8 +136,8 @@ fn summary(entry: &ClusterEntry) -> Option<String> {
         let policies: Vec<weft_policy::Object> = serde_json::from_str(&json).ok()?;
         let names: Vec<String> = policies.into_iter().map(|policy| policy.name).collect();
         Some(names.join(", "))
-    } else if let Some((_, Read::Present(Published { name, port }))) = entry.read() {
-        Some(format!("{name}:{port}"))
+    } else if let Some((_, Read::Present(Published { name, port, is_local }))) = entry.read() {
+        Some(format!("{name}:{port}{}", crate::vip::local_mark(is_local)))
     } else if let Some((_, Read::Present(Egress(address)))) = entry.read() {
         Some(address.to_string())
     } else if let Some((_, Read::Present(Reservation { name, .. }))) = entry.read() {

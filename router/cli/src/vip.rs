@@ -24,7 +24,9 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
     };
     let to = match (arguments.to, arguments.remove) {
         (_, true) => None,
-        (Some(NamedPort(name, port)), false) => Some(entries::Published { name, port }),
+        (Some(NamedPort(name, port)), false) => {
+            Some(entries::Published { name, port, is_local: arguments.local })
+        }
         (None, false) => {
             return Err(CliError::Usage(format!(
                 "missing backend NAME:PORT, as in `weft publish {at} web:8443`"
@@ -42,9 +44,13 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
         return Ok(ExitCode::Done);
     };
     let mut lines = Vec::new();
-    if let Some(entries::Published { name, port }) = to {
+    if let Some(entries::Published { name, port, is_local }) = to {
         let host = wait_for(context, |status| status.published.into_iter().find(is_it)?.host)?;
-        lines.push(format!("{shown} forwards to {name}:{port}, {}", owner_text(host)));
+        lines.push(format!(
+            "{shown} forwards to {name}:{port}{}, {}",
+            local_mark(is_local),
+            owner_text(host)
+        ));
     }
     lines.extend(submitted.verify(context)?);
     lines.extend(
@@ -96,6 +102,11 @@ fn wait_for<T>(context: &Context<'_>, found: impl Fn(Status) -> Option<T>) -> Re
     }
 }
 
+/// Returns what follows the backend of a port, to show `--local`.
+pub(super) fn local_mark(is_local: bool) -> &'static str {
+    if is_local { " (local)" } else { "" }
+}
+
 fn owner_text(host: Option<String>) -> String {
     host.map_or_else(
         || "but the VIP has no owner yet; see `weft status`".to_owned(),
@@ -120,7 +131,11 @@ fn published(status: &Status) -> String {
     let mut table = Table::new(["ADDRESS", "TO", "HOST"]);
     for line in &status.published {
         let at = port(SocketAddr::new(line.address, line.port), &line.protocol);
-        table.row([at, line.to.clone(), status::or_nothing(line.host.as_ref())]);
+        table.row([
+            at,
+            format!("{}{}", line.to, local_mark(line.is_local)),
+            status::or_nothing(line.host.as_ref()),
+        ]);
     }
     table.render(&[])
 }

@@ -203,6 +203,8 @@ codes! {
     VipWithoutOwner = "vip-without-owner" [],
     /// No reachable container can serve a published port.
     VipWithoutBackend = "vip-without-backend" [],
+    /// A port is published with `--local`, but a backend's replies would bypass the VIP, so its clients are masqueraded.
+    VipHidesClient = "vip-hides-client" [],
     /// A container has an egress VIP, but no default route that leads to it.
     EgressWithoutRoute = "egress-without-route" [commands],
 

@@ -243,6 +243,9 @@ pub struct Published {
     pub name: String,
     #[prost(uint32, tag = "2")]
     pub port: u32,
+    /// An older router forwards to the backends on all hosts instead, so the service stays up.
+    #[prost(bool, tag = "24")]
+    pub is_local: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

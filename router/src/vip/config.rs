@@ -75,10 +75,24 @@ impl VipConfig {
             .any(|service| service.address == address && service.is_local && !service.has_pods)
     }
 
-    /// Returns the ingress VIPs that have a local backend.
-    pub(super) fn served(&self, containers: &Containers) -> BTreeSet<IpAddr> {
+    /// Whether this host has the backends that the VIP's owner should have: one for each of its `--local` ports, or one
+    /// for any port if it has no such port.
+    pub(super) fn is_served(&self, address: IpAddr, containers: &Containers) -> bool {
         let is_here = |to: &Published| containers.serving(&to.name).next().is_some();
-        self.ingress.iter().filter(|(_, to)| is_here(to)).map(|((address, _), _)| address.ip()).collect()
+        if self.has_local_port(address) {
+            self.ports(address).filter(|to| to.is_local).all(is_here)
+        } else {
+            self.ports(address).any(is_here)
+        }
+    }
+
+    /// Whether a port of the VIP was published with `--local`.
+    pub(super) fn has_local_port(&self, address: IpAddr) -> bool {
+        self.ports(address).any(|to| to.is_local)
+    }
+
+    fn ports(&self, address: IpAddr) -> impl Iterator<Item = &Published> {
+        self.ingress.iter().filter(move |((port, _), _)| port.ip() == address).map(|(_, to)| to)
     }
 
     /// Returns the local containers that use each egress VIP. If several VIPs match a container, it uses only the first

@@ -132,25 +132,32 @@ impl VipController {
             || services.any(|service| !service.is_local) && network.reachable().any(by_sleeve)
     }
 
+    /// Whether a local backend's replies return through this host, so that it can see the addresses of a VIP's clients.
+    pub(super) fn sees_client(&self, vip: IpAddr, backend: &Attachment, context: &PlanContext<'_>) -> bool {
+        // A Docker container replies through Docker's own bridge. Strict reverse-path filtering blocks that asymmetric
+        // path.
+        let allows_asymmetric_path =
+            vip.is_ipv4() && self.nics.as_ref().is_some_and(|nics| !nics.has_strict_filter);
+        let has_other_bridge = context.other_ports(backend.key.host_veth(&self.settings)).next().is_some();
+        backend.has_gateway || has_other_bridge && allows_asymmetric_path
+    }
+
     /// Returns the backends of a published port. Those on unreachable hosts are included only if there are no others.
     fn backends(&self, published: IpAddr, to: &Published, context: &PlanContext<'_>) -> Vec<Backend> {
         let at = |addresses: BTreeSet<IpAddr>| {
             Some(SocketAddr::new(of_version(published, addresses).next()?, to.port))
         };
-        // A Docker container replies through Docker's own bridge. Strict reverse-path filtering blocks that asymmetric
-        // path.
-        let allows_asymmetric_path =
-            published.is_ipv4() && self.nics.as_ref().is_some_and(|nics| !nics.has_strict_filter);
         let local = |one: &Attachment| {
-            let has_other_bridge = context.other_ports(one.key.host_veth(&self.settings)).next().is_some();
-            let sees_client = one.has_gateway || has_other_bridge && allows_asymmetric_path;
             Some(Backend {
                 address: at(context.containers.all_addresses(one))?,
-                sees_client,
+                sees_client: self.sees_client(published, one, context),
                 needs_router: false,
             })
         };
         let mut backends: Vec<Backend> = context.containers.serving(&to.name).filter_map(local).collect();
+        if to.is_local {
+            return backends;
+        }
         let elsewhere = context
             .names
             .elsewhere()
@@ -214,6 +221,7 @@ impl VipController {
             backends: backends.collect(),
             trusted: Vec::new(),
         };
+        // This includes `--local` ports, because an owner that runs an older version forwards them to all hosts.
         for ((published, protocol), to) in &self.config.ingress {
             let here: Vec<&Attachment> =
                 context.containers.connected().filter(|one| one.names.contains(&to.name)).collect();

@@ -18,6 +18,8 @@ pub struct Published {
     pub name: String,
     /// The destination port on the backend containers.
     pub port: u16,
+    /// Whether only the backends on the VIP's owner get traffic, so that they see the client's address.
+    pub is_local: bool,
 }
 
 impl RecordEntry for Published {
@@ -64,11 +66,11 @@ impl Schema for Published {
     type Wire = wire::Published;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { name: self.name.clone(), port: self.port.to_wire() }
+        Self::Wire { name: self.name.clone(), port: self.port.to_wire(), is_local: self.is_local }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { name: wire.name, port: Schema::from_wire(wire.port)? })
+        Ok(Self { name: wire.name, port: Schema::from_wire(wire.port)?, is_local: wire.is_local })
     }
 }
 

@@ -91,13 +91,21 @@ impl VipController {
 
     fn port_line(&self, port: SocketAddr, protocol: &str, to: String, network: &Network) -> Published {
         let host = self.host(port.ip(), network);
-        Published { address: port.ip(), port: port.port(), protocol: protocol.to_lowercase(), to, host }
+        Published {
+            address: port.ip(),
+            port: port.port(),
+            protocol: protocol.to_lowercase(),
+            to,
+            is_local: false,
+            host,
+        }
     }
 
     /// Returns the ports of `weft publish`, each with its entry.
     fn ingress(&self, network: &Network) -> impl Iterator<Item = (Published, &entries::Published)> {
         self.config.ingress.iter().map(|((port, protocol), to)| {
-            (self.port_line(*port, protocol.name(), format!("{}:{}", to.name, to.port), network), to)
+            let line = self.port_line(*port, protocol.name(), format!("{}:{}", to.name, to.port), network);
+            (Published { is_local: to.is_local, ..line }, to)
         })
     }
 
@@ -138,6 +146,10 @@ impl VipController {
                 self.config.ingress.iter().map(|((port, _), to)| (port.ip(), &to.name)).collect();
             let problems = served.into_iter().filter_map(|(vip, name)| context.without_backend(vip, name));
             lines.extend(problems.map(Finding::from));
+            let local = self.config.ingress.iter().filter(|(_, to)| to.is_local);
+            let local: BTreeSet<_> = local.map(|((port, _), to)| (port.ip(), &to.name)).collect();
+            let problems = local.into_iter().filter_map(|(vip, name)| self.local_problem(vip, name, context));
+            lines.extend(problems.map(Finding::from));
         }
         for (address, users) in self.config.egress_users(context.containers) {
             for user in users.into_iter().filter(|user| user.lacks_default_route()) {
@@ -149,6 +161,40 @@ impl VipController {
             }
         }
         lines
+    }
+
+    /// Checks that the owner of a VIP with a `--local` port has a backend, and that those here would see their clients.
+    fn local_problem(&self, vip: IpAddr, name: &str, context: &PlanContext<'_>) -> Option<Problem> {
+        let owner = self.advertisements.owner(vip, context.network)?;
+        let has_backend = if owner == self.settings.me {
+            context.containers.serving(name).next().is_some()
+        } else {
+            context.named_elsewhere(name).any(|(peer, one)| peer == owner && one.is_backend())
+        };
+        if !has_backend && context.count_backends(vip, name) > 0 {
+            let owner = context.network.nickname(owner);
+            return Some(Problem::error(
+                Code::VipWithoutBackend,
+                vip,
+                format!(
+                    "VIP {vip} has no backend: {name} is published with --local, and is not ready on the owner, {owner}"
+                ),
+                "run the containers of all its --local ports on one host in the VIP's LAN, or publish without --local",
+            ));
+        }
+        let mut here = context.containers.serving(name).filter(|_| self.electors.contains_key(&vip));
+        let blind = here.find(|one| !self.sees_client(vip, one, context))?;
+        let remedy = if !blind.is_docker() {
+            "give it a default route through this host, as `weft expose` does"
+        } else if vip.is_ipv4() {
+            "set net.ipv4.conf.all.rp_filter and net.ipv4.conf.default.rp_filter to 2, and use no --internal network"
+        } else {
+            "Docker's containers see only the clients of an IPv4 VIP"
+        };
+        let text = format!(
+            "{name} on this host does not see the addresses of the clients of {vip}, despite --local"
+        );
+        Some(Problem::warning(Code::VipHidesClient, vip, text, remedy))
     }
 
     fn address_line(&self, address: IpAddr, network: &Network) -> Finding {

@@ -117,6 +117,9 @@ pub(crate) struct Publish {
     /// Backend container name and port, such as web:8443, or web.shop:8443 in a group
     #[arg(value_name = "NAME:PORT")]
     pub to: Option<NamedPort>,
+    /// Use only the backends on the VIP's owner, which see the client's address
+    #[arg(long, requires = "to", conflicts_with = "remove")]
+    pub local: bool,
     /// Remove the published service
     #[arg(long, requires = "at")]
     pub remove: bool,

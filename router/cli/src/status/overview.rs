@@ -160,9 +160,10 @@ fn vip_rows(status: &Status) -> [(&'static str, Vec<String>); 2] {
     };
     let published = status.published.iter().map(|line| {
         format!(
-            "{} → {}, {}",
+            "{} → {}{}, {}",
             port(SocketAddr::new(line.address, line.port), &line.protocol),
             line.to,
+            crate::vip::local_mark(line.is_local),
             on(&line.host)
         )
     });

@@ -158,7 +158,11 @@ fn vips(golden: &mut Golden) {
         ("published-udp", "[2001:db8::50]:53", Protocol::Udp),
         ("published-sctp", "192.0.2.50:9", Protocol::Sctp),
     ] {
-        golden.entry(name, &(parse(at), protocol), &Published { name: "web".into(), port: 8080 });
+        golden.entry(
+            name,
+            &(parse(at), protocol),
+            &Published { name: "web".into(), port: 8080, is_local: false },
+        );
     }
     golden.entry("egress", &("web".to_owned(), false), &Egress(vip));
     golden.entry("egress-users", &vip, &EgressUsers([parse("10.32.0.2")].into()));
@@ -193,6 +197,14 @@ fn a_registration_keeps_its_meaning() {
             weft_api::Registration { aliases: vec!["a.b".into()], network: Some("n".into()), health };
         golden.entry(health.as_str(), &MAC, &Registered(registration));
     }
+    golden.finish();
+}
+
+#[test]
+fn a_local_port_keeps_its_meaning() {
+    let mut golden = Golden::parse(include_str!("../../../../tests/golden/0.1/entries/local-port.txt"));
+    let to = Published { name: "web".into(), port: 8080, is_local: true };
+    golden.entry("published-local", &(parse("192.0.2.50:80"), Protocol::Tcp), &to);
     golden.finish();
 }
 

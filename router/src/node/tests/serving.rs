@@ -31,11 +31,15 @@ fn backends_as_owner(bench: &mut Bench) -> Option<usize> {
 
 /// Returns the state of a host with the container `web` behind a VIP.
 fn published() -> State {
+    published_with(false)
+}
+
+fn published_with(is_local: bool) -> State {
     let mut bench = Bench::new();
     bench.attached("web");
     bench.call(Request::Expose { cidr: None });
     let port = (SocketAddr::from((VIP, 80)), Protocol::Tcp);
-    let entry = ClusterEntry::new(&port, Some(&Published { name: "web".into(), port: 80 }), 1);
+    let entry = ClusterEntry::new(&port, Some(&Published { name: "web".into(), port: 80, is_local }), 1);
     bench.node.peers.network.mesh.set_cluster_entry(entry, bench.now).unwrap();
     bench.quiet();
     bench.node.state()
@@ -184,4 +188,13 @@ fn a_container_that_is_not_ready_is_no_backend_but_stays_in_dns_also_after_a_res
         assert_eq!((backends_as_owner(&mut bench), in_dns(&bench, me)), (Some(backends), 1), "{health}");
     }
     bench.assert_problem(Code::VipWithoutBackend);
+}
+
+#[test]
+fn a_local_port_whose_backend_cannot_see_its_clients_is_reported() {
+    let mut state = published_with(true);
+    state.attachments[0].has_gateway = false;
+    let mut bench = Bench::with(state);
+    assert_eq!(backends_as_owner(&mut bench), Some(1));
+    bench.assert_problem(Code::VipHidesClient);
 }

@@ -183,10 +183,10 @@ pub(crate) fn cuts(fabric: &Fabric) -> Result<()> {
 }
 
 #[test]
-fn the_address_goes_to_a_host_with_a_container_and_udp_follows_it() -> Result<()> {
+fn a_local_address_goes_to_a_host_with_a_container_and_udp_follows_it() -> Result<()> {
     scenario(|fabric| {
         let mut site = Site::new(fabric, 3, None, &[])?;
-        let said = site.hosts[0].expect(&["publish", "10.99.1.50:443/udp", "web:8443"])?;
+        let said = site.hosts[0].expect(&["publish", "--local", "10.99.1.50:443/udp", "web:8443"])?;
         ensure!(said.contains("no container is called web yet"), "{said}");
         let first = site.first_owner()?;
         ensure!(ask(site.outside.netns(), 5000, INGRESS)?.is_err());
@@ -203,6 +203,25 @@ fn the_address_goes_to_a_host_with_a_container_and_udp_follows_it() -> Result<()
             site.hosts[at].expect(&["detach", site.container(web).netns().name()])?;
         }
         Ok(())
+    })
+}
+
+#[test]
+fn with_local_every_client_is_seen_and_without_it_the_owner_outlasts_its_backend() -> Result<()> {
+    scenario(|fabric| {
+        let (site, owner) = published(fabric, 2, None)?;
+        let outside = site.outside.netns();
+        let client = IpAddr::from(site.outside.address());
+        let sees_client = || anyhow::Ok(visit(outside, INGRESS)?.is_ok_and(|said| said.client == client));
+        wait_greeting(outside, INGRESS, |said| said.client != client)?;
+        site.hosts[owner].expect(&[&PUBLISH[..], &["--local"]].concat())?;
+        let all_see_it = || (0..10).try_fold(true, |all, _| anyhow::Ok(all && sees_client()?));
+        deadline::until_true("ten backends in a row see the client", SOON, all_see_it)?;
+
+        site.hosts[owner].expect(&PUBLISH)?;
+        site.hosts[owner].expect(&["detach", site.container(owner).netns().name()])?;
+        wait_greeting(outside, INGRESS, |said| said.client != client)?;
+        site.stays_on(owner, 3 * SECOND)
     })
 }
 
