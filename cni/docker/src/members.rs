@@ -33,6 +33,31 @@ pub(crate) struct Network {
     /// The network's containers by ID. Only present when a single network is inspected.
     #[serde(rename = "Containers")]
     containers: Option<BTreeMap<String, Connected>>,
+    #[serde(rename = "IPAM", default)]
+    ipam: Ipam,
+}
+
+#[derive(Debug, Default, Deserialize)]
+struct Ipam {
+    #[serde(rename = "Config")]
+    pools: Option<Vec<IpamPool>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct IpamPool {
+    #[serde(rename = "Subnet")]
+    subnet: String,
+    #[serde(rename = "IPRange")]
+    ip_range: String,
+}
+
+impl Network {
+    /// Returns the subnets from which the network allocates addresses.
+    pub(crate) fn pools(&self) -> impl Iterator<Item = &String> {
+        let pools = self.ipam.pools.iter().flatten();
+        pools.map(|pool| if pool.ip_range.is_empty() { &pool.subnet } else { &pool.ip_range })
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -145,6 +170,15 @@ struct Connection {
     /// The aliases plus the short container ID. Present since Docker 25, where `Aliases` no longer contains the ID.
     #[serde(rename = "DNSNames")]
     dns_names: Option<Vec<String>>,
+    #[serde(rename = "IPAMConfig")]
+    requested: Option<Requested>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Requested {
+    /// The value of `--ip`, or empty.
+    #[serde(rename = "IPv4Address", default)]
+    address: String,
 }
 
 impl Container {
@@ -178,6 +212,13 @@ impl Container {
         }
         names.unusable.extend(names.aliases.drain(names.aliases.len().min(Registration::ALIAS_LIMIT)..));
         Some(names)
+    }
+
+    /// Whether the endpoint `of`, as in [`Self::names`], has a static address.
+    pub(crate) fn has_static_address(&self, of: &str) -> bool {
+        let here = self.settings.networks.values().filter(|connection| netns(&connection.endpoint) == of);
+        here.filter_map(|connection| connection.requested.as_ref())
+            .any(|requested| !requested.address.is_empty())
     }
 
     /// Returns what Docker says about the container. Docker does not show that a container is stopping.

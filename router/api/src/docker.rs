@@ -17,6 +17,12 @@ pub struct DockerHeartbeat {
     /// The names that Docker has accepted and DNS cannot serve, by the id of the attachment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable_names: BTreeMap<String, BTreeSet<String>>,
+    /// The ids of the attachments whose containers have a static address.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub with_static_address: BTreeSet<String>,
+    /// The subnets from which the Weft networks of this host allocate addresses, such as `10.32.0.0/12`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub pools: BTreeSet<String>,
     /// Whether the plugin keeps the health of containers up to date. Older versions do not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_health: bool,

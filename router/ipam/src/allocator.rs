@@ -83,7 +83,7 @@ impl Allocator {
             election: Election::new(me, nickname, &config, now),
             needed_until: None,
             ownership: None,
-            pool: Pool::new(config.range.into()),
+            pool: Pool::new(config.range),
             queries: Queries::default(),
             answers: Answers::default(),
             sharing: Sharing::new(config.range.into()),
@@ -181,7 +181,8 @@ impl Allocator {
     }
 
     /// Allocates an address in the subnet `within`, by default the whole range. Returns the address that `id` already
-    /// has there, or else the lowest free one. Recently released addresses come after the others, and those that a
+    /// has there, or else the lowest free one outside the [static block](crate::static_block).
+    /// Recently released addresses come after the others, and those that a
     /// removed host used come after those of all reachable owners.
     ///
     /// # Errors

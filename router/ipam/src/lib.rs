@@ -82,4 +82,5 @@ mod tests;
 pub use allocator::Allocator;
 pub use contract::{AllocatorConfig, IpamError, IpamState, IpamStatus, Obstacle, RestoreError, Snapshot};
 pub use members::Member;
+pub use pool::static_block;
 pub use published::AllocatorEntries;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
 
+use ipnet::Ipv4Net;
 use weft_gossip::PeerName;
 
 use super::{address::Span, leases::Leases, released::Released, space::Space};
@@ -10,10 +11,23 @@ use super::{address::Span, leases::Leases, released::Released, space::Space};
 /// How many addresses of removed hosts are remembered, in order to reuse them last.
 const ABANDONED_LIMIT: usize = 4096;
 
+/// The prefix length of the static block, and that of the smallest range that can spare it.
+const STATIC_LENGTH: u8 = 24;
+const SMALLEST_WITH_STATIC: u8 = 20;
+
+/// Returns the part of a range that is left for static addresses: its first /24, or `None` for a range smaller than a
+/// /20. Its addresses can be claimed, but are allocated only from a subnet that lies wholly inside it.
+#[must_use]
+pub fn static_block(range: Ipv4Net) -> Option<Ipv4Net> {
+    Ipv4Net::new(range.network(), STATIC_LENGTH).ok().filter(|_| range.prefix_len() <= SMALLEST_WITH_STATIC)
+}
+
 /// The addresses that this router owns, the leases on this host, and the free addresses derived from both.
 #[derive(Clone, Debug)]
 pub(super) struct Pool {
     range: Span,
+    /// The [`static_block`] and the address after it, which ends in `.0` and would be the first one allocated.
+    static_span: Option<Span>,
     owned: Space,
     /// The addresses in use on this host.
     pub(super) leases: Leases,
@@ -33,9 +47,11 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn new(range: Span) -> Self {
+    pub(super) fn new(range: Ipv4Net) -> Self {
+        let block = static_block(range).map(Span::from);
         Self {
-            range,
+            range: range.into(),
+            static_span: block.and_then(|block| Span::new(block.first(), block.last() + 1)),
             owned: Space::default(),
             leases: Leases::default(),
             free: Space::default(),
@@ -71,9 +87,18 @@ impl Pool {
         }
     }
 
-    /// The number of free addresses that a container can use.
+    /// Returns the addresses of `space` that an allocation from `subnet` may take.
+    pub(super) fn dynamic(&self, space: &Space, subnet: Span) -> Space {
+        let mut dynamic = space.clone();
+        if let Some(span) = self.static_span.filter(|span| !span.contains(subnet.last())) {
+            dynamic.remove(span);
+        }
+        dynamic
+    }
+
+    /// The number of free addresses that a container can be allocated.
     pub(super) fn free_count(&self) -> u64 {
-        self.range.interior().map_or(0, |usable| self.free.count_in(usable))
+        self.range.interior().map_or(0, |usable| self.dynamic(&self.free, self.range).count_in(usable))
     }
 
     /// The addresses that this router, `me`, keeps but does not own. They must be claimed from their owners.
@@ -139,17 +164,18 @@ impl Pool {
 
     /// The free address of a subnet to allocate next, unless only those of [`Self::last_resort`] are left.
     pub(super) fn next_free(&self, subnet: Span) -> Option<u32> {
-        self.released.choose(&self.preferred, subnet)
+        self.released.choose(&self.dynamic(&self.preferred, subnet), subnet)
     }
 
     /// A free address of a subnet that is doubtful, or else the one that was abandoned first.
     pub(super) fn last_resort(&self, subnet: Span) -> Option<u32> {
         let usable = subnet.interior()?;
+        let free = self.dynamic(&self.free, subnet);
         self.doubtful
             .iter()
             .chain(&self.abandoned)
             .copied()
-            .find(|address| usable.contains(*address) && self.free.contains(*address))
+            .find(|address| usable.contains(*address) && free.contains(*address))
     }
 
     /// Leases an address to an ID.
@@ -164,5 +190,46 @@ impl Pool {
     pub(super) fn release(&mut self, address: Ipv4Addr) {
         self.leases.remove(address);
         self.released.push(address.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn net(text: &str) -> Ipv4Net {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn the_static_block_is_allocated_only_to_a_subnet_inside_it() {
+        for (range, subnet, first) in [
+            ("10.32.0.0/12", "10.32.0.0/12", [10, 32, 1, 1]),
+            ("10.32.0.0/20", "10.32.0.0/23", [10, 32, 1, 1]),
+            ("10.32.0.0/12", "10.32.0.0/24", [10, 32, 0, 1]),
+            ("10.32.0.0/21", "10.32.0.0/21", [10, 32, 0, 1]),
+        ] {
+            let mut pool = Pool::new(net(range));
+            pool.refresh(&[net(range).into()]);
+            assert_eq!(
+                pool.next_free(net(subnet).into()),
+                Some(u32::from_be_bytes(first)),
+                "{subnet} of {range}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_router_that_owns_only_static_addresses_has_none_to_allocate_but_grants_claims() {
+        let range = net("10.32.0.0/12");
+        let address = u32::from_be_bytes([10, 32, 0, 2]);
+        let mut pool = Pool::new(range);
+        pool.abandon(address);
+        pool.refresh(&[net("10.32.0.0/24").into()]);
+        assert_eq!(
+            (pool.free_count(), pool.next_free(range.into()), pool.last_resort(range.into())),
+            (0, None, None)
+        );
+        assert!(pool.can_give(address, PeerName::from_u64(1)));
     }
 }

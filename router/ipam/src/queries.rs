@@ -141,7 +141,7 @@ impl Queries {
     pub(super) fn close(&mut self, pool: &Pool, now: Instant) {
         self.0.retain(|goal, query| {
             let is_met = match *goal {
-                Goal::Within(subnet) => pool.preferred.lowest_in(subnet.into()).is_some(),
+                Goal::Within(subnet) => pool.next_free(subnet.into()).is_some(),
                 Goal::Exactly(address) => pool.owns(address),
             };
             now < query.needed_until && !is_met
@@ -217,9 +217,9 @@ fn choose(goal: Goal, requester: PeerName, ownership: &Ownership, pool: &Pool) -
         Goal::Exactly(address) => pool.can_give(address, requester).then_some(Span::single(address)),
         Goal::Within(subnet) => {
             let owned: u64 = ownership.ring().owned(requester).into_iter().map(Span::size).sum();
-            [&pool.preferred, &pool.free]
-                .iter()
-                .find_map(|space| space.donation(subnet.into(), owned.max(FIRST_GRANT)))
+            [&pool.preferred, &pool.free].iter().find_map(|space| {
+                pool.dynamic(space, subnet.into()).donation(subnet.into(), owned.max(FIRST_GRANT))
+            })
         }
     }
 }

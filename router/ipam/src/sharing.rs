@@ -56,7 +56,10 @@ impl Sharing {
         }
         let (since, oldest) =
             others.filter_map(|(name, member)| Some((member.reachable_since?, name))).min()?;
-        let span = pool.free.donation(self.range, size).filter(|_| now >= since + self.reserve_delay)?;
+        let span = pool
+            .dynamic(&pool.free, self.range)
+            .donation(self.range, size)
+            .filter(|_| now >= since + self.reserve_delay)?;
         self.reserve_delay = self.reserve_delay.saturating_mul(4);
         Some((span, oldest))
     }

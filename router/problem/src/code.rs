@@ -180,6 +180,8 @@ codes! {
     NameUnusable = "name-unusable" [],
     /// Docker answers a name itself, with a local container that belongs to another project or has failed.
     NameShadowed = "name-shadowed" [],
+    /// A Docker container has a static address from which Weft also allocates, so it may not start after a reboot.
+    StaticAddressUnprotected = "static-address-unprotected" [],
     /// A container's names and labels are too large to gossip, so other hosts do not know them.
     LabelsTooLarge = "labels-too-large" [],
     /// The pod range overlaps the service CIDR of Kubernetes, so pods cannot reach those services.

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use ipnet::Ipv4Net;
 use weft_api::{
     Code, DNS_ADDRESS, DockerHeartbeat, Finding, Host, Installation, Problem, Registration, Remedy,
 };
@@ -81,7 +82,7 @@ impl DockerPlugin {
         })
     }
 
-    /// Reports the containers with names that DNS cannot serve.
+    /// Reports the containers with names that DNS cannot serve, and those whose static address may be allocated.
     pub(crate) fn container_problems(&self, containers: &Containers) -> Vec<Problem> {
         let Some(last) = &self.last else { return Vec::new() };
         let unusable = containers.iter().filter_map(|one| {
@@ -98,7 +99,9 @@ impl DockerPlugin {
                 ),
             ))
         });
-        unusable.collect()
+        let fixed = containers.iter().filter(|one| last.with_static_address.contains(&one.key.id));
+        let block = containers.settings.range.and_then(weft_ipam::static_block);
+        unusable.chain(fixed.filter_map(|one| unprotected_address(one, block, &last.pools))).collect()
     }
 
     /// Names the containers that do not use the router's DNS server.
@@ -121,6 +124,29 @@ impl DockerPlugin {
             )
         })
     }
+}
+
+/// Reports a static address that another container could be allocated while its own is stopped.
+fn unprotected_address(
+    container: &Attachment,
+    block: Option<Ipv4Net>,
+    pools: &BTreeSet<String>,
+) -> Option<Problem> {
+    let address = container.addresses.first()?.addr();
+    let mut pools = pools.iter().filter_map(|pool| pool.parse::<Ipv4Net>().ok());
+    let pool = pools.find(|pool| pool.contains(&address) && block.is_none_or(|block| block.contains(pool)));
+    let remedy = match (block.filter(|block| !block.contains(&address)), pool) {
+        (Some(block), _) => format!("give it an address in {block}, which is left for static addresses"),
+        (None, Some(pool)) => {
+            format!("on all hosts, give the network of {pool} an --ip-range that leaves {address} out")
+        }
+        (None, None) => return None,
+    };
+    let name = container.name();
+    let message = format!(
+        "another container can take the static address {address} while {name} is stopped, as at a reboot"
+    );
+    Some(Problem::warning(Code::StaticAddressUnprotected, name, message, remedy))
 }
 
 /// Says how to start the plugin again.

@@ -174,7 +174,7 @@ fn other_hosts_resolve_what_docker_does_and_follow_its_health_checks() -> Result
         mesh(&mut hosts, &[])?;
         for docker in &dockers {
             docker.wait()?;
-            docker.expect(&CREATE)?;
+            docker.expect(&[&CREATE[..], &["--subnet", "10.32.0.0/12"]].concat())?;
         }
         let run = |docker: &Docker, name: &str, options: &str| -> Result<String> {
             let common = format!("run -d --name {name} --network mynet --dns 169.254.32.53 --stop-timeout 0");
@@ -184,7 +184,11 @@ fn other_hosts_resolve_what_docker_does_and_follow_its_health_checks() -> Result
         };
         let replica = "--network-alias web --label com.docker.compose.project=shop";
         let check = "--health-cmd cat</tmp/up --health-interval 1s --health-retries 1";
-        let first = run(&dockers[0], "Peer_0.Example.com", &format!("{replica} {check} --hostname node1"))?;
+        let first = run(
+            &dockers[0],
+            "Peer_0.Example.com",
+            &format!("{replica} {check} --hostname node1 --ip 10.32.0.2"),
+        )?;
         run(&dockers[1], "client", "")?;
         for name in ["peer_0.example.com", "node1", "web", "web.mynet", "web.shop"] {
             wait_resolves(&dockers[1], "client", name, &[&first])?;
@@ -192,8 +196,10 @@ fn other_hosts_resolve_what_docker_does_and_follow_its_health_checks() -> Result
         let reverse = dockers[1].expect(&["exec", "client", "/bin/nslookup", &first])?;
         ensure!(reverse.contains("node1.shop.weft.internal"), "{reverse}");
 
-        let second = run(&dockers[0], "second", &format!("{replica} --network-alias *.example"))?;
+        let second =
+            run(&dockers[0], "second", &format!("{replica} --network-alias *.example --ip 10.32.7.7"))?;
         ensure!(wait_problem(&hosts[0], Code::NameUnusable)?.message.contains("*.example"));
+        ensure!(wait_problem(&hosts[0], Code::StaticAddressUnprotected)?.message.contains("10.32.7.7"));
         wait_resolves(&dockers[1], "client", "web", &[&second])?;
         wait_resolves(&dockers[1], "client", "node1", &[&first])?;
         dockers[0].expect(&["exec", "Peer_0.Example.com", "/bin/sh", "-c", "echo > /tmp/up"])?;

@@ -101,7 +101,7 @@ fn a_host_alone() -> Result<()> {
             "weft detach shop",
             "weft expose",
             "weft ipam allocate --id printer",
-            "weft ipam claim --id scanner 10.32.0.1/12",
+            "weft ipam claim --id scanner 10.32.1.1/12",
             "weft ipam lookup --id scanner",
             "weft ipam release --id printer",
         ] {

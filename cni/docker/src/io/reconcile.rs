@@ -18,7 +18,7 @@ use weft_api::{ApiError, Attachment, DockerHeartbeat, ErrorCode, Health, Registr
 
 use super::docker::{Docker, Event};
 use super::host::Host;
-use crate::members::{Container, Members, Names, Unlisted, members};
+use crate::members::{Container, Members, Names, Network, Unlisted, members};
 
 /// Retry interval while Docker or the router is down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -184,10 +184,16 @@ impl Reconciler {
         };
         let networks = self.docker.networks().await?;
         let has_networks = Some(networks.iter().any(|network| network.driver == self.driver));
-        let (attachments, members) = (status.attachments, members(networks));
+        let ours = networks.iter().filter(|network| network.driver == self.driver);
+        let pools = ours.flat_map(Network::pools).cloned().collect();
+        let attachments = status.attachments;
+        let members = members(networks);
         let is_complete = self.register_all(&attachments, &members).await;
-        let mut findings = DockerHeartbeat { has_networks, ..DockerHeartbeat::default() };
-        for one in self.inspected.lock().await.values() {
+        let mut findings = DockerHeartbeat { has_networks, pools, ..DockerHeartbeat::default() };
+        for (netns, one) in &*self.inspected.lock().await {
+            findings
+                .with_static_address
+                .extend(one.container.has_static_address(netns).then(|| one.id.clone()));
             findings.without_dns.extend((!one.container.uses_router_dns()).then(|| one.id.clone()));
             if !one.names.unusable.is_empty() {
                 findings.unusable_names.insert(one.id.clone(), one.names.unusable.clone());

@@ -86,3 +86,24 @@ fn a_failed_replica_that_docker_still_resolves_is_reported_until_an_older_plugin
     heartbeat(&mut bench, Some(true));
     assert!(!is_shadowed(&bench) && bench.node.status(bench.now).attachments[0].health.is_ready());
 }
+
+#[test]
+fn in_a_range_without_a_static_block_only_an_ip_range_protects_a_static_address() {
+    let mut bench = Bench::new();
+    run(&mut bench, "c1", "db", "weft", Health::Ready);
+    for (pool, is_reported) in [("10.32.0.0/24", true), ("10.32.0.128/25", false)] {
+        let with_static_address = ["c1".to_owned()].into();
+        let pools = [pool.to_owned()].into();
+        bench.call(Request::DockerHeartbeat(DockerHeartbeat {
+            with_static_address,
+            pools,
+            ..Default::default()
+        }));
+        let problems = bench.node.status(bench.now).problems;
+        assert_eq!(
+            problems.iter().any(|one| one.code == Code::StaticAddressUnprotected),
+            is_reported,
+            "{pool}"
+        );
+    }
+}
