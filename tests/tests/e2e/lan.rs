@@ -7,6 +7,7 @@
 //!   segment 1 ┴────────────────┴────────────────┴─── outside    the LAN
 //! ```
 
+mod deploy;
 mod docker;
 pub(crate) mod egress;
 mod invalid;
