@@ -22,7 +22,7 @@ use crate::event::ConnectionId;
 use crate::identity::Entropy;
 use crate::peer::PeerName;
 use crate::record::ADDRESS_LIMIT;
-use crate::target::Target;
+use crate::target::{Target, TransportKind};
 use crate::timers::Timers;
 use backoff::Backoff;
 use window::Window;
@@ -206,6 +206,15 @@ impl Dialer {
         let mut targets = self.targets();
         targets.retain(|target| self.candidates[&Key::Target(target.clone())].is_vacant);
         targets
+    }
+
+    /// The QUIC addresses of the discovered gateways, the latest of each first.
+    pub(crate) fn gateways(&self) -> impl Iterator<Item = (PeerName, SocketAddr)> {
+        let peers = self.candidates.range(Key::Peer(PeerName::from_u64(0))..);
+        peers.flat_map(|(_, candidate)| {
+            let quic = candidate.dial_targets.iter().filter(|to| to.transport() == TransportKind::Quic);
+            quic.filter_map(|to| candidate.peer.zip(to.address()))
+        })
     }
 
     /// Marks a configured target as vacant.

@@ -23,6 +23,7 @@ mod cluster;
 mod config;
 mod entries;
 mod former;
+mod gateways;
 mod kinds;
 mod removal;
 mod secrets;

@@ -88,8 +88,7 @@ impl Node {
             ipam: config.ipam,
             saved_ipam: state.ipam.take(),
             remove_after: config.remove_after,
-            launched_with: std::mem::take(&mut state.launch.launched_with),
-            vacant_targets: std::mem::take(&mut state.launch.vacant_targets),
+            launch: std::mem::take(&mut state.launch),
             seed: config.seed,
         };
         let mut peers = Peers::new(Arc::clone(&settings), peers, now);
@@ -453,8 +452,7 @@ impl Node {
         // Persist our incarnation when it changes. Peers may force it up after we lost our state or were removed.
         let incarnation = self.peers.network.mesh.own_record().incarnation.0;
         let knows_more = self.local.policies.follow_startup(&self.peers.network.mesh);
-        if self.observed.incarnation != incarnation || changes.cluster_entries || changes.joined || knows_more
-        {
+        if self.observed.incarnation != incarnation || changes.must_be_saved() || knows_more {
             self.observed.incarnation = incarnation;
             self.durability.change();
         }

@@ -58,10 +58,8 @@ pub(crate) struct PeersConfig {
     pub(crate) saved_ipam: Option<Snapshot>,
     /// How long this router may be unreachable before its peers may remove it (`--remove-after`).
     pub(crate) remove_after: Option<Duration>,
-    /// The targets that were given on the command line.
-    pub(crate) launched_with: Vec<String>,
-    /// See [`Launch::vacant_targets`].
-    pub(crate) vacant_targets: Vec<String>,
+    /// What the previous run knew about targets and gateways.
+    pub(crate) launch: Launch,
     /// The random seed for the allocator.
     pub(crate) seed: u64,
 }
@@ -91,7 +89,8 @@ impl Peers {
         };
         let handshakes = Handshakes::new(handshakes, config.sleeve_entropy);
         let mut mesh = Mesh::new(config.mesh, config.mesh_entropy, now);
-        mesh.vacate_targets(config.vacant_targets.iter().filter_map(|target| target.parse().ok()));
+        mesh.vacate_targets(config.launch.vacant_targets.iter().filter_map(|target| target.parse().ok()));
+        mesh.recall_gateways(&config.launch.gateways, now);
         mesh.set(&(), config.remove_after.map(RemoveAfter).as_ref(), now);
         mesh.set(&(), Some(&Software { version: env!("CARGO_PKG_VERSION").to_owned() }), now);
         mesh.set(&(), Some(&HostInstallation(settings.host.installation.clone())), now);
@@ -109,7 +108,8 @@ impl Peers {
             mesh.expect_peers(now);
         }
         let forwarding = Forwarding::new(&mesh, datapaths, handshakes);
-        let mut network = Network::new(Arc::clone(&settings), mesh, forwarding, config.launched_with, now);
+        let mut network =
+            Network::new(Arc::clone(&settings), mesh, forwarding, config.launch.launched_with, now);
         let addresses = Addresses::new(allocator, &mut network, now);
         Self { settings, network, addresses, removals: Removals::default(), pings: Pings::default() }
     }
@@ -122,6 +122,7 @@ impl Peers {
             incarnation,
             launched_with: self.network.joining.launched_with.clone(),
             targets,
+            gateways: self.network.mesh.gateway_addresses(),
             vacant_targets: self.network.mesh.vacant_targets().iter().map(ToString::to_string).collect(),
         }
     }

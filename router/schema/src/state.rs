@@ -41,6 +41,17 @@ pub struct Launch {
     pub targets: Vec<String>,
     #[prost(string, repeated, tag = "5")]
     pub vacant_targets: Vec<String>,
+    #[prost(message, repeated, tag = "30")]
+    pub gateways: Vec<GatewayAddress>,
+}
+
+/// An address at which a gateway of another site was seen.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct GatewayAddress {
+    #[prost(fixed64, tag = "1")]
+    pub peer: u64,
+    #[prost(bytes, tag = "2")]
+    pub address: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -1,6 +1,8 @@
 //! The cluster ID, the incarnation and the dial targets, which a router keeps across restarts.
 
-use weft_gossip::ClusterId;
+use std::net::SocketAddr;
+
+use weft_gossip::{ClusterId, PeerName};
 
 /// The launch parameters that a router saves across restarts.
 #[derive(Clone, Debug, Default)]
@@ -15,6 +17,8 @@ pub struct Launch {
     pub targets: Vec<String>,
     /// The targets whose peer has left the cluster. They are dialled, but their silence is no problem.
     pub vacant_targets: Vec<String>,
+    /// The addresses at which the gateways of other sites were seen.
+    pub gateways: Vec<(PeerName, SocketAddr)>,
 }
 
 impl Launch {

@@ -20,14 +20,15 @@ pub(crate) mod status;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::Host;
 use weft_fastpath::{MacAddr, Remote, Uplink};
 use weft_gossip::{
-    CatchUp, ClusterId, Connected, ConnectionError, EntryChange, Input, Mesh, PeerName, Record, RecordEntries,
+    CatchUp, ClusterId, Connected, ConnectionError, EntryChange, Input, Mesh, PeerName, Record,
+    RecordEntries, TransportKind,
 };
 use weft_ipam::arbiter::{Arbiter, Lease, LeaseList, Lessee};
 use weft_ipam::published::AllocatorSummary;
@@ -52,6 +53,8 @@ pub(crate) struct ClusterChanges {
     pub(crate) targets: bool,
     /// Whether this router has founded or joined a cluster.
     pub(crate) joined: bool,
+    /// Whether a gateway of another site has been seen at a new address.
+    pub(crate) gateways: bool,
     /// Whether the cluster entries have changed.
     pub(crate) cluster_entries: bool,
     /// The writes, conflicts and renewals behind that change.
@@ -64,6 +67,13 @@ pub(crate) struct ClusterChanges {
     pub(crate) abandoned: Vec<Ipv4Addr>,
 }
 
+impl ClusterChanges {
+    /// Whether the state file must be written.
+    pub(crate) fn must_be_saved(&self) -> bool {
+        self.cluster_entries || self.joined || self.gateways
+    }
+}
+
 /// The state of the other routers, and the record that this router gossips to them.
 pub(crate) struct Network {
     settings: Arc<Settings>,
@@ -72,6 +82,8 @@ pub(crate) struct Network {
     pub(crate) forwarding: Forwarding,
     /// The kinds with unreadable entries in the record of each peer. They are looked for when problems are listed.
     pub(crate) unreadable_kinds: BTreeMap<PeerName, OnceCell<BTreeSet<u16>>>,
+    /// The addresses of other sites' gateways when the latest session with one began.
+    gateways: Vec<(PeerName, SocketAddr)>,
     locator: Locator,
     cluster_changes: ClusterChanges,
     /// The peers that may have changed since [`Network::distribute`] was last called.
@@ -90,6 +102,7 @@ impl Network {
     ) -> Self {
         let mut network = Self {
             joining: Joining { launched_with },
+            gateways: Vec::new(),
             locator: Locator::new(&mesh),
             settings,
             mesh,
@@ -215,6 +228,11 @@ impl Network {
     /// Handles a new session.
     fn established(&mut self, peer: PeerName, connected: Connected, outbound: bool, now: Instant) {
         tracing::info!(%peer, nickname = self.nickname(peer), remote = %connected.remote, "session established");
+        if connected.transport() == TransportKind::Quic {
+            let gateways = self.mesh.gateway_addresses();
+            self.cluster_changes.gateways |= gateways != self.gateways;
+            self.gateways = gateways;
+        }
         self.forwarding.note_session(peer, connected, outbound);
         self.record_changed(peer, now);
         self.forwarding.find_route(peer, &self.mesh);

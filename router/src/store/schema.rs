@@ -1,9 +1,11 @@
 //! Converts the state and its parts to and from their messages.
 
+use std::net::SocketAddr;
+
 use weft_api::{PodEgress, ServiceAddress, Vips};
 use weft_fastpath::MacAddr;
-use weft_gossip::codec;
 use weft_gossip::schema::{Schema, Unreadable, required};
+use weft_gossip::{PeerName, codec};
 use weft_ipam::arbiter::Timestamp;
 use weft_schema::{record, state as wire};
 
@@ -52,22 +54,32 @@ impl Schema for Launch {
     type Wire = wire::Launch;
 
     fn to_wire(&self) -> Self::Wire {
+        let gateway = |(peer, address): &(PeerName, SocketAddr)| wire::GatewayAddress {
+            peer: peer.as_u64(),
+            address: address.to_wire(),
+        };
         Self::Wire {
             cluster_id: self.cluster_id.to_wire(),
             incarnation: self.incarnation,
             launched_with: self.launched_with.clone(),
             targets: self.targets.clone(),
             vacant_targets: self.vacant_targets.clone(),
+            gateways: self.gateways.iter().map(gateway).collect(),
         }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        // An unreadable address is only one less to try.
+        let gateway = |one: wire::GatewayAddress| {
+            Some((PeerName::from_u64(one.peer), SocketAddr::from_wire(one.address).ok()?))
+        };
         Ok(Self {
             cluster_id: Schema::from_wire(wire.cluster_id)?,
             incarnation: wire.incarnation,
             launched_with: wire.launched_with,
             targets: wire.targets,
             vacant_targets: wire.vacant_targets,
+            gateways: wire.gateways.into_iter().filter_map(gateway).collect(),
         })
     }
 }

@@ -47,6 +47,7 @@ fn filled() -> State {
         boot: Some("boot".into()),
     };
     let launch = Launch {
+        gateways: Vec::new(),
         cluster_id: Some(ClusterId::from_bytes(CLUSTER)),
         incarnation: 7,
         launched_with: vec!["host2".into()],

@@ -50,3 +50,27 @@ fn the_gateway_that_dials_changes_to_another_uplink() -> Result<()> {
         hosts[2].netns().ip(&format!("route replace default via 10.99.1.254 src {uplink}")).map(drop)
     })
 }
+
+#[test]
+fn a_dialled_gateway_that_is_killed_and_gets_a_new_address_finds_the_other_site() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = [fabric.host_on("east1", &[0])?, fabric.host_on("west1", &[1])?];
+        hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
+        let wan = Wan::new(fabric, &hosts)?;
+        wan.set_edge(1, weft_tests::wan::Edge::OneToOne)?;
+        let east = ["--site", "east", "--gateway"];
+        let old = hosts[0].address();
+        hosts[0].launch(&east)?;
+        hosts[1].launch(&["--site", "west", "--gateway", &format!("quic://{old}")])?;
+        settle(&mut hosts)?;
+        let containers = attach_each(fabric, &hosts)?;
+        soon(&containers[0], &containers[1])?;
+        hosts[0].kill()?;
+        hosts[0].netns().ip(&format!("addr del {old}/24 dev eth0"))?;
+        hosts[0].netns().ip("addr add 10.99.0.77/24 dev eth0")?;
+        hosts[0].netns().ip("route replace default via 10.99.0.254")?;
+        hosts[0].launch(&east)?;
+        hosts[0].wait_reaches(&["west1"], Duration::from_secs(45))?;
+        soon(&containers[1], &containers[0]).map(drop)
+    })
+}
