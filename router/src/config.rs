@@ -89,7 +89,7 @@ pub struct Config {
     pub cipher: Cipher,
     /// The number of sleeve threads; `None` derives it from the number of CPUs.
     pub threads: Option<NonZero<u8>>,
-    /// The container MTU; `None` derives it from the underlay.
+    /// The container MTU; `None` takes the cluster's.
     pub mtu: Option<Mtu>,
     /// How much each container may send.
     pub limits: PortLimits,

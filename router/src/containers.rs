@@ -16,6 +16,7 @@ mod host;
 pub mod io;
 mod leases;
 mod links;
+pub mod mtu;
 pub(crate) mod names;
 mod published;
 mod recovery;
@@ -85,6 +86,7 @@ pub(crate) struct Containers {
     settings: Arc<Settings>,
     attachments: BTreeMap<LinkKey, Attachment>,
     host: HostState,
+    mtu: mtu::ClusterMtu,
     /// The attach calls whose link the reconciler is still creating, each with its prepared reply.
     connecting: BTreeMap<CallId, (LinkKey, Response)>,
     clock: WallClock,
@@ -121,6 +123,7 @@ impl Containers {
             attachment.addresses.iter().for_each(|net| addresses.adopt(&id, net.addr(), now));
         }
         Self {
+            mtu: mtu::ClusterMtu::new(&settings, host.mtu),
             settings,
             attachments: attachments
                 .into_iter()
@@ -226,7 +229,7 @@ impl Containers {
         if has_identity || request.attachment.named_at.is_none() {
             request.attachment.mark_named(self.clock.at(now));
         }
-        let link = request.link(&self.host, &settings);
+        let link = request.link(&self.host, self.mtu(), &settings);
         let has_gateway = link.default_routes.iter().any(|(_, by)| by.is_some_and(|by| self.host.has(by)));
         self.connecting.insert(call, (key.clone(), request.answer(&link, &settings)));
         self.host.outward |= request.outward;
@@ -272,8 +275,8 @@ impl Containers {
             addresses: exposed.chain(kernel.dns.then_some(NAME_SERVER.into())).collect(),
             ranges: self.settings.with_ipv6(self.settings.range.as_slice()).into_iter().collect(),
             sleeve: kernel.sleeve.then_some(Sleeve { offloads: kernel.offloads }),
-            ports: self.iter().filter_map(|a| Some((a.key.port()?, a.bridge_port(&self.settings)))).collect(),
-            ..Desired::new(kernel.bridge.clone(), self.settings.bridge_mac(), kernel.mtu)
+            ports: self.iter().filter_map(|a| Some((a.key.port()?, a.bridge_port(self.mtu())))).collect(),
+            ..Desired::new(kernel.bridge.clone(), self.settings.bridge_mac(), self.mtu())
         }
     }
 

@@ -149,7 +149,7 @@ struct Daemon {
     name_server: Option<NameServer>,
     /// The timer for periodically writing the peer records to disk.
     directory_timer: Interval,
-    /// The container MTU, which is also the size of a full-size probe.
+    /// The container MTU that the data plane has.
     mtu: u16,
     calls: mpsc::Receiver<IncomingCall>,
     signals: signals::Signals,
@@ -178,7 +178,7 @@ impl Daemon {
             }
         };
         let Parts { node, desired, prober, data, events } = parts;
-        let HostResources { claim, fastpath, transport, servers, taken, mtu, .. } = resources;
+        let HostResources { claim, fastpath, transport, servers, taken, .. } = resources;
         let listening =
             Listening { listen: config.listen, ports: config.ports, sleeve: config.sleeve, taken };
         let store = Writer::spawn(store).context("cannot start the state writer thread")?;
@@ -192,6 +192,7 @@ impl Daemon {
         directory_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (servers, calls) = servers.serve();
         Ok(Self {
+            mtu: node.mtu(),
             node,
             store,
             claim,
@@ -205,7 +206,6 @@ impl Daemon {
             lan: VipSockets::default(),
             name_server,
             directory_timer,
-            mtu: u16::try_from(mtu).unwrap_or(u16::MAX),
             calls,
             signals,
             callers: Callers::default(),
@@ -315,6 +315,10 @@ impl Daemon {
 
     /// Executes the node's outputs in order.
     fn execute(&mut self) {
+        if self.mtu != self.node.mtu() {
+            self.mtu = self.node.mtu();
+            self.data.iter().for_each(|data| data.set_mtu(self.mtu));
+        }
         while let Some(output) = self.node.poll_output() {
             match output {
                 Output::Transport(output) => drop(self.transport.execute(output)),
@@ -495,6 +499,7 @@ impl Parts {
         let kernel = KernelConfig {
             bridge: resources.fastpath.bridge().clone(),
             mtu: resources.mtu,
+            is_mtu_configured: config.mtu.is_some(),
             offloads: capture == CaptureKind::Vnet,
             sleeve: config.sleeve,
             dns: config.dns,
@@ -540,7 +545,7 @@ impl Parts {
                 noise_key,
                 psk: settings::psk(config),
                 interface: resources.fastpath.bridge().capture(),
-                mtu: u16::try_from(resources.mtu).unwrap_or(u16::MAX),
+                mtu: node.mtu(),
                 capture: capture_mode(config),
                 threads: config.threads.unwrap_or_else(dataplane::suitable_threads),
             };

@@ -27,6 +27,7 @@ mod name_server;
 mod output;
 mod reload;
 mod startup;
+mod views;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -34,10 +35,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use weft_api::{ApiError, Request, Response, Status};
+use weft_api::{ApiError, Request, Response};
 use weft_fastpath::vip::frames::AddressClaim;
 use weft_fastpath::{Component, ProbeEvent, Remote, SecondaryInterfaces};
-use weft_gossip::{Connected, ConnectionId, Input, MeshConfig, PeerName, Target};
+use weft_gossip::{Connected, ConnectionId, Input, MeshConfig, PeerName};
 use weft_ipam::Allocator;
 use weft_sleeve::dataplane::{Counters, Event};
 
@@ -47,7 +48,6 @@ use crate::containers::{AttachReply, AttachRequest, names};
 use crate::peers::network::{ClusterChanges, Network};
 use crate::peers::{Peers, PeersConfig};
 use crate::reconcile::{DesiredHost, Inspection, KernelReport, KernelStatus, Pending, UpdateTracker};
-use crate::status::Overview;
 use crate::status::counters::{Document, Observations};
 use crate::store::{Durability, State};
 use calls::{Attempt, Calls, Success};
@@ -197,9 +197,11 @@ impl Node {
             Request::Attach(asked) => {
                 self.begin_attach(&call, AttachRequest::container(asked, &self.local.settings), now)
             }
-            Request::CniAdd(add) => {
-                self.begin_attach(&call, AttachRequest::pod(add, &self.local.settings), now)
-            }
+            Request::CniAdd(add) => self.begin_attach(
+                &call,
+                AttachRequest::pod(add, self.mtu().into(), &self.local.settings),
+                now,
+            ),
             _ => Calls { peers, local, updates, observed, durability, call: &call, now }.execute(),
         };
         match result {
@@ -443,6 +445,7 @@ impl Node {
         if !changes.peers.is_empty() || changes.targets {
             self.peers.addresses.peers_changed(&changes.peers, &self.peers.network.mesh, now);
         }
+        self.local.containers.follow_mtu(&changes.peers, &mut self.peers.network, now);
         self.local.follow_leases(changes, &mut self.peers, now);
         let mesh = &self.peers.network.mesh;
         self.local.vips.peers_changed(changes.peers.iter().copied(), mesh);
@@ -560,36 +563,6 @@ impl Node {
     /// Returns the next effect for the daemon to execute.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
-    }
-
-    /// Returns the state to write when [`Output::Persist`] asks for it.
-    #[must_use]
-    pub fn state(&self) -> State {
-        State {
-            launch: self.peers.launch(self.observed.incarnation),
-            ipam: self.peers.addresses.allocator.as_ref().map(Allocator::snapshot),
-            attachments: self.local.containers.iter().cloned().collect(),
-            host: self.local.containers.host().clone(),
-            cluster_entries: self.peers.network.mesh.cluster_entries().snapshot(),
-            policies: Some(self.local.policies.saved()),
-            vips: self.local.vips.kubernetes().clone(),
-        }
-    }
-
-    /// Returns the targets that this router dials.
-    #[must_use]
-    pub fn targets(&self) -> Vec<Target> {
-        self.peers.network.mesh.targets()
-    }
-
-    /// Returns the data that `weft status` shows.
-    #[must_use]
-    pub fn status(&self, now: Instant) -> Status {
-        self.overview(now).status()
-    }
-
-    fn overview(&self, now: Instant) -> Overview<'_> {
-        self.local.overview(&self.peers, &self.updates, &self.observed, self.durability.is_failing(), now)
     }
 }
 

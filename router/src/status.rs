@@ -72,6 +72,7 @@ impl Overview<'_> {
             drops: drops::unintended(self.observed),
             container_drops: self.container_drops().list(),
             bridge: self.settings.kernel.bridge.to_string(),
+            mtu: Some(self.containers.mtu()),
             dns: self.answers_names().then(|| weft_api::DNS_ADDRESS.to_string()),
             bad_links: status::bad_links(self.network),
             published: self.vips.published(self.network),

@@ -37,6 +37,9 @@ pub struct Status {
     /// The name of the bridge that connects the containers of this host.
     #[serde(default)]
     pub bridge: String,
+    /// The MTU of the containers, in bytes; `None` from a version of Weft that does not report it.
+    #[serde(default)]
+    pub mtu: Option<u32>,
     /// What is wrong, causes first. `weft doctor` adds the results of its active checks.
     #[serde(default)]
     pub problems: Vec<Problem>,

@@ -83,7 +83,7 @@ codes! {
     ForeignAddress = "foreign-address" [commands],
     /// The containers' MTU leaves no room for the encapsulation on the path to a peer.
     MtuTooLarge = "mtu-too-large" [doctor],
-    /// Containers have another MTU than the router, so they lose large packets until they are attached again.
+    /// Containers have another MTU than their router, or than those of another host, so they lose large packets.
     ContainerMtu = "container-mtu" [],
     /// An interface is marked as Weft's, but no attachment uses it.
     LeftoverInterface = "leftover-interface" [commands, doctor],

@@ -31,4 +31,5 @@ pub enum Kind {
     HostInstallation = 26,
     Software = 27,
     Registration = 32,
+    ContainerMtu = 38,
 }

@@ -283,3 +283,13 @@ pub enum CandidateState {
     #[prost(uint32, tag = "6")]
     Owner(u32),
 }
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ContainerMtu {
+    #[prost(uint32, tag = "1")]
+    pub bytes: u32,
+    #[prost(bool, tag = "2")]
+    pub is_agreed: bool,
+    #[prost(bool, tag = "3")]
+    pub is_pinned: bool,
+}

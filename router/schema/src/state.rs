@@ -141,6 +141,8 @@ pub struct HostState {
     pub has_docker_networks: bool,
     #[prost(string, optional, tag = "7")]
     pub boot: Option<String>,
+    #[prost(uint32, optional, tag = "30")]
+    pub mtu: Option<u32>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

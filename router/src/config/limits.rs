@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use super::ConfigError;
@@ -53,6 +54,10 @@ pub enum LogFormat {
 pub struct Mtu(u16);
 
 impl Mtu {
+    /// Every IPv4 host must accept 576 bytes (RFC 791). The upper limit is the largest IP datagram (65535 bytes) minus
+    /// 50 bytes of VXLAN overhead.
+    pub const VALID: RangeInclusive<u32> = 576..=65485;
+
     /// Returns the MTU in bytes.
     pub fn get(self) -> u16 {
         self.0
@@ -69,10 +74,8 @@ impl FromStr for Mtu {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        // Every IPv4 host must accept 576 bytes (RFC 791). The upper limit is the largest IP datagram (65535 bytes)
-        // minus 50 bytes of VXLAN overhead.
-        match text.parse() {
-            Ok(mtu @ 576..=65485) => Ok(Self(mtu)),
+        match text.parse::<u16>() {
+            Ok(mtu) if Self::VALID.contains(&u32::from(mtu)) => Ok(Self(mtu)),
             _ => Err(ConfigError("the MTU must be 576 to 65485 bytes".to_owned())),
         }
     }

@@ -8,15 +8,17 @@ use weft_fastpath::nat::Reserved;
 use weft_fastpath::{BridgeName, MacAddr, PortLimits};
 use weft_gossip::PeerName;
 
-use super::Ipv6Addresses;
+use super::{Ipv6Addresses, Mtu};
 
 /// The parts of the desired kernel state that do not change while the router runs.
 #[derive(Clone, Debug)]
 pub struct KernelConfig {
     /// The name of the bridge.
     pub bridge: BridgeName,
-    /// The MTU of the containers, the bridge and the sleeve port, in bytes.
+    /// The MTU in bytes that this router proposes for the containers, unless its cluster has one.
     pub mtu: u32,
+    /// Whether the administrator has set `mtu`. The router then keeps it, whatever the cluster has.
+    pub is_mtu_configured: bool,
     /// Whether sleeve's capture backend supports checksum offload and GSO frames.
     pub offloads: bool,
     /// Whether the bridge has a port for sleeve.
@@ -51,6 +53,11 @@ impl Settings {
     /// Whether `name` is the peer name or the nickname of this router.
     pub(crate) fn is_me(&self, name: &str) -> bool {
         name == self.nickname || name == self.me.to_string()
+    }
+
+    /// Returns the smallest MTU, in bytes, with which the containers keep all their addresses.
+    pub(crate) fn smallest_mtu(&self) -> u32 {
+        if self.ipv6.is_some() { Ipv6Addresses::SMALLEST_MTU } else { *Mtu::VALID.start() }
     }
 
     /// Returns the MAC address of the bridge. It is derived from the peer name, so that a restart does not change it.

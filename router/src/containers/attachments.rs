@@ -140,11 +140,11 @@ impl Attachment {
         self.pod_name().map(ToString::to_string).or_else(best).unwrap_or_else(|| self.key.id.clone())
     }
 
-    /// Returns the desired state of the container's bridge port.
-    pub(crate) fn bridge_port(&self, settings: &Settings) -> ContainerPort {
+    /// Returns the desired state of the container's bridge port, in a cluster with this MTU.
+    pub(crate) fn bridge_port(&self, mtu: u32) -> ContainerPort {
         let pod = self.pod.as_ref();
         ContainerPort {
-            mtu: pod.and_then(|pod| pod.mtu).unwrap_or(u32::MAX).min(settings.kernel.mtu),
+            mtu: pod.and_then(|pod| pod.mtu).unwrap_or(u32::MAX).min(mtu),
             up: self.conflicts.is_empty(),
             // A bridge in the container would learn its own machines from the reflected frames, on the wrong port.
             hairpin: self.spoof_check && pod.is_none_or(|pod| pod.hairpin),

@@ -33,6 +33,8 @@ pub struct HostState {
     pub to_replace: Vec<Ipv4Net>,
     /// Whether Docker had a Weft network when `weft-docker` last reported. The plugin is then expected after a reboot.
     pub has_docker_networks: bool,
+    /// The cluster's MTU in bytes; `None` until the router is a member of a cluster.
+    pub mtu: Option<u32>,
     /// The kernel boot id at the time the leases were granted, used to detect a reboot.
     pub(crate) boot: Option<String>,
 }

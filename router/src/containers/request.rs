@@ -10,10 +10,8 @@ use super::arguments::{gateway, optional, route, unicast_mac, with_length_of};
 use super::attachments::{Attachment, LinkKey, Pod};
 use super::names::{self, Names};
 use super::{HostState, NAME_SERVER, join, published};
-use crate::config::{Ipv6Addresses, Settings};
+use crate::config::Settings;
 
-/// The smallest MTU of a link, in bytes: the minimum of IPv4 (RFC 791).
-const SMALLEST_MTU: u32 = 576;
 /// The maximum length of a pod's namespace and of its name, as in Kubernetes.
 const NAME_LIMIT: usize = 253;
 
@@ -62,9 +60,9 @@ impl AttachRequest {
         })
     }
 
-    /// Validates the arguments of a CNI ADD call.
-    pub(crate) fn pod(add: &CniAdd, settings: &Settings) -> Result<Self, ApiError> {
-        let pod = checked_options(add, settings)?;
+    /// Validates the arguments of a CNI ADD call, in a cluster with this MTU.
+    pub(crate) fn pod(add: &CniAdd, mtu: u32, settings: &Settings) -> Result<Self, ApiError> {
+        let pod = checked_options(add, mtu, settings)?;
         let group = add.pod.as_ref().map(|pod| pod.namespace.as_str());
         let names: Vec<String> = add.names.iter().map(|name| weft_api::full_name(name, group)).collect();
         let attachment = Attachment {
@@ -134,9 +132,9 @@ impl AttachRequest {
     }
 
     /// Returns the link for the reconciler to create. The attachment must have its addresses already.
-    pub(super) fn link(&self, host: &HostState, settings: &Settings) -> ContainerLink {
+    pub(super) fn link(&self, host: &HostState, mtu: u32, settings: &Settings) -> ContainerLink {
         let attachment = &self.attachment;
-        let port = attachment.bridge_port(settings);
+        let port = attachment.bridge_port(mtu);
         let host_address =
             attachment.addresses.first().and_then(|net| host.address_in(*net)).or(host.gateway());
         let (mut default_routes, mut routes) = (Vec::new(), Vec::new());
@@ -206,7 +204,7 @@ fn cni_route((net, by): &ContainerRoute) -> CniRoute {
 }
 
 /// Validates a pod's bridge, MTU and published ports. A pod name that is invalid in Kubernetes is dropped.
-fn checked_options(add: &CniAdd, settings: &Settings) -> Result<Pod, ApiError> {
+fn checked_options(add: &CniAdd, largest: u32, settings: &Settings) -> Result<Pod, ApiError> {
     let kernel = &settings.kernel;
     let own = kernel.bridge.as_str();
     if let Some(bridge) = add.bridge.as_ref().filter(|bridge| *bridge != own) {
@@ -214,16 +212,16 @@ fn checked_options(add: &CniAdd, settings: &Settings) -> Result<Pod, ApiError> {
             "the requested bridge {bridge} does not match the router's bridge {own}"
         )));
     }
-    let smallest = if settings.ipv6.is_some() { Ipv6Addresses::SMALLEST_MTU } else { SMALLEST_MTU };
-    if let Some(mtu) = add.mtu.filter(|mtu| !(smallest..=kernel.mtu).contains(mtu)) {
-        return Err(ApiError::usage(format!("mtu {mtu} is not between {smallest} and {}", kernel.mtu)));
+    let smallest = settings.smallest_mtu();
+    if let Some(mtu) = add.mtu.filter(|mtu| !(smallest..=largest).contains(mtu)) {
+        return Err(ApiError::usage(format!("mtu {mtu} is not between {smallest} and {}", largest)));
     }
     let is_valid =
         |pod: &PodName| [&pod.namespace, &pod.name].iter().all(|part| (1..=NAME_LIMIT).contains(&part.len()));
     Ok(Pod {
         network: add.network.clone(),
         name: add.pod.clone().filter(is_valid),
-        mtu: add.mtu.filter(|mtu| *mtu != kernel.mtu),
+        mtu: add.mtu.filter(|mtu| *mtu != largest),
         hairpin: add.hairpin,
         ports: published::parse(&add.ports, &kernel.reserved)?,
     })

@@ -18,6 +18,7 @@ pub fn idle_metrics(config: &Config) -> anyhow::Result<String> {
     let kernel = KernelConfig {
         bridge: BridgeName::default(),
         mtu: 1500,
+        is_mtu_configured: false,
         offloads: false,
         sleeve: config.sleeve,
         dns: config.dns,

@@ -16,7 +16,7 @@ use weft_gossip::io::Transport;
 
 use super::refusal::check_mtu;
 use crate::api::io::server::{Api, IncomingCall};
-use crate::config::Config;
+use crate::config::{Config, Mtu};
 use crate::containers::io::attach::AttachSocket;
 use crate::reconcile::io::bridge::BridgeClaim;
 use crate::reconcile::io::taken_ports::TakenPorts;
@@ -37,7 +37,7 @@ pub(super) struct HostResources {
     /// The local address of the UDP sockets, with an ephemeral port if the configured port is in use.
     pub(super) listen: SocketAddr,
     pub(super) taken: TakenPorts,
-    /// The containers' MTU.
+    /// The containers' MTU, unless the cluster has another.
     pub(super) mtu: u32,
     /// Whether the kernel had no objects created by Weft before this launch.
     kernel_was_clean: bool,
@@ -149,14 +149,17 @@ async fn listen_on(listen: SocketAddr) -> std::io::Result<Transport> {
     Transport::bind(listen).await
 }
 
-/// Returns the container MTU: `--mtu`, or the underlay MTU minus the VXLAN overhead. The derived MTU is never below
-/// `in_use`, the MTU of running containers, even if a VPN has lowered the underlay MTU since the last launch.
+/// Returns `--mtu`, else `in_use`, the MTU of running containers, else the underlay MTU minus the VXLAN overhead.
 async fn container_mtu(fastpath: &Fastpath, config: &Config, in_use: Option<u32>) -> anyhow::Result<u32> {
-    let mtu = match config.mtu {
-        Some(mtu) => u32::from(mtu.get()),
+    let mtu = match config.mtu.map(|mtu| u32::from(mtu.get())).or(in_use) {
+        Some(mtu) => mtu,
         None => {
             let peers = config.peers.iter().filter_map(|peer| Some(peer.address()?.ip()));
-            fastpath.inspector().container_mtu(&peers.collect::<Vec<_>>()).await?.max(in_use.unwrap_or(576))
+            fastpath
+                .inspector()
+                .container_mtu(&peers.collect::<Vec<_>>())
+                .await?
+                .clamp(*Mtu::VALID.start(), *Mtu::VALID.end())
         }
     };
     // The underlay may change, so a derived MTU that is too small is no refusal.

@@ -44,7 +44,7 @@ pub(super) fn log_start(config: &Config, node: &NodeConfig, state: &State) {
     let encrypted = !node.mesh.psk.is_open();
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"), peer = %node.mesh.identity.name(), nickname = %config.nickname,
-        incarnation = state.launch.incarnation, encrypted, mtu = node.kernel.mtu, "router starts"
+        incarnation = state.launch.incarnation, encrypted, "router starts"
     );
     if !encrypted {
         tracing::warn!("{}: anyone who reaches the mesh port can join", without_secret(&node.mesh.psk));

@@ -13,6 +13,7 @@ use weft_schema::Kind;
 use crate::containers::entries::{
     ContainerDetails, ContainerNames, Naming, NotServing, Registered, Reservation,
 };
+use crate::containers::mtu::ContainerMtu;
 use crate::peers::datapath::Offer;
 use crate::peers::entries::{
     Endpoint, HostInstallation, LinkQuality, RelayedPeer, RemovalVote, RemoveAfter, Software, VxlanSource,
@@ -58,6 +59,7 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::HostInstallation => entry.reencode::<HostInstallation>(),
         Kind::Software => entry.reencode::<Software>(),
         Kind::Registration => entry.reencode::<Registered>(),
+        Kind::ContainerMtu => entry.reencode::<ContainerMtu>(),
     })
 }
 

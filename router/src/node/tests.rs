@@ -120,6 +120,7 @@ impl Bench {
             kernel: KernelConfig {
                 bridge: BridgeName::default(),
                 mtu: 1450,
+                is_mtu_configured: false,
                 offloads: true,
                 sleeve: true,
                 dns: true,

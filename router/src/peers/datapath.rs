@@ -147,6 +147,11 @@ impl Datapaths {
         }
     }
 
+    /// Sets the container MTU in bytes, which is the size of the next full-size probes.
+    pub(crate) fn set_mtu(&mut self, mtu: u16) {
+        self.local.config.mtu = mtu;
+    }
+
     /// Handles VXLAN becoming available or unavailable in the local kernel.
     pub(crate) fn handle_kernel(&mut self, ready: Result<(), String>, now: Instant) {
         if self.local.kernel != ready {

@@ -44,7 +44,7 @@ pub struct DesiredHost {
 }
 
 impl DesiredHost {
-    /// Names the containers whose `actual` MTU differs from the desired one, in one warning per pair of values.
+    /// Names the containers whose `actual` MTU differs from the desired one, in one error per pair of values.
     pub(super) fn mtu_problems(&self, actual: &BTreeMap<PortId, u32>) -> Vec<Problem> {
         let mut stale = BTreeMap::<_, Vec<&str>>::new();
         for (id, port) in &self.links.ports {
@@ -66,7 +66,7 @@ impl DesiredHost {
             let names = names.join(", ");
             let text =
                 format!("MTU {found} instead of {wanted} on {ifname} of {names}: large packets are lost");
-            Problem::warning(Code::ContainerMtu, names, text, remedy)
+            Problem::error(Code::ContainerMtu, names, text, remedy)
         });
         problems.collect()
     }

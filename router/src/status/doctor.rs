@@ -45,6 +45,7 @@ impl Overview<'_> {
         lines.extend(docker_dns::problems(self.names, self.settings.me).into_iter().map(Finding::from));
         lines.extend(unpublished(self.containers).map(Finding::from));
         lines.extend(self.mismatches().into_iter().map(Finding::from));
+        lines.extend(self.containers.mtu_problems(self.network).into_iter().map(Finding::from));
         lines.extend(self.network.shared_macs().map(Finding::from));
         let of_kubernetes = self.observed.kube_problems.iter().chain(&self.observed.annotation_problems);
         lines.extend(of_kubernetes.cloned().map(Finding::from));

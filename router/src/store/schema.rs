@@ -149,6 +149,7 @@ impl Schema for HostState {
             to_replace: self.to_replace.to_wire(),
             has_docker_networks: self.has_docker_networks,
             boot: self.boot.clone(),
+            mtu: self.mtu,
         }
     }
 
@@ -163,6 +164,7 @@ impl Schema for HostState {
             to_replace: Schema::from_wire(wire.to_replace)?,
             has_docker_networks: wire.has_docker_networks,
             boot: wire.boot,
+            mtu: wire.mtu,
         })
     }
 }

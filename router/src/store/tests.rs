@@ -33,6 +33,7 @@ const KUBERNETES: &str = r#"{
 fn filled() -> State {
     let lease = |lessee| Lease { since: Timestamp(1_800_000_000_000), lessee, has_yielded: true };
     let host = HostState {
+        mtu: None,
         exposed: vec!["10.32.0.1/24".parse().unwrap()],
         outward: true,
         leases: [("lease".into(), "macvlan".into())].into(),

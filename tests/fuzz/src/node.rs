@@ -82,6 +82,7 @@ fn config() -> NodeConfig {
         kernel: KernelConfig {
             bridge: BridgeName::default(),
             mtu: 1450,
+            is_mtu_configured: false,
             offloads: true,
             sleeve: true,
             dns: true,

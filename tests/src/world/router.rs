@@ -209,6 +209,7 @@ fn node_config(
         kernel: KernelConfig {
             bridge: BridgeName::default(),
             mtu: u32::from(mtu),
+            is_mtu_configured: false,
             offloads: true,
             sleeve: launch.sleeve,
             dns: true,

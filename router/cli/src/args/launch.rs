@@ -103,7 +103,7 @@ pub(crate) struct Launch {
     /// Number of sleeve threads [default: one per CPU; one on a host with two CPUs]
     #[arg(long, value_name = "N", env = "WEFT_THREADS")]
     pub threads: Option<NonZero<u8>>,
-    /// Container MTU [default: derived from the underlay]
+    /// Container MTU [default: that of the cluster]
     #[arg(long, value_name = "N", env = "WEFT_MTU")]
     pub mtu: Option<Mtu>,
     /// Multicast frames per second that a container may send

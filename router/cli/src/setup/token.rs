@@ -22,9 +22,9 @@ use crate::{Context, error::CliError, exit_code::ExitCode, output::Output, peer}
 const FIXED: [(&str, &str); 4] =
     [("range", "10.32.0.0/12"), ("ipv6-prefix", NONE), ("vni", "6784"), ("ca", NONE)];
 /// The settings that a new host inherits unless it has its own.
-const INHERITED: [&str; 3] = ["port", "vxlan-port", "cipher"];
+const INHERITED: [&str; 4] = ["port", "vxlan-port", "cipher", "mtu"];
 /// The settings that describe the underlay of one site. Only a host of that site inherits them.
-const OF_SITE: [&str; 3] = ["site", "trusted-subnets", "mtu"];
+const OF_SITE: [&str; 2] = ["site", "trusted-subnets"];
 /// The name prefixes of interfaces whose addresses other hosts cannot reach: the bridges of container runtimes.
 const LOCAL_INTERFACES: [&str; 5] = ["docker", "br-", "cni", "podman", "virbr"];
 /// The most addresses of this host, and of other hosts, in a token. More would make it hard to copy.
@@ -76,6 +76,9 @@ impl JoinToken {
             if let Some(words) = host.config.get(key) {
                 settings.set_list(key, words.to_vec());
             }
+        }
+        if let Some(mtu) = status.mtu {
+            settings.set("mtu", mtu.to_string());
         }
         let port = host.setting("port").map_or(Ok(weft_gossip::DEFAULT_PORT), str::parse)?;
         let listen = host.setting("listen").map(str::parse::<IpAddr>).transpose()?;
@@ -151,6 +154,13 @@ impl JoinToken {
                     if is_member { "; if the token is stale, get a new one with `weft token`" } else { "" };
                 bail!("'{key}' must be the same on every host: the cluster has {shared}, not {own}{advice}");
             }
+        }
+        // A member may differ for a while, because the cluster's MTU changes on one host at a time.
+        if let Some((own, shared)) = own(flags, "mtu").zip(shared("mtu")).filter(|_| !is_member) {
+            ensure!(
+                own == shared,
+                "'mtu' must be the same on every host: the cluster has {shared}, not {own}"
+            );
         }
         let site = shared("site").unwrap_or_else(|| "default".to_owned());
         let is_same_site = own(flags, "site").is_none_or(|own| own == site);
@@ -261,14 +271,15 @@ mod tests {
     #[test]
     fn a_host_inherits_the_shared_settings_and_another_site_not_those_of_the_underlay() {
         let token = token("--range 10.48.0.0/16 --site paris --mtu 8000 --trusted-subnets 10.0.0.0/8", true);
-        let same = "--range 10.48.0.0/16 --site paris --mtu 1400 --trusted-subnets 10.0.0.0/8 \
+        let same = "--range 10.48.0.0/16 --site paris --mtu 8000 --trusted-subnets 10.0.0.0/8 \
                     192.0.2.1:6783 192.0.2.2:6783";
-        assert_eq!(complete(&token, "--mtu 1400"), Ok(given(same)));
+        assert_eq!(complete(&token, ""), Ok(given(same)));
+        assert!(complete(&token, "--mtu 1400").unwrap_err().contains("the cluster has 8000, not 1400"));
         let other = "--range 10.48.0.0/16 --site office --gateway";
-        assert_eq!(complete(&token, other), Ok(given(&format!("{other} quic://192.0.2.2:6783"))));
+        assert_eq!(complete(&token, other), Ok(given(&format!("{other} --mtu 8000 quic://192.0.2.2:6783"))));
         assert_eq!(
             complete(&token, "--site office office1"),
-            Ok(given("--range 10.48.0.0/16 --site office office1"))
+            Ok(given("--range 10.48.0.0/16 --mtu 8000 --site office office1"))
         );
     }
 

@@ -22,9 +22,10 @@ use crate::vip::election::CandidateState;
 
 const ROUTER: &str = include_str!("../../../../tests/golden/0.1/entries/router.txt");
 const REGISTRATION: &str = include_str!("../../../../tests/golden/0.1/entries/registration.txt");
+const MTU: &str = include_str!("../../../../tests/golden/0.1/entries/mtu.txt");
 /// Every golden file with entries.
-const FILES: [&str; 3] =
-    [ROUTER, REGISTRATION, include_str!("../../../../tests/golden/0.1/entries/mesh.txt")];
+const FILES: [&str; 4] =
+    [ROUTER, REGISTRATION, MTU, include_str!("../../../../tests/golden/0.1/entries/mesh.txt")];
 
 const PEER: PeerName = PeerName::from_u64(0x0102_0304_0506_0708);
 const MAC: MacAddr = MacAddr::new([0x0a, 0x58, 10, 32, 0, 2]);
@@ -205,6 +206,13 @@ fn a_local_port_keeps_its_meaning() {
     let mut golden = Golden::parse(include_str!("../../../../tests/golden/0.1/entries/local-port.txt"));
     let to = Published { name: "web".into(), port: 8080, is_local: true };
     golden.entry("published-local", &(parse("192.0.2.50:80"), Protocol::Tcp), &to);
+    golden.finish();
+}
+
+#[test]
+fn the_mtu_entry_keeps_its_meaning() {
+    let mut golden = Golden::parse(MTU);
+    golden.entry("container-mtu", &(), &ContainerMtu { bytes: 1450, is_agreed: true, is_pinned: true });
     golden.finish();
 }
 

@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use weft_api::{Code, Finding, Host};
+use weft_api::{Code, Finding, Host, Problem, Severity};
 
 use super::taken_ports::{TakenPorts, missing_address};
 use crate::config::Ports;
@@ -133,14 +133,14 @@ fn free(protocol: &str, number: u16, bound: io::Result<()>) -> Finding {
 }
 
 /// Checks that the containers' MTU fits the underlay. `most` is the largest MTU that leaves room for the VXLAN
-/// overhead.
+/// overhead. Sleeve fragments larger frames, so with it they only cost speed.
 #[must_use]
-pub fn mtu_line(host: &Host, containers: u32, most: u32) -> Finding {
+pub fn mtu_line(host: &Host, containers: u32, most: u32, has_sleeve: bool) -> Finding {
     if containers <= most {
         let text = format!("{containers} bytes in containers; this host's links allow {most}");
         return Finding::passed("mtu", text);
     }
-    Finding::error(
+    let problem = Problem::error(
         Code::MtuTooLarge,
         "mtu",
         format!(
@@ -150,7 +150,12 @@ pub fn mtu_line(host: &Host, containers: u32, most: u32) -> Finding {
             "raise the MTU of the network; or set {} to {most} on every host, restart the routers, and then the containers",
             host.setting("mtu")
         ),
-    )
+    );
+    if !has_sleeve {
+        return problem.into();
+    }
+    let message = format!("{}, so large packets are fragmented", problem.message);
+    Problem { severity: Severity::Warning, message, ..problem }.into()
 }
 
 /// Checks that the clock was set.
@@ -174,7 +179,7 @@ fn check_clock(now: SystemTime) -> Finding {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use weft_api::{Diagnosis, Problem};
+    use weft_api::Diagnosis;
 
     use super::*;
 
@@ -201,9 +206,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_mtu_that_does_not_fit_with_the_overhead_is_an_error() {
-        assert!(mtu_line(&Host::default(), 1450, 1450).problem().is_none());
-        assert!(assert_problem([mtu_line(&Host::default(), 1451, 1450)], Code::MtuTooLarge).is_error());
+    fn an_mtu_that_does_not_fit_with_the_overhead_is_an_error_without_sleeve() {
+        assert!(
+            !assert_problem([mtu_line(&Host::default(), 1451, 1450, true)], Code::MtuTooLarge).is_error()
+        );
+        assert!(mtu_line(&Host::default(), 1450, 1450, false).problem().is_none());
+        assert!(
+            assert_problem([mtu_line(&Host::default(), 1451, 1450, false)], Code::MtuTooLarge).is_error()
+        );
     }
 
     #[test]

@@ -61,6 +61,11 @@ impl DataplaneHandle {
         self.shared.waiting.fetch_add(1, Ordering::Relaxed);
         self.shared.notices.send(Notice::Command(command)).map_err(|_| SendError::Ended)
     }
+
+    /// Sets the MTU of the capture interface, in bytes. Does nothing if the data plane has stopped.
+    pub fn set_mtu(&self, mtu: u16) {
+        let _ = self.shared.notices.send(Notice::Mtu(mtu));
+    }
 }
 
 impl Drop for DataplaneHandle {
@@ -75,6 +80,8 @@ impl Drop for DataplaneHandle {
 /// A message to the coordinator.
 pub(super) enum Notice {
     Command(Command),
+    /// The capture interface has a new MTU.
+    Mtu(u16),
     /// An event or timer is due before the coordinator's planned wakeup.
     Wake,
     /// A worker's capture has failed, so the captures must be reopened.
@@ -131,6 +138,7 @@ impl Coordinator {
                         self.driver.run_batch(0, |data, now| data.handle_command(command, now));
                     }
                     Notice::CaptureLost(error) => self.lose_captures(&error),
+                    Notice::Mtu(mtu) => self.set_mtu(mtu),
                     Notice::Wake => {}
                 }
             }
@@ -185,6 +193,14 @@ impl Coordinator {
 
     fn is_channel_half_full(&self) -> bool {
         self.backlog.len() + self.events.max_capacity() / 2 >= self.events.capacity()
+    }
+
+    /// Has a pcap capture reopened, because it truncates frames to the MTU that it was opened with.
+    fn set_mtu(&mut self, mtu: u16) {
+        self.config.mtu = mtu;
+        if self.kind == CaptureKind::Pcap {
+            self.sockets.clear();
+        }
     }
 
     fn lose_captures(&mut self, error: &io::Error) {

@@ -63,7 +63,7 @@ async fn add_host_lines(
     lines.extend(listening.held_lines(&desired.local.host));
     // Ignore a netlink error here, because the kernel support check has already reported it.
     if let Ok(most) = fastpath.inspector().container_mtu(peers).await {
-        let line = host::mtu_line(&desired.local.host, desired.local.links.mtu, most);
+        let line = host::mtu_line(&desired.local.host, desired.local.links.mtu, most, listening.sleeve);
         // The desired MTU is only good news if the containers have it.
         if line.problem().is_some() || diagnosis.problems.iter().all(|other| other.code != Code::ContainerMtu)
         {

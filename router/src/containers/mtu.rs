@@ -1,0 +1,212 @@
+//! The one MTU of the cluster. An Ethernet segment drops a frame that is larger than its receiver expects.
+//!
+//! Every record names the MTU of its router's containers, and how firm that value is:
+//!
+//! | value | of a router that | which follows |
+//! |---|---|---|
+//! | proposed | is no member of a cluster yet, and has measured its underlay | any firmer value, or the smallest proposal |
+//! | agreed | is a member | a pinned value, or the smallest agreed one |
+//! | pinned | has containers, or `--mtu` | no other |
+//!
+//! So the founders agree on the smallest of their values, and later hosts inherit it. Where it exceeds a path's MTU, sleeve
+//! fragments. Only an administrator can reconcile two pinned values, so they are a problem.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use weft_api::{Code, Problem};
+use weft_gossip::schema::{Schema, Unreadable};
+use weft_gossip::{PeerName, RecordEntry, Stage};
+use weft_schema::{Kind, record as wire};
+
+use super::Containers;
+use crate::config::{Mtu, Settings};
+use crate::peers::network::Network;
+
+/// The most hosts that a problem names.
+const NAMED: usize = 3;
+
+/// The MTU of a router's containers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ContainerMtu {
+    /// The MTU in bytes.
+    pub bytes: u32,
+    /// Whether the router is a member of a cluster.
+    pub is_agreed: bool,
+    /// Whether the router cannot change it.
+    pub is_pinned: bool,
+}
+
+impl RecordEntry for ContainerMtu {
+    const KIND: u16 = Kind::ContainerMtu as u16;
+    type Id = ();
+}
+
+impl Schema for ContainerMtu {
+    type Wire = wire::ContainerMtu;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { bytes: self.bytes, is_agreed: self.is_agreed, is_pinned: self.is_pinned }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let mtu = Self { bytes: wire.bytes, is_agreed: wire.is_agreed, is_pinned: wire.is_pinned };
+        Mtu::VALID.contains(&mtu.bytes).then_some(mtu).ok_or(Unreadable)
+    }
+}
+
+/// This router's MTU, and those of its peers.
+pub(super) struct ClusterMtu {
+    own: ContainerMtu,
+    /// The entry of each peer; `None` for a version of Weft that publishes none.
+    peers: BTreeMap<PeerName, Option<ContainerMtu>>,
+    is_published: bool,
+}
+
+impl ClusterMtu {
+    /// Starts with the configured MTU, else the `saved` one, else the measured one.
+    pub(super) fn new(settings: &Settings, saved: Option<u32>) -> Self {
+        let kernel = &settings.kernel;
+        let saved = saved.filter(|saved| !kernel.is_mtu_configured && *saved >= settings.smallest_mtu());
+        let own = ContainerMtu { bytes: saved.unwrap_or(kernel.mtu), is_agreed: false, is_pinned: false };
+        Self { own, peers: BTreeMap::new(), is_published: false }
+    }
+
+    /// Reads a peer's record. Returns whether its entry has changed.
+    fn read(&mut self, peer: PeerName, network: &Network) -> bool {
+        let Some(record) = network.mesh.record(peer).filter(|_| !network.is_other_cluster(peer)) else {
+            return self.peers.remove(&peer).is_some();
+        };
+        let entry = record.entries.get(&()).readable();
+        self.peers.insert(peer, entry) != Some(entry)
+    }
+
+    /// Returns the MTU that this router should have, which is not below `smallest`.
+    fn choose(&self, smallest: u32) -> u32 {
+        let own = self.own;
+        // During an upgrade, the neighbours that have yet to publish their MTU may have this one.
+        if own.is_pinned || own.is_agreed && self.peers.values().any(Option::is_none) {
+            return own.bytes;
+        }
+        let peers = || self.peers.values().flatten().filter(|one| one.bytes >= smallest);
+        let mut pinned = BTreeMap::<u32, usize>::new();
+        for one in peers().filter(|one| one.is_pinned) {
+            *pinned.entry(one.bytes).or_default() += 1;
+        }
+        let is_ours = |bytes: u32| own.is_agreed && bytes == own.bytes;
+        let commonest =
+            pinned.into_iter().max_by_key(|(bytes, hosts)| (is_ours(*bytes), *hosts, Reverse(*bytes)));
+        let firmest = peers().chain([&own]).min_by_key(|one| (!one.is_agreed, one.bytes)).unwrap_or(&own);
+        commonest.map_or(firmest.bytes, |(bytes, _)| bytes)
+    }
+}
+
+impl Containers {
+    /// Returns the MTU of the containers, the bridge and its uplinks, in bytes.
+    pub(crate) fn mtu(&self) -> u32 {
+        self.mtu.own.bytes
+    }
+
+    /// Follows the records of the `changed` peers, and publishes this router's MTU.
+    pub(crate) fn follow_mtu(&mut self, changed: &BTreeSet<PeerName>, network: &mut Network, now: Instant) {
+        let is_member = network.mesh.startup().stage == Stage::Member;
+        let is_pinned = self.settings.kernel.is_mtu_configured || !self.attachments.is_empty();
+        let mtu = &mut self.mtu;
+        let mut is_due = mtu.own.is_pinned != is_pinned || mtu.own.is_agreed != is_member;
+        if !std::mem::replace(&mut mtu.is_published, true) {
+            for record in network.mesh.records() {
+                mtu.read(record.name, network);
+            }
+            mtu.own.is_agreed = is_member;
+            is_due = true;
+        }
+        for peer in changed {
+            is_due |= mtu.read(*peer, network);
+        }
+        if !is_due {
+            return;
+        }
+        mtu.own.is_pinned = is_pinned;
+        let bytes = mtu.choose(self.settings.smallest_mtu());
+        if bytes != mtu.own.bytes {
+            tracing::info!(from = mtu.own.bytes, to = bytes, "the router takes the MTU of its cluster");
+            self.changes.any = true;
+        }
+        mtu.own = ContainerMtu { bytes, is_agreed: is_member, is_pinned };
+        network.mesh.set(&(), Some(&mtu.own), now);
+        network.forwarding.datapaths.set_mtu(u16::try_from(bytes).unwrap_or(u16::MAX));
+        let saved = is_member.then_some(bytes);
+        self.edit_host(|host| host.mtu = saved.or(host.mtu));
+    }
+
+    /// Reports the hosts that keep another MTU than this one, in one error per value.
+    pub(crate) fn mtu_problems(&self, network: &Network) -> Vec<Problem> {
+        let ours = self.mtu();
+        let mut others = BTreeMap::<u32, Vec<PeerName>>::new();
+        for (peer, entry) in &self.mtu.peers {
+            if let Some(entry) = entry.filter(|entry| entry.is_pinned && entry.bytes != ours) {
+                others.entry(entry.bytes).or_default().push(*peer);
+            }
+        }
+        let problems = others.into_iter().map(|(theirs, peers)| {
+            let mut names = Vec::from_iter(peers.iter().take(NAMED).map(|peer| network.nickname(*peer))).join(", ");
+            if peers.len() > NAMED {
+                names = format!("{names} and {} more", peers.len() - NAMED);
+            }
+            let text = format!("containers have the MTU {theirs} on {names}, but {ours} here: large packets are lost");
+            let remedy = format!(
+                "set {} to {} on the hosts that have more, restart their routers, and attach their containers again",
+                self.settings.host.setting("mtu"),
+                ours.min(theirs)
+            );
+            Problem::error(Code::ContainerMtu, names, text, remedy)
+        });
+        problems.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn proposed(bytes: u32) -> ContainerMtu {
+        ContainerMtu { bytes, is_agreed: false, is_pinned: false }
+    }
+
+    fn agreed(bytes: u32) -> ContainerMtu {
+        ContainerMtu { is_agreed: true, ..proposed(bytes) }
+    }
+
+    fn pinned(bytes: u32) -> ContainerMtu {
+        ContainerMtu { is_pinned: true, ..agreed(bytes) }
+    }
+
+    fn choose(own: ContainerMtu, peers: &[Option<ContainerMtu>]) -> u32 {
+        let peers = (1..).map(PeerName::from_u64).zip(peers.iter().copied()).collect();
+        ClusterMtu { own, peers, is_published: true }.choose(1280)
+    }
+
+    #[test]
+    fn founders_take_the_smallest_mtu_and_later_hosts_inherit_it() {
+        assert_eq!(choose(proposed(8951), &[Some(proposed(1450)), Some(proposed(1430))]), 1430);
+        assert_eq!(choose(proposed(1450), &[Some(agreed(8951))]), 8951);
+        assert_eq!(choose(agreed(8951), &[Some(proposed(1450))]), 8951);
+        assert_eq!(choose(agreed(8951), &[Some(agreed(1450))]), 1450);
+    }
+
+    #[test]
+    fn containers_keep_their_mtu_and_a_host_without_any_follows_them() {
+        assert_eq!(choose(pinned(8951), &[Some(pinned(1450))]), 8951);
+        assert_eq!(choose(agreed(1430), &[Some(pinned(1450))]), 1450);
+        let mixed = [1400, 1450, 1450].map(|bytes| Some(pinned(bytes)));
+        assert_eq!(choose(proposed(1400), &mixed), 1450);
+        assert_eq!(choose(agreed(1400), &mixed), 1400);
+    }
+
+    #[test]
+    fn a_member_keeps_its_mtu_beside_older_routers_and_against_one_that_would_end_ipv6() {
+        assert_eq!(choose(agreed(8951), &[None, Some(pinned(1450))]), 8951);
+        assert_eq!(choose(agreed(1450), &[Some(pinned(576))]), 1450);
+    }
+}

@@ -1,0 +1,49 @@
+//! What the daemon and the simulator read from the control plane.
+
+use std::time::Instant;
+
+use weft_api::Status;
+use weft_gossip::Target;
+use weft_ipam::Allocator;
+
+use super::Node;
+use crate::status::Overview;
+use crate::store::State;
+
+impl Node {
+    /// Returns the MTU of the containers in bytes. It may change while the host has none.
+    #[must_use]
+    pub fn mtu(&self) -> u16 {
+        u16::try_from(self.local.containers.mtu()).unwrap_or(u16::MAX)
+    }
+
+    /// Returns the state to write when [`super::Output::Persist`] asks for it.
+    #[must_use]
+    pub fn state(&self) -> State {
+        State {
+            launch: self.peers.launch(self.observed.incarnation),
+            ipam: self.peers.addresses.allocator.as_ref().map(Allocator::snapshot),
+            attachments: self.local.containers.iter().cloned().collect(),
+            host: self.local.containers.host().clone(),
+            cluster_entries: self.peers.network.mesh.cluster_entries().snapshot(),
+            policies: Some(self.local.policies.saved()),
+            vips: self.local.vips.kubernetes().clone(),
+        }
+    }
+
+    /// Returns the targets that this router dials.
+    #[must_use]
+    pub fn targets(&self) -> Vec<Target> {
+        self.peers.network.mesh.targets()
+    }
+
+    /// Returns the data that `weft status` shows.
+    #[must_use]
+    pub fn status(&self, now: Instant) -> Status {
+        self.overview(now).status()
+    }
+
+    pub(super) fn overview(&self, now: Instant) -> Overview<'_> {
+        self.local.overview(&self.peers, &self.updates, &self.observed, self.durability.is_failing(), now)
+    }
+}
