@@ -49,8 +49,10 @@ impl Needs {
             answers_without_route: links.answers_without_route(),
             has_egress: links.has_egress,
             forwards: rules.nat.publishes()
+                || rules.subnets.routes.keys().any(|subnet| subnet.addr().is_ipv4())
                 || rules.masquerade.as_ref().is_some_and(|masquerade| masquerade.outward),
-            forwards6: rules.masquerade6.as_ref().is_some_and(|masquerade| masquerade.outward),
+            forwards6: rules.subnets.routes.keys().any(|subnet| subnet.addr().is_ipv6())
+                || rules.masquerade6.as_ref().is_some_and(|masquerade| masquerade.outward),
         }
     }
 

@@ -22,6 +22,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use weft_nftables::{Expression, Meta};
+
 use crate::error::Error;
 use crate::uplink::{Underlay, UplinkPort};
 
@@ -289,6 +291,17 @@ pub(crate) const BRIDGE_BITS: u32 = 0xffff_0000;
 /// can share a host.
 pub(crate) fn marks_of(bridge: &BridgeName) -> u32 {
     OUR_MARKS | u32::from(stable_hash(bridge.as_str().as_bytes()).to_be_bytes()[1]) << 16
+}
+
+/// Returns the 16-bit prefix of the marks of this bridge's packets for routed subnets.
+pub(crate) fn route_marks_of(bridge: &BridgeName) -> u32 {
+    marks_of(bridge) ^ 0x0100_0000
+}
+
+/// Matches packets whose mark has this 16-bit prefix.
+pub(crate) fn has_mark(prefix: u32) -> Vec<Expression> {
+    let bits = Expression::Masked(BRIDGE_BITS.to_ne_bytes().into());
+    vec![Expression::Meta(Meta::Mark), bits, Expression::Is(prefix.to_ne_bytes().into())]
 }
 
 /// Computes a hash that is stable across builds.

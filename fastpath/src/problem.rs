@@ -36,6 +36,10 @@ pub enum Component {
     VipRules,
     /// The VIPs on the NICs, and the routes to their owners.
     VipAddresses,
+    /// The nftables rules for routed subnets.
+    SubnetRules,
+    /// The routes to the hosts that announce subnets.
+    SubnetRoutes,
     /// The removal of nftables tables that another version of Weft has left.
     UnknownTables,
     /// Our rules in the FORWARD chains of iptables.
@@ -73,7 +77,7 @@ impl Component {
             | Self::OtherFirewalls
             | Self::OtherChains => "firewall",
             Self::Settings => "settings",
-            Self::Routes => "routes",
+            Self::Routes | Self::SubnetRules | Self::SubnetRoutes => "routes",
             Self::Sockets => "port",
             Self::InnerMtu => "mtu",
         }

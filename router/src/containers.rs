@@ -36,7 +36,7 @@ use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::vip::DesiredVips;
 use weft_fastpath::{
     ContainerLink, Desired, HostRules, LocalPorts, MacAddr, Masquerade, PortId, SecondaryInterfaces, Sleeve,
-    SpoofCheck,
+    SpoofCheck, SubnetRoutes,
 };
 use weft_ipam::arbiter::Lease;
 
@@ -281,7 +281,12 @@ impl Containers {
     }
 
     /// Returns the firewall rules for this host.
-    pub(crate) fn firewall(&self, others: &SecondaryInterfaces, vips: DesiredVips) -> HostRules {
+    pub(crate) fn firewall(
+        &self,
+        others: &SecondaryInterfaces,
+        vips: DesiredVips,
+        subnets: SubnetRoutes,
+    ) -> HostRules {
         let settings = &self.settings;
         let spoof_checks = self.iter().filter(|attachment| attachment.spoof_check).filter_map(|attachment| {
             let spoof_check = SpoofCheck { mac: attachment.mac, addresses: self.all_addresses(attachment) };
@@ -293,13 +298,14 @@ impl Containers {
         let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
         let local_ports =
             LocalPorts { name_server: name_server.map(Ipv4Net::addr), limits: settings.kernel.limits };
-        let (masquerade, masquerade6) = self.masquerades();
+        let (masquerade, masquerade6) = self.masquerades(!subnets.routes.is_empty());
         HostRules {
             other_ingress: others.ingress.clone(),
             other_addresses: others.addresses(),
             masquerade,
             masquerade6,
             nat: self.nat(),
+            subnets,
             vips,
             local_ports: Some(local_ports),
             spoof_checks: spoof_checks.collect(),
@@ -317,7 +323,7 @@ impl Containers {
     }
 
     /// Returns the masquerade rules for IPv4 and for IPv6.
-    fn masquerades(&self) -> (Option<Masquerade>, Option<Masquerade>) {
+    fn masquerades(&self, has_subnet_routes: bool) -> (Option<Masquerade>, Option<Masquerade>) {
         let exposed = self.host.exposed.first();
         // In an encrypted cluster, always masquerade host-to-pod connections to the host's bridge address, so that
         // replies return through the encrypted overlay.
@@ -337,6 +343,7 @@ impl Containers {
                 range,
                 earlier: networks.filter(is_earlier).map(|net| net.trunc()).collect(),
                 outward: self.host.outward,
+                has_subnet_routes,
                 here: here.filter(|address| range.contains(address)).collect(),
             }
         };

@@ -505,6 +505,7 @@ impl Parts {
             dns: config.dns,
             reserved: settings::reserved_ports(config),
             limits: config.limits,
+            routed_subnets: config.routed_subnets.clone(),
             host_boot: host::boot_id(),
         };
         let (mut node, identity) = saved::restore(config, kernel, resources, store, loaded).await?;

@@ -10,6 +10,7 @@ use weft_gossip::{ClusterEntry, EntryChange, Membership, PeerName};
 use crate::containers::entries::Reservation;
 use crate::peers::network::Network;
 use crate::policy::entries::PolicySet;
+use crate::routes::entries::RouteApproval;
 use crate::vip::entries::{Egress, Published};
 
 /// The most conflicts that `weft status` describes. The log has all.
@@ -26,6 +27,8 @@ pub fn name(entry: &ClusterEntry) -> String {
         format!("publish/{at}/{}", protocol.name().to_lowercase())
     } else if let Some((name, is_ipv6)) = entry.id::<Egress>() {
         format!("egress/{}/{}", name.escape_debug(), if is_ipv6 { "ipv6" } else { "ipv4" })
+    } else if let Some((peer, (address, length))) = entry.id::<RouteApproval>() {
+        format!("route/{address}/{length}/{peer}")
     } else if let Some(address) = entry.id::<Reservation>() {
         format!("static-ip/{address}")
     } else if let Some((router, membership)) = entry.read::<Membership>() {

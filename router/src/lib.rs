@@ -42,6 +42,7 @@ pub mod node;
 pub mod peers;
 pub mod policy;
 pub mod reconcile;
+pub mod routes;
 pub mod status;
 pub mod store;
 pub mod vip;

@@ -333,6 +333,7 @@ impl Node {
         if self.local.policies.set_others(others) {
             self.updates.postpone_policies();
             self.local.vips.containers_changed();
+            self.local.routes.inputs_changed();
         }
     }
 
@@ -417,6 +418,7 @@ impl Node {
         for (call, _) in std::mem::take(&mut self.waiting) {
             self.attempt(call, now);
         }
+        self.local.advance_routes(&mut self.peers, &mut self.outputs, now);
         let allocator_advanced = self.peers.addresses.advance(&self.peers.network, now);
         self.propagate_local_changes(now);
         let vips_changed = self.local.advance_vips(&mut self.peers, &mut self.outputs, now);
@@ -449,6 +451,7 @@ impl Node {
         self.local.follow_leases(changes, &mut self.peers, now);
         let mesh = &self.peers.network.mesh;
         self.local.vips.peers_changed(changes.peers.iter().copied(), mesh);
+        self.local.routes.peers_changed(&changes.peers, &self.peers.network, now);
         if changes.cluster_entries {
             self.local.reload_cluster_entries(changes, &mut self.peers, now);
         }
@@ -464,7 +467,7 @@ impl Node {
 
     /// Propagates changes of addresses and containers to the state file, the kernel, the policies and our record.
     fn propagate_local_changes(&mut self, now: Instant) {
-        let LocalHost { containers, policies, vips, .. } = &mut self.local;
+        let LocalHost { containers, policies, vips, routes, .. } = &mut self.local;
         let ipam = self.peers.addresses.allocator.as_mut().map(Allocator::take_changes).unwrap_or_default();
         containers.update_leases(ipam.must_save, &mut self.peers, now);
         let changes = containers.take_changes();
@@ -473,6 +476,7 @@ impl Node {
         if changes.any {
             self.updates.change_host();
             policies.containers_changed();
+            routes.inputs_changed();
         }
         if changes.any || changes.serving {
             vips.host_changed();

@@ -25,6 +25,7 @@ use crate::peers::addresses::CLONE_REASON;
 use crate::peers::network::{Network, status};
 use crate::policy::{Denials, PolicyEngine};
 use crate::reconcile::UpdateTracker;
+use crate::routes::Routes;
 use crate::vip::{PlanContext, VipController};
 use counters::Observations;
 use drops::ByContainer;
@@ -40,6 +41,7 @@ pub(crate) struct Overview<'a> {
     pub(crate) policies: &'a PolicyEngine,
     pub(crate) denials: &'a Denials,
     pub(crate) vips: &'a VipController,
+    pub(crate) routes: &'a Routes,
     pub(crate) updates: &'a UpdateTracker,
     pub(crate) observed: &'a Observations,
     /// Whether the last write of the state has failed.
@@ -78,6 +80,7 @@ impl Overview<'_> {
             published: self.vips.published(self.network),
             cluster_id: self.network.mesh.cluster_id().map(|id| id.to_string()),
             egress: self.vips.egress(self.network),
+            routes: self.routes.list(self.network),
             policies: self.policies.status(self.network),
             problems: Diagnosis::new(self.health(), &self.settings.nickname).problems,
         }

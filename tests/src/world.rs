@@ -50,6 +50,7 @@ mod scenario;
 mod secrecy;
 mod sites;
 mod traffic;
+mod unlike;
 mod wan;
 mod workload;
 

@@ -8,10 +8,13 @@ use regex::Regex;
 /// The top-level modules of each crate that is divided by feature, lowest first. A module may import only those before
 /// it.
 const LAYERS: [(&str, &str); 2] = [
-    ("router/src", "io config api reconcile peers containers policy vip entries status store node daemon"),
+    (
+        "router/src",
+        "io config api reconcile peers containers policy vip routes entries status store node daemon",
+    ),
     (
         "fastpath/src",
-        "MacAddr error problem checksum uplink names io drops vxlan link native nat vip policy firewall host kernel",
+        "MacAddr error problem checksum uplink names io drops vxlan link native nat vip subnets policy firewall host kernel",
     ),
 ];
 

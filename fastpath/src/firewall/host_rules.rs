@@ -19,6 +19,7 @@ use weft_nftables::{Family, ForeignChain, Table, TableChange, TableId};
 use crate::MacAddr;
 use crate::names::{BridgeName, table_name};
 use crate::nat::Nat;
+use crate::subnets::SubnetRoutes;
 use crate::vip::DesiredVips;
 
 mod anti_spoofing;
@@ -51,6 +52,8 @@ pub struct HostRules {
     pub nat: Nat,
     /// The desired state of virtual IPs.
     pub vips: DesiredVips,
+    /// The routes to the subnets that hosts announce.
+    pub subnets: SubnetRoutes,
     /// The rate limits for local ports. Also enables the rules that stop containers from using the MAC address of a
     /// VXLAN device. Set this to `None` if the kernel lacks the module `nft_limit`; otherwise the kernel rejects the
     /// whole table, including the anti-spoofing rules.

@@ -17,6 +17,7 @@ use crate::names::BridgeName;
 use crate::nat;
 use crate::policy::{self, Enforcement, Grant, permits, secondary};
 use crate::problem::Component;
+use crate::subnets;
 use crate::vip::{egress, ingress};
 use crate::vxlan::filter::{self, Filter};
 
@@ -106,6 +107,9 @@ fn tables_of_host_rules<'a>(
         }),
         table(Component::VipRules, egress::table_id(bridge), |found| {
             egress::plan(&rules.vips, bridge, found)
+        }),
+        table(Component::SubnetRules, subnets::table_id(bridge), |found| {
+            rules.subnets.plan(&rules.vips, bridge, found)
         }),
         table(Component::PortRules, host_rules::ports_table_id(bridge), |found| {
             rules.plan_ports(bridge, found)

@@ -87,7 +87,8 @@ pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
         settings.push(Setting::reported(ipv4("all", "rp_filter"), good, harm));
     }
     if needs.has_egress {
-        let harm = "Docker containers get no replies while another host owns their `weft egress` VIP";
+        let harm = "packets from other hosts' routed subnets are dropped, and Docker containers get no replies while another \
+                    host owns their `weft egress` VIP";
         settings.push(Setting::reported(ipv4("all", "rp_filter"), &[2, 0], harm));
     }
     if needs.addresses.iter().any(|address| address.addr().is_ipv6()) {

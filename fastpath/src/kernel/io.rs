@@ -31,6 +31,8 @@ use crate::link::{Flag, Link, Owner};
 use crate::names::{BridgeName, PortId, Role};
 use crate::native::io::NativePath;
 use crate::policy::io::InterfaceDiscovery;
+use crate::subnets::SubnetRoutes;
+use crate::subnets::io::RouteKeeper;
 use crate::uplink::{Underlay, UplinkPort};
 use crate::vip::DesiredVips;
 use crate::vip::io::VipKeeper;
@@ -50,6 +52,8 @@ pub struct Fastpath {
     pub native: NativePath,
     /// VIPs, and the routes to their owners.
     pub vips: VipKeeper,
+    /// The routes to the hosts that announce subnets.
+    pub subnets: RouteKeeper,
     /// Discovers the secondary interfaces of containers.
     pub discovery: InterfaceDiscovery,
     /// The host prerequisites: sysctls, routes and table capacity.
@@ -92,6 +96,7 @@ impl Fastpath {
             firewall: Firewall::open(bridge.clone()),
             native: NativePath::open(bridge.clone(), kernel.clone()),
             vips: VipKeeper::new(bridge.clone(), kernel.clone()),
+            subnets: RouteKeeper::new(bridge.clone(), kernel.clone()),
             prerequisites: Prerequisites::new(bridge.clone(), kernel.clone()),
             kernel,
             bridge,
@@ -106,6 +111,7 @@ impl Fastpath {
     pub fn move_to_this_runtime(&mut self) -> Result<(), Error> {
         self.kernel = Kernel::open()?;
         self.vips.kernel = self.kernel.clone();
+        self.subnets.kernel = self.kernel.clone();
         self.entries.kernel = self.kernel.clone();
         Ok(())
     }
@@ -323,6 +329,7 @@ impl Fastpath {
     pub async fn teardown(&mut self) -> Teardown {
         let mut done = Teardown::default();
         done.errors.extend(self.vips.converge(&DesiredVips::default()).await.err());
+        done.errors.extend(self.subnets.converge(&SubnetRoutes::default()).await.err());
         match self.native.remove() {
             Ok(true) => done.removed.push(self.native.table_id().to_string()),
             Ok(false) => {}

@@ -41,7 +41,7 @@ use weft_nftables::{
 use super::ingress::name_for;
 use super::{DesiredVips, Egress};
 use crate::MacAddr;
-use crate::names::{BRIDGE_BITS, BridgeName, GROUP, marks_of, stable_hash, table_name};
+use crate::names::{BRIDGE_BITS, BridgeName, GROUP, marks_of, route_marks_of, stable_hash, table_name};
 use crate::nat::rules::is_ours;
 
 const WHAT: &str = "VIP egress";
@@ -95,7 +95,9 @@ fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
         ));
         postrouting.extend(translations(mark, address, egress));
         if egress.takes_others {
-            let unmarked = [marks(), vec![Expression::IsNot(ours.into())]].concat();
+            let lacks =
+                |prefix: u32| [marks(), vec![Expression::IsNot(prefix.to_ne_bytes().into())]].concat();
+            let unmarked = [lacks(marks_of(bridge)), lacks(route_marks_of(bridge))].concat();
             let stranger =
                 [from_another_host(), unmarked, version.only(), inside(version.source(), egress.range)];
             forward.push(drop("from an unknown remote container", stranger.concat()));
@@ -105,7 +107,22 @@ fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     }
     forward.dedup();
     let unmark = rule("clear the mark after routing", [marks(), vec![is(&ours)], set_mark(0)].concat());
-    let redirects = REDIRECTS.map(|(protocol, kind)| {
+    let chains = [
+        ("prerouting", Hook::Prerouting.filter(AFTER_DNAT, prerouting)),
+        ("forward", Hook::Forward.filter(0, forward)),
+        ("output", Hook::Output.filter(0, suppress_redirects())),
+        ("postrouting", Hook::Postrouting.nat(BEFORE_MASQUERADE, postrouting)),
+        ("unmark", Hook::Postrouting.filter(AFTER_MASQUERADE, vec![unmark])),
+    ];
+    table.chains.extend(chains.map(|(name, chain)| (name.to_owned(), chain)));
+    let bridges = vips.other_bridges.iter().cloned().map(Element::Interface);
+    table.sets.insert(BRIDGES.to_owned(), Set::new(Key::Interface, bridges.collect()));
+    table
+}
+
+/// Returns the rules that drop the ICMP redirects of this host to containers.
+pub(crate) fn suppress_redirects() -> Vec<Rule> {
+    let rules = REDIRECTS.map(|(protocol, kind)| {
         suppress(
             "ICMP redirect",
             [
@@ -116,17 +133,11 @@ fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
             .concat(),
         )
     });
-    let chains = [
-        ("prerouting", Hook::Prerouting.filter(AFTER_DNAT, prerouting)),
-        ("forward", Hook::Forward.filter(0, forward)),
-        ("output", Hook::Output.filter(0, redirects.into())),
-        ("postrouting", Hook::Postrouting.nat(BEFORE_MASQUERADE, postrouting)),
-        ("unmark", Hook::Postrouting.filter(AFTER_MASQUERADE, vec![unmark])),
-    ];
-    table.chains.extend(chains.map(|(name, chain)| (name.to_owned(), chain)));
-    let bridges = vips.other_bridges.iter().cloned().map(Element::Interface);
-    table.sets.insert(BRIDGES.to_owned(), Set::new(Key::Interface, bridges.collect()));
-    table
+    rules.into()
+}
+
+pub(crate) fn is_not_unicast() -> Vec<Expression> {
+    vec![Expression::DestinationType, Expression::IsNot(UNICAST.to_ne_bytes().into())]
 }
 
 /// Returns the rules that exempt replies, DNATed connections and local, broadcast or multicast packets from VIP egress.
@@ -137,10 +148,7 @@ fn not_outward() -> Vec<Rule> {
         accept("not from a container", [is_not_ours(Meta::GroupIn), by_a_nic].concat()),
         accept("reply", vec![Expression::Ct(CtKey::Direction), is(&[1])]),
         accept("to a service or a published port", is_dnat()),
-        accept(
-            "local, broadcast or multicast",
-            vec![Expression::DestinationType, Expression::IsNot(UNICAST.to_ne_bytes().into())],
-        ),
+        accept("local, broadcast or multicast", is_not_unicast()),
     ]
 }
 
@@ -174,6 +182,6 @@ pub(crate) fn is_not_ours(group: Meta) -> Vec<Expression> {
     vec![Expression::Meta(group), Expression::IsNot(GROUP.to_ne_bytes().into())]
 }
 
-fn set_mark(mark: u32) -> Vec<Expression> {
+pub(crate) fn set_mark(mark: u32) -> Vec<Expression> {
     vec![Expression::Value(mark.to_ne_bytes().into()), Expression::SetMark]
 }

@@ -1,6 +1,6 @@
 //! Reads the host's NICs, and reconciles the VIP addresses on them and the routes to the VIPs' owners.
 
-mod routes;
+pub(crate) mod routes;
 mod sockets;
 
 use std::collections::BTreeMap;
@@ -116,7 +116,9 @@ impl VipKeeper {
                 );
             }
         }
-        results.push(routes::converge(&self.kernel, &self.bridge, vips).await);
+        let marked = super::egress::marked(vips, &self.bridge).into_iter();
+        let owners = Vec::from_iter(marked.map(|(mark, (address, egress))| (mark, address, egress.owner)));
+        results.push(routes::converge(&self.kernel, &self.bridge, marks_of(&self.bridge), &owners).await);
         // Enable IPv6 forwarding per interface. Enabling it globally would drop routes from router advertisements.
         for interface in vips.forwarding6.iter().filter(|_| !forwards6()) {
             let path = format!("net/ipv6/conf/{interface}/force_forwarding");

@@ -113,7 +113,7 @@ impl Connector {
         self.discovery && !dial_targets.is_empty()
     }
 
-    /// Registers an address at which an earlier run has seen a gateway of another site.
+    /// Registers an address at which a gateway of another site was seen.
     pub(crate) fn recall(&mut self, gateway: PeerName, address: SocketAddr, now: Instant) {
         if self.discovery && self.introduction().location().1.is_some() {
             self.dialer.learn(gateway, &[Target::quic(address)], false, &mut self.entropy, now);

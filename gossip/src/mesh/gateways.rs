@@ -15,8 +15,8 @@ impl Mesh {
         self.connections.connector.dialer.gateways().collect()
     }
 
-    /// Dials the [`Self::gateway_addresses`] of the previous run. Does nothing without discovery, or on a router that is
-    /// no gateway.
+    /// Adds addresses at which to dial gateways, such as the [`Self::gateway_addresses`] of the previous run. Does
+    /// nothing without discovery, or on a router that is no gateway.
     pub fn recall_gateways(&mut self, addresses: &[(PeerName, SocketAddr)], now: Instant) {
         for (gateway, address) in addresses.iter().rev() {
             self.connections.connector.recall(*gateway, *address, now);

@@ -34,6 +34,15 @@ pub struct Egress {
     pub host: Option<String>,
 }
 
+/// A route to a subnet of machines without a router.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Route {
+    /// The subnet, as `ADDRESS/LENGTH`.
+    pub subnet: String,
+    /// The nickname of the nearest host that announces it.
+    pub host: String,
+}
+
 /// The VIPs requested through Kubernetes objects, as seen by one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vips {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use serde::{Deserialize, Serialize};
 use weft_policy::ContainerLabels;
 
-use crate::{Egress, PodName, PolicyStatus, Problem, Published};
+use crate::{Egress, PodName, PolicyStatus, Problem, Published, Route};
 
 /// The status of a router and what it knows about the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -55,6 +55,9 @@ pub struct Status {
     /// The egress VIPs.
     #[serde(default)]
     pub egress: Vec<Egress>,
+    /// The routed subnets that this host has a route to.
+    #[serde(default)]
+    pub routes: Vec<Route>,
     /// How far the network policies are in force.
     #[serde(default)]
     pub policies: PolicyStatus,

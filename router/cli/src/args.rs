@@ -9,7 +9,7 @@ use clap::{Arg, Args as Group, Parser, Subcommand, ValueEnum};
 use weft_gossip::Target;
 
 use super::value::{AddressArgument, ContainerName, ExternalAddress, Id, Label, Subnet, Timeout};
-pub(super) use cluster::{Egress, EntriesCommand, PolicyCommand, Publish, Renew, Signing};
+pub(super) use cluster::{Egress, EntriesCommand, PolicyCommand, Publish, Renew, Route, Signing};
 pub(super) use launch::{Launch, RouterFlags};
 use weft_router::config::{InterfaceName, Nickname};
 
@@ -170,6 +170,8 @@ pub(super) enum Command {
     Publish(Publish),
     /// Give containers a fixed egress IP (SNAT), with failover
     Egress(Egress),
+    /// List the routed subnets, or approve one with the CA key
+    Route(Route),
     /// Install or remove the CNI plugin on this host
     #[command(subcommand)]
     Cni(CniCommand),

@@ -40,6 +40,7 @@ mod problems;
 mod reference;
 mod report;
 mod reset;
+mod route;
 mod secret;
 mod setup;
 mod status;
@@ -253,6 +254,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
         args::Command::Policy(command) => policy::run(&mut context, command),
         args::Command::Publish(publish) => vip::publish(&mut context, publish),
         args::Command::Egress(egress) => vip::egress(&mut context, egress),
+        args::Command::Route(route) => route::run(&mut context, &route),
         args::Command::Found { force } => {
             let response = context.call(&Request::Found { force })?;
             context.show(response)

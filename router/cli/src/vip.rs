@@ -114,7 +114,11 @@ fn owner_text(host: Option<String>) -> String {
     )
 }
 
-fn list(context: &mut Context<'_>, json: &serde_json::Value, text: &str) -> Result<ExitCode, CliError> {
+pub(super) fn list(
+    context: &mut Context<'_>,
+    json: &serde_json::Value,
+    text: &str,
+) -> Result<ExitCode, CliError> {
     if context.json { context.output.json(json) } else { context.output.text(text) }?;
     Ok(ExitCode::Done)
 }

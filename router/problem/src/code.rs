@@ -210,6 +210,11 @@ codes! {
     /// A container has an egress VIP, but no default route that leads to it.
     EgressWithoutRoute = "egress-without-route" [commands],
 
+    // Routed subnets.
+    /// A host announces a subnet that this router does not route to it, because of what it covers, or because the CA
+    /// has not approved it.
+    RouteRefused = "route-refused" [],
+
     // Test packets.
     /// A temporary container cannot reach this host, another local container, the DNS server or an external address.
     TestPacketsLost = "test-packets-lost" [doctor],

@@ -32,4 +32,6 @@ pub enum Kind {
     Software = 27,
     Registration = 32,
     ContainerMtu = 38,
+    RoutedSubnet = 39,
+    RouteApproval = 40,
 }

@@ -29,6 +29,8 @@ pub struct KernelConfig {
     pub reserved: Reserved,
     /// How much each container may send.
     pub limits: PortLimits,
+    /// The subnets that this host announces.
+    pub routed_subnets: Vec<IpNet>,
     /// The host's boot ID; `None` if it cannot be read.
     pub host_boot: Option<String>,
 }

@@ -24,6 +24,7 @@ pub fn idle_metrics(config: &Config) -> anyhow::Result<String> {
         dns: config.dns,
         reserved: reserved_ports(config),
         limits: weft_fastpath::PortLimits::default(),
+        routed_subnets: Vec::new(),
         host_boot: None,
     };
     let (state, now) = (State::default(), clock::now());

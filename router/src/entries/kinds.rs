@@ -20,6 +20,7 @@ use crate::peers::entries::{
 };
 use crate::peers::network::Network;
 use crate::policy::entries::{Denied, PolicySet, PolicyState};
+use crate::routes::entries::{RouteApproval, RoutedSubnet};
 use crate::vip::election::Candidate;
 use crate::vip::entries::{Egress, EgressUsers, Inquiry, Published};
 
@@ -60,6 +61,8 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::Software => entry.reencode::<Software>(),
         Kind::Registration => entry.reencode::<Registered>(),
         Kind::ContainerMtu => entry.reencode::<ContainerMtu>(),
+        Kind::RoutedSubnet => entry.reencode::<RoutedSubnet>(),
+        Kind::RouteApproval => entry.reencode::<RouteApproval>(),
     })
 }
 

@@ -15,6 +15,7 @@ use crate::peers::network::joining;
 use crate::peers::network::refusals::explain_entry_error;
 use crate::policy::entries::PolicySet;
 use crate::reconcile::Pending;
+use crate::routes::entries::RouteApproval;
 use crate::vip::entries::{Egress, Published};
 
 /// How long a router without a cluster dials its targets before a signature founds one.
@@ -43,7 +44,7 @@ impl Calls<'_> {
             } else if let Some(((name, _), egress)) = entry.read::<Egress>() {
                 let egress = egress.into_result().map_err(|_| unreadable())?;
                 lines.extend(self.check_vip(egress.map(|Egress(address)| (address, name)))?);
-            } else {
+            } else if entry.id::<RouteApproval>().is_none() {
                 return Err(unreadable().into());
             }
         }

@@ -24,6 +24,7 @@ use crate::peers::addresses::Addresses;
 use crate::peers::network::{ClusterChanges, Network};
 use crate::policy::{Denials, DnsClients, PolicyEngine, PolicyStart, Workloads};
 use crate::reconcile::{DesiredHost, UpdateTracker};
+use crate::routes::Routes;
 use crate::status::counters::Observations;
 use crate::status::{Overview, drops};
 use crate::store::State;
@@ -51,6 +52,8 @@ pub(super) struct LocalHost {
     pub(super) denials: Denials,
     /// The VIPs for ingress and egress.
     pub(super) vips: VipController,
+    /// The routes to the subnets that hosts announce.
+    pub(super) routes: Routes,
 }
 
 impl LocalHost {
@@ -63,12 +66,14 @@ impl LocalHost {
         peers: &mut Peers,
         now: Instant,
     ) -> Self {
+        let routes = Routes::new(Arc::clone(&settings), &mut peers.network, now);
         let (mesh, addresses) = (&peers.network.mesh, &mut peers.addresses);
         let shared = || Arc::clone(&settings);
         Self {
             policies: PolicyEngine::new(state.policies, mesh, policies, seed),
             dns_clients: DnsClients::default(),
             denials: Denials::default(),
+            routes,
             docker: DockerPlugin::new(now),
             vips: VipController::new(shared(), state.vips, mesh),
             reservations: Reservations::new(settings.range, mesh, addresses, now),
@@ -96,6 +101,9 @@ impl LocalHost {
         self.check_policies_known(&request, now - call.since, peers, now)?;
         if self.vips.has_egress_for(&request.attachment) {
             self.become_gateway(&mut peers.addresses, outputs, now)?;
+        }
+        if !self.routes.plan().routes.is_empty() && request.attachment.pod.is_none() {
+            self.get_bridge_address(&mut peers.addresses, outputs, now)?;
         }
         match self.pod_with_fixed_address(&request) {
             Some(pod) => self.add_at_fixed_address(call, &pod, request, peers, now),
@@ -183,6 +191,36 @@ impl LocalHost {
         Ok(())
     }
 
+    /// Gives the host a bridge address, unless it has one, and its containers a default route. They get no external
+    /// access.
+    fn get_bridge_address(
+        &mut self,
+        addresses: &mut Addresses,
+        outputs: &mut VecDeque<Output>,
+        now: Instant,
+    ) -> Result<(), Failure> {
+        if !self.containers.host().exposed.is_empty() || self.settings.range.is_none() {
+            return Ok(());
+        }
+        self.containers.edit_host(|host| host.get_address_in_range(addresses, &self.settings, now))?;
+        for attachment in self.containers.connected().filter(|attachment| attachment.lacks_default_route()) {
+            outputs.push_back(self.attach_again(attachment));
+        }
+        Ok(())
+    }
+
+    /// Gives the host the bridge address that subnet routes need: as the next hop of other hosts, or of its containers.
+    pub(super) fn advance_routes(&mut self, peers: &mut Peers, outputs: &mut VecDeque<Output>, now: Instant) {
+        let has_users = !self.routes.plan().routes.is_empty() && self.containers.iter().next().is_some();
+        // An allocation would make a router that is still alone found a cluster of its own.
+        let mesh = &peers.network.mesh;
+        let may_allocate = || mesh.cluster_id().is_some() || mesh.records().next().is_some();
+        if (has_users || self.routes.is_announcer()) && may_allocate() && !peers.network.is_catching_up() {
+            // If no address is free locally, the allocator requests space from a peer, and a later pass tries again.
+            let _ = self.get_bridge_address(&mut peers.addresses, outputs, now);
+        }
+    }
+
     /// Returns the output that attaches a container again, which updates its default route.
     pub(super) fn attach_again(&self, attachment: &Attachment) -> Output {
         Output::AttachAgain(Box::new(attachment.shown(&self.settings)))
@@ -222,6 +260,7 @@ impl LocalHost {
         }
         let mesh = &peers.network.mesh;
         self.reservations.read(mesh, &mut peers.addresses, now);
+        self.routes.inputs_changed();
         self.vips.set_config(self.vips.kubernetes().clone(), mesh);
         self.policies.cluster_entries_changed(mesh.cluster_entries());
     }
@@ -264,6 +303,7 @@ impl LocalHost {
     ) {
         if !changed.is_empty() {
             self.vips.containers_changed();
+            self.routes.inputs_changed();
         }
         if changed.contains(&self.settings.me) {
             self.dns_clients.containers_changed();
@@ -286,7 +326,9 @@ impl LocalHost {
     /// update.
     pub(super) fn update_rules(&mut self, network: &Network) -> bool {
         let (containers, names, others) = (&self.containers, &self.names, self.policies.other_interfaces());
-        let vips_have_changed = self.vips.update_plan(&PlanContext { network, containers, names, others });
+        let context = PlanContext { network, containers, names, others };
+        let routes_have_changed = self.routes.update_plan(&context);
+        let vips_have_changed = self.vips.update_plan(&context);
         if vips_have_changed {
             self.policies.set_exemptions(&self.vips.plan().exemptions);
         }
@@ -296,18 +338,22 @@ impl LocalHost {
                 .update(&self.settings.kernel.bridge, &Workloads::new(containers, names, &self.settings));
             self.containers.set_closed(self.policies.resolved().closed_ports());
         }
-        vips_have_changed || policies_have_changed
+        routes_have_changed || vips_have_changed || policies_have_changed
     }
 
     /// Returns the desired links and firewall of this host.
     pub(super) fn desired(&self) -> DesiredHost {
         let Self { containers, policies, vips, .. } = self;
-        let rules = containers.firewall(policies.other_interfaces(), vips.plan().kernel.clone());
+        let rules = containers.firewall(
+            policies.other_interfaces(),
+            vips.plan().kernel.clone(),
+            self.routes.plan().clone(),
+        );
         let (enforcement, policy_hash) = (policies.enforcement(), policies.known_hash());
         let links = Desired {
             // Policies see the packets between containers only if the bridge passes them to the firewall.
             netfilter: !enforcement.is_empty(),
-            has_egress: vips.plan().has_egress_users,
+            has_egress: vips.plan().has_egress_users || !rules.subnets.announcers.is_empty(),
             routes_loopback: rules.nat.uses_loopback(),
             ..containers.desired_links()
         };
@@ -338,6 +384,7 @@ impl LocalHost {
             allocator,
             containers,
             docker: &self.docker,
+            routes: &self.routes,
             names,
             policies,
             denials,

@@ -126,6 +126,7 @@ impl Bench {
                 dns: true,
                 reserved: weft_fastpath::nat::Reserved::default(),
                 limits: weft_fastpath::PortLimits::default(),
+                routed_subnets: Vec::new(),
                 host_boot: None,
             },
             version: "test".into(),

@@ -229,6 +229,10 @@ impl Network {
     fn established(&mut self, peer: PeerName, connected: Connected, outbound: bool, now: Instant) {
         tracing::info!(%peer, nickname = self.nickname(peer), remote = %connected.remote, "session established");
         if connected.transport() == TransportKind::Quic {
+            // A QUIC session may have migrated to this address.
+            let port = self.mesh.record(peer).and_then(|record| record.gateway);
+            let seen = port.map(|port| (peer, SocketAddr::new(connected.remote.ip().to_canonical(), port)));
+            self.mesh.recall_gateways(seen.as_slice(), now);
             let gateways = self.mesh.gateway_addresses();
             self.cluster_changes.gateways |= gateways != self.gateways;
             self.gateways = gateways;

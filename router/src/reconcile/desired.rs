@@ -125,7 +125,7 @@ pub struct Changed {
     pub other_firewalls: bool,
     /// Whether all interfaces, addresses and FDB entries must be compared with the kernel.
     pub links: bool,
-    /// Whether VIPs or the routes to their owners may differ.
+    /// Whether VIPs, or the routes to their owners or to the announcers of subnets, may differ.
     pub vips: bool,
     /// Whether routes that affect containers may have changed.
     pub routes: bool,
@@ -187,6 +187,7 @@ impl DesiredKernel {
         changed.tables |= before.rules != after.rules || before.enforcement != after.enforcement;
         changed.tables |= before.policy_hash != after.policy_hash;
         changed.vips |= before.rules.vips != after.rules.vips;
+        changed.vips |= before.rules.subnets.announcers != after.rules.subnets.announcers;
         changed.links |= before.needs_other_bridge(after);
         changed.settings |= Needs::of(&before.host, &before.links, &before.rules) != self.needs();
         let is_reconnected = |(id, port): (&PortId, &ContainerPort)| {
@@ -367,6 +368,7 @@ impl DesiredKernel {
         filter.destination = listen;
         let Desired { bridge, ranges, addresses, .. } = &self.local.links;
         filter.inbound = Inbound::new(bridge, ranges, addresses, &self.routed_subnets);
+        filter.inbound.has_subnet_clients = !self.local.rules.subnets.clients.is_empty();
         filter.vxlan_port = filter.vxlan_port.filter(|_| vni.is_some());
         filter
     }

@@ -60,6 +60,7 @@ impl Overview<'_> {
             self.network,
         ));
         lines.extend(self.vips.findings(&self.vip_context()));
+        lines.extend(self.routes.problems(self.network).into_iter().map(Finding::from));
         lines.extend(network::doctor::lines(self.network, self.electorate(), self.now));
         lines
     }

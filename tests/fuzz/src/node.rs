@@ -88,6 +88,7 @@ fn config() -> NodeConfig {
             dns: true,
             reserved: weft_fastpath::nat::Reserved::default(),
             limits: weft_fastpath::PortLimits::default(),
+            routed_subnets: Vec::new(),
             host_boot: None,
         },
         version: "fuzzed".into(),

@@ -11,6 +11,7 @@ use weft_router::config::Ipv6Addresses;
 use super::events::HostId;
 use super::router::Launch;
 use super::sites::Sites;
+use super::unlike::Unlike;
 
 const CONTAINER_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x32, 0, 0, 0, 0, 0, 0);
 
@@ -23,6 +24,7 @@ pub(super) struct Features {
     pub(super) has_ca: bool,
     pub(super) native_routing: bool,
     pub(super) container_ipv6: bool,
+    pub(super) unlike: Unlike,
 }
 
 impl Features {
@@ -34,6 +36,7 @@ impl Features {
             has_ca: rng.random_ratio(1, 4),
             native_routing: rng.random(),
             container_ipv6: rng.random_ratio(1, 3),
+            unlike: Unlike::default(),
         }
     }
 

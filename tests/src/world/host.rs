@@ -285,7 +285,8 @@ impl Host {
                 self.control(|node, time| node.leave(time));
                 self.effects.push_back(Effect::Left);
             }
-            Output::Inspect(..) | Output::Listen(_) | Output::Frame(..) | Output::AttachAgain(_) => self
+            Output::AttachAgain(_) => {} // the routes inside containers are not simulated
+            Output::Inspect(..) | Output::Listen(_) | Output::Frame(..) => self
                 .effects
                 .push_back(Effect::Broken("an output that the simulation never requests".to_owned())),
         }

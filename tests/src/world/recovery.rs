@@ -103,7 +103,7 @@ impl World {
             return Some(format!("{} has ended and is still attached to host{host}", entry.key.id));
         }
         let leases = state.ipam.as_ref().map_or(0, |ipam| ipam.leases.len());
-        (leases != state.attachments.len())
+        (leases != state.attachments.len() + state.host.exposed.len())
             .then(|| format!("host{host} holds {leases} addresses for {} links", state.attachments.len()))
     }
 

@@ -58,7 +58,7 @@ pub(super) struct Launch {
 }
 
 impl Launch {
-    /// The containers' MTU.
+    /// The largest container MTU that the links allow.
     pub(super) fn mtu(&self) -> usize {
         INTERFACE_MTU - if self.ipv6 { VXLAN_IPV6 } else { VXLAN_IPV4 }
     }
@@ -136,7 +136,7 @@ impl Router {
             ports: Ports::default(),
             listen: None,
             vni: launch.fastpath.then_some(VNI),
-            routed_subnets: Vec::new(),
+            routed_subnets: launch.features.unlike.subnets.clone(),
             local,
             remotes,
             inherited: Fdb::default(),
@@ -171,7 +171,7 @@ fn node_config(
     seed: u64,
 ) -> NodeConfig {
     let ports = Ports::default();
-    let mtu = u16::try_from(launch.mtu()).unwrap_or(u16::MAX);
+    let mtu = u16::try_from(launch.mtu() - launch.features.unlike.mtu_deficit).unwrap_or(u16::MAX);
     let mesh = MeshConfig {
         identity: identity.clone(),
         cluster_id: state.launch.cluster_id,
@@ -215,6 +215,7 @@ fn node_config(
             dns: true,
             reserved: weft_fastpath::nat::Reserved::default(),
             limits: weft_fastpath::PortLimits::default(),
+            routed_subnets: launch.features.unlike.subnets.clone(),
             host_boot: None,
         },
         version: "simulated".to_owned(),

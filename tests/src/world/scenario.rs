@@ -17,6 +17,7 @@ use super::paths::{Paths, Traffic, pairs};
 use super::policies::Policies;
 use super::recovery::ANSWER_TIMEOUT;
 use super::router::Launch;
+use super::unlike::Unlike;
 use super::workload::Operation;
 
 /// The time to converge after the last fault. A peer that has long been unreachable is dialled only once a minute.
@@ -134,6 +135,8 @@ fn live(world: &mut World) -> Result<Duration, String> {
         return Err(format!("without any fault, {lost:?} was not answered, which was sent after {sent:?}"));
     }
     world.check_datapaths()?;
+    world.check_mtus()?;
+    world.check_routes()?;
     Ok(recovered)
 }
 
@@ -151,10 +154,15 @@ fn draw(seed: u64, shape: Shape) -> (World, String) {
     let launch = draw_launch(seed, hosts, shape.sites, &mut rng);
     let paths = Paths::new(hosts, Duration::from_micros(50)..=farthest, rng.random());
     let without_vxlan = rng.random_ratio(1, 4).then(|| rng.random_range(0..hosts)).filter(|_| launch.sleeve);
+    // A generator of its own, so that the other draws of a seed do not depend on these.
+    let mut unlike = StdRng::seed_from_u64(!seed);
+    let has_mtus = unlike.random();
+    let has_subnets = unlike.random_ratio(1, 3);
     let zero = epoch();
     let host = |host: HostId| {
         let mut launch = launch.clone();
         launch.features = launch.features.of(host, &mut rng);
+        launch.features.unlike = Unlike::draw(has_mtus, has_subnets, &mut unlike);
         launch.has_vxlan = without_vxlan != Some(host);
         launch.peers.retain(|peer| *peer != host);
         let clock = zero + Duration::from_secs(1_000) * u32::try_from(host).unwrap_or_default();

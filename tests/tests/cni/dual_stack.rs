@@ -73,9 +73,9 @@ fn a_pod_reaches_external_hosts_masqueraded_once_its_host_forwards() -> Result<(
     scenario(|fabric| {
         let (host, runtime) = serving(fabric)?;
         let outside = fabric.host("outside")?;
-        let world: Ipv6Addr = "fd99::9".parse()?;
+        let world: Ipv6Addr = "fd99::8".parse()?;
         host.netns().ip("addr add fd99::1/64 dev eth0 nodad")?;
-        outside.netns().ip("addr add fd99::9/64 dev eth0 nodad")?;
+        outside.netns().ip("addr add fd99::8/64 dev eth0 nodad")?;
         let container = fabric.container("c1")?;
         let added = runtime.add(&network(&host, "1.0.0")?, &Attachment::new("c1", container.netns()))?;
         let pod = six(&added.result)?;
@@ -86,7 +86,8 @@ fn a_pod_reaches_external_hosts_masqueraded_once_its_host_forwards() -> Result<(
         wait_reaches(container.netns(), world, SOON)?;
 
         // A host in a routed subnet reaches the pod, even if the pod's host must first resolve it by NDP.
-        outside.netns().ip("route add fd00:32::/96 via fd99::1")?;
+        outside.netns().ip("addr add fd99::9/64 dev eth0 nodad")?;
+        outside.netns().ip("route add fd00:32::/96 via fd99::1 src fd99::9")?;
         host.netns().ip("-6 neigh flush dev weft")?;
         wait_reaches(outside.netns(), pod, SOON)?;
 

@@ -63,6 +63,7 @@ mod reload;
 mod remove;
 mod restart;
 mod router_outage;
+mod routes;
 mod second_address;
 mod second_launch;
 mod secret;

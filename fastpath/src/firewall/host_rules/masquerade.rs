@@ -30,10 +30,10 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use weft_nftables::builder::{Hook, IpVersion, inside, is_dnat, outside, rule};
+use weft_nftables::builder::{Hook, IpVersion, accept, inside, is_dnat, outside, rule};
 use weft_nftables::{Element, Expression, Key, Meta, Set, Table};
 
-use crate::names::BridgeName;
+use crate::names::{BridgeName, has_mark, route_marks_of};
 
 /// `NF_IP_PRI_NAT_SRC`.
 const SOURCE_NAT: i32 = 100;
@@ -50,6 +50,8 @@ pub struct Masquerade {
     pub earlier: BTreeSet<IpNet>,
     /// Whether traffic from containers to external networks is masqueraded.
     pub outward: bool,
+    /// Whether packets that take a subnet route must be exempted, so that they keep their source.
+    pub has_subnet_routes: bool,
     /// The addresses of the containers on this host. DNATed connections to these addresses are not masqueraded, so the
     /// containers see the real client address.
     pub here: BTreeSet<IpAddr>,
@@ -64,7 +66,13 @@ impl fmt::Display for Masquerade {
 impl Masquerade {
     /// Returns settings that masquerade both outbound and inbound traffic, with no local containers listed.
     pub fn new(range: IpNet) -> Self {
-        Self { range, earlier: BTreeSet::new(), outward: true, here: BTreeSet::new() }
+        Self {
+            range,
+            earlier: BTreeSet::new(),
+            outward: true,
+            has_subnet_routes: false,
+            here: BTreeSet::new(),
+        }
     }
 
     /// Builds the nftables table.
@@ -98,6 +106,9 @@ impl Masquerade {
         let elsewhere =
             vec![version.destination(), Expression::NotIn(HERE.to_owned()), Expression::Masquerade];
         let mut rules = Vec::new();
+        if self.has_subnet_routes {
+            rules.push(accept("to a routed subnet", has_mark(route_marks_of(bridge))));
+        }
         if self.outward {
             let ranges = [&self.range].into_iter().chain(&self.earlier);
             rules.extend(

@@ -1,6 +1,8 @@
-//! The policy routing rules and routes that send egress traffic to the owner of a VIP (see `vip::egress`).
+//! The policy routing rules and routes that send marked packets to another host: the owner of an egress VIP (see
+//! `vip::egress`), or the announcer of a subnet.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::route::{
@@ -13,21 +15,26 @@ use rtnetlink::IpVersion;
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all, ask};
 use crate::io::sys;
-use crate::names::{BRIDGE_BITS, BridgeName, marks_of};
-use crate::vip::egress::marked;
-use crate::vip::{DesiredVips, VipOwner};
+use crate::names::{BRIDGE_BITS, BridgeName};
+use crate::vip::VipOwner;
 
 /// The priority of our routing rules. They precede the rules of VPNs, which would capture all external traffic.
 const PRIORITY: u32 = 678;
 
-/// Writes the route and the rule of each egress VIP, and removes the obsolete ones of this bridge.
-pub(super) async fn converge(kernel: &Kernel, bridge: &BridgeName, vips: &DesiredVips) -> Result<(), Error> {
-    let mut left = found(kernel, bridge).await?;
-    for (mark, (address, egress)) in marked(vips, bridge) {
+/// Writes a route and a rule for each mark, address and owner of that address. Removes the other ones whose mark has
+/// this `prefix`.
+pub(crate) async fn converge(
+    kernel: &Kernel,
+    bridge: &BridgeName,
+    prefix: u32,
+    wanted: &[(u32, IpAddr, VipOwner)],
+) -> Result<(), Error> {
+    let mut left = found(kernel, prefix).await?;
+    for &(mark, address, owner) in wanted {
         let (object, is_ipv4) = (format!("route to the owner of {address}"), address.is_ipv4());
         let index = sys::index(kernel.socket()?, bridge.as_str())
             .map_err(|error| Error::kernel(&object, "add", &error))?;
-        let route = RouteNetlinkMessage::NewRoute(route(mark, is_ipv4, egress.owner, index));
+        let route = RouteNetlinkMessage::NewRoute(route(mark, is_ipv4, owner, index));
         ask(&object, "add", kernel.send(route, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK)).await?;
         if !left.remove(&(mark, is_ipv4)) {
             let rule = RouteNetlinkMessage::NewRule(rule(mark, is_ipv4));
@@ -53,8 +60,8 @@ pub(super) async fn converge(kernel: &Kernel, bridge: &BridgeName, vips: &Desire
     Ok(())
 }
 
-/// Returns (fwmark, is IPv4) for each routing rule of this bridge. A kernel without policy routing has no rules.
-async fn found(kernel: &Kernel, bridge: &BridgeName) -> Result<BTreeSet<(u32, bool)>, Error> {
+/// Returns (fwmark, is IPv4) for each routing rule with this prefix. A kernel without policy routing has no rules.
+async fn found(kernel: &Kernel, prefix: u32) -> Result<BTreeSet<(u32, bool)>, Error> {
     let mut marks = BTreeSet::new();
     for version in [IpVersion::V4, IpVersion::V6] {
         let rules = match all("routing rules", "list", || kernel.handle.rule().get(version.clone()).execute())
@@ -66,7 +73,7 @@ async fn found(kernel: &Kernel, bridge: &BridgeName) -> Result<BTreeSet<(u32, bo
         for rule in rules.iter().filter(|rule| rule.attributes.contains(&RuleAttribute::Priority(PRIORITY))) {
             for attribute in &rule.attributes {
                 if let RuleAttribute::FwMark(mark) = attribute
-                    && mark & BRIDGE_BITS == marks_of(bridge)
+                    && mark & BRIDGE_BITS == prefix
                 {
                     marks.insert((*mark, rule.header.family == AddressFamily::Inet));
                 }

@@ -32,7 +32,7 @@ use weft_nftables::builder::{IpVersion, accept, inside, is, is_dnat};
 use weft_nftables::{Chain, CtKey, Expression, Meta, Rule, state};
 
 use crate::drops::{Blame, reason};
-use crate::names::{BRIDGE_BITS, BridgeName, marks_of};
+use crate::names::{BRIDGE_BITS, BridgeName, has_mark, marks_of, route_marks_of};
 
 /// The name of the chain.
 pub(super) const CHAIN: &str = "inbound";
@@ -49,6 +49,8 @@ pub struct Inbound {
     /// Whether the host has an address in one of these networks, so that containers can route through it.
     is_gateway: bool,
     pub(crate) routed: BTreeSet<IpNet>,
+    /// Whether containers send to other hosts' subnets from their ports on other bridges (see `subnets`).
+    pub has_subnet_clients: bool,
 }
 
 impl Inbound {
@@ -67,6 +69,7 @@ impl Inbound {
             bridge: bridge.clone(),
             ranges: IpNet::aggregate(&ranges.iter().chain(&own).map(IpNet::trunc).collect()),
             is_gateway: !own.is_empty(),
+            has_subnet_clients: false,
             routed: routed.iter().map(IpNet::trunc).collect(),
         }
     }
@@ -79,8 +82,11 @@ impl Inbound {
 
     /// Builds the chain for packets that are forwarded to the bridge from another interface.
     pub(super) fn chain(&self) -> Chain {
-        let mut rules: Vec<Rule> =
-            self.ranges.iter().map(|range| Blame::Destination.drop(SPOOFED, from(*range))).collect();
+        let mut rules = Vec::new();
+        if self.has_subnet_clients {
+            rules.push(accept("to the announcer of a subnet", has_mark(route_marks_of(&self.bridge))));
+        }
+        rules.extend(self.ranges.iter().map(|range| Blame::Destination.drop(SPOOFED, from(*range))));
         if self.is_gateway {
             rules.extend(
                 self.ranges

@@ -141,3 +141,18 @@ pub(crate) struct Egress {
     #[command(flatten)]
     pub signing: Signing,
 }
+
+#[derive(Debug, Group)]
+pub(crate) struct Route {
+    /// A subnet in the host's --routed-subnets. Omit to list the routes in use
+    #[arg(value_name = "CIDR", requires = "peer")]
+    pub subnet: Option<ipnet::IpNet>,
+    /// The host that may announce it: its nickname or its peer name
+    #[arg(value_name = "PEER")]
+    pub peer: Option<String>,
+    /// Withdraw the approval
+    #[arg(long, requires = "subnet")]
+    pub remove: bool,
+    #[command(flatten)]
+    pub signing: Signing,
+}

@@ -53,7 +53,7 @@ pub(crate) struct Launch {
     /// Allow unencrypted traffic to peers in these subnets, if they allow it too
     #[arg(long, value_name = "CIDR,...", env = "WEFT_TRUSTED_SUBNETS", value_delimiter = ',')]
     pub trusted_subnets: Vec<IpNet>,
-    /// Let machines in these subnets connect to containers through this host [default: only to published ports]
+    /// Route between the cluster and the machines in these subnets through this host
     #[arg(long, value_name = "CIDR,...", env = "WEFT_ROUTED_SUBNETS", value_delimiter = ',')]
     pub routed_subnets: Vec<IpNet>,
     /// IPAM range for containers, the same on every host; 'none' disables IPAM

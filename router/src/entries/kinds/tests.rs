@@ -23,9 +23,10 @@ use crate::vip::election::CandidateState;
 const ROUTER: &str = include_str!("../../../../tests/golden/0.1/entries/router.txt");
 const REGISTRATION: &str = include_str!("../../../../tests/golden/0.1/entries/registration.txt");
 const MTU: &str = include_str!("../../../../tests/golden/0.1/entries/mtu.txt");
+const ROUTES: &str = include_str!("../../../../tests/golden/0.1/entries/routes.txt");
 /// Every golden file with entries.
-const FILES: [&str; 4] =
-    [ROUTER, REGISTRATION, MTU, include_str!("../../../../tests/golden/0.1/entries/mesh.txt")];
+const FILES: [&str; 5] =
+    [ROUTER, REGISTRATION, MTU, ROUTES, include_str!("../../../../tests/golden/0.1/entries/mesh.txt")];
 
 const PEER: PeerName = PeerName::from_u64(0x0102_0304_0506_0708);
 const MAC: MacAddr = MacAddr::new([0x0a, 0x58, 10, 32, 0, 2]);
@@ -213,6 +214,14 @@ fn a_local_port_keeps_its_meaning() {
 fn the_mtu_entry_keeps_its_meaning() {
     let mut golden = Golden::parse(MTU);
     golden.entry("container-mtu", &(), &ContainerMtu { bytes: 1450, is_agreed: true, is_pinned: true });
+    golden.finish();
+}
+
+#[test]
+fn the_entries_of_subnet_routes_keep_their_meaning() {
+    let mut golden = Golden::parse(ROUTES);
+    golden.entry("routed-subnet", &(parse("192.0.2.0"), 24), &RoutedSubnet);
+    golden.entry("route-approval", &(PEER, (parse("2001:db8::"), 64)), &RouteApproval);
     golden.finish();
 }
 

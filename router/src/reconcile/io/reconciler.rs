@@ -425,6 +425,8 @@ async fn write_vips(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &m
         Err(_) => fastpath.vips.nics().await.ok(),
     };
     status.problems.set(Component::VipAddresses, result.err());
+    let result = fastpath.subnets.converge(&desired.local.rules.subnets).await;
+    status.problems.set(Component::SubnetRoutes, result.err());
 }
 
 /// Discovers the containers' non-Weft interfaces after a link change. Policies, conntrack limits and VIPs need the
@@ -435,8 +437,9 @@ async fn discover_interfaces(
     changed: &Changed,
     status: &mut KernelStatus,
 ) {
-    let has_rules =
-        desired.local.enforcement.has_tables() || desired.local.rules.vips.has_ingress_or_egress();
+    let has_rules = desired.local.enforcement.has_tables()
+        || desired.local.rules.vips.has_ingress_or_egress()
+        || !desired.local.rules.subnets.announcers.is_empty();
     let needs_addresses = has_rules || fastpath.firewall.conntrack_limits().is_some();
     let discovery = &mut fastpath.discovery;
     if changed.links || (changed.settings && std::mem::take(&mut discovery.is_due)) {

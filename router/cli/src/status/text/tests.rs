@@ -74,6 +74,7 @@ pub(crate) fn status() -> Status {
     let gone = Peer { reachable: false, hops: None, links: vec![], ..peer("9999aaaabbbbcccc", "host6") };
     Status {
         cluster_id: None,
+        routes: Vec::new(),
         mtu: None,
         published: Vec::new(),
         egress: Vec::new(),

@@ -1,0 +1,307 @@
+//! Subnet routes: which host forwards the packets for each subnet of machines without a router.
+//!
+//! ```text
+//!  records ──► announcements ──► admission ──► the nearest announcer of each subnet ──► `SubnetRoutes` ──► reconciler
+//!  approvals of the CA ──────────────┘                     ▲ datapaths, RTTs
+//! ```
+
+mod admission;
+pub mod entries;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use weft_api::{Code, Problem};
+use weft_fastpath::{MacAddr, SecondaryInterface, SubnetRoutes};
+use weft_gossip::{Mesh, PeerName, Record};
+
+use crate::config::Settings;
+use crate::peers::network::Network;
+use crate::vip::PlanContext;
+use admission::Objection;
+use entries::{RouteApproval, RoutedSubnet, id_of, subnet_of};
+
+/// How often the RTTs of announcers are compared again. A failure does not wait for that.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
+/// Traffic leaves a working announcer only for one whose RTT is lower by a third and by this much.
+const RTT_MARGIN: Duration = Duration::from_millis(5);
+/// The most refused announcements that `weft status` reports.
+const REPORT_LIMIT: usize = 10;
+
+/// How far away an announcer is. The nearest is the least.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Distance {
+    is_down: bool,
+    is_remote: bool,
+    is_in_other_site: bool,
+    round_trip: Duration,
+}
+
+impl Distance {
+    fn to(peer: PeerName, network: &Network) -> Self {
+        let is_remote = peer != network.mesh.name();
+        let path = network.forwarding.datapaths.peer(peer);
+        let has_datapath = path.is_some_and(|path| path.choice().datapath.is_some());
+        let is_up = has_datapath && network.mesh.reaches(peer) || network.is_reached_by_kernel(peer);
+        Self {
+            is_down: is_remote && !is_up,
+            is_remote,
+            is_in_other_site: network.is_in_other_site(peer),
+            round_trip: path.and_then(|path| path.round_trip()).unwrap_or(Duration::MAX),
+        }
+    }
+
+    /// Returns the distance with the advantage of the announcer in use.
+    fn in_use(self) -> Self {
+        Self { round_trip: (self.round_trip / 3 * 2).saturating_sub(RTT_MARGIN), ..self }
+    }
+}
+
+/// The announcements of all routers, and the routes that this host derives from them.
+pub(crate) struct Routes {
+    settings: Arc<Settings>,
+    /// The subnets of each router that announces any, including this one.
+    announced: BTreeMap<PeerName, Vec<IpNet>>,
+    /// The announcer in use for each subnet.
+    chosen: BTreeMap<IpNet, PeerName>,
+    refused: Vec<(PeerName, IpNet, Objection)>,
+    plan: SubnetRoutes,
+    needs_plan: bool,
+    review_at: Instant,
+}
+
+impl Routes {
+    /// Announces this host's subnets, and reads the saved records.
+    pub(crate) fn new(settings: Arc<Settings>, network: &mut Network, now: Instant) -> Self {
+        let own = settings.kernel.routed_subnets.iter().map(|subnet| (id_of(*subnet), RoutedSubnet));
+        network.mesh.set_all(own, now);
+        let all = network.mesh.records().map(|record| record.name).chain([settings.me]).collect();
+        let mut routes = Self {
+            settings,
+            announced: BTreeMap::new(),
+            chosen: BTreeMap::new(),
+            refused: Vec::new(),
+            plan: SubnetRoutes::default(),
+            needs_plan: true,
+            review_at: now,
+        };
+        routes.peers_changed(&all, network, now);
+        routes
+    }
+
+    /// Reads the records of the `changed` routers. Every reconcile pass calls this, so the review needs no timer.
+    pub(crate) fn peers_changed(&mut self, changed: &BTreeSet<PeerName>, network: &Network, now: Instant) {
+        for peer in changed {
+            let entries = network.mesh.record_entries(*peer).filter(|_| !network.is_other_cluster(*peer));
+            let ids = entries.into_iter().flat_map(|entries| entries.readable::<RoutedSubnet>());
+            // One more than the limit, so that the excess is reported.
+            let subnets: Vec<IpNet> =
+                ids.filter_map(|(id, _)| subnet_of(id)).take(admission::LIMIT + 1).collect();
+            if subnets.is_empty() {
+                self.announced.remove(peer);
+            } else {
+                self.announced.insert(*peer, subnets);
+            }
+        }
+        if !changed.is_empty() || self.review_at <= now {
+            self.review_at = now + REVIEW_INTERVAL;
+            self.needs_plan = true;
+        }
+    }
+
+    /// Notes that containers, datapaths or approvals have changed.
+    pub(crate) fn inputs_changed(&mut self) {
+        self.needs_plan = true;
+    }
+
+    pub(crate) fn plan(&self) -> &SubnetRoutes {
+        &self.plan
+    }
+
+    /// Whether this host is the announcer of a subnet.
+    pub(crate) fn is_announcer(&self) -> bool {
+        self.plan.routes.values().any(Option::is_none)
+    }
+
+    /// Recomputes the plan if its inputs have changed. Returns whether the result differs.
+    pub(crate) fn update_plan(&mut self, context: &PlanContext<'_>) -> bool {
+        if !std::mem::take(&mut self.needs_plan) {
+            return false;
+        }
+        let network = context.network;
+        let ranges: Vec<_> =
+            self.settings.range.iter().chain(&context.containers.host().exposed).copied().collect();
+        let ranges = IpNet::aggregate(&self.settings.with_ipv6(&ranges).iter().map(IpNet::trunc).collect());
+        let admitted = self.admit(&ranges, network);
+        let announcers: BTreeSet<PeerName> = admitted.values().flatten().copied().collect();
+        let mut hops: BTreeMap<_, _> = announcers
+            .into_iter()
+            .map(|peer| (peer, self.bridge_addresses(peer, &ranges, context)))
+            .collect();
+        self.choose(&admitted, &hops, network);
+
+        let used: BTreeSet<PeerName> = self.chosen.values().copied().collect();
+        let mut room = usize::from(SubnetRoutes::SYMMETRIC).saturating_sub(used.len());
+        hops.remove(&self.settings.me);
+        hops.retain(|peer, addresses| {
+            let is_spare = !used.contains(peer)
+                && room > 0
+                && !addresses.is_empty()
+                && !Distance::to(*peer, network).is_down;
+            room -= usize::from(is_spare);
+            is_spare || used.contains(peer)
+        });
+        let plan =
+            if self.chosen.is_empty() { SubnetRoutes::default() } else { self.kernel(hops, ranges, context) };
+        std::mem::replace(&mut self.plan, plan) != self.plan
+    }
+
+    /// Returns the announcers that may be used for each subnet, and notes why the others may not.
+    fn admit(&mut self, ranges: &[IpNet], network: &Network) -> BTreeMap<IpNet, Vec<PeerName>> {
+        let mesh = &network.mesh;
+        let approvals: BTreeSet<_> =
+            mesh.cluster_entries().readable::<RouteApproval>().map(|(id, _)| id).collect();
+        let has_other_sites = self.announced.keys().any(|peer| network.is_in_other_site(*peer));
+        let neighbours = if has_other_sites { site_addresses(mesh) } else { Vec::new() };
+        let mut admitted = BTreeMap::<IpNet, Vec<PeerName>>::new();
+        self.refused.clear();
+        for (peer, subnets) in &self.announced {
+            // A LAN usually holds hosts of its own site. The kernel exempts their addresses from the route.
+            let neighbours = if network.is_in_other_site(*peer) { &neighbours[..] } else { &[] };
+            for (index, subnet) in subnets.iter().enumerate() {
+                let is_approved =
+                    !mesh.cluster_entries().has_ca() || approvals.contains(&(*peer, id_of(*subnet)));
+                match admission::check(*subnet, ranges, neighbours) {
+                    Err(objection) => self.refused.push((*peer, *subnet, objection)),
+                    Ok(()) if index >= admission::LIMIT => {
+                        self.refused.push((*peer, *subnet, Objection::TooMany))
+                    }
+                    Ok(()) if !is_approved => self.refused.push((*peer, *subnet, Objection::Unapproved)),
+                    Ok(()) => admitted.entry(*subnet).or_default().push(*peer),
+                }
+            }
+        }
+        admitted
+    }
+
+    /// Returns a peer's first usable bridge address of each IP version.
+    fn bridge_addresses(&self, peer: PeerName, ranges: &[IpNet], context: &PlanContext<'_>) -> Vec<IpAddr> {
+        let own = self.settings.with_ipv6(&context.containers.host().exposed);
+        let is_usable = |address: &IpAddr| {
+            let is_inside = |range: &IpNet| range.network() < *address && *address < range.broadcast();
+            ranges.iter().any(is_inside) && own.iter().all(|own| own.addr() != *address)
+        };
+        let endpoint = context.network.endpoint(peer, bridge_mac(peer)).unwrap_or_default();
+        let mut addresses: Vec<IpAddr> = endpoint.addresses.into_iter().filter(is_usable).collect();
+        addresses.dedup_by_key(|address| address.is_ipv4());
+        addresses
+    }
+
+    /// Selects the nearest announcer of each subnet. If all are down, the route stays, so that the packets do not leave
+    /// by the default route.
+    fn choose(
+        &mut self,
+        admitted: &BTreeMap<IpNet, Vec<PeerName>>,
+        hops: &BTreeMap<PeerName, Vec<IpAddr>>,
+        network: &Network,
+    ) {
+        let before = std::mem::take(&mut self.chosen);
+        for (subnet, peers) in admitted {
+            let has_hop = |peer: &PeerName| {
+                let mut addresses = hops.get(peer).into_iter().flatten();
+                *peer == self.settings.me
+                    || addresses.any(|address| address.is_ipv4() == subnet.addr().is_ipv4())
+            };
+            let distance = |peer: &PeerName| {
+                let distance = Distance::to(*peer, network);
+                if before.get(subnet) == Some(peer) { distance.in_use() } else { distance }
+            };
+            let Some(peer) = peers.iter().copied().filter(has_hop).min_by_key(distance) else { continue };
+            if before.get(subnet) != Some(&peer) {
+                tracing::info!(%subnet, %peer, nickname = network.nickname(peer), "subnet routed through a host");
+            }
+            self.chosen.insert(*subnet, peer);
+        }
+    }
+
+    fn kernel(
+        &self,
+        hops: BTreeMap<PeerName, Vec<IpAddr>>,
+        ranges: Vec<IpNet>,
+        context: &PlanContext<'_>,
+    ) -> SubnetRoutes {
+        let PlanContext { network, containers, others, .. } = context;
+        let via = |peer: &PeerName| (*peer != self.settings.me).then(|| bridge_mac(*peer));
+        let paths =
+            network.mesh.records().filter_map(|record| network.forwarding.datapaths.peer(record.name));
+        let peers = paths.filter_map(|path| path.profile().address).chain(site_addresses(&network.mesh));
+        let mut plan = SubnetRoutes {
+            routes: self.chosen.iter().map(|(subnet, peer)| (*subnet, via(peer))).collect(),
+            announcers: hops.into_iter().map(|(peer, addresses)| (bridge_mac(peer), addresses)).collect(),
+            ranges,
+            peers: peers
+                .filter(|address| self.chosen.keys().any(|subnet| subnet.contains(address)))
+                .collect(),
+            // Pods without `ipMasq` reach external networks with their own addresses.
+            is_confined: !containers.host().outward && containers.iter().all(|one| one.pod.is_none()),
+            ..SubnetRoutes::default()
+        };
+        for container in containers.connected() {
+            let own = containers.all_addresses(container);
+            let interfaces =
+                container.key.host_veth(&self.settings).and_then(|veth| others.containers.get(&veth));
+            for interface in interfaces.into_iter().flatten() {
+                let SecondaryInterface::Bridged(port) = interface else { continue };
+                let like = |other: &IpAddr| {
+                    Some((*other, *own.iter().find(|own| own.is_ipv4() == other.is_ipv4())?))
+                };
+                plan.other_bridges.insert(port.bridge.clone());
+                plan.clients.extend(port.addresses.iter().filter_map(like));
+                plan.clients.extend(own.iter().map(|own| (*own, *own)));
+            }
+        }
+        plan
+    }
+
+    /// Returns the routes in use, for `weft status`.
+    pub(crate) fn list(&self, network: &Network) -> Vec<weft_api::Route> {
+        let route = |(subnet, peer): (&IpNet, &PeerName)| weft_api::Route {
+            subnet: subnet.to_string(),
+            host: network.nickname(*peer),
+        };
+        self.chosen.iter().map(route).collect()
+    }
+
+    /// Reports the announcements that this router does not follow, its own first.
+    pub(crate) fn problems(&self, network: &Network) -> Vec<Problem> {
+        let mut refused = Vec::from_iter(&self.refused);
+        refused.sort_by_key(|(peer, ..)| *peer != self.settings.me);
+        let problems = refused.into_iter().take(REPORT_LIMIT).map(|(peer, subnet, objection)| {
+            let host = network.host(*peer);
+            let name = &host.nickname;
+            let remedy = if *objection == Objection::Unapproved {
+                let approve = self.settings.host.weft(["route", &subnet.to_string(), &peer.to_string()]);
+                format!("if {name} should get the traffic for this subnet, run `{approve}` with the CA's --key-file")
+            } else {
+                format!("list only the subnets of the machines themselves in {} on {name}", host.setting("routed-subnets"))
+            };
+            let text = format!("{subnet} is not routed through {name}: {objection}");
+            Problem::warning(Code::RouteRefused, subnet, text, remedy)
+        });
+        problems.collect()
+    }
+}
+
+fn bridge_mac(peer: PeerName) -> MacAddr {
+    MacAddr::from_peer(peer.as_u64())
+}
+
+/// Returns the underlay addresses of the hosts of this site, including this one.
+fn site_addresses(mesh: &Mesh) -> Vec<IpAddr> {
+    let own = mesh.own_record();
+    let records = mesh.records().filter(|record| record.site == own.site).chain([own]);
+    records.flat_map(Record::addresses).map(|address: SocketAddr| address.ip()).collect()
+}

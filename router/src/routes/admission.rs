@@ -1,0 +1,79 @@
+//! Decides which announcements this router follows. Every router decides for itself, and trusts no announcer.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+
+/// The most subnets of one router.
+pub(super) const LIMIT: usize = 64;
+/// The shortest prefixes. With them and [`LIMIT`], a router cannot assemble a default route from pieces.
+const SHORTEST_V4: u8 = 8;
+const SHORTEST_V6: u8 = 16;
+/// The networks that are never routed: unspecified, loopback, link-local, multicast and reserved addresses.
+const SPECIAL: [IpNet; 7] =
+    [v4(0, 0, 8), v4(127, 0, 8), v4(169, 254, 16), v4(224, 0, 3), v6(0, 16), v6(0xfe80, 10), v6(0xff00, 8)];
+
+const fn v4(first: u8, second: u8, length: u8) -> IpNet {
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(first, second, 0, 0)), length)
+}
+
+const fn v6(first: u16, length: u8) -> IpNet {
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0)), length)
+}
+
+/// Why an announcement is not followed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Objection {
+    #[error("it is the default route, or a large part of it")]
+    TooWide,
+    #[error("it overlaps the special addresses {0}")]
+    Special(IpNet),
+    #[error("it overlaps the container range {0}")]
+    Range(IpNet),
+    #[error("it is in another site, but covers {0}, a host of this site")]
+    Neighbour(IpAddr),
+    #[error("a host can announce at most {LIMIT} subnets")]
+    TooMany,
+    #[error("the CA has not approved it")]
+    Unapproved,
+}
+
+/// Checks a subnet against the container `ranges`, and against the `neighbours` that it must not cover.
+pub(super) fn check(subnet: IpNet, ranges: &[IpNet], neighbours: &[IpAddr]) -> Result<(), Objection> {
+    let overlaps = |other: &&IpNet| subnet.contains(*other) || other.contains(&subnet);
+    if subnet.prefix_len() < if subnet.addr().is_ipv4() { SHORTEST_V4 } else { SHORTEST_V6 } {
+        Err(Objection::TooWide)
+    } else if let Some(special) = SPECIAL.iter().find(overlaps) {
+        Err(Objection::Special(*special))
+    } else if let Some(range) = ranges.iter().find(overlaps) {
+        Err(Objection::Range(*range))
+    } else if let Some(neighbour) = neighbours.iter().find(|address| subnet.contains(*address)) {
+        Err(Objection::Neighbour(*neighbour))
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_ordinary_subnet_beside_the_range_and_this_site_is_admitted() {
+        let range = v4(10, 32, 12);
+        let neighbour = IpAddr::from([192, 168, 1, 7]);
+        for (subnet, verdict) in [
+            ("192.168.2.0/24", Ok(())),
+            ("2001:db8::/64", Ok(())),
+            ("0.0.0.0/0", Err(Objection::TooWide)),
+            ("128.0.0.0/2", Err(Objection::TooWide)),
+            ("2000::/3", Err(Objection::TooWide)),
+            ("169.254.169.254/32", Err(Objection::Special(v4(169, 254, 16)))),
+            ("10.0.0.0/8", Err(Objection::Range(range))),
+            ("10.33.0.9/32", Err(Objection::Range(range))),
+            ("192.168.0.0/16", Err(Objection::Neighbour(neighbour))),
+        ] {
+            assert_eq!(check(subnet.parse().unwrap(), &[range], &[neighbour]), verdict, "{subnet}");
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! The entries that announce and approve subnets.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use weft_gossip::{PeerName, RecordEntry};
+use weft_schema::Kind;
+
+/// A subnet in the ID of an entry: its first address and its prefix length.
+pub type SubnetId = (IpAddr, u8);
+
+/// Returns the ID of a subnet.
+#[must_use]
+pub fn id_of(subnet: IpNet) -> SubnetId {
+    (subnet.network(), subnet.prefix_len())
+}
+
+/// Returns the subnet with this ID; `None` if the length is impossible or host bits are set.
+pub(super) fn subnet_of((address, length): SubnetId) -> Option<IpNet> {
+    IpNet::new(address, length).ok().filter(|subnet| subnet.network() == address)
+}
+
+/// A record entry: its router forwards packets to this subnet.
+#[derive(Debug)]
+pub struct RoutedSubnet;
+
+impl RecordEntry for RoutedSubnet {
+    const KIND: u16 = Kind::RoutedSubnet as u16;
+    type Id = SubnetId;
+}
+
+/// A cluster entry: this router may announce this subnet. Only a cluster with a CA requires it.
+#[derive(Debug)]
+pub struct RouteApproval;
+
+impl RecordEntry for RouteApproval {
+    const KIND: u16 = Kind::RouteApproval as u16;
+    type Id = (PeerName, SubnetId);
+}
+
+weft_gossip::empty_schema!(RoutedSubnet);
+weft_gossip::empty_schema!(RouteApproval);

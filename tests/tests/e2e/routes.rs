@@ -1,0 +1,183 @@
+//! Subnet routes: machines without a router, behind the hosts that announce their subnets.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use weft_tests::host::{attach_each, settle};
+use weft_tests::problems::{Code, wait_ended, wait_problem};
+use weft_tests::traffic::{Echo, TcpFlow, pattern, reaches, tcp_round_trip, wait_reaches};
+use weft_tests::wan::Wan;
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, kernel, scenario};
+
+use crate::policy_gaps::{shell, udp};
+
+const SOON: Duration = Duration::from_secs(30);
+const SECRET: &str = "a secret of some length";
+
+/// Adds a machine to a segment, with the address `.200` and a default route to `next_hop`.
+fn machine(fabric: &Fabric, segment: u8, next_hop: Ipv4Addr) -> Result<Container> {
+    let mut machine = fabric.container(&format!("machine{segment}"))?;
+    let inside = machine.netns().name();
+    fabric.netns().ip(&format!("link add name lan{segment} type veth peer name eth0 netns {inside}"))?;
+    fabric.netns().ip(&format!("link set dev lan{segment} master seg{segment} up"))?;
+    machine.netns().ip("link set dev eth0 gso_max_segs 1 up")?;
+    machine.netns().ip(&format!("addr add 10.99.{segment}.200/24 dev eth0"))?;
+    machine.netns().ip(&format!("route add default via {next_hop}"))?;
+    machine.set_address(Ipv4Addr::new(10, 99, segment, 200));
+    Ok(machine)
+}
+
+/// Waits until a datagram arrives, and returns its source address.
+fn seen_as(from: &Container, to: &Container) -> Result<IpAddr> {
+    let client = udp(from, 0)?;
+    let server = udp(to, 0)?;
+    deadline::until("a datagram arrives", SOON, || {
+        client.send_to(b"?", (to.address(), server.local_addr()?.port()))?;
+        Ok(server.recv_from(&mut [0; 1]).ok().map(|(_, source)| source.ip()))
+    })
+    .map(|(source, _)| source)
+}
+
+/// Waits until a host has exactly these routes.
+fn wait_routes(host: &Host, subnets: &[&str]) -> Result<()> {
+    let has_them = |status: &serde_json::Value| {
+        status["routes"]
+            .as_array()
+            .is_some_and(|routes| routes.iter().map(|route| &route["subnet"]).eq(subnets))
+    };
+    host.wait_status("it has its routes", SOON, has_them).map(drop)
+}
+
+/// ```text
+///   machine ── segment 1 ──┬── host1 ──┬── segment 0 ── host3
+///                          └── host2 ──┘
+/// ```
+#[test]
+fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stateful_firewall() -> Result<()>
+{
+    scenario(|fabric| {
+        let mut hosts =
+            [fabric.host_on("host1", &[0, 1])?, fabric.host_on("host2", &[0, 1])?, fabric.host("host3")?];
+        let first = hosts[0].address().to_string();
+        let strict = "table ip strict { chain forward { type filter hook forward priority 0; ct state invalid drop; }; }\n";
+        for host in &mut hosts[..2] {
+            kernel::nft(host.netns(), strict)?;
+            host.launch(&["--routed-subnets", "10.99.1.0/24", &first])?;
+        }
+        hosts[2].launch(&[&first])?;
+        settle(&mut hosts)?;
+        wait_routes(&hosts[2], &["10.99.1.0/24"])?;
+        let containers = attach_each(fabric, &hosts)?;
+        let machine = machine(fabric, 1, hosts[0].addresses()[1])?;
+        let _servers = containers.iter().map(|one| Echo::start(one.netns())).collect::<Result<Vec<_>>>()?;
+        let file = pattern(1 << 18);
+        for next_hop in &hosts[..2] {
+            machine.netns().ip(&format!("route replace default via {}", next_hop.addresses()[1]))?;
+            for container in &containers {
+                wait_reaches(machine.netns(), container.address(), SOON)?;
+                ensure!(tcp_round_trip(machine.netns(), container.address(), &file)? == file);
+                ensure!(seen_as(&machine, container)? == machine.address());
+                ensure!(seen_as(container, &machine)? == container.address());
+            }
+        }
+        ensure!(hosts[2].netns().ip("route get 10.99.1.200").is_err(), "the host's own traffic is routed");
+
+        let policy = fabric.home().join("policy.yaml");
+        let block = "{from: [{ipBlock: {cidr: 10.99.1.201/32}}]}";
+        let spec = format!("spec: {{podSelector: {{}}, policyTypes: [Ingress], ingress: [{block}]}}");
+        std::fs::write(
+            &policy,
+            format!("apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: lan}}\n{spec}"),
+        )?;
+        hosts[0].expect(&["policy", "apply", policy.to_str().context("a path of ours")?])?;
+        let far = containers[2].address();
+        deadline::until_true("the policy applies", SOON, || Ok(!reaches(machine.netns(), far)?))?;
+        machine.netns().ip("addr add 10.99.1.201/24 dev eth0")?;
+        machine
+            .netns()
+            .ip(&format!("route replace default via {} src 10.99.1.201", hosts[0].addresses()[1]))?;
+        wait_reaches(machine.netns(), far, SOON)?;
+
+        hosts[2].expect(&["reset", "--force"])?;
+        ensure!(!shell(&hosts[2], "ip rule")?.contains("fwmark"));
+        Ok(())
+    })
+}
+
+/// ```text
+///   machine ──┬── east1 ──┬── internet ── west1 ── machine
+///             └── east2 ──┘                                   the next hop in the east is a VIP
+/// ```
+#[test]
+fn a_connection_between_two_lans_survives_the_power_loss_of_a_gateway() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts =
+            [fabric.host_on("east1", &[0])?, fabric.host_on("east2", &[0])?, fabric.host_on("west1", &[1])?];
+        hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
+        let wan = Wan::new(fabric, &hosts)?;
+        wan.allow_only(&[6783])?;
+        wan.set_distance(Duration::from_millis(10), 0);
+        let [one, two] = [0, 1].map(|index| hosts[index].address().to_string());
+        for host in &mut hosts[..2] {
+            host.launch(&["--site", "east", "--gateway", "--routed-subnets", "10.99.0.0/24", &one, &two])?;
+        }
+        let [one, two] = [one, two].map(|address| format!("quic://{address}"));
+        hosts[2].launch(&["--site", "west", "--gateway", "--routed-subnets", "10.99.1.0/24", &one, &two])?;
+        settle(&mut hosts)?;
+        for host in &hosts {
+            wait_routes(host, &["10.99.0.0/24", "10.99.1.0/24"])?;
+        }
+        hosts[0].expect(&["egress", "next-hop", "10.99.0.100"])?;
+        let east = machine(fabric, 0, Ipv4Addr::new(10, 99, 0, 100))?;
+        let west = machine(fabric, 1, hosts[2].address())?;
+        wait_reaches(west.netns(), east.address(), SOON)?;
+        ensure!(seen_as(&west, &east)? == west.address());
+
+        let stream = TcpFlow::start(&west, &east, Duration::from_millis(50))?;
+        deadline::pause(Duration::from_secs(2));
+        let used = hosts[2].status()?["routes"][0]["host"].clone();
+        let lost = hosts.iter_mut().find(|host| used == host.name()).context("no announcer")?;
+        let began = deadline::now();
+        fabric.silence(lost)?;
+        lost.kill()?;
+        wait_reaches(west.netns(), east.address(), SOON)?;
+        deadline::pause(Duration::from_secs(2));
+        let ended = deadline::now();
+        let gap = stream.finish()?.longest_gap(began, ended);
+        println!("the stream stood still for {gap:?}");
+        ensure_in_time!(gap < Duration::from_secs(3), "the stream stood still for {gap:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_route_needs_the_approval_of_the_ca_which_cannot_allow_the_default_route() -> Result<()> {
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        host.set_secret(SECRET);
+        let key = fabric.home().join("ca.key");
+        std::fs::write(&key, host.expect(&["ca", "generate"])?)?;
+        let key = key.to_str().context("a path of ours")?;
+        let public = host.expect(&["ca", "public", key])?;
+        let launch =
+            |host: &mut Host, subnets| host.launch(&["--ca", public.trim(), "--routed-subnets", subnets]);
+        launch(&mut host, "192.0.2.0/24")?;
+        host.wait_answers()?;
+        host.expect(&["peer", "authorize", "--key-file", key])?;
+        ensure!(wait_problem(&host, Code::RouteRefused)?.subject == "192.0.2.0/24");
+        wait_routes(&host, &[])?;
+        host.expect(&["route", "192.0.2.0/24", "host1", "--key-file", key])?;
+        wait_ended(&host, Code::RouteRefused)?;
+        wait_routes(&host, &["192.0.2.0/24"])?;
+        host.expect(&["route", "192.0.2.0/24", "host1", "--remove", "--key-file", key])?;
+        wait_routes(&host, &[])?;
+
+        host.expect(&["route", "0.0.0.0/0", "host1", "--key-file", key])?;
+        host.terminate()?;
+        launch(&mut host, "0.0.0.0/0")?;
+        host.wait_answers()?;
+        ensure!(wait_problem(&host, Code::RouteRefused)?.message.contains("default route"));
+        wait_routes(&host, &[])
+    })
+}
