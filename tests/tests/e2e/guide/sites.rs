@@ -1,4 +1,4 @@
-//! The three networks of `docs/multi-site.md`, each behind the NATs and firewalls that the page describes.
+//! The networks of `docs/multi-site.md`, each behind the NATs and firewalls that the page describes.
 
 use anyhow::Result;
 use weft_tests::wan::{Edge, Wan};
@@ -7,7 +7,7 @@ use weft_tests::{Machine, scenario};
 use super::{copy_archive, page};
 
 /// What the page expects on each host. The names of the hosts come on the standard input.
-const PREPARE: &str = "set -e; ln -s $PWD/weft /usr/local/bin/; cat >> /etc/hosts";
+const PREPARE: &str = "set -e; cp $PWD/weft /usr/local/bin/; cat >> /etc/hosts";
 
 /// Follows a section on sites with these names, numbers of hosts, and edges.
 fn follow(heading: &str, sites: &[(&str, usize, Edge)]) -> Result<()> {
@@ -28,14 +28,10 @@ fn follow(heading: &str, sites: &[(&str, usize, Edge)]) -> Result<()> {
             names +=
                 &format!("\n{} {name}\n{} {name}.example.org\n", host.address(), wan.public_address(host));
         }
-        let secret = hosts[0].expect(&["secret", "generate"])?;
         let machines =
             hosts.into_iter().map(|host| Machine::start(fabric, host)).collect::<Result<Vec<_>>>()?;
         for machine in &machines {
             machine.run(PREPARE, &names)?.success("installing the program")?;
-            machine
-                .run("mkdir -p /etc/weft; umask 077; cat > /etc/weft/secret", &secret)?
-                .success("copying the secret")?;
         }
         steps.iter().try_for_each(|step| step.follow(&machines))
     })
@@ -70,4 +66,9 @@ fn an_office_behind_nat() -> Result<()> {
 #[test]
 fn a_hub_with_spokes() -> Result<()> {
     follow("## Hub and spoke", &[("hub", 2, Edge::Public), ("shop", 1, Edge::Nat), ("depot", 1, Edge::Nat)])
+}
+
+#[test]
+fn a_running_cluster_gets_its_second_site() -> Result<()> {
+    follow("## Adding a site", &[("paris", 2, Edge::Public), ("tokyo", 1, Edge::Nat)])
 }
