@@ -26,6 +26,7 @@ mod administrator;
 mod alone;
 mod availability;
 mod container;
+mod detours;
 mod disk;
 mod duplicates;
 mod events;

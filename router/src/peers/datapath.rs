@@ -15,6 +15,7 @@
 //! With `--native-routing`, fastpath peers in the same subnet are also probed without encapsulation. While those probes
 //! succeed, IPv4 packets are routed natively (`weft_fastpath::native`), and VXLAN carries everything else.
 
+mod costs;
 mod links;
 mod offer;
 mod paths;

@@ -109,6 +109,10 @@ impl Paths {
         (path.quality.lost, path.usual.lost) = (lost, lost);
     }
 
+    pub(super) fn latency(&self, (from, to): (HostId, HostId)) -> Duration {
+        self.paths[from * self.hosts + to].latency
+    }
+
     pub(super) fn usual(&self, (from, to): (HostId, HostId)) -> Quality {
         self.paths[from * self.hosts + to].usual
     }

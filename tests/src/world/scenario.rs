@@ -137,6 +137,7 @@ fn live(world: &mut World) -> Result<Duration, String> {
     world.check_datapaths()?;
     world.check_mtus()?;
     world.check_routes()?;
+    world.await_short_paths()?;
     Ok(recovered)
 }
 

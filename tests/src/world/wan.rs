@@ -19,18 +19,23 @@ const PAUSE: std::ops::Range<u64> = 500..12_000;
 const LASTS: std::ops::Range<u64> = 200..35_000;
 
 impl World {
-    /// Gives the links between each two sites a latency and an MTU, and schedules their faults.
+    /// Gives the links between each two sites a latency and an MTU, and schedules their faults. One link in three has a
+    /// latency of its own, as if through another provider.
     pub(super) fn connect_sites(&mut self) {
         for (one, two) in pairs(self.sites.all.len()).filter(|(one, two)| one < two) {
             let latency = Duration::from_millis(self.rng.random_range(LATENCY));
             let mtu =
                 self.rng.random_range(SMALLEST_MTU..2 * INTERFACE_MTU - SMALLEST_MTU).min(INTERFACE_MTU);
-            let usual = Quality { jitter: latency / 20, mtu, ..Quality::GOOD };
             // A little loss is normal. It ends with the faults, so that every later loss is a router's.
-            let lossy = Quality { lost: self.rng.random_range(0..30), ..usual };
-            for path in self.links(|from, to| (from, to) == (one, two) || (from, to) == (two, one)) {
-                self.network.paths.lay(path, latency, usual);
-                self.begin_fault(Fault::Bad(path, lossy), self.faults.until);
+            let lost = self.rng.random_range(0..30);
+            for (here, there) in self.links(|from, to| (from, to) == (one, two)) {
+                let own = Duration::from_millis(self.rng.random_range(LATENCY));
+                let latency = if self.rng.random_ratio(1, 3) { own } else { latency };
+                let usual = Quality { jitter: latency / 20, mtu, ..Quality::GOOD };
+                for path in [(here, there), (there, here)] {
+                    self.network.paths.lay(path, latency, usual);
+                    self.begin_fault(Fault::Bad(path, Quality { lost, ..usual }), self.faults.until);
+                }
             }
         }
         if self.sites.all.len() > 1 {

@@ -1,7 +1,7 @@
-//! Inter-site links: measures their quality, and orders paths so that bad links are avoided.
+//! Inter-site links: measures their quality, and finds the paths to other sites by it.
 //!
 //! ```text
-//!  gateway heartbeats ──► SmoothedQuality ──► gateway's record ──► BadLinks, on every host ──► paths, best first
+//!  gateway heartbeats ──► SmoothedQuality ──► gateway's record ──► Topology, on every host ──► shortest paths
 //! ```
 //!
 //! Only gateways measure, because two sites have far fewer gateway links than host pairs. A degradation is published at
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use weft_gossip::{Mesh, PeerName};
 use weft_sleeve::path::Path;
 
+use super::costs::{Graph, Hops, Relayed, cost};
 use super::paths::RELAY_PATHS;
 use crate::peers::entries::{LinkQuality, RelayedPeer};
 
@@ -24,9 +25,9 @@ const STEP: u16 = 5;
 const IMPROVEMENT_DELAY: Duration = Duration::from_secs(30);
 /// For this long after a link's first measurement, a lower RTT is published without `IMPROVEMENT_DELAY`.
 const NEW_FOR: Duration = Duration::from_secs(20);
-/// In a link's cost, one per cent of loss counts as this many milliseconds of RTT.
-const COST_OF_LOSS: u32 = 20;
-/// A link is inferior if its cost exceeds 1.5 times that of the best link plus this many milliseconds.
+/// The cost of a link that has a session but no measurement yet, in milliseconds.
+const UNMEASURED: u32 = 1000;
+/// A link is reported as slow if it costs more than 1.5 times the best between the same sites, plus this many milliseconds.
 const MARGIN: u32 = 40;
 
 /// This router's view of the inter-site links.
@@ -35,12 +36,12 @@ pub(crate) struct SiteLinks {
     own_site: String,
     /// The links of this gateway to other sites.
     own: BTreeMap<PeerName, SmoothedQuality>,
-    pub(crate) bad: BadLinks,
+    topology: Topology,
 }
 
 impl SiteLinks {
     pub(crate) fn new(own_site: String) -> Self {
-        Self { own_site, own: BTreeMap::new(), bad: BadLinks::default() }
+        Self { own_site, own: BTreeMap::new(), topology: Topology::default() }
     }
 
     /// Publishes the quality of our link to a gateway; `loss` is in per cent. Returns whether the record changed.
@@ -67,10 +68,66 @@ impl SiteLinks {
         }
     }
 
-    /// Recomputes the bad links, and returns whether they changed.
-    pub(crate) fn regrade(&mut self, mesh: &Mesh) -> bool {
-        let before = std::mem::replace(&mut self.bad, BadLinks::of(mesh, &self.own_site));
-        before != self.bad
+    /// Reads the links from the gateways' records again, and returns whether they changed.
+    pub(crate) fn refresh(&mut self, mesh: &Mesh) -> bool {
+        let before = std::mem::replace(&mut self.topology, Topology::of(mesh, &self.own_site));
+        before != self.topology
+    }
+
+    /// Returns the two gateways and the quality of each link that loses packets, or is much slower than another between
+    /// the same two sites.
+    pub(crate) fn degraded(&self) -> impl Iterator<Item = ([PeerName; 2], LinkQuality)> {
+        let Topology { sites, links, .. } = &self.topology;
+        let sites_of = move |[one, two]: &[PeerName; 2]| ends(sites.get(one), sites.get(two));
+        let mut best = BTreeMap::new();
+        for (gateways, quality) in links {
+            let lowest = best.entry(sites_of(gateways)).or_insert(u32::MAX);
+            *lowest = cost(*quality).min(*lowest);
+        }
+        links.iter().map(|(gateways, quality)| (*gateways, *quality)).filter(move |(gateways, quality)| {
+            let best = best[&sites_of(gateways)];
+            quality.loss > 0 || cost(*quality) > best + best / 2 + MARGIN
+        })
+    }
+
+    /// Whether a path through relays is clearly cheaper than this gateway's own link to a peer.
+    pub(crate) fn has_shortcut(&self, mesh: &Mesh, to: PeerName) -> bool {
+        let Some(direct) = self.direct_cost(mesh, to) else { return false };
+        self.graph(mesh, to).shortest(&BTreeSet::new()).is_some_and(|path| path.tie < direct)
+    }
+
+    /// Returns the paths to a peer that use no relay in `avoid`, best first. The result always includes the direct
+    /// path, even if the peer cannot be reached directly.
+    pub(crate) fn paths(&self, mesh: &Mesh, to: PeerName, avoid: &BTreeSet<PeerName>) -> Vec<Path> {
+        let found = if self.site(mesh, to) == Some(self.own_site.as_str()) {
+            alternatives(avoid, |avoid| {
+                let relays =
+                    mesh.relay_paths(to, avoid.clone(), |one, two| are_direct(mesh, one, two)).next()?;
+                Some(Relayed { relays, tie: 0 })
+            })
+        } else {
+            let graph = self.graph(mesh, to);
+            alternatives(avoid, |avoid| graph.shortest(avoid))
+        };
+        let direct = self.direct_cost(mesh, to).unwrap_or(0);
+        let (cheaper, others): (Vec<_>, Vec<_>) = found.iter().partition(|path| path.tie < direct);
+        let through = |path: &Relayed| Path::through(&path.relays).ok();
+        let others = others.into_iter().filter_map(through);
+        cheaper.into_iter().filter_map(through).chain([Path::DIRECT]).chain(others).collect()
+    }
+
+    fn direct_cost(&self, mesh: &Mesh, to: PeerName) -> Option<u32> {
+        self.topology.links.get(&ends(mesh.name(), to)).copied().map(cost)
+    }
+
+    fn site<'a>(&'a self, mesh: &'a Mesh, peer: PeerName) -> Option<&'a str> {
+        if peer == mesh.name() { Some(&self.own_site) } else { Some(&mesh.record(peer)?.site) }
+    }
+
+    fn graph(&self, mesh: &Mesh, to: PeerName) -> Graph<'_> {
+        let hops = |end| self.topology.hops(mesh, end, self.site(mesh, end).unwrap_or_default());
+        let between = &self.topology.between;
+        Graph { pair: ends(mesh.name(), to), first: hops(mesh.name()), between, last: hops(to) }
     }
 }
 
@@ -120,117 +177,79 @@ impl SmoothedQuality {
     }
 }
 
-fn cost(quality: LinkQuality) -> u32 {
-    u32::from(quality.round_trip) + COST_OF_LOSS * u32::from(quality.loss)
-}
-
-/// The grade of an inter-site link. Variants are ordered from best to worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Grade {
-    Good,
-    /// The link loses packets, but no other link between the same two sites is much better. A detour through a third
-    /// site may be better.
-    Lossy,
-    /// Another link between the same two sites has a much lower cost (RTT and loss).
-    Inferior,
-}
-
 /// Sorts the two ends of a link, so that both directions have the same key.
 fn ends<T: Ord>(one: T, two: T) -> [T; 2] {
     if one <= two { [one, two] } else { [two, one] }
 }
 
-/// The links to avoid where possible, keyed by their two gateways.
+/// The reachable gateways, and the hops between them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct BadLinks(BTreeMap<[PeerName; 2], (Grade, LinkQuality)>);
+struct Topology {
+    /// The site of each gateway, and of this router.
+    sites: BTreeMap<PeerName, String>,
+    /// The measured inter-site links, by their two gateways, with the worse of the two ends' measurements.
+    links: BTreeMap<[PeerName; 2], LinkQuality>,
+    between: BTreeMap<PeerName, Hops>,
+}
 
-impl BadLinks {
-    /// Grades the inter-site links from the gateways' records, using the worse of the two ends' measurements.
+impl Topology {
     fn of(mesh: &Mesh, own_site: &str) -> Self {
         let gateways = mesh.records().filter(|record| record.gateway.is_some() && mesh.reaches(record.name));
-        let mut sites: BTreeMap<PeerName, &str> =
-            gateways.map(|record| (record.name, record.site.as_str())).collect();
-        sites.insert(mesh.name(), own_site);
-        let mut between_sites: BTreeMap<[&str; 2], BTreeMap<[PeerName; 2], LinkQuality>> = BTreeMap::new();
-        for (one, here) in &sites {
-            for (two, reported) in
-                mesh.record_entries(*one).into_iter().flat_map(|entries| entries.readable::<LinkQuality>())
-            {
-                let Some(there) = sites.get(&two).filter(|_| mesh.connected(*one, two)) else { continue };
-                let quality =
-                    between_sites.entry(ends(*here, *there)).or_default().entry(ends(*one, two)).or_default();
-                quality.round_trip = quality.round_trip.max(reported.round_trip);
-                quality.loss = quality.loss.max(reported.loss);
-            }
-        }
-        let mut bad = Self::default();
-        between_sites.into_values().for_each(|links| bad.compare(links));
-        bad
-    }
-
-    /// Compares all links between two sites, and adds the bad ones.
-    fn compare(&mut self, links: BTreeMap<[PeerName; 2], LinkQuality>) {
-        let best = links.values().copied().map(cost).min().unwrap_or_default();
-        for (gateways, quality) in links {
-            if cost(quality) > best + best / 2 + MARGIN {
-                self.0.insert(gateways, (Grade::Inferior, quality));
-            } else if quality.loss > 0 {
-                self.0.insert(gateways, (Grade::Lossy, quality));
-            }
-        }
-    }
-
-    /// Returns the two gateways and the quality of each bad link.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = ([PeerName; 2], LinkQuality)> {
-        self.0.iter().map(|(gateways, (_, quality))| (*gateways, *quality))
-    }
-
-    /// Whether the link between two gateways is bad.
-    pub(crate) fn contains(&self, one: PeerName, two: PeerName) -> bool {
-        self.grade(one, two) != Grade::Good
-    }
-
-    fn grade(&self, one: PeerName, two: PeerName) -> Grade {
-        self.0.get(&ends(one, two)).map_or(Grade::Good, |(grade, _)| *grade)
-    }
-
-    /// Returns the paths to a peer that use no relay in `avoid`, best first. The result always includes the direct
-    /// path, ranked by the grade of its link, even if the peer cannot be reached directly.
-    pub(crate) fn paths(&self, mesh: &Mesh, to: PeerName, avoid: &BTreeSet<PeerName>) -> Vec<Path> {
-        let mut paths = Vec::new();
-        let grades: BTreeSet<Grade> = self.0.values().map(|(grade, _)| *grade).chain([Grade::Good]).collect();
-        for worst in grades {
-            if self.grade(mesh.name(), to) == worst {
-                paths.push(Path::DIRECT);
-            }
-            for path in through_relays(mesh, to, avoid, |one, two| self.grade(one, two) <= worst) {
-                if !paths.contains(&path) {
-                    paths.push(path);
+        let sites = gateways.map(|record| (record.name, record.site.clone())).collect();
+        let mut topology = Self { sites, ..Self::default() };
+        topology.sites.insert(mesh.name(), own_site.to_owned());
+        for one in topology.sites.keys() {
+            let entries = mesh.record_entries(*one).into_iter();
+            for (two, reported) in entries.flat_map(|entries| entries.readable::<LinkQuality>()) {
+                if topology.sites.contains_key(&two) && mesh.connected(*one, two) {
+                    let quality = topology.links.entry(ends(*one, two)).or_default();
+                    quality.round_trip = quality.round_trip.max(reported.round_trip);
+                    quality.loss = quality.loss.max(reported.loss);
                 }
             }
         }
-        paths
+        let between = topology.sites.iter().map(|(one, site)| (*one, topology.hops(mesh, *one, site)));
+        topology.between = between.collect();
+        topology
+    }
+
+    /// Returns the hops between a router of `site` and the gateways. Only a hop between sites needs a session.
+    fn hops(&self, mesh: &Mesh, one: PeerName, site: &str) -> Hops {
+        let mut hops = Hops::new();
+        for (two, there) in self.sites.iter().filter(|(two, _)| **two != one) {
+            let is_near = there == site;
+            if (is_near || mesh.connected(one, *two)) && are_direct(mesh, one, *two) {
+                let link = self.links.get(&ends(one, *two)).copied().map_or(UNMEASURED, cost);
+                hops.insert(*two, if is_near { 0 } else { link });
+            }
+        }
+        hops
     }
 }
 
-/// Finds relay-disjoint paths to a peer. If there is only one (for example, because a site has a single gateway), also
-/// returns, for each of its relays, a path that avoids that relay.
-fn through_relays(
-    mesh: &Mesh,
-    to: PeerName,
-    avoid: &BTreeSet<PeerName>,
-    usable: impl Fn(PeerName, PeerName) -> bool,
-) -> Vec<Path> {
+/// Whether neither of two routers says that it needs a relay to reach the other.
+fn are_direct(mesh: &Mesh, one: PeerName, two: PeerName) -> bool {
     let sends =
         |from, to| mesh.record_entries(from).is_some_and(|entries| !entries.contains::<RelayedPeer>(&to));
-    let usable = |one, two| sends(one, two) && sends(two, one) && usable(one, two);
-    let mut found: Vec<_> = mesh.relay_paths(to, avoid.clone(), usable).take(RELAY_PATHS).collect();
+    sends(one, two) && sends(two, one)
+}
+
+/// Finds relay-disjoint paths with `best`, which takes the relays to avoid. If there is only one (for example, because
+/// a site has a single gateway), also returns, for each of its relays, a path that avoids that relay.
+fn alternatives(
+    avoid: &BTreeSet<PeerName>,
+    best: impl Fn(&BTreeSet<PeerName>) -> Option<Relayed>,
+) -> Vec<Relayed> {
+    let mut taken = avoid.clone();
+    let disjoint = std::iter::from_fn(|| best(&taken).inspect(|path| taken.extend(&path.relays)));
+    let mut found: Vec<Relayed> = disjoint.take(RELAY_PATHS).collect();
     if let [only] = found.as_slice() {
-        for relay in only.clone() {
-            found.extend(mesh.relay_paths(to, avoid | &BTreeSet::from([relay]), usable).next());
+        for relay in only.relays.clone() {
+            let other = best(&(avoid | &BTreeSet::from([relay])));
+            found.extend(other.filter(|other| found.iter().all(|known| known.relays != other.relays)));
         }
     }
-    found.iter().filter_map(|relays| Path::through(relays).ok()).collect()
+    found
 }
 
 #[cfg(test)]
@@ -257,18 +276,14 @@ mod tests {
     }
 
     #[test]
-    fn links_are_graded_against_the_best_between_their_sites() {
-        let grades = |links: [(u16, u16); 2]| {
-            let gateways = [[1, 2], [1, 3]].map(|names| names.map(PeerName::from_u64));
-            let qualities = links.map(|(round_trip, loss)| LinkQuality { round_trip, loss });
-            let mut bad = BadLinks::default();
-            bad.compare(gateways.into_iter().zip(qualities).collect());
-            gateways.map(|[one, two]| bad.grade(two, one))
-        };
-        assert_eq!(grades([(250, 0), (300, 0)]), [Grade::Good, Grade::Good]);
-        assert_eq!(grades([(20, 0), (200, 0)]), [Grade::Good, Grade::Inferior]);
-        assert_eq!(grades([(20, 28), (200, 0)]), [Grade::Inferior, Grade::Good]);
-        assert_eq!(grades([(20, 12), (20, 15)]), [Grade::Lossy, Grade::Lossy]);
-        assert_eq!(grades([(20, 12), (20, 40)]), [Grade::Lossy, Grade::Inferior]);
+    fn a_link_that_flaps_stays_expensive() {
+        let mut steady = SmoothedQuality::default();
+        let start = Instant::now();
+        for second in 0..300 {
+            let round_trip = if second > 30 && second % 20 < 10 { 200 } else { 20 };
+            let published =
+                steady.follow(Duration::from_millis(round_trip), 0, start + Duration::from_secs(second));
+            assert_eq!(published.round_trip, if second < 40 { 20 } else { 200 }, "after {second} s");
+        }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | the peer | direct path | relayed paths |
 //! |---|---|---|
-//! | is in this site, or both routers are gateways | one | while the direct path is down or bad |
+//! | is in this site, or both routers are gateways | one | while the direct path is down or clearly costs more |
 //! | is any other router of another site | none | always two, through different gateways |
 //!
 //! The data plane sends heartbeats on exactly these paths and reports which are answered. `links.rs` orders the paths

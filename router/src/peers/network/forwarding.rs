@@ -62,7 +62,7 @@ impl Forwarding {
             self.datapaths.set_peer(peer, profile, now);
         }
         if record.gateway.is_some() {
-            self.regrade_links(mesh, now);
+            self.refresh_links(mesh, now);
         }
     }
 
@@ -70,7 +70,7 @@ impl Forwarding {
     /// on inter-site paths are infrequent.
     pub(super) fn follow_reachability(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
         if mesh.record(peer).is_some_and(|record| record.gateway.is_some()) {
-            self.regrade_links(mesh, now);
+            self.refresh_links(mesh, now);
         }
         if is_in_other_site(peer, mesh) && mesh.reaches(peer) {
             self.datapaths.handle_return(peer, now);
@@ -84,7 +84,7 @@ impl Forwarding {
     pub(super) fn forget(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
         self.datapaths.remove_peer(peer);
         self.site_links.forget(peer, mesh, now);
-        self.regrade_links(mesh, now);
+        self.refresh_links(mesh, now);
         self.profiles.forget(peer);
         mesh.set::<VxlanSource>(&peer, None, now);
     }
@@ -177,8 +177,16 @@ impl Forwarding {
         self.datapaths.handle_path(peer, path, state, now);
         let PathState::Up { rtt, loss, .. } = state else { return };
         let is_site_link = path.is_direct() && is_in_other_site(peer, mesh);
-        if is_site_link && self.site_links.publish(peer, rtt, loss, mesh, now) {
-            self.regrade_links(mesh, now);
+        if !is_site_link {
+            return;
+        }
+        if self.site_links.publish(peer, rtt, loss, mesh, now) {
+            self.refresh_links(mesh, now);
+        }
+        // A link that works has no periodic search, and the relays of a shortcut may have become usable.
+        let is_relayed = self.datapaths.paths(peer).first().is_some_and(|best| !best.is_direct());
+        if is_relayed || self.site_links.has_shortcut(mesh, peer) {
+            self.find_paths(peer, mesh, now);
         }
     }
 
@@ -245,16 +253,19 @@ impl Forwarding {
     }
 
     fn find_paths(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
-        self.datapaths.find_relays(peer, |avoid| self.site_links.bad.paths(mesh, peer, avoid), now);
+        self.datapaths.find_relays(peer, |avoid| self.site_links.paths(mesh, peer, avoid), now);
         self.handshakes.set_paths(peer, self.datapaths.paths(peer), now);
     }
 
-    /// Re-grades the inter-site links. If the set of bad links changed, re-selects the paths to all other sites.
-    /// Otherwise it does so for the peers behind our own bad links, because a detour may have become possible.
-    fn regrade_links(&mut self, mesh: &Mesh, now: Instant) {
-        let has_changed = self.site_links.regrade(mesh);
+    /// Reads the inter-site links again. If they changed, re-selects the paths to all other sites.
+    fn refresh_links(&mut self, mesh: &Mesh, now: Instant) {
+        if !self.site_links.refresh(mesh) {
+            return;
+        }
         let elsewhere = mesh.records().filter(|record| record.site != mesh.own_record().site);
-        let is_affected = |peer: &PeerName| has_changed || self.site_links.bad.contains(mesh.name(), *peer);
+        let is_affected = |peer: &PeerName| {
+            self.datapaths.paths(*peer) != [Path::DIRECT] || self.site_links.has_shortcut(mesh, *peer)
+        };
         for peer in elsewhere.map(|record| record.name).filter(is_affected).collect::<Vec<_>>() {
             self.find_paths(peer, mesh, now);
         }

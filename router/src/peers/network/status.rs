@@ -152,8 +152,7 @@ pub(super) fn bad_links_here(network: &Network) -> impl Iterator<Item = (PeerNam
     let both_ways = network
         .forwarding
         .site_links
-        .bad
-        .iter()
+        .degraded()
         .flat_map(|([one, two], quality)| [(one, two, quality), (two, one, quality)]);
     let from_here = both_ways.filter(|(here, ..)| !network.is_in_other_site(*here));
     from_here.filter_map(|(here, there, quality)| Some((here, network.mesh.record(there)?, quality)))
