@@ -198,7 +198,7 @@ bench-instructions: measured ### the same as instruction counts, in a virtual ma
 	@$(if $(findstring wireguard-go,$(or $(ONLY),wireguard-go)),tests/bench/peers.sh $(TARGET)/bench)
 	@$(MEASURED) $(TARGET)/debug/bench instructions only=$(ONLY) rounds=$(ROUNDS) write=$(WRITE)
 
-# MBITS=100: the speed of the link. ONLY=100/0.2/16: the row of 100 ms, 0.2 % and 16 streams. ROUNDS=3.
+# MBITS=100: the speed of the link. ONLY=100/0.2/16: the row of 100 ms, 0.2 % and 16 streams; ONLY=fifo: slow links. ROUNDS=3.
 bench-internet: measured ### lossy, high-latency links, against wireguard-go and the bare path
 	@tests/bench/peers.sh $(TARGET)/bench
 	@tests/as-root.sh env $(MEASURED) $(TARGET)/debug/bench internet mbits=$(MBITS) only=$(ONLY) rounds=$(ROUNDS)

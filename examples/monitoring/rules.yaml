@@ -170,8 +170,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} drops {{ $value | humanize }} frames a second ({{ $labels.reason }})"
           description: >-
-            no-path and no-key: a host has no working datapath, see `weft status peers`. site-limit: a container sends too many
-            broadcasts for other sites. inject-failed: the bridge does not accept frames, see `weft doctor`.
+            no-path and no-key: a host has no working datapath, see `weft status peers`. site-limit: a container sends more than
+            the link to other sites carries. inject-failed: the bridge does not accept frames, see `weft doctor`.
             queue-full: a container sends more than the router can forward, and does not slow down.
             For other reasons, `weft status` names the container and the setting.
 

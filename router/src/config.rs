@@ -23,6 +23,7 @@ use ipnet::{IpNet, Ipv4Net};
 use weft_api::TokenError;
 use weft_fastpath::PortLimits;
 use weft_gossip::{ClusterId, Target};
+use weft_sleeve::rate::Rate;
 
 pub use ca::{CaPublicKey, CaSetting};
 pub use init::Init;
@@ -95,8 +96,8 @@ pub struct Config {
     pub limits: PortLimits,
     /// How many DNS queries may wait for a resolver at a time.
     pub dns_pending_limit: u16,
-    /// How many copies of flooded frames this host sends to other sites per second.
-    pub site_flood_limit: u32,
+    /// The rate of the link to other sites, to which a gateway paces its traffic.
+    pub uplink_rate: Option<Rate>,
     /// Whether the DNS server for container names is enabled.
     pub dns: bool,
     /// Whether to dial peers learned through gossip.
@@ -172,7 +173,7 @@ impl Config {
             ("dns_limit", self.limits.dns.to_string()),
             ("mac_limit", self.limits.macs.to_string()),
             ("dns_pending_limit", self.dns_pending_limit.to_string()),
-            ("site_flood_limit", self.site_flood_limit.to_string()),
+            ("uplink_rate", self.uplink_rate.map_or_else(|| "none".to_owned(), |rate| rate.to_string())),
             ("dns", self.dns.to_string()),
             ("discovery", self.discovery.to_string()),
             ("resume", self.resume.to_string()),

@@ -553,8 +553,13 @@ impl Parts {
             dataplane::spawn(config, sockets, events_in)
         });
         let data = data.transpose().context("cannot start sleeve")?;
-        if let Some(data) = &data {
-            data.send(Command::SiteFloodLimit { per_second: config.site_flood_limit })?;
+        if let Some(data) = &data
+            && let Some(rate) = config.uplink_rate
+        {
+            data.send(Command::UplinkRate(rate))?;
+        }
+        if config.uplink_rate.is_some() && !config.gateway {
+            tracing::warn!("uplink-rate has no effect here, because this router is not a gateway");
         }
         if let Err(error) = protection::record(config) {
             tracing::error!(%error, "cannot record whether the next launch needs a secret or a CA");

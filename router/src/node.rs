@@ -145,6 +145,7 @@ impl Node {
             }
             Event::KeysWanted { peer } => forwarding.keys_wanted(peer, mesh, now),
             Event::Path { peer, path, state } => forwarding.handle_path(peer, path, state, mesh, now),
+            Event::Congested(congestion) => forwarding.congestion = Some((congestion, now)),
             Event::Pong { peer, round_trip } => {
                 let answers = self.peers.pings.heartbeat_answered(peer, round_trip, &self.peers.network);
                 self.reply_all(answers);

@@ -18,6 +18,9 @@ const LOST_PER_MILLE: [u32; 3] = [0, 2, 10];
 const STREAMS: [u32; 2] = [1, 16];
 /// Weft must reach this fraction of the bare path's performance, or match wireguard-go.
 const SHARE: f64 = 0.9;
+/// Behind a long FIFO, Weft must fill this fraction of the link, and add at most this many milliseconds to a ping.
+const FIFO_SHARE: f64 = 0.8;
+const FIFO_DELAY_MS: f64 = 15.0;
 
 /// One row of the table.
 #[derive(Clone, Copy)]
@@ -58,7 +61,43 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
             }
         }
     }
+    if settings.wants("fifo") { behind_a_long_fifo(rounds) } else { Ok(()) }
+}
+
+/// Measures and prints four CUBIC streams and a ping behind a FIFO of 500 ms. Weft is given the link's rate.
+fn behind_a_long_fifo(rounds: usize) -> Result<()> {
+    say("\nA FIFO of 500 ms, an RTT of 20 ms and four CUBIC streams\n");
+    say("  link      TCP, Mbit/s       p90 of ping above idle, ms");
+    say("Mbit/s   bare  wg-go   weft   bare  wg-go   weft");
+    for megabits in [20, 100] {
+        let mut found = Vec::new();
+        for system in SYSTEMS {
+            let all = (0..rounds).map(|_| measure_fifo(system, megabits)).collect::<Result<Vec<_>>>()?;
+            let megabits = median(all.iter().map(|one| one.megabits));
+            found.push(Found { megabits, ping_ms: median(all.iter().map(|one| one.ping_ms)) });
+        }
+        let figures = found.iter().map(|one| one.megabits).chain(found.iter().map(|one| one.ping_ms));
+        let line = figures.map(|figure| format!("{figure:>7.1}")).collect::<Vec<_>>().concat();
+        let is_reached =
+            |weft: &Found| weft.megabits >= FIFO_SHARE * f64::from(megabits) && weft.ping_ms <= FIFO_DELAY_MS;
+        say(&format!(
+            "{megabits:>6}{line}  {}",
+            if found.last().is_some_and(is_reached) { "reached" } else { "missed" }
+        ));
+    }
     Ok(())
+}
+
+fn measure_fifo(system: System, megabits: u32) -> Result<Found> {
+    let mut stage = Stage::far()?;
+    stage.uplink_megabits = Some(megabits);
+    let wan = stage.wan.as_ref().context("the hosts are on one cable")?;
+    wan.set_distance(Duration::from_millis(10), 0);
+    wan.limit_rate_with_queue(1, megabits, Duration::from_millis(500))?;
+    let stage = system.build(stage)?;
+    let idle = traffic::slow_round_trip(&stage, deadline::now() + Duration::from_secs(2))?;
+    let (gigabits, loaded) = traffic::beside_cubic(&stage, 4, STREAM)?;
+    Ok(Found { megabits: gigabits * 1e3, ping_ms: loaded - idle })
 }
 
 fn measure(system: System, case: Case) -> Result<Found> {

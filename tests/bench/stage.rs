@@ -32,6 +32,8 @@ pub(crate) struct Stage {
     pub(crate) containers: Vec<Container>,
     /// The WAN between the hosts, if they are in different sites.
     pub(crate) wan: Option<Wan>,
+    /// The `uplink-rate` that the first host gets as a gateway, in Mbit/s.
+    pub(crate) uplink_megabits: Option<u32>,
     pub(crate) fabric: Fabric,
 }
 
@@ -63,7 +65,7 @@ impl Stage {
 
     fn between(fabric: Fabric, hosts: Vec<Host>, wan: Option<Wan>) -> Result<Self> {
         let containers = vec![fabric.container("c1")?, fabric.container("c2")?];
-        Ok(Self { daemons: Vec::new(), hosts, containers, wan, fabric })
+        Ok(Self { daemons: Vec::new(), hosts, containers, wan, uplink_megabits: None, fabric })
     }
 
     /// Changes the link's offloads while the system runs.

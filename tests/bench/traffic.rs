@@ -105,19 +105,28 @@ pub(crate) fn round_trip(stage: &Stage, count: u16, pause: Duration) -> Result<f
 
 /// Pings beside eight streams with CUBIC, which fills every queue on its path. Returns the 90th percentile in ms.
 pub(crate) fn loaded_round_trip(stage: &Stage) -> Result<f64> {
-    const LOAD: Duration = Duration::from_millis(1500);
-    let connections = (0..8).map(|_| connect(stage)).collect::<Result<Vec<_>>>()?;
+    Ok(beside_cubic(stage, 8, Duration::from_millis(1500))?.1)
+}
+
+/// Pings beside this many CUBIC streams. Returns their Gbit/s, and the 90th percentile of the RTT in ms.
+pub(crate) fn beside_cubic(stage: &Stage, count: u32, time: Duration) -> Result<(f64, f64)> {
+    let connections = (0..count).map(|_| connect(stage)).collect::<Result<Vec<_>>>()?;
     for (near, _) in &connections {
         setsockopt(near, sockopt::TcpCongestion, &"cubic".into()).context("cannot select CUBIC")?;
     }
-    let end = deadline::now() + LOAD;
+    let end = deadline::now() + time;
     std::thread::scope(|scope| {
-        let load = scope.spawn(|| saturate(&connections, LOAD));
-        deadline::pause(LOAD / 3);
-        let times = pings(stage, u16::MAX, Duration::from_millis(5), Some(end))?;
-        load.join().map_err(|_| anyhow!("the load panicked"))??;
-        Ok(percentile(times.iter().map(|time| time.unwrap_or(PING_TIMEOUT).as_secs_f64() * 1e3), 90))
+        let load = scope.spawn(|| saturate(&connections, time));
+        deadline::pause(time / 3);
+        let slow = slow_round_trip(stage, end)?;
+        Ok((load.join().map_err(|_| anyhow!("the load panicked"))??, slow))
     })
+}
+
+/// Pings until `end`. Returns the 90th percentile of the RTT in ms.
+pub(crate) fn slow_round_trip(stage: &Stage, end: Instant) -> Result<f64> {
+    let times = pings(stage, u16::MAX, Duration::from_millis(5), Some(end))?;
+    Ok(percentile(times.iter().map(|time| time.unwrap_or(PING_TIMEOUT).as_secs_f64() * 1e3), 90))
 }
 
 /// Sends UDP datagrams with 64 bytes of payload as fast as possible. Returns how many thousands arrive per second.

@@ -127,7 +127,7 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
             macs: launch.mac_limit,
         },
         dns_pending_limit: launch.dns_pending_limit,
-        site_flood_limit: launch.site_flood_limit,
+        uplink_rate: launch.uplink_rate,
         routed_subnets: launch.routed_subnets.iter().map(ipnet::IpNet::trunc).collect(),
         range: launch.range.0,
         ipv6: ipv6(launch.ipv6_prefix, launch.range)?,

@@ -125,6 +125,8 @@ codes! {
     DatapathFailed = "datapath-failed" [],
     /// A link between two sites loses packets, or is much slower than another.
     LinkDegraded = "link-degraded" [],
+    /// A gateway sends more than its link to other sites carries, so a queue in the network delays all traffic.
+    UplinkCongested = "uplink-congested" [],
     /// Routers without a secret can join, and frames are unencrypted.
     NoSecret = "no-secret" [],
     /// This router still accepts an old cluster secret.

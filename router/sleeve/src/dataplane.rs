@@ -11,8 +11,8 @@
 //!        ╰─▶ Outputs::transmits ─▶ network, optional relays ─▶     ╰─▶ Outputs::frames ─▶ bridge
 //! ```
 //!
-//! Broadcast, multicast and unknown unicast frames are flooded: each peer in the flood set gets a copy. Copies for
-//! other sites are rate limited (`flood_limit.rs`).
+//! Broadcast, multicast and unknown unicast frames are flooded: each peer in the flood set gets a copy. In front of
+//! a slow link, frames and relayed datagrams wait between steps 2 and 3 (`egress.rs`).
 //!
 //! Each router has one [`Dataplane`]. It knows nothing about the mesh: the control plane sends it [`Command`]s and
 //! receives [`Event`]s.
@@ -23,16 +23,14 @@
 
 mod command;
 mod counters;
+mod egress;
 mod event;
-mod flood_limit;
-mod heavy_hitters;
 #[cfg(test)]
 mod tests;
 
 pub use command::Command;
 pub use counters::{Counters, FrameCount, IoCounters};
 pub use event::Event;
-pub use flood_limit::SITE_FLOOD_LIMIT;
 
 use crate::{
     RejectReason,
@@ -41,15 +39,14 @@ use crate::{
     flow::FlowHasher,
     handshake::Mac1Check,
     keys::{Cipher, KeyLimits, SessionKeys},
-    packet::{Data, Destination, Opened, Opener, Transmit},
+    packet::{Data, Destination, Egress, Opened, Opener, Transmit},
     paths::MeasuredPaths,
     queue::{Origin, Packet},
     relay::{CONTROL_FLOW, RelayHeader},
     route::{PeerAddresses, Route, udp_overhead},
     session::{Batch, Frame, OwnedFrame, Session, SessionConfig},
 };
-use flood_limit::FloodLimit;
-use heavy_hitters::HeavyHitters;
+use egress::Links;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
@@ -95,10 +92,7 @@ pub struct Dataplane {
     /// The underlay address of each peer.
     addresses: PeerAddresses,
     timers: Timers<PeerName>,
-    /// Rate limits flooded copies for other sites.
-    flood_limit: FloodLimit,
-    /// The top senders of flooded frames.
-    flooding: HeavyHitters,
+    links: Links,
     batch: Batch,
     counters: Counters,
 }
@@ -114,8 +108,7 @@ impl Dataplane {
             mac1_check: Mac1Check::new(&setup.noise_key, &setup.psk),
             addresses: PeerAddresses::new(setup.me),
             timers: Timers::default(),
-            flood_limit: FloodLimit::new(SITE_FLOOD_LIMIT, now),
-            flooding: HeavyHitters::new(now),
+            links: Links::new(now),
             batch: Batch::new(now),
             counters: Counters::default(),
         }
@@ -132,6 +125,7 @@ impl Dataplane {
     #[must_use]
     pub fn with_flow_seed(mut self, seed: u64) -> Self {
         self.batch.flows = FlowHasher::new(seed);
+        self.links.shapers.iter_mut().for_each(|shaper| shaper.set_seed(seed));
         self
     }
 
@@ -157,17 +151,12 @@ impl Dataplane {
 
     /// Sends a frame to the peer that hosts its destination MAC, or floods it if that MAC is unknown or multicast.
     fn forward(&mut self, frame: Frame<'_>) -> Result<(), DropReason> {
-        let (destination, source) = Switch::admit(frame.bytes)?;
+        let (destination, _) = Switch::admit(frame.bytes)?;
         let Some(peer) = self.switch.peers.get(&destination) else {
-            self.flood(source, frame);
+            self.flood(frame);
             return Ok(());
         };
-        let session = self.sessions.get_mut(peer).ok_or(DropReason::NoPath)?;
-        if session.paths.is_inter_site() {
-            session.send_to_other_site(frame, &mut self.batch)?;
-        } else {
-            session.send(frame, &mut self.batch)?;
-        }
+        self.send_frame(*peer, frame)?;
         self.counters.forwarded.add(frame.bytes.len());
         Ok(())
     }
@@ -205,11 +194,16 @@ impl Dataplane {
     /// should poll for new events and a new timeout. A batch of frames alone rarely requires that.
     pub fn end_batch(&mut self, outputs: &mut Outputs) -> bool {
         while let Some(peer) = self.batch.packing.pop_front() {
+            let egress = self.egress_of(peer);
             if let Some(session) = self.sessions.get_mut(&peer) {
-                session.flush(&mut self.batch);
+                session.flush(egress, &mut self.batch);
             }
         }
-        let has_changes = !self.batch.changed.is_empty() || self.has_events();
+        for transmit in &self.batch.transmits {
+            self.links.count(transmit.egress, transmit.wire_bytes(), self.batch.now);
+        }
+        let has_changes =
+            !self.batch.changed.is_empty() || self.has_events() || self.links.deadline().is_some();
         self.report_changes();
         self.pin_sources();
         outputs.transmits.append(&mut self.batch.transmits);
@@ -231,25 +225,15 @@ impl Dataplane {
     }
 
     /// Sends a copy of the frame to each peer in the flood set.
-    fn flood(&mut self, sender: MacAddr, frame: Frame<'_>) {
+    fn flood(&mut self, frame: Frame<'_>) {
         self.counters.flooded.add(frame.bytes.len());
-        let by_heavy_hitter =
-            self.flooding.count(sender, frame.bytes.len(), self.switch.flood.len(), self.batch.now);
-        let limited = self.flood_limit.is_reached(by_heavy_hitter, self.batch.now);
-        for peer in &self.switch.flood {
-            let sent = self.sessions.get_mut(peer).ok_or(DropReason::NoPath).and_then(|session| {
-                let is_inter_site = session.paths.is_inter_site();
-                if is_inter_site && limited {
-                    return Err(DropReason::SiteLimit);
-                }
-                session.send(frame, &mut self.batch).map(|()| is_inter_site)
-            });
-            match sent {
-                Ok(true) => self.flood_limit.count(self.batch.now),
-                Ok(false) => {}
-                Err(reason) => self.counters.drop_captured(frame.bytes, reason, self.batch.now),
+        let peers = std::mem::take(&mut self.switch.flood);
+        for peer in &peers {
+            if let Err(reason) = self.send_frame(*peer, frame) {
+                self.counters.drop_captured(frame.bytes, reason, self.batch.now);
             }
         }
+        self.switch.flood = peers;
     }
 
     /// Passes a handshake message to the control plane if it passes the cheap `mac1` check.
@@ -264,17 +248,6 @@ impl Dataplane {
     /// Whether this is a datagram with frames that this router would relay. Only those are worth queueing.
     pub fn is_transit(&self, from: SocketAddr, header: &RelayHeader) -> bool {
         header.flow != CONTROL_FLOW && self.addresses.next_hop(header, from).is_ok()
-    }
-
-    /// Relays a datagram to its next hop unchanged.
-    fn relay(&mut self, from: SocketAddr, header: &RelayHeader, datagram: &[u8]) -> Result<(), RejectReason> {
-        let (next, to) = self.addresses.next_hop(header, from)?;
-        if let Some(session) = self.sessions.get_mut(&next) {
-            session.paths.record_relayed(&mut self.batch);
-        }
-        self.batch.send_datagram(Route { to, relays: Vec::new() }, datagram);
-        self.counters.relayed.add(datagram.len());
-        Ok(())
     }
 
     /// Applies the pinned source addresses and ports, so that NATs and firewalls accept the datagrams.
@@ -325,7 +298,7 @@ impl Dataplane {
             Command::Source { peer, source } => self.addresses.set_source(peer, source),
             Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
             Command::Secrets { noise_key, psk } => self.mac1_check = Mac1Check::new(&noise_key, &psk),
-            Command::SiteFloodLimit { per_second } => self.flood_limit = FloodLimit::new(per_second, now),
+            Command::UplinkRate(rate) => self.links.shapers[Egress::Uplink as usize].set_rate(rate),
             Command::Counters => self.batch.events.push_back(Event::Counters(Box::new(self.counters()))),
         }
     }
@@ -399,10 +372,10 @@ impl Dataplane {
 
     /// Returns when [`Dataplane::handle_timeout`] is next due.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.timers.next()
+        self.timers.next().into_iter().chain(self.links.deadline()).min()
     }
 
-    /// Sends the heartbeats and probes that are due, and expires keys and incomplete frames.
+    /// Sends the heartbeats, probes and queued packets that are due, and expires keys and incomplete frames.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.batch.now = now;
         for peer in self.timers.due(now) {
@@ -411,6 +384,8 @@ impl Dataplane {
             session.timeout(&mut self.batch);
             self.forget_keys(expired);
         }
+        self.release(now);
+        self.watch_uplink(now);
     }
 
     /// Handles `EMSGSIZE`: a UDP payload of `length` bytes for `to` exceeded the interface MTU.
@@ -425,7 +400,9 @@ impl Dataplane {
     /// Counts a packet that flow queueing has dropped.
     pub(crate) fn handle_queue_drop(&mut self, packet: &Packet, reason: DropReason, now: Instant) {
         match packet.origin {
-            Origin::Captured(_) => self.counters.drop_captured(&packet.bytes, reason, now),
+            Origin::Captured(_) | Origin::Switched(..) => {
+                self.counters.drop_captured(&packet.bytes, reason, now)
+            }
             Origin::Received(_) => self.counters.drop_received(&packet.bytes, reason, now),
             Origin::Transit(_) => self.counters.drop(reason),
         }

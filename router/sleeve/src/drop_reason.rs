@@ -16,7 +16,7 @@ pub enum DropReason {
     NoPath,
     /// The session with the destination peer has no keys yet.
     NoKey,
-    /// The frame is a flooded copy for another site and exceeds the rate limit (`dataplane/flood_limit.rs`).
+    /// The queue of the link to other sites is full, and the frame belongs to the longest flow of the largest source.
     SiteLimit,
     /// The frame's flow has a standing queue and does not support ECN. This is how TCP finds its rate (`queue.rs`).
     Congestion,

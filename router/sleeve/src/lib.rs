@@ -54,6 +54,7 @@
 mod ack;
 pub mod chunk;
 mod coalesce;
+pub mod congestion;
 mod counters;
 pub mod dataplane;
 pub mod drop_reason;
@@ -72,6 +73,7 @@ mod paths;
 mod pmtu;
 pub mod pool;
 mod queue;
+pub mod rate;
 pub mod reassembly;
 mod reject_reason;
 pub mod relay;

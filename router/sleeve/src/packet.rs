@@ -26,7 +26,7 @@ use super::{
     keys::{Cipher, Keys, TAG},
     path::Path,
     relay::{FLOW_AT, RelayHeader},
-    route::{Route, Source},
+    route::{Route, Source, udp_overhead},
 };
 use std::{collections::BTreeMap, net::SocketAddr};
 use weft_gossip::PeerName;
@@ -45,6 +45,21 @@ const MIN_FRAGMENT: usize = 64;
 const RUN_BYTES: usize = 65_000;
 /// The maximum number of datagrams in a [`Run`] (the kernel's `UDP_MAX_SEGMENTS`).
 const RUN_DATAGRAMS: usize = 64;
+/// The bytes of an Ethernet header and its frame check sequence.
+const ETHERNET_OVERHEAD: usize = 18;
+
+/// The link on which a datagram leaves. Each has its own sockets, so that a backlog on one does not hold up the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Egress {
+    /// To a next hop in this site. This router's own heartbeats and handshakes also use these sockets.
+    Site,
+    /// From a gateway to a gateway of another site.
+    Uplink,
+}
+
+impl Egress {
+    pub(crate) const ALL: [Self; 2] = [Self::Site, Self::Uplink];
+}
 
 /// The type of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,6 +149,8 @@ impl Header {
 pub struct Transmit {
     /// The source address or port to send from; `None` selects the router's main port.
     pub source: Option<Source>,
+    /// The link to the next hop.
+    pub egress: Egress,
     route: Route,
     bytes: Vec<u8>,
     /// The lengths of the finished datagrams.
@@ -166,7 +183,15 @@ impl Run<'_> {
 impl Transmit {
     /// Creates a transmit that holds no datagrams yet. `buffer` must be empty; its allocation is reused.
     pub fn new(route: Route, buffer: Vec<u8>) -> Self {
-        Self { source: None, route, bytes: buffer, lengths: Vec::new(), finished: 0, key: None }
+        Self {
+            source: None,
+            egress: Egress::Site,
+            route,
+            bytes: buffer,
+            lengths: Vec::new(),
+            finished: 0,
+            key: None,
+        }
     }
 
     /// Sets the flow label for the frames that are added next. It has no effect on the direct path.
@@ -274,6 +299,11 @@ impl Transmit {
     /// The lengths of the datagrams, in bytes.
     pub fn lengths(&self) -> &[usize] {
         &self.lengths
+    }
+
+    /// Returns the bytes that the datagrams take on an Ethernet link.
+    pub(crate) fn wire_bytes(&self) -> usize {
+        self.finished + self.lengths.len() * (usize::from(udp_overhead(self.route.to)) + ETHERNET_OVERHEAD)
     }
 
     /// Returns the next hop.

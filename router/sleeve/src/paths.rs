@@ -117,6 +117,12 @@ impl MeasuredPaths {
         self.other_site
     }
 
+    /// Returns the recent minimum RTT of the link to a gateway of another site, while it works.
+    pub(crate) fn link_rtt(&self) -> Option<Duration> {
+        let link = self.all.iter().find(|known| known.live.is_site_link)?;
+        matches!(link.live.stage(), Stage::Up | Stage::Suspect).then(|| link.live.shown_rtt())
+    }
+
     /// Returns the properties of the inter-site path in use. `None` within a site, or while MTU discovery is running.
     pub(crate) fn inter_site_path(&mut self) -> Option<InterSitePath> {
         let other_site = self.other_site;

@@ -11,17 +11,24 @@
 //! flows. A sparse flow is served first (`fair.rs`), and a flow with a standing queue gets ECN marks or drops
 //! (`codel.rs`). Each flow is a FIFO, so its packets are never reordered.
 //!
+//! Where a link is the bottleneck and not the CPU, packets wait once more before they are sent (`shaper.rs`).
+//!
 //! Heartbeats, probes and handshakes are not queued: the worker handles them as it reads them.
 
 mod codel;
 mod fair;
+mod nic;
+mod shaper;
 #[cfg(test)]
 mod tests;
+
+pub(crate) use shaper::Shaper;
 
 use crate::{chunk::VnetHeader, drop_reason::DropReason, flow::FlowHasher, ip, relay::RelayHeader};
 use codel::Codel;
 use fair::Fair;
 use std::{net::SocketAddr, time::Instant};
+use weft_gossip::PeerName;
 
 /// The fixed cost of a packet, in bytes. A short packet takes nearly as much work as an MTU-sized one.
 const PACKET_COST: usize = 900;
@@ -30,6 +37,8 @@ const PACKET_COST: usize = 900;
 pub(crate) const BATCH_COST: usize = 512 << 10;
 /// The maximum memory of the queued packets, in bytes. Only bursts and flows that ignore CoDel reach it.
 const MEMORY: usize = 8 << 20;
+/// The cost that a queue may send per round: one GSO frame, or as many small packets as can be coalesced into one.
+const QUANTUM: usize = 64 << 10;
 /// The number of flow queues per source (RFC 8290, section 5.2.5).
 const FLOWS: u64 = 1024;
 
@@ -49,6 +58,8 @@ pub(crate) enum Origin {
     Received(Option<VnetHeader>),
     /// An encrypted datagram from this address, to be relayed.
     Transit(SocketAddr),
+    /// A frame from the bridge, or one flooded copy of it, that waits for the link to this peer.
+    Switched(PeerName, Option<VnetHeader>),
 }
 
 /// The packets that have left the queue.
@@ -67,7 +78,7 @@ pub(crate) struct FlowQueue {
     /// The number of peers that get a copy of a captured broadcast or multicast frame. Each copy adds to its cost.
     pub flood_copies: usize,
     hasher: FlowHasher,
-    sources: Fair<Fair<Codel>>,
+    sources: Sources<QUANTUM>,
     /// The whole backlog, as long as it fits into one batch and so needs no scheduling.
     bypass: Vec<(FlowKey, Queued)>,
     bypass_cost: usize,
@@ -80,8 +91,11 @@ struct Queued {
     since: Instant,
 }
 
+/// The queues of all sources, each with the queues of its flows.
+type Sources<const SHARE: usize> = Fair<Fair<Codel, SHARE>, SHARE>;
+
 /// A source, and a flow of that source.
-type FlowKey = <Fair<Fair<Codel>> as Discipline>::Key;
+type FlowKey = <Sources<QUANTUM> as Discipline>::Key;
 
 /// A queueing discipline. Disciplines nest, like those of `tc`.
 trait Discipline: Default {
@@ -123,11 +137,11 @@ impl FlowQueue {
 
     /// Queues a packet. The memory limit takes effect at the next [`FlowQueue::pop_batch`].
     pub(crate) fn push(&mut self, packet: Packet, now: Instant) {
-        let (source, flow) = self.classify(&packet);
+        let key = packet.classify(&mut self.hasher);
         let copies = if packet.is_flooded() { self.flood_copies.max(1) } else { 1 };
         let cost = cost(packet.bytes.len()) * copies;
         self.bypass_cost += cost;
-        self.bypass.push(((source, (flow % FLOWS, ())), Queued { packet, cost, since: now }));
+        self.bypass.push((key, Queued { packet, cost, since: now }));
         if self.bypass_cost > BATCH_COST || self.sources.memory() > 0 {
             self.bypass.drain(..).for_each(|(key, queued)| self.sources.push(key, queued));
         }
@@ -145,22 +159,23 @@ impl FlowQueue {
             total += cost;
         }
     }
-
-    /// Returns the source of a packet (a MAC address or a peer), and the hash of its flow.
-    fn classify(&mut self, Packet { origin, bytes }: &Packet) -> (u64, u64) {
-        match origin {
-            Origin::Captured(_) | Origin::Received(_) => {
-                let macs = bytes.get(4..).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
-                (u64::from_be_bytes(macs) & 0xffff_ffff_ffff, self.hasher.hash_frame(bytes))
-            }
-            Origin::Transit(_) => RelayHeader::parse(bytes).map_or((0, 0), |header| {
-                (header.sender.as_u64(), self.hasher.hash(header.receiver.as_u64()) ^ u64::from(header.flow))
-            }),
-        }
-    }
 }
 
 impl Packet {
+    /// Returns the source of the packet (a MAC address or a peer), and its flow.
+    fn classify(&self, hasher: &mut FlowHasher) -> FlowKey {
+        let (source, flow) = match self.origin {
+            Origin::Captured(_) | Origin::Received(_) | Origin::Switched(..) => {
+                let macs = self.bytes.get(4..).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
+                (u64::from_be_bytes(macs) & 0xffff_ffff_ffff, hasher.hash_frame(&self.bytes))
+            }
+            Origin::Transit(_) => RelayHeader::parse(&self.bytes).map_or((0, 0), |header| {
+                (header.sender.as_u64(), hasher.hash(header.receiver.as_u64()) ^ u64::from(header.flow))
+            }),
+        };
+        (source, (flow % FLOWS, ()))
+    }
+
     fn memory(&self) -> usize {
         size_of::<Queued>() + self.bytes.capacity()
     }

@@ -8,7 +8,7 @@ use crate::{
     flow::FlowHasher,
     inter_site::prepare,
     keys::{KeyLimits, Keys, SessionKeys},
-    packet::{Data, Transmit},
+    packet::{Data, Egress, Transmit},
     paths::{MeasuredPath, MeasuredPaths},
     pool::{BufferPool, FramePool},
     reassembly::Reassembler,
@@ -122,8 +122,9 @@ impl Session {
     }
 
     /// Finishes the datagrams packed in this batch, and queues them for encryption and sending.
-    pub(crate) fn flush(&mut self, batch: &mut Batch) {
-        let Some(transmit) = self.transmit.take() else { return };
+    pub(crate) fn flush(&mut self, egress: Egress, batch: &mut Batch) {
+        let Some(mut transmit) = self.transmit.take() else { return };
+        transmit.egress = egress;
         let lane = self.paths.choose_lane(batch.thread, batch.now);
         let Some(transmit) = transmit.take_counters(&mut self.keys, lane) else { return };
         self.counters.sent_datagrams += transmit.lengths().len() as u64;
@@ -198,6 +199,11 @@ impl Session {
     fn needs_keys(&self, now: Instant) -> bool {
         let Some(installed) = self.keys.installed() else { return self.paths.iter().next().is_some() };
         self.keys.need_rekey(now) || (self.paths.are_down() && now >= installed + REKEY_WHEN_DOWN_AFTER)
+    }
+
+    /// Returns the bytes of all datagrams received.
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.counters.received_bytes
     }
 
     /// Returns a snapshot of the session's statistics.

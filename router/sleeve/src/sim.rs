@@ -288,7 +288,7 @@ impl Net {
                 handshakes.want(peer, *other.noise_key(), paths, self.now);
                 handshakes.handle_timeout(self.now);
             }
-            event @ (Event::Path { .. } | Event::Pong { .. } | Event::Counters(_)) => {
+            event @ (Event::Path { .. } | Event::Pong { .. } | Event::Congested(_) | Event::Counters(_)) => {
                 events.push((self.now, event))
             }
         }

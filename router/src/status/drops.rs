@@ -111,7 +111,12 @@ fn remedy(reason: &str, host: &Host) -> Option<(Code, String)> {
     let raise = |key| format!("raise {} and restart the router", host.setting(key));
     let text = match reason {
         PENDING_QUERIES => format!("check the host's resolvers, or {}", raise("dns-pending-limit")),
-        _ if reason == name_of(DropReason::SiteLimit) => raise("site-flood-limit"),
+        _ if reason == name_of(DropReason::SiteLimit) => {
+            format!(
+                "the link to other sites is full: slow the sender down; or, if the link is faster, {}",
+                raise("uplink-rate")
+            )
+        }
         _ if reason == name_of(DropReason::QueueFull) => {
             format!("sleeve cannot keep up: slow the sender down; or, if CPUs are idle, {}", raise("threads"))
         }

@@ -22,9 +22,11 @@ pub(crate) fn encrypted(stage: &mut Stage, arguments: &[&str]) -> Result<()> {
 
 /// Two sites with one gateway in each. Their session and their frames share one UDP port.
 pub(super) fn gateways(stage: &mut Stage) -> Result<()> {
+    let rate = stage.uplink_megabits.map(|megabits| format!("--uplink-rate={megabits}mbit"));
+    let east: Vec<&str> = ["--gateway", "--site", "east"].into_iter().chain(rate.as_deref()).collect();
     let first = format!("quic://{}", stage.hosts[0].address());
     stage.hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
-    stage.hosts[0].launch(&["--gateway", "--site", "east"])?;
+    stage.hosts[0].launch(&east)?;
     stage.hosts[1].launch(&["--gateway", "--site", "west", &first])?;
     settle(&mut stage.hosts)?;
     attach(stage, "sleeve")

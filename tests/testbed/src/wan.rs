@@ -146,8 +146,19 @@ impl Wan {
     /// # Errors
     /// When `tc` fails.
     pub fn limit_rate(&self, site: u8, megabits: u32) -> Result<()> {
-        let words =
-            format!("qdisc replace dev seg{site} root tbf rate {megabits}mbit burst 256k latency 50ms");
+        self.shape(site, &format!("rate {megabits}mbit burst 256k latency 50ms"))
+    }
+
+    /// Limits what enters a site to this many Mbit/s, with hardly any burst, behind a FIFO of this length.
+    ///
+    /// # Errors
+    /// When `tc` fails.
+    pub fn limit_rate_with_queue(&self, site: u8, megabits: u32, queue: Duration) -> Result<()> {
+        self.shape(site, &format!("rate {megabits}mbit burst 32k latency {}ms", queue.as_millis()))
+    }
+
+    fn shape(&self, site: u8, parameters: &str) -> Result<()> {
+        let words = format!("qdisc replace dev seg{site} root tbf {parameters}");
         self.netns
             .execute(Command::new("tc").args(words.split(' ')), "", Duration::from_secs(10))?
             .success("tc")?;

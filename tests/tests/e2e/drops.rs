@@ -113,17 +113,17 @@ fn the_limit_between_sites_names_its_container_and_its_setting() -> Result<()> {
         let mut hosts = fabric.hosts(2)?;
         hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
         let east = format!("quic://{}", hosts[0].address());
-        hosts[0].launch(&["--site=east", "--gateway", "--site-flood-limit=20"])?;
+        hosts[0].launch(&["--site=east", "--gateway", "--uplink-rate=100kbit"])?;
         hosts[1].launch(&["--site=west", "--gateway", &east])?;
         settle(&mut hosts)?;
         let containers = attach_each(fabric, &hosts)?;
         wait_reaches(containers[0].netns(), containers[1].address(), SOON)?;
-        send(&containers[0], "239.1.1.1:9", 500)?;
         deadline::until_true("it is counted", SOON, || {
+            send(&containers[0], &format!("{}:9", containers[1].address()), 2000)?;
             Ok(listed(&hosts[0], &containers[0], "site-limit")? > 0)
         })?;
         let problem = wait_problem(&hosts[0], Code::LimitExceeded)?;
-        ensure!(problem.remedy.text.contains("--site-flood-limit"), "{problem:?}");
+        ensure!(problem.remedy.text.contains("--uplink-rate"), "{problem:?}");
         Ok(())
     })
 }

@@ -10,6 +10,7 @@ mod chaos;
 mod cuts;
 mod joining;
 mod nat;
+mod slow_links;
 
 use std::net::Ipv4Addr;
 use std::process::Command;

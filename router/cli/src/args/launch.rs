@@ -6,7 +6,7 @@ use clap::Args as Group;
 use ipnet::IpNet;
 use weft_fastpath::PortLimits;
 use weft_gossip::{ClusterId, Target};
-use weft_sleeve::dataplane::SITE_FLOOD_LIMIT;
+use weft_sleeve::rate::Rate;
 
 use crate::value::{RemoveAfter, switch};
 use weft_router::config::{
@@ -124,9 +124,6 @@ pub(crate) struct Launch {
     /// MAC addresses behind a container without a spoof check
     #[arg(long, value_name = "N", env = "WEFT_MAC_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().macs)]
     pub mac_limit: u32,
-    /// Broadcast and multicast copies per second to hosts in other sites
-    #[arg(long, value_name = "N", env = "WEFT_SITE_FLOOD_LIMIT", value_parser = limit(), default_value_t = SITE_FLOOD_LIMIT)]
-    pub site_flood_limit: u32,
     /// Disable the DNS server for container names
     #[arg(long, env = "WEFT_NO_DNS", value_parser = switch)]
     pub no_dns: bool,
@@ -145,6 +142,9 @@ pub(crate) struct Launch {
     /// Act as a site gateway: connect to other sites over QUIC
     #[arg(long, env = "WEFT_GATEWAY", value_parser = switch)]
     pub gateway: bool,
+    /// On a gateway: rate of its link to other sites, such as 20mbit
+    #[arg(long, value_name = "RATE", env = "WEFT_UPLINK_RATE")]
+    pub uplink_rate: Option<Rate>,
     /// Listen address for /metrics, /healthz and /readyz, or 'none'
     #[arg(long, value_name = "ADDR", env = "WEFT_METRICS", default_value = "127.0.0.1:6782")]
     pub metrics: MetricsAddress,

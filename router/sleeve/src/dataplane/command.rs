@@ -1,6 +1,6 @@
 //! Commands from the control plane to the data plane.
 
-use crate::{keys::SessionKeys, packet::Destination, path::Path, route::Source};
+use crate::{keys::SessionKeys, packet::Destination, path::Path, rate::Rate, route::Source};
 use std::{collections::BTreeSet, net::SocketAddr};
 use weft_gossip::{PeerName, Psk};
 use weft_mac::MacAddr;
@@ -82,11 +82,8 @@ pub enum Command {
         /// The pre-shared keys.
         psk: Psk,
     },
-    /// Replaces the rate limit for flooding to other sites.
-    SiteFloodLimit {
-        /// The number of copies per second.
-        per_second: u32,
-    },
+    /// Sets the rate of the link to other sites, to which frames and relayed datagrams are paced.
+    UplinkRate(Rate),
     /// Requests [`super::Event::Counters`].
     Counters,
 }

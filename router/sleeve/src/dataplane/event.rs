@@ -2,6 +2,7 @@
 
 use super::Counters;
 use crate::{
+    congestion::Congestion,
     packet::Destination,
     path::{Path, PathState},
 };
@@ -41,6 +42,8 @@ pub enum Event {
         /// The RTT measured by the acknowledged heartbeat.
         round_trip: Duration,
     },
+    /// This gateway sends more than its link to other sites carries. Repeated about every second.
+    Congested(Congestion),
     /// The reply to [`super::Command::Counters`].
     Counters(Box<Counters>),
 }

@@ -12,6 +12,8 @@ use std::{
     ptr,
 };
 
+const SO_MEMINFO: libc::c_int = 55;
+
 /// Packet socket options of `linux/if_packet.h`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PacketOption {
@@ -347,12 +349,19 @@ pub(super) struct ReceiveBuffer {
 /// # Errors
 /// If `getsockopt` fails.
 pub(super) fn receive_buffer(socket: impl AsFd) -> io::Result<ReceiveBuffer> {
-    const SO_MEMINFO: libc::c_int = 55;
     get::<[u32; 9]>(socket, libc::SOL_SOCKET, SO_MEMINFO).map(|[used, size, .., drops]| ReceiveBuffer {
         used,
         size,
         drops,
     })
+}
+
+/// Returns the memory of the datagrams that a socket has sent and the NIC has not, in bytes.
+///
+/// # Errors
+/// If `getsockopt` fails.
+pub(super) fn send_backlog(socket: impl AsFd) -> io::Result<u32> {
+    get::<[u32; 9]>(socket, libc::SOL_SOCKET, SO_MEMINFO).map(|[_, _, unsent, ..]| unsent)
 }
 
 /// Reads a socket option. `T` must be a plain C structure or integer.

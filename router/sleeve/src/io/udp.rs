@@ -4,13 +4,14 @@
 //! such a set on the router's port. Every worker except the first also has send-only sockets on an ephemeral port, for
 //! its lane (`paths.rs`).
 //!
-//! On a gateway, QUIC shares these sockets, and its packets are demultiplexed here on receipt.
+//! On a gateway, QUIC shares these sockets, and its packets are demultiplexed here on receipt. A gateway sends frames
+//! to other sites from one more set on the same port, so that the backlog of its uplink can be read separately.
 
 mod spare;
 
 use super::sys::{self, Instruction, RecvBuffers, RecvMeta};
 use crate::{
-    packet::{Kind, LANES, Run},
+    packet::{Egress, Kind, LANES, Run},
     route::Source,
 };
 use nix::errno::Errno;
@@ -51,6 +52,8 @@ pub struct Sockets {
     listening: Vec<Vec<Socket>>,
     /// The send-only sockets of each lane, starting with lane 1.
     lanes: Vec<Vec<Socket>>,
+    /// The send-only sockets for other sites, on the router's port; empty unless this router is a gateway.
+    uplink: Vec<Socket>,
     /// The spare ports from which QUIC can dial; `None` unless this router is a gateway.
     spare: Option<Arc<SparePorts>>,
 }
@@ -73,7 +76,7 @@ impl Sockets {
         } else {
             sockets.push(Socket::bind(listen, false)?);
         }
-        Ok(Self { listening: vec![sockets], lanes: Vec::new(), spare: None })
+        Ok(Self { listening: vec![sockets], lanes: Vec::new(), uplink: Vec::new(), spare: None })
     }
 
     /// Adds the sockets for `threads` workers. Returns the number of lanes.
@@ -89,7 +92,11 @@ impl Sockets {
                     .push(self.listening[0].iter().map(Socket::on_other_port).collect::<io::Result<_>>()?);
             }
         }
-        for socket in self.listening[0].iter().filter(|_| threads > 1) {
+        if self.spare.is_some() {
+            // These join the port last, so the steering program never selects them.
+            self.uplink = self.listening[0].iter().map(Socket::on_same_port).collect::<io::Result<_>>()?;
+        }
+        for socket in self.listening[0].iter().filter(|_| threads > 1 || self.spare.is_some()) {
             sys::attach_reuseport_program(socket, &steering_program(socket.ipv4, threads))?;
         }
         Ok(threads.min(LANES))
@@ -138,28 +145,38 @@ impl Sockets {
     ///
     /// # Errors
     /// If the send fails; `EMSGSIZE` if the datagrams exceed the interface MTU.
-    pub(super) fn send(&self, source: Option<Source>, run: Run<'_>) -> io::Result<()> {
+    pub(super) fn send(&self, egress: Egress, source: Option<Source>, run: Run<'_>) -> io::Result<()> {
+        let is_uplink = egress == Egress::Uplink && !self.uplink.is_empty();
+        let main = socket_for(run.to, if is_uplink { &self.uplink } else { &self.listening[0] })?;
         match source {
-            None => socket_for(run.to, &self.listening[0])?.send(run),
+            None => main.send(run),
             Some(Source::Lane(lane)) => socket_for(run.to, &self.lanes[usize::from(lane) - 1])?.send(run),
-            Some(Source::Address(address)) => self.send_from_address(address, run),
-            Some(Source::Port(port)) => self.send_from_spare(port, run),
+            // The kernel chooses the source if the host has lost `address`. The peer then follows to the new source.
+            Some(Source::Address(address)) => {
+                main.send_from(address, run).or_else(|error| match error.raw_os_error() {
+                    Some(libc::ENETUNREACH | libc::EINVAL) => main.send(run),
+                    _ => Err(error),
+                })
+            }
+            Some(Source::Port(port)) => match self.spare.as_ref().and_then(|ports| ports.get(port)) {
+                Some(spare) if spare.ipv4 == run.to.is_ipv4() => spare.send(run),
+                _ => main.send(run),
+            },
         }
     }
 
-    /// Lets the kernel choose the source if the host has lost `address`. The peer then follows to the new source.
-    fn send_from_address(&self, address: IpAddr, run: Run<'_>) -> io::Result<()> {
-        let socket = socket_for(run.to, &self.listening[0])?;
-        socket.send_from(address, run).or_else(|error| match error.raw_os_error() {
-            Some(libc::ENETUNREACH | libc::EINVAL) => socket.send(run),
-            _ => Err(error),
-        })
-    }
-
-    fn send_from_spare(&self, port: u16, run: Run<'_>) -> io::Result<()> {
-        match self.spare.as_ref().and_then(|ports| ports.get(port)) {
-            Some(spare) if spare.ipv4 == run.to.is_ipv4() => spare.send(run),
-            _ => self.send(None, run),
+    /// Returns the bytes that the sockets of a link have sent, and that still wait in the kernel.
+    pub(super) fn backlog(&self, egress: Egress) -> usize {
+        match egress {
+            Egress::Site => {
+                self.listening[0].iter().chain(self.lanes.iter().flatten()).map(Socket::backlog).sum()
+            }
+            Egress::Uplink => self
+                .uplink
+                .iter()
+                .map(Socket::backlog)
+                .chain(self.spare.as_deref().map(SparePorts::backlog))
+                .sum(),
         }
     }
 }
@@ -310,6 +327,10 @@ impl Socket {
         })
     }
 
+    fn backlog(&self) -> usize {
+        sys::send_backlog(self).map_or(0, |bytes| bytes as usize)
+    }
+
     /// Returns how many datagrams or GRO runs the kernel has dropped since the last call.
     pub(super) fn dropped(&self) -> u64 {
         let Ok(total) = sys::receive_buffer(self).map(|buffer| buffer.drops) else { return 0 };
@@ -367,7 +388,9 @@ mod tests {
         let (mut sockets, to) = bind();
         let mut transport = Transport::bind(SocketAddr::new(to.ip(), 0)).await.unwrap();
         sockets.start_quic(&mut transport, &Identity::from_secret([1; 32])).unwrap();
-        sockets.send(None, Run { to, segment: 2, bytes: &[0x24, 1, 0x41, 2, 0x25, 3, 0xc0] }).unwrap();
+        sockets
+            .send(Egress::Site, None, Run { to, segment: 2, bytes: &[0x24, 1, 0x41, 2, 0x25, 3, 0xc0] })
+            .unwrap();
         assert_eq!(received(&sockets, 0), [(to, vec![0x24, 1]), (to, vec![0x25, 3])]);
     }
 
@@ -401,7 +424,7 @@ mod tests {
         for lane in 0..4 {
             let header = Header { index: 1, counter: Header::first_counter(lane) }.bytes();
             let run = Run { to, segment: header.len(), bytes: &header.repeat(3) };
-            near.send((lane > 0).then_some(Source::Lane(lane)), run).unwrap();
+            near.send(Egress::Site, (lane > 0).then_some(Source::Lane(lane)), run).unwrap();
         }
         let mut ports = BTreeSet::new();
         for thread in 0..4 {

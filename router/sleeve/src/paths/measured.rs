@@ -256,7 +256,7 @@ impl Liveness {
     }
 
     /// Returns the RTT for reports. For an inter-site link it is the recent minimum, which excludes queueing delay.
-    fn shown_rtt(&self) -> Duration {
+    pub(crate) fn shown_rtt(&self) -> Duration {
         let shortest = self.summary.round_trip.filter(|_| self.is_site_link);
         shortest.or(self.rtt).unwrap_or_default().min(self.latest_rtt)
     }

@@ -6,12 +6,9 @@ use std::{
     time::Instant,
 };
 
-/// The cost that a queue may send per round: one GSO frame, or as many small packets as can be coalesced into one.
-const QUANTUM: usize = 64 << 10;
-
-/// Shares the worker equally among queues of type `Q`. Only active queues take memory.
+/// Serves queues of type `Q` equally: each may send the cost `QUANTUM` per round. Only active queues take memory.
 #[derive(Default)]
-pub(super) struct Fair<Q> {
+pub(super) struct Fair<Q, const QUANTUM: usize> {
     queues: BTreeMap<u64, Active<Q>>,
     /// The queues in their first round, which are served first.
     new: VecDeque<u64>,
@@ -27,7 +24,7 @@ struct Active<Q> {
     spent: usize,
 }
 
-impl<Q: Discipline> Discipline for Fair<Q> {
+impl<Q: Discipline, const QUANTUM: usize> Discipline for Fair<Q, QUANTUM> {
     type Key = (u64, Q::Key);
 
     fn push(&mut self, (key, inner): Self::Key, queued: Queued) {

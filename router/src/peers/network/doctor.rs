@@ -6,7 +6,7 @@
 mod datapath;
 mod unreachable;
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weft_api::{Code, Finding, Problem};
 use weft_gossip::PeerName;
@@ -17,12 +17,14 @@ use crate::peers::Electorate;
 
 /// The maximum number of peers that are listed by name in one message.
 const NAMED: usize = 5;
+/// How long the warning about a congested uplink outlasts the congestion.
+const CONGESTION_SHOWN: Duration = Duration::from_secs(900);
 
 /// Returns one line per healthy peer and one per problem.
 pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> Vec<Finding> {
     let mut lines = datapath::lines(network, now);
     lines.extend(unreachable::lines(network, electorate, now));
-    lines.extend(link_problems(network).map(Finding::from));
+    lines.extend(link_problems(network).chain(congestion_problem(network, now)).map(Finding::from));
     lines
 }
 
@@ -54,6 +56,22 @@ fn link_problems(network: &Network) -> impl Iterator<Item = Problem> {
         let subject = format!("{from}, {}", there.nickname);
         Problem::warning(Code::LinkDegraded, subject, text, remedy).about([here, there.name])
     })
+}
+
+/// Suggests `uplink-rate` if this gateway has recently filled a queue in the network.
+fn congestion_problem(network: &Network, now: Instant) -> Option<Problem> {
+    let (congestion, _) = network.forwarding.congestion.filter(|(_, at)| now < *at + CONGESTION_SHOWN)?;
+    let host = &network.settings.host;
+    let rate = congestion.rate;
+    let text = format!(
+        "the RTT to other sites grew by {} ms while this gateway sent {rate}",
+        congestion.delay.as_millis()
+    );
+    let remedy = format!(
+        "if that is the rate of its uplink, set {} to {rate} and restart the router",
+        host.setting("uplink-rate")
+    );
+    Some(Problem::warning(Code::UplinkCongested, &host.nickname, text, remedy))
 }
 
 /// Formats names as a short list, such as `host1, host2 and 3 others`.

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use weft_gossip::{Connected, Mesh, PeerName, Psk};
+use weft_sleeve::congestion::Congestion;
 use weft_sleeve::dataplane::Command;
 use weft_sleeve::handshake::{Handshakes, KnownPeer};
 use weft_sleeve::packet::Destination;
@@ -24,6 +25,8 @@ pub(crate) struct Forwarding {
     profiles: Profiles,
     pub(crate) datapaths: Datapaths,
     pub(super) site_links: SiteLinks,
+    /// The last queue that this gateway built in the network, and when.
+    pub(crate) congestion: Option<(Congestion, Instant)>,
     handshakes: Handshakes,
     outputs: VecDeque<Output>,
 }
@@ -35,6 +38,7 @@ impl Forwarding {
             profiles: Profiles::new(own.site.clone(), own.gateway.is_some()),
             site_links: SiteLinks::new(own.site.clone()),
             datapaths,
+            congestion: None,
             handshakes,
             outputs: VecDeque::new(),
         }

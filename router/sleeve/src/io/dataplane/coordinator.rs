@@ -1,6 +1,6 @@
 //! The coordinator thread: handles commands, timers and events, and opens the captures.
 //!
-//! The coordinator forwards no frames. Running this work on a separate thread keeps it off the packet path, and lets
+//! The coordinator sends only the packets that have waited for a slow link. Running this work on a separate thread lets
 //! the workers sleep without a timeout. The control plane sends commands through the [`DataplaneHandle`].
 
 use super::{DataplaneConfig, Driver, Shared, now};
@@ -129,7 +129,8 @@ impl Coordinator {
     }
 
     pub(super) fn run(mut self, notices: &Receiver<Notice>) {
-        while !self.driver.shared.stop.load(Ordering::Acquire) && !self.events.is_closed() {
+        let shared = Arc::clone(&self.driver.shared);
+        while !shared.stop.load(Ordering::Acquire) && !self.events.is_closed() {
             let first = notices.recv_timeout(self.pause());
             for notice in first.into_iter().chain(notices.try_iter().take(NOTICES_AT_ONCE)) {
                 match notice {
@@ -142,7 +143,10 @@ impl Coordinator {
                     Notice::Wake => {}
                 }
             }
-            self.driver.run_batch(0, |data, now| data.handle_timeout(now));
+            self.driver.run_batch(0, |data, now| {
+                data.handle_backlog(|egress| shared.sockets.backlog(egress), now);
+                data.handle_timeout(now);
+            });
             self.reopen_captures();
             self.set_filter();
             self.report();

@@ -49,7 +49,7 @@ impl Driver {
 fn seal_and_send(shared: &Shared, transmit: &mut Transmit) {
     transmit.seal();
     for run in transmit.runs() {
-        if let Err(error) = shared.sockets.send(transmit.source, run) {
+        if let Err(error) = shared.sockets.send(transmit.egress, transmit.source, run) {
             send_failed(shared, &error, run);
         }
     }

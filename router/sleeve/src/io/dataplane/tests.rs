@@ -117,9 +117,10 @@ impl Host {
                 Event::KeysWanted { peer } => {
                     self.handshakes.want(peer, *other.noise_key(), vec![Path::DIRECT], now());
                 }
-                event @ (Event::Path { .. } | Event::Pong { .. } | Event::Counters(_)) => {
-                    self.seen.push(event)
-                }
+                event @ (Event::Path { .. }
+                | Event::Pong { .. }
+                | Event::Congested(_)
+                | Event::Counters(_)) => self.seen.push(event),
             }
         }
         self.handshakes.handle_timeout(now());

@@ -246,7 +246,7 @@ impl Worker {
                 match origin {
                     Origin::Captured(vnet) => data.handle_captured(&bytes, vnet, now),
                     Origin::Transit(from) => data.handle_datagram(&data.opener().open(from, &mut bytes), now),
-                    Origin::Received(_) => {}
+                    Origin::Received(_) | Origin::Switched(..) => {}
                 }
                 self.pool.recycle(bytes);
             }
@@ -264,7 +264,9 @@ impl Worker {
             data.handle_queue_drop(&packet, reason, now);
             match packet.origin {
                 Origin::Received(vnet) => self.driver.outputs.frames.push((packet.bytes, vnet)),
-                Origin::Captured(_) | Origin::Transit(_) => self.pool.recycle(packet.bytes),
+                Origin::Captured(_) | Origin::Transit(_) | Origin::Switched(..) => {
+                    self.pool.recycle(packet.bytes)
+                }
             }
         }
     }

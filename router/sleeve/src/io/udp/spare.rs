@@ -54,6 +54,11 @@ impl SparePorts {
         self.ports().get(&number).cloned()
     }
 
+    /// Returns the bytes that all ports have yet to send.
+    pub(super) fn backlog(&self) -> usize {
+        self.ports().values().map(|spare| spare.backlog()).sum()
+    }
+
     /// Returns a descriptor that becomes readable when any spare port has datagrams queued.
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
         self.epoll.0.as_fd()

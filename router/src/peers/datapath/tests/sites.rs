@@ -318,30 +318,21 @@ fn gateways_cannot_decrypt_what_they_relay() {
 }
 
 #[test]
-fn a_storm_of_broadcasts_is_limited_between_sites_and_not_within_one() {
+fn the_gateways_pace_a_storm_of_broadcasts_and_other_frames_pass_it() {
     let mut sites = Sites::settled();
-    let limit = Command::SiteFloodLimit { per_second: 4000 };
-    sites.net.nodes[0].data.handle_command(limit, sites.net.now);
-    for step in 0..50 {
+    GATEWAYS.for_each(|gateway| sites.net.command(gateway, Command::UplinkRate("1mbit".parse().unwrap())));
+    for step in 0..20 {
         let storm: Vec<_> =
-            (0..100).map(|mark| frame(mac(0), MacAddr::BROADCAST, 60, step * 100 + mark)).collect();
+            (0..50).map(|mark| frame(mac(0), MacAddr::BROADCAST, 1000, step * 50 + mark)).collect();
         sites.net.capture_all(0, &storm);
         sites.pass(MILLI * 10);
     }
     let arrived = [1, 5].map(|router| sites.net.frames(router).len());
-    // Three peers are in the other site: 4,000 copies pass at first, and 2,000 in the half second.
-    assert!(arrived[0] == 5000 && (1950..=2050).contains(&arrived[1]), "{arrived:?}");
-    let drops = sites.net.nodes[0].data.counters().drops;
-    assert_eq!(drops[&DropReason::SiteLimit], 3 * (5000 - arrived[1] as u64));
-    let modest = frame(mac(9), MacAddr::BROADCAST, 60, 0);
-    let mut mixed = vec![frame(mac(0), MacAddr::BROADCAST, 60, 0); 100];
-    mixed.push(modest.clone());
-    sites.net.capture_all(0, &mixed);
-    sites.pass(MILLI * 10);
-    assert!(sites.net.frames(5).contains(&modest), "the broadcasts of another container pass");
-    let sent = sites.send(0, mac(5), 60);
-    sites.pass(MILLI * 10);
-    assert_eq!(sites.net.frames(5).last(), Some(&sent), "what is for one container is not limited");
+    assert!(arrived[0] == 1000 && (1..30).contains(&arrived[1]), "{arrived:?}");
+    assert!(sites.net.nodes[1].data.counters().drops.contains_key(&DropReason::SiteLimit));
+    let sent = sites.send(1, mac(5), 60);
+    sites.pass(MILLI * 30);
+    assert!(sites.net.frames(5).contains(&sent));
 }
 
 #[test]

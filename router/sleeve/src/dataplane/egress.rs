@@ -1,0 +1,217 @@
+//! The last step before encryption: a packet is sent at once, or waits in the shaper of its link (`queue/shaper.rs`).
+
+use super::{Dataplane, Event};
+use crate::{
+    RejectReason,
+    congestion::{Detector, Sample},
+    drop_reason::DropReason,
+    inter_site::{InterSitePath, prepare},
+    packet::Egress,
+    queue::{Dequeued, Origin, Packet, Shaper},
+    relay::{CONTROL_FLOW, RelayHeader},
+    route::Route,
+    session::Frame,
+};
+use std::{net::SocketAddr, time::Instant};
+use weft_gossip::PeerName;
+
+/// The least standing backlog that activates a shaper, in bytes. Within a site, it is more than the kernel holds for a
+/// neighbour that does not answer ARP.
+const SITE_BACKLOG: usize = 256 << 10;
+const UPLINK_BACKLOG: usize = 32 << 10;
+
+/// The shapers, and the load on the uplink.
+pub(super) struct Links {
+    /// The shaper of each [`Egress`].
+    pub shapers: [Shaper; 2],
+    /// The last reported backlog of each [`Egress`], in bytes.
+    backlogs: [usize; 2],
+    dequeued: Dequeued,
+    /// The bytes sent to other sites, and those relayed from there into this site.
+    sent: u64,
+    relayed_in: u64,
+    congestion: Detector,
+}
+
+impl Links {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            shapers: [SITE_BACKLOG, UPLINK_BACKLOG].map(|threshold| Shaper::new(threshold, now)),
+            backlogs: [0; 2],
+            dequeued: Dequeued::default(),
+            sent: 0,
+            relayed_in: 0,
+            congestion: Detector::default(),
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.shapers.iter().filter_map(Shaper::deadline).min()
+    }
+
+    /// Accounts for datagrams that are about to be sent.
+    pub(super) fn count(&mut self, egress: Egress, bytes: usize, now: Instant) {
+        self.shapers[egress as usize].count(bytes, now);
+        if egress == Egress::Uplink {
+            self.sent += bytes as u64;
+        }
+    }
+}
+
+impl Dataplane {
+    /// Takes the bytes that the sockets of each link have yet to send. Call it before [`Dataplane::handle_timeout`];
+    /// `backlog` is evaluated only where it is needed.
+    pub fn handle_backlog(&mut self, backlog: impl Fn(Egress) -> usize, now: Instant) {
+        for egress in Egress::ALL {
+            if self.is_release_due(egress, now) {
+                self.links.backlogs[egress as usize] = backlog(egress);
+            }
+        }
+    }
+
+    fn is_release_due(&self, egress: Egress, now: Instant) -> bool {
+        self.links.shapers[egress as usize].deadline().is_some_and(|due| due <= now)
+    }
+
+    /// Returns the link to a next hop.
+    fn egress_to(&self, hop: PeerName) -> Egress {
+        let is_inter_site = self.sessions.get(&hop).is_some_and(|session| session.paths.is_inter_site());
+        if is_inter_site { Egress::Uplink } else { Egress::Site }
+    }
+
+    /// Returns the link that frames to a peer take.
+    pub(super) fn egress_of(&self, peer: PeerName) -> Egress {
+        let path = self.sessions.get(&peer).and_then(|session| session.paths.used());
+        self.egress_to(path.and_then(|path| path.relays().first().copied()).unwrap_or(peer))
+    }
+
+    /// Sends a frame from the bridge to a peer, or queues it.
+    #[inline]
+    pub(super) fn send_frame(&mut self, peer: PeerName, frame: Frame<'_>) -> Result<(), DropReason> {
+        if self.links.shapers.iter().any(Shaper::is_active) {
+            let egress = self.egress_of(peer);
+            if self.links.shapers[egress as usize].is_active() {
+                return self.queue_frame(peer, frame, egress);
+            }
+        }
+        let session = self.sessions.get_mut(&peer).ok_or(DropReason::NoPath)?;
+        if session.paths.is_inter_site() {
+            session.send_to_other_site(frame, &mut self.batch)
+        } else {
+            session.send(frame, &mut self.batch)
+        }
+    }
+
+    fn queue_frame(&mut self, peer: PeerName, frame: Frame<'_>, egress: Egress) -> Result<(), DropReason> {
+        let session = self.sessions.get_mut(&peer).ok_or(DropReason::NoPath)?;
+        let shaper = &mut self.links.shapers[egress as usize];
+        let unlimited = InterSitePath { room: usize::MAX, is_high_latency: false };
+        let mut path = session.paths.inter_site_path().unwrap_or(unlimited);
+        // A slow link delays a whole GSO frame as much as distance does.
+        path.is_high_latency |= shaper.is_slow();
+        let queued = prepare(frame, path, &mut self.batch.scratch, &mut |frame| {
+            let bytes = self.batch.frame_pool.copy(frame.bytes);
+            let packet = Packet { origin: Origin::Switched(peer, frame.vnet), bytes };
+            shaper.push(packet, self.batch.now, &mut self.links.dequeued);
+            Ok(())
+        });
+        self.count_shaper_drops(egress);
+        queued
+    }
+
+    /// Relays a datagram to its next hop unchanged, or queues it.
+    pub(super) fn relay(
+        &mut self,
+        from: SocketAddr,
+        header: &RelayHeader,
+        datagram: &[u8],
+    ) -> Result<(), RejectReason> {
+        let (next, to) = self.addresses.next_hop(header, from)?;
+        let egress = self.egress_to(next);
+        if egress == Egress::Site && self.egress_to(header.sender) == Egress::Uplink {
+            self.links.relayed_in += datagram.len() as u64;
+        }
+        let shaper = &mut self.links.shapers[egress as usize];
+        if header.flow != CONTROL_FLOW && shaper.is_active() {
+            let packet =
+                Packet { origin: Origin::Transit(from), bytes: self.batch.frame_pool.copy(datagram) };
+            shaper.push(packet, self.batch.now, &mut self.links.dequeued);
+            self.count_shaper_drops(egress);
+        } else {
+            self.send_relayed((next, to), egress, datagram);
+        }
+        Ok(())
+    }
+
+    fn send_relayed(&mut self, (next, to): (PeerName, SocketAddr), egress: Egress, datagram: &[u8]) {
+        if let Some(session) = self.sessions.get_mut(&next) {
+            session.paths.record_relayed(&mut self.batch);
+        }
+        self.batch.send_datagram(Route { to, relays: Vec::new() }, datagram);
+        if let Some(transmit) = self.batch.transmits.last_mut() {
+            transmit.egress = egress;
+        }
+        self.counters.relayed.add(datagram.len());
+    }
+
+    /// Sends the queued packets that their links can take now. Only one thread does this, so flows keep their order.
+    pub(super) fn release(&mut self, now: Instant) {
+        for egress in Egress::ALL {
+            if !self.is_release_due(egress, now) {
+                continue;
+            }
+            let Links { shapers, backlogs, dequeued, .. } = &mut self.links;
+            shapers[egress as usize].release(backlogs[egress as usize], now, dequeued);
+            let mut packets = std::mem::take(&mut dequeued.packets);
+            packets.drain(..).for_each(|packet| self.send_released(packet, egress));
+            self.links.dequeued.packets = packets;
+            self.count_shaper_drops(egress);
+        }
+    }
+
+    fn send_released(&mut self, Packet { origin, bytes }: Packet, egress: Egress) {
+        match origin {
+            Origin::Switched(peer, vnet) => {
+                let session = self.sessions.get_mut(&peer).ok_or(DropReason::NoPath);
+                let frame = Frame { bytes: &bytes, vnet };
+                if let Err(reason) = session.and_then(|session| session.send(frame, &mut self.batch)) {
+                    self.counters.drop_captured(&bytes, reason, self.batch.now);
+                }
+            }
+            Origin::Transit(from) => {
+                match RelayHeader::parse(&bytes).and_then(|header| self.addresses.next_hop(&header, from)) {
+                    Ok(hop) => self.send_relayed(hop, egress, &bytes),
+                    Err(reason) => self.counters.reject(reason),
+                }
+            }
+            Origin::Captured(_) | Origin::Received(_) => {}
+        }
+        self.batch.frame_pool.recycle(bytes);
+    }
+
+    fn count_shaper_drops(&mut self, egress: Egress) {
+        self.counters.io.marked += std::mem::take(&mut self.links.dequeued.marked);
+        while let Some((packet, reason)) = self.links.dequeued.dropped.pop() {
+            let is_uplink_full = egress == Egress::Uplink && reason == DropReason::QueueFull;
+            self.handle_queue_drop(
+                &packet,
+                if is_uplink_full { DropReason::SiteLimit } else { reason },
+                self.batch.now,
+            );
+            self.batch.frame_pool.recycle(packet.bytes);
+        }
+    }
+
+    /// Reports a queue that this gateway builds in the network. The heartbeats of its links make this run often enough.
+    pub(super) fn watch_uplink(&mut self, now: Instant) {
+        if !self.links.congestion.is_due(now) {
+            return;
+        }
+        let elsewhere = self.sessions.iter().filter(|(_, session)| session.paths.is_inter_site());
+        let received: u64 = elsewhere.clone().map(|(_, session)| session.received_bytes()).sum();
+        let round_trips = elsewhere.filter_map(|(peer, session)| Some((*peer, session.paths.link_rtt()?)));
+        let received = received + self.links.relayed_in;
+        let sample = Sample { at: now, sent: self.links.sent, received, round_trips: round_trips.collect() };
+        self.batch.events.extend(self.links.congestion.add(sample).map(Event::Congested));
+    }
+}
