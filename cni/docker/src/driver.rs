@@ -99,6 +99,11 @@ fn request_pool(request: &RequestPool, system: &impl System) -> Answer {
                 .to_owned(),
         );
     }
+    if let Some((key, _)) = request.options.iter().flatten().next() {
+        return Err(format!(
+            "remove --ipam-opt {key} (in a Compose file: ipam.options): Weft's IPAM has no options"
+        ));
+    }
     let status = status(system, COMMAND_TIMEOUT)?;
     let range = status.ipam.range.and_then(|range| range.parse::<Ipv4Net>().ok());
     let range = range.ok_or("IPAM is disabled on this router (--range none)")?;
@@ -156,6 +161,22 @@ fn create_network(request: &CreateNetwork) -> Answer {
              the same addresses on every host"
                 .to_owned(),
         );
+    }
+    if pools.len() > 1 {
+        return Err("remove the second --subnet: a Weft network allocates from one".to_owned());
+    }
+    if pools.iter().any(|pool| pool.auxiliary.iter().flatten().next().is_some()) {
+        return Err(
+            "remove --aux-address (in a Compose file: aux_addresses): only one host can hold an address, so \
+                    reserve it there with `weft ipam claim`"
+                .to_owned(),
+        );
+    }
+    if let Some((key, _)) = request.options.iter().flat_map(|options| &options.generic).flatten().next() {
+        return Err(format!(
+            "remove --opt {key} (in a Compose file: driver_opts): all Weft networks share the router's bridge, \
+             whose MTU `weft init --mtu` sets"
+        ));
     }
     Ok(json!({}))
 }

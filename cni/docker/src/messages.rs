@@ -16,6 +16,9 @@ pub(crate) struct RequestPool {
     /// Whether an IPv6 pool is requested.
     #[serde(rename = "V6", default)]
     pub(crate) v6: bool,
+    /// The values of `docker network create --ipam-opt`.
+    #[serde(rename = "Options")]
+    pub(crate) options: Option<BTreeMap<String, String>>,
 }
 
 /// `IpamDriver.RequestAddress`: an address for a starting container, or for the network itself.
@@ -59,6 +62,16 @@ pub(crate) struct ReleaseAddress {
 pub(crate) struct CreateNetwork {
     #[serde(rename = "IPv4Data")]
     pub(crate) pools: Option<Vec<NetworkPool>>,
+    #[serde(rename = "Options")]
+    pub(crate) options: Option<NetworkOptions>,
+}
+
+/// The options of a network.
+#[derive(Debug, Deserialize)]
+pub(crate) struct NetworkOptions {
+    /// The values of `docker network create --opt`.
+    #[serde(rename = "com.docker.network.generic")]
+    pub(crate) generic: Option<BTreeMap<String, serde_json::Value>>,
 }
 
 /// An address pool of a network.
@@ -67,6 +80,9 @@ pub(crate) struct NetworkPool {
     /// The address space of the IPAM driver that provided the pool.
     #[serde(rename = "AddressSpace", default)]
     pub(crate) space: String,
+    /// The values of `docker network create --aux-address`.
+    #[serde(rename = "AuxAddresses")]
+    pub(crate) auxiliary: Option<BTreeMap<String, String>>,
 }
 
 /// `NetworkDriver.CreateEndpoint`: a container is being connected.

@@ -97,6 +97,17 @@ fn containers_of_two_dockers_share_a_network_and_find_each_other_by_name() -> Re
         }
         let refused = dockers[0].docker(&["network", "create", "-d", "weft", "other"])?;
         ensure!(refused.stderr.contains("add --ipam-driver weft"), "{refused:?}");
+        for (flags, hint) in [
+            ("--opt com.docker.network.driver.mtu=1200", "remove --opt"),
+            ("--ipam-opt a=b", "remove --ipam-opt"),
+            ("--subnet 10.32.5.0/24 --subnet 10.32.6.0/24", "remove the second --subnet"),
+            ("--subnet 10.32.5.0/24 --aux-address printer=10.32.5.9", "remove --aux-address"),
+            ("--subnet 10.32.5.0/24 --gateway 10.32.5.1", "remove --gateway"),
+        ] {
+            let flags: Vec<&str> = flags.split(' ').collect();
+            let refused = dockers[0].docker(&[&CREATE[..6], &flags, &["other"]].concat())?;
+            ensure!(refused.stderr.contains(hint), "{refused:?}");
+        }
 
         let run = |docker: &Docker, name: &str, words: &[&str]| -> Result<String> {
             let common = ["run", "-d", "--name", name, "--network", "mynet", "--dns", "169.254.32.53"];
