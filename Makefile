@@ -64,7 +64,7 @@ test-all: test ## tier 2, before a merge: also every real-host test and the long
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
 NIGHTLY := test-timed e2e-internet e2e-chaos fuzz fuzz-tenant bench-instructions check-features e2e-kernel e2e-package \
-  e2e-upgrade e2e-admission e2e-kubernetes-all
+  e2e-upgrade e2e-podman e2e-admission e2e-kubernetes-all
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 
@@ -73,7 +73,7 @@ check: setup-check ## format, vocabulary, lints, documentation, licences and ban
 	tests/vocabulary.sh
 	$(CARGO) deny --log-level error check bans licenses sources
 	$(CARGO) clippy --quiet --workspace --all-targets -- -D warnings
-	$(CARGO) clippy --quiet --workspace --test upgrade -- -D warnings
+	$(CARGO) clippy --quiet --workspace --test upgrade --test podman -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --quiet --workspace --document-private-items --no-deps
 	$(call reference_in,$(TARGET)/reference)
 	@diff -ru docs/reference $(TARGET)/reference || { echo 'docs/reference is stale: run `make reference`'; exit 1; }
@@ -154,6 +154,10 @@ e2e-upgrade: setup-test ### three hosts are upgraded from the baseline and rolle
 	$(CARGO) build $(TESTED) --bin weft --bin weft-net --test upgrade
 	baseline=$$(tests/upgrade/baseline.sh) && \
 	  WEFT_BASELINE_BIN=$$baseline/bin $(RUN_TESTS) --test=upgrade -- --test-threads=1 $(ONLY)
+
+e2e-podman: tested ### Debian 13's Podman on two hosts, from `weft init` to `weft uninstall`
+	$(CARGO) --config 'target."cfg(unix)".runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "podman crun"]' \
+	  test $(TESTED) --test=podman
 
 # DEBIAN=12: only this release. QUICK=1: only the part that CI runs.
 e2e-kernel: tested ### the important tests of real hosts on the kernels of Debian 12 and 13, in a virtual machine

@@ -2,13 +2,15 @@
 //!
 //! It reads environment variables and a configuration from stdin, sends a request to the router, and prints the result
 //! in the format of the CNI specification (1.1.0). The router does the actual work. Invoked as `weft-net`, the plugin
-//! attaches pods. Invoked as `weft-ipam`, it only allocates addresses for other plugins.
+//! attaches pods. Invoked as `weft-ipam`, it only allocates addresses for other plugins. With the argument `netavark`, it
+//! serves Podman 5.
 
 mod arguments;
 mod call;
 mod error;
 mod io;
 mod ipam;
+mod netavark;
 mod result;
 mod system;
 mod verbs;
@@ -27,6 +29,15 @@ use version::Version;
 type Document = Option<String>;
 
 fn main() -> ExitCode {
+    let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    if let [_, "netavark", socket, command @ ..] = words.as_slice() {
+        let mut host = io::host::ThisHost::at(socket, netavark::START_TIMEOUT);
+        return match netavark::run(command, stdio::read, &mut host) {
+            Ok(document) => stdio::done(document.as_deref()),
+            Err(error) => stdio::failed(&serde_json::json!({"error": error.msg}).to_string()),
+        };
+    }
     let mut version = Version::NEWEST;
     match run(&mut version) {
         Ok(document) => stdio::done(document.as_deref()),

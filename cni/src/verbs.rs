@@ -6,7 +6,7 @@ mod del;
 mod gc;
 mod status;
 
-pub(crate) use add::add;
+pub(crate) use add::{add, attach};
 pub(crate) use check::check;
 pub(crate) use del::{del, remove};
 pub(crate) use gc::{collect, gc};

@@ -35,9 +35,17 @@ pub(crate) struct ThisHost {
 impl ThisHost {
     /// Creates a client for the configured router. `input` is passed on to delegated plugins.
     pub(crate) fn new(conf: &NetConf, environment: &Environment, input: Vec<u8>) -> Self {
-        let socket = PathBuf::from(conf.socket());
-        let path = environment.path.clone();
-        Self { router: Client::new(&socket).within(ROUTER_TIMEOUT), socket, path, input }
+        Self { path: environment.path.clone(), input, ..Self::at(conf.socket(), ROUTER_TIMEOUT) }
+    }
+
+    /// Creates a client whose requests to the router at `socket` may take `timeout` in all.
+    pub(crate) fn at(socket: &str, timeout: Duration) -> Self {
+        Self {
+            router: Client::new(socket).within(timeout),
+            socket: socket.into(),
+            path: None,
+            input: Vec::new(),
+        }
     }
 
     /// Waits a short while for a router that is starting.

@@ -56,7 +56,11 @@ fn add_delegated<S: System>(
 }
 
 /// Asks the router to attach the pod.
-fn attach<S: System>(system: &mut S, add: CniAdd, namespace: S::Namespace) -> Result<CniAttached, Error> {
+pub(crate) fn attach<S: System>(
+    system: &mut S,
+    add: CniAdd,
+    namespace: S::Namespace,
+) -> Result<CniAttached, Error> {
     let name = add.name.clone();
     fault::reached("asking");
     let response = system.send_add(add, namespace);

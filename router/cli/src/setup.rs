@@ -1,7 +1,7 @@
 //! `weft init`, `weft join`, `weft token` and `weft uninstall`: make a host a member of a cluster, and undo that.
 //!
 //! ```text
-//!  flags, token ──► secret and config file ──► binaries and units ──► start the router ──► found or join ──► Docker
+//!  flags, token ──► secret and config file ──► binaries and units ──► start the router ──► found or join ──► Docker, Podman
 //! ```
 //!
 //! Every step converges: it changes only what differs from this build and these flags, and a failed call takes its
@@ -12,6 +12,7 @@ mod cluster;
 mod docker;
 mod files;
 mod plan;
+mod podman;
 mod rollout;
 mod secrets;
 mod service;
@@ -211,6 +212,10 @@ pub(super) fn run(
     let docker = docker.map(|docker| set_up_docker(context, &docker, &service, &mut installed, &mut changes));
     let docker = docker.transpose();
     lines.extend(docker.iter().flatten().cloned());
+    let podman = (host.is_default() && podman::is_installed())
+        .then(|| podman::set_up(&service.cni_plugin(), service.socket(), &mut installed, &mut changes))
+        .transpose();
+    lines.extend(podman.iter().flatten().cloned());
     let is_changed = !changes.is_empty();
     if !is_changed {
         lines.push("nothing was changed".to_owned());
@@ -225,6 +230,7 @@ pub(super) fn run(
         context.output.lines(&lines)?;
     }
     docker.context("the router runs, but Docker is not set up; fix this and repeat the command")?;
+    podman.context("the router runs, but Podman is not set up; fix this and repeat the command")?;
     pending.map_or(Ok(ExitCode::Done), |error| Err(CliError::Api(error)))
 }
 

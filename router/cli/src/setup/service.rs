@@ -175,6 +175,15 @@ impl Service {
         if self.uses_systemd { systemd::read_units() } else { Ok(()) }
     }
 
+    /// Returns the path of the installed `weft-net`.
+    pub(super) fn cni_plugin(&self) -> PathBuf {
+        self.bin.join(cni::PLUGIN)
+    }
+
+    pub(super) fn socket(&self) -> &Path {
+        &self.socket
+    }
+
     pub(super) fn is_plugin_running(&self) -> bool {
         self.is_default && is_listening(Path::new(PLUGIN_SOCKET))
     }

@@ -120,7 +120,7 @@ fn has_user() -> bool {
 }
 
 /// Runs a program and returns its output. systemd limits how long its own commands take.
-fn run(words: &[&str]) -> Result<String> {
+pub(super) fn run(words: &[&str]) -> Result<String> {
     let line = words.join(" ");
     let path = format!(
         "{}:/usr/sbin:/usr/bin:/sbin:/bin",

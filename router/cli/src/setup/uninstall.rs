@@ -12,7 +12,7 @@ use weft_router::store::io::{self as store, Condition};
 use super::docker::Docker;
 use super::files::{self, Installed};
 use super::service::{self, Service};
-use super::{Host, OWNS_GATEWAY_BRIDGE, TEMPLATE, start_advice, systemd};
+use super::{Host, OWNS_GATEWAY_BRIDGE, TEMPLATE, podman, start_advice, systemd};
 use crate::{
     Context,
     args::{Consent, RouterFlags},
@@ -67,6 +67,11 @@ pub(crate) fn run(
     weft_router::containers::io::resolver::remove_unused();
     if host.is_default() {
         service.stop_plugin()?;
+        match podman::remove_networks(&installed) {
+            Ok(removed) => lines.extend(removed),
+            Err(error) if force => lines.push(format!("did not remove Podman's networks: {error}")),
+            Err(error) => return Err(error.into()),
+        }
         lines.extend(cni::uninstall_default(&context.socket)?);
     }
     let is_packaged = host.is_default() && systemd::is_packaged();

@@ -1,0 +1,189 @@
+//! The netavark plugin, through which Podman 5 attaches containers: `weft-net netavark SOCKET COMMAND [NETNS]`.
+//!
+//! ```text
+//! podman network create    create      checks the options, and returns the network that Podman stores
+//! a container starts       setup       as CNI's ADD; returns the addresses and the DNS server
+//! a container exits        teardown    as CNI's DEL
+//! ```
+
+mod network;
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use weft_api::{
+    CniAdd, CniAttached, CniName, PendingOperation, Request, Response, Status, container_name, full_name,
+};
+
+use crate::{Document, error::Error, system::System, verbs};
+use network::Network;
+
+/// How long a starting container waits for the router. After a reboot, Podman tries to start it only once.
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The input of `setup` and `teardown`.
+#[derive(Deserialize)]
+struct Container {
+    container_id: String,
+    container_name: String,
+    port_mappings: Option<Vec<PortMapping>>,
+    network: Network,
+    network_options: Connection,
+}
+
+/// A container's settings for one network.
+#[derive(Deserialize)]
+struct Connection {
+    interface_name: String,
+    /// The values of `--network-alias` and `--hostname`, and the short container ID.
+    aliases: Option<Vec<String>>,
+    static_ips: Option<Vec<String>>,
+    static_mac: Option<String>,
+    options: Option<serde_json::Map<String, Value>>,
+}
+
+/// `range` consecutive published ports, for a comma-separated list of protocols.
+#[derive(Deserialize)]
+struct PortMapping {
+    host_ip: String,
+    host_port: u16,
+    container_port: u16,
+    protocol: String,
+    range: u16,
+}
+
+impl PortMapping {
+    /// Returns each port in the router's syntax.
+    fn texts(&self) -> impl Iterator<Item = String> {
+        let colon = if self.host_ip.is_empty() { "" } else { ":" };
+        self.protocol.split(',').flat_map(move |protocol| {
+            (0..u32::from(self.range.max(1))).map(move |offset| {
+                let host = u32::from(self.host_port) + offset;
+                let container = u32::from(self.container_port) + offset;
+                format!("{}{colon}{host}:{container}/{protocol}", self.host_ip)
+            })
+        })
+    }
+}
+
+impl Container {
+    fn parse(input: &[u8]) -> Result<Self, Error> {
+        serde_json::from_slice(input).map_err(|error| Error::undecodable(&error))
+    }
+
+    fn interface(&self) -> CniName {
+        CniName { container: self.container_id.clone(), ifname: self.network_options.interface_name.clone() }
+    }
+
+    fn names(&self) -> Result<Vec<String>, Error> {
+        let all = self.network_options.aliases.iter().flatten().chain([&self.container_name]);
+        let checked = |name: &String| {
+            let valid = container_name(name).ok_or_else(|| {
+                Error::configuration(format!(
+                    "{name:?} would not resolve: use only letters, digits, '_' and inner '-' in names and aliases"
+                ))
+            })?;
+            Ok(full_name(&valid, self.network.group()))
+        };
+        all.map(checked).collect()
+    }
+
+    fn request(&self, netns: &str) -> Result<CniAdd, Error> {
+        let connection = &self.network_options;
+        if let Some((key, _)) = connection.options.iter().flatten().next() {
+            return Err(Error::configuration(format!(
+                "remove {key} from --network: Weft has no such option"
+            )));
+        }
+        let addresses = connection.static_ips.clone().unwrap_or_default();
+        if addresses.first().is_some_and(|first| first.contains(':')) {
+            return Err(Error::configuration(
+                "remove --ip6: the router derives the IPv6 address from the IPv4 one",
+            ));
+        }
+        Ok(CniAdd {
+            name: self.interface(),
+            network: "podman".to_owned(),
+            netns: netns.to_owned(),
+            bridge: None,
+            mtu: self.network.mtu()?,
+            mac: connection.static_mac.clone(),
+            hairpin: true,
+            addresses: addresses.iter().map(|address| self.network.with_prefix(address)).collect(),
+            subnet: self.network.subnet().map(str::to_owned),
+            gateway: None,
+            routes: None,
+            ip_masq: true,
+            ports: self.port_mappings.iter().flatten().flat_map(PortMapping::texts).collect(),
+            timeout_ms: verbs::ADDRESS_TIMEOUT_MS,
+            pod: None,
+            pod_uid: None,
+            names: self.names()?,
+        })
+    }
+}
+
+/// Runs a command of the plugin API (1.0.0). `read` returns the JSON document on stdin.
+pub(crate) fn run(
+    words: &[&str],
+    read: impl FnOnce() -> Result<Vec<u8>, Error>,
+    system: &mut impl System,
+) -> Result<Document, Error> {
+    let output = match words {
+        ["info"] => json!({"version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0"}),
+        ["create"] => network::create(&read()?)?,
+        ["setup", netns] => setup(&Container::parse(&read()?)?, netns, system)?,
+        ["teardown", _] => {
+            let interface = Container::parse(&read()?)?.interface();
+            return verbs::remove(system, &PendingOperation::Del(interface)).map(|()| None);
+        }
+        _ => return Err(Error::environment("expected info, create, setup NETNS or teardown NETNS")),
+    };
+    Ok(Some(output.to_string()))
+}
+
+/// Attaches a container. Transient errors are retried until the system's timeout.
+fn setup(container: &Container, netns: &str, system: &mut impl System) -> Result<Value, Error> {
+    let add = container.request(netns)?;
+    loop {
+        match attach(&add, system) {
+            Err(error) if error.code == Error::try_again("").code && system.wait_for_router() => {}
+            Err(error) => return Err(error),
+            Ok((attached, status)) => {
+                let dns = status.dns.filter(|_| container.network.dns_enabled);
+                return Ok(status_block(&add.name.ifname, &attached, dns));
+            }
+        }
+    }
+}
+
+fn attach(add: &CniAdd, system: &mut impl System) -> Result<(CniAttached, Box<Status>), Error> {
+    let namespace = system.open(&add.netns)?;
+    system.replay_pending(&PendingOperation::Del(add.name.clone()))?;
+    let Response::Status(status) = system.send(&Request::Status)? else {
+        return Err(verbs::unexpected_response());
+    };
+    let name = &add.name;
+    if status.attachments.iter().any(|other| other.id == name.container && other.interface != name.ifname) {
+        return Err(Error::configuration(
+            "a container can join only one Weft network, because all of them share one layer 2 segment: use one \
+             network, and separate its services with `weft policy apply`",
+        ));
+    }
+    Ok((verbs::attach(system, add.clone(), namespace)?, status))
+}
+
+/// Returns what Podman shows in `podman inspect`, and writes into the container's `resolv.conf`.
+fn status_block(interface: &str, attached: &CniAttached, dns: Option<String>) -> Value {
+    let subnet = |address: &String| {
+        let gateway = if address.contains(':') { &attached.gateway6 } else { &attached.gateway };
+        json!({"ipnet": address, "gateway": gateway})
+    };
+    let subnets: Vec<Value> = attached.addresses.iter().map(subnet).collect();
+    json!({
+        "dns_server_ips": Vec::from_iter(dns),
+        "dns_search_domains": [],
+        "interfaces": {interface: {"mac_address": attached.mac, "subnets": subnets}},
+    })
+}

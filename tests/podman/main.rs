@@ -1,0 +1,95 @@
+//! Debian 13's Podman on two hosts, from `weft init` to `weft uninstall`.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use weft_tests::{Machine, deadline, scenario};
+
+const SOON: Duration = Duration::from_secs(60);
+
+/// Configures Podman for a machine without systemd, and gives it the image `box`.
+const PREPARE: &str = r#"set -e
+mount -t tmpfs tmpfs /usr/local
+mount -t tmpfs tmpfs /dev/shm
+mkdir -p /etc/containers /root/box/bin
+echo '{"default": [{"type": "insecureAcceptAnything"}]}' > /etc/containers/policy.json
+cat > /etc/containers/containers.conf <<END
+[containers]
+cgroups = "disabled"
+default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "none"
+END
+printf '[storage]\ndriver = "vfs"\nrunroot = "/run/storage"\ngraphroot = "/var/lib/storage"\n' > /etc/containers/storage.conf
+mount -t tmpfs tmpfs /sys/fs/cgroup
+mount -t cgroup2 cgroup2 /sys/fs/cgroup
+cp "$(command -v busybox)" /root/box/bin
+tar -C /root/box -c . | podman import - box"#;
+
+/// A web server whose page is its host name.
+const SERVER: &str = "box /bin/busybox sh -c 'busybox hostname > index.html; exec busybox httpd -f'";
+
+fn shell(host: &Machine, line: &str) -> Result<String> {
+    host.run(line, "")?.success(line)
+}
+
+fn wait_page(host: &Machine, client: &str, url: &str, page: &str) -> Result<()> {
+    let line = format!("timeout 10 {client} busybox wget -q -O - {url}");
+    deadline::until_true(&line, SOON, || Ok(shell(host, &line)?.trim() == page)).map(drop)
+}
+
+fn refused(host: &Machine, line: &str, hint: &str) -> Result<()> {
+    let outcome = host.run(line, "")?;
+    ensure!(outcome.code != 0 && outcome.stderr.contains(hint), "`{line}` should say {hint:?}: {outcome:?}");
+    Ok(())
+}
+
+#[test]
+fn containers_have_names_and_published_ports_also_after_a_restart() -> Result<()> {
+    scenario(|fabric| {
+        let hosts = Machine::several(fabric, 2)?;
+        for host in &hosts {
+            shell(host, PREPARE)?;
+        }
+        let [one, two] = [&hosts[0], &hosts[1]];
+        let printed = shell(one, "./weft init")?;
+        ensure!(printed.contains("Podman can use the network 'weft'"), "{printed}");
+        two.run("./weft join -", &shell(one, "./weft token")?)?.success("weft join")?;
+        ensure!(shell(one, "./weft init")?.contains("nothing was changed"));
+
+        let run = "podman run -d --stop-timeout 0";
+        shell(
+            one,
+            &format!(
+                "{run} --network weft --name web -h front --network-alias www -p 8080-8081:79-80 {SERVER}"
+            ),
+        )?;
+        shell(two, "podman network create -d weft -o mtu=1300 --label com.docker.compose.project=shop shop")?;
+        shell(two, &format!("{run} --network shop --name db -h back --ip 10.32.0.77 {SERVER}"))?;
+        for name in ["web", "www", "front"] {
+            wait_page(two, "podman exec db", name, "front")?;
+        }
+        wait_page(one, "podman exec web", "db.shop", "back")?;
+        wait_page(one, "podman exec web", "10.32.0.77", "back")?;
+        wait_page(two, "", "192.0.2.1:8081", "front")?;
+        ensure!(shell(two, "podman exec db busybox ip link")?.contains("mtu 1300"));
+
+        shell(one, "podman restart web")?;
+        wait_page(two, "podman exec db", "web", "front")?;
+        wait_page(two, "", "192.0.2.1:8081", "front")?;
+
+        refused(two, "podman network connect weft db", "only one Weft network")?;
+        for flags in ["--internal", "--ipv6", "--dns 192.0.2.9", "--opt vlan=5", "--ipam-driver dhcp"] {
+            let flag = flags.split(' ').next().unwrap_or_default();
+            refused(one, &format!("podman network create -d weft {flags} other"), &format!("remove {flag}"))?;
+        }
+
+        shell(one, "podman rm --force web")?;
+        ensure!(!shell(one, "./weft status attachments")?.contains("web"), "the attachment stays");
+        shell(two, "./weft uninstall --yes")?;
+        let left = shell(two, "podman network ls; find /usr/local; podman exec db busybox true")?;
+        ensure!(!left.contains("weft"), "{left}");
+        shell(two, "podman rm --force db").map(drop)
+    })
+}
