@@ -22,6 +22,7 @@ fn desired_state() -> HostRules {
         masquerade6: Some(Masquerade::new("fd00:32::a20:0/108".parse().unwrap())),
         nat: Nat::default(),
         vips: DesiredVips::default(),
+        subnets: SubnetRoutes::default(),
         local_ports: None,
         spoof_checks: BTreeMap::from([("wv01".to_owned(), spoof_check(1))]),
         unchecked: BTreeMap::new(),
