@@ -15,11 +15,12 @@
 //!   chain back    { ct label <number> meta mark set <mark of that announcer> accept }
 //!   chain select {
 //!     ct direction reply jump back
-//!     ct status snat ct label != 126 accept                      masqueraded before there was a route
+//!     ct status snat ct label != 125 accept                      masqueraded before there was a route
 //!     ct direction reply ct status dnat accept                   to the client of a published port
 //!     ip daddr <subnet> meta mark set <mark of its announcer> goto routed        longest prefix first
 //!   }
-//!   chain routed { ct label set 126 }
+//!   chain routed { ct label set 125 }
+//!   chain forward { meta mark <of an announcer> oifgroup != <ours> drop }
 //! }
 //!
 //! ip rule add fwmark <mark> lookup <mark>
@@ -60,8 +61,8 @@ const BEFORE_MASQUERADE: i32 = 98;
 const AFTER_MASQUERADE: i32 = 110;
 /// `IPS_SRC_NAT`.
 const IS_SNAT: u32 = 1 << 4;
-/// The conntrack label of the connections that have taken a subnet route.
-const ROUTED: u16 = 126;
+/// The conntrack label of the connections that have taken a subnet route. Masquerade has 126, and policies have 127.
+const ROUTED: u16 = 125;
 /// The number in the mark of this host's own subnets. Those of announcers are lower. None has the bits of kube-proxy.
 const HERE: u16 = 0x3fff;
 
@@ -129,24 +130,21 @@ impl SubnetRoutes {
                 [has_label(*number, true), set_mark(mark(bridge, *number))].concat(),
             ));
         }
-        let is_marked = || has_mark(route_marks_of(bridge));
+        let is_marked = has_mark(route_marks_of(bridge));
         // Otherwise the mark would also route the VXLAN packet.
-        let unmark = rule("clear the mark after routing", [is_marked(), set_mark(0)].concat());
-        let begins = vec![Expression::Ct(CtKey::Direction), is(&[0])];
-        let leaves = [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut), begins].concat();
-        let confinement = [accept("to a routed subnet", is_marked()), drop("no external access", leaves)];
+        let unmark = rule("clear the mark after routing", [is_marked, set_mark(0)].concat());
         let regular = |rules| Chain { base: None, rules };
-        let mut chains = vec![
+        let chains = [
             ("prerouting", Hook::Prerouting.filter(AFTER_EGRESS, self.prerouting())),
             ("arrival", regular(arrival)),
             ("back", regular(back)),
             ("select", regular(self.select(&numbers, vips, bridge))),
             ("routed", regular(vec![rule("remember the connection", set_label(ROUTED))])),
+            ("forward", Hook::Forward.filter(0, self.forward(bridge))),
             ("output", Hook::Output.filter(0, suppress_redirects())),
             ("postrouting", Hook::Postrouting.nat(BEFORE_MASQUERADE, self.translations(bridge))),
             ("unmark", Hook::Postrouting.filter(AFTER_MASQUERADE, vec![unmark])),
         ];
-        chains.extend(self.is_confined.then(|| ("forward", Hook::Forward.filter(0, confinement.into()))));
         let chains = chains.into_iter().map(|(name, chain)| (name.to_owned(), chain)).collect();
         Table { chains, sets: self.sets(), ..Table::default() }
     }
@@ -231,6 +229,23 @@ impl SubnetRoutes {
                 "to a routed subnet",
                 [to_it(), set_mark(mark(bridge, number)), vec![goto("routed")]].concat(),
             ));
+        }
+        rules
+    }
+
+    /// Returns the rules for what may leave the overlay here. While the announcer changes, a mark can briefly lack its
+    /// routing rule, and the packet must not take the default route then.
+    fn forward(&self, bridge: &BridgeName) -> Vec<Rule> {
+        let is_for_here = vec![Expression::Meta(Meta::Mark), is(&mark(bridge, HERE).to_ne_bytes())];
+        let has_strayed = [has_mark(route_marks_of(bridge)), is_not_ours(Meta::GroupOut)].concat();
+        let mut rules = vec![
+            accept("to a subnet of this host", is_for_here),
+            drop("no route to the announcer", has_strayed),
+        ];
+        if self.is_confined {
+            let begins = vec![Expression::Ct(CtKey::Direction), is(&[0])];
+            let leaves = [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut), begins].concat();
+            rules.push(drop("no external access", leaves));
         }
         rules
     }
