@@ -1,8 +1,56 @@
 //! A link that is slower than the routers.
 
+use weft_tests::Netns;
 use weft_tests::traffic::{Background, bind_udp};
 
 use super::*;
+
+fn tc(netns: &Netns, words: &str) -> Result<String> {
+    netns.execute(Command::new("tc").args(words.split(' ')), "", 10 * SECOND)?.success("tc")
+}
+
+/// Sends TCP from behind the gateway `east1` through a bottleneck of 4 Mbit/s, whose FIFO of 500 ms must stay short.
+/// The bottleneck is the gateway's own NIC, unless the gateway is given the rate.
+fn the_fifo_stays_short(rate: Option<&str>) -> Result<()> {
+    scenario(|fabric| {
+        let (mut hosts, _wan) = build(fabric, &[("east", 2), ("west", 1)])?;
+        let gateway = hosts[0].address().to_string();
+        hosts[0].launch(&Vec::from_iter(["--site=east", "--gateway"].into_iter().chain(rate)))?;
+        hosts[1].launch(&["--site=east", &gateway])?;
+        hosts[2].launch(&["--site=west", "--gateway", &format!("quic://{gateway}")])?;
+        settle(&mut hosts)?;
+        let containers = attach_each(fabric, &hosts)?;
+        soon(&containers[1], &containers[2])?;
+        let (netns, device) =
+            if rate.is_some() { (fabric.netns(), "seg1") } else { (hosts[0].netns(), "eth0") };
+        tc(netns, &format!("qdisc replace dev {device} root tbf rate 4mbit burst 32k latency 500ms"))?;
+        let began = deadline::now();
+        let stream = TcpFlow::start(&containers[1], &containers[2], Duration::ZERO)?;
+        deadline::pause(3 * SECOND);
+        let mut backlogs = Vec::new();
+        for _ in 0..15 {
+            let shown: serde_json::Value =
+                serde_json::from_str(&tc(netns, &format!("-j -s qdisc show dev {device}"))?)?;
+            backlogs.push(shown[0]["backlog"].as_u64().context("tc shows no backlog")?);
+            deadline::pause(SECOND / 10);
+        }
+        backlogs.sort_unstable();
+        ensure!(backlogs[backlogs.len() / 2] < 50_000, "the FIFO holds over 100 ms: {backlogs:?} bytes");
+        let kilobits = u128::from(stream.finish()?.bytes) * 8 / began.elapsed().as_millis();
+        ensure_in_time!(kilobits > 3000, "the stream got {kilobits} kbit/s");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_gateway_with_an_uplink_rate_paces_what_it_relays() -> Result<()> {
+    the_fifo_stays_short(Some("--uplink-rate=4mbit"))
+}
+
+#[test]
+fn a_gateway_builds_no_queue_in_its_own_nic() -> Result<()> {
+    the_fifo_stays_short(None)
+}
 
 #[test]
 fn a_gateway_that_fills_a_queue_in_the_network_suggests_its_rate() -> Result<()> {
