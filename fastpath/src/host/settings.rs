@@ -79,17 +79,17 @@ pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
         Setting::managed(ipv4(bridge, "arp_ignore"), &[0, 1, 3], no_arp),
         Setting::reported(ipv4("all", "arp_ignore"), &[1, 0, 3], no_arp),
     ];
+    // Even the loose check needs some route back to the source.
+    let not_strict: &[i32] = if nics.has_default_route { &[2, 0] } else { &[0] };
     if needs.answers_without_route {
         let harm = "containers get no DNS replies, unless `weft expose` gives this host an address \
                     in their network";
-        // Even the loose check needs some route back to the container.
-        let good: &[i32] = if nics.has_default_route { &[2, 0] } else { &[0] };
-        settings.push(Setting::reported(ipv4("all", "rp_filter"), good, harm));
+        settings.push(Setting::reported(ipv4("all", "rp_filter"), not_strict, harm));
     }
     if needs.has_egress {
         let harm = "packets from other hosts' routed subnets are dropped, and Docker containers get no replies while another \
                     host owns their `weft egress` VIP";
-        settings.push(Setting::reported(ipv4("all", "rp_filter"), &[2, 0], harm));
+        settings.push(Setting::reported(ipv4("all", "rp_filter"), not_strict, harm));
     }
     if needs.addresses.iter().any(|address| address.addr().is_ipv6()) {
         let harm = "this host and its containers cannot reach each other over IPv6";
