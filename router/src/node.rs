@@ -313,6 +313,9 @@ impl Node {
             self.peers.network.forwarding.datapaths.handle_native(nic, now);
         }
         self.handle_other_interfaces(&status.others);
+        if let Some(nics) = &status.nics {
+            self.local.routes.follow_nics(nics, &mut self.peers.network, now);
+        }
         self.local.vips.set_nics(status.nics.take(), status.check(Component::VipRules).err());
         let links = status.links.take();
         for (call, answer) in self.updates.applied(status, || self.local.policies.resolved().caveats()) {

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use weft_api::{Code, Problem};
+use weft_fastpath::vip::Nics;
 use weft_fastpath::{MacAddr, SecondaryInterface, SubnetRoutes};
 use weft_gossip::{Mesh, PeerName, Record};
 
@@ -64,7 +65,9 @@ impl Distance {
 pub(crate) struct Routes {
     settings: Arc<Settings>,
     /// The subnets of each router that announces any, including this one.
-    announced: BTreeMap<PeerName, Vec<IpNet>>,
+    announced: BTreeMap<PeerName, BTreeMap<IpNet, RoutedSubnet>>,
+    /// The subnets of this host in which one of its NICs has had an address since the start.
+    on_link: BTreeSet<IpNet>,
     /// The announcer in use for each subnet.
     chosen: BTreeMap<IpNet, PeerName>,
     refused: Vec<(PeerName, IpNet, Objection)>,
@@ -76,12 +79,14 @@ pub(crate) struct Routes {
 impl Routes {
     /// Announces this host's subnets, and reads the saved records.
     pub(crate) fn new(settings: Arc<Settings>, network: &mut Network, now: Instant) -> Self {
-        let own = settings.kernel.routed_subnets.iter().map(|subnet| (id_of(*subnet), RoutedSubnet));
+        let entry = RoutedSubnet { is_cut_off: false };
+        let own = settings.kernel.routed_subnets.iter().map(|subnet| (id_of(*subnet), entry));
         network.mesh.set_all(own, now);
         let all = network.mesh.records().map(|record| record.name).chain([settings.me]).collect();
         let mut routes = Self {
             settings,
             announced: BTreeMap::new(),
+            on_link: BTreeSet::new(),
             chosen: BTreeMap::new(),
             refused: Vec::new(),
             plan: SubnetRoutes::default(),
@@ -92,14 +97,36 @@ impl Routes {
         routes
     }
 
+    /// Tells the peers which of this host's subnets it has lost its link to.
+    pub(crate) fn follow_nics(&mut self, nics: &Nics, network: &mut Network, now: Instant) {
+        for subnet in &self.settings.kernel.routed_subnets {
+            let mut links = nics
+                .all
+                .values()
+                .filter(|nic| nic.addresses.iter().any(|own| own.contains(subnet)))
+                .peekable();
+            self.on_link.extend(links.peek().map(|_| *subnet));
+            // A network manager removes the addresses of a NIC without carrier.
+            let is_cut_off = self.on_link.contains(subnet) && !links.any(|nic| nic.has_carrier);
+            network.mesh.set(&id_of(*subnet), Some(&RoutedSubnet { is_cut_off }), now);
+        }
+        self.peers_changed(&[self.settings.me].into(), network, now);
+    }
+
+    fn is_cut_off(&self, peer: PeerName, subnet: &IpNet) -> bool {
+        self.announced.get(&peer).and_then(|subnets| subnets.get(subnet)).is_some_and(|one| one.is_cut_off)
+    }
+
     /// Reads the records of the `changed` routers. Every reconcile pass calls this, so the review needs no timer.
     pub(crate) fn peers_changed(&mut self, changed: &BTreeSet<PeerName>, network: &Network, now: Instant) {
         for peer in changed {
             let entries = network.mesh.record_entries(*peer).filter(|_| !network.is_other_cluster(*peer));
             let ids = entries.into_iter().flat_map(|entries| entries.readable::<RoutedSubnet>());
             // One more than the limit, so that the excess is reported.
-            let subnets: Vec<IpNet> =
-                ids.filter_map(|(id, _)| subnet_of(id)).take(admission::LIMIT + 1).collect();
+            let subnets: BTreeMap<_, _> = ids
+                .filter_map(|(id, entry)| Some((subnet_of(id)?, entry)))
+                .take(admission::LIMIT + 1)
+                .collect();
             if subnets.is_empty() {
                 self.announced.remove(peer);
             } else {
@@ -171,7 +198,7 @@ impl Routes {
         for (peer, subnets) in &self.announced {
             // A LAN usually holds hosts of its own site. The kernel exempts their addresses from the route.
             let neighbours = if network.is_in_other_site(*peer) { &neighbours[..] } else { &[] };
-            for (index, subnet) in subnets.iter().enumerate() {
+            for (index, (subnet, entry)) in subnets.iter().enumerate() {
                 let is_approved =
                     !mesh.cluster_entries().has_ca() || approvals.contains(&(*peer, id_of(*subnet)));
                 match admission::check(*subnet, ranges, neighbours) {
@@ -180,7 +207,11 @@ impl Routes {
                         self.refused.push((*peer, *subnet, Objection::TooMany))
                     }
                     Ok(()) if !is_approved => self.refused.push((*peer, *subnet, Objection::Unapproved)),
-                    Ok(()) => admitted.entry(*subnet).or_default().push(*peer),
+                    Ok(()) => {
+                        // It remains the last resort.
+                        self.refused.extend(entry.is_cut_off.then_some((*peer, *subnet, Objection::CutOff)));
+                        admitted.entry(*subnet).or_default().push(*peer);
+                    }
                 }
             }
         }
@@ -216,7 +247,8 @@ impl Routes {
                     || addresses.any(|address| address.is_ipv4() == subnet.addr().is_ipv4())
             };
             let distance = |peer: &PeerName| {
-                let distance = Distance::to(*peer, network);
+                let mut distance = Distance::to(*peer, network);
+                distance.is_down |= self.is_cut_off(*peer, subnet);
                 if before.get(subnet) == Some(peer) { distance.in_use() } else { distance }
             };
             let Some(peer) = peers.iter().copied().filter(has_hop).min_by_key(distance) else { continue };
@@ -282,11 +314,19 @@ impl Routes {
         let problems = refused.into_iter().take(REPORT_LIMIT).map(|(peer, subnet, objection)| {
             let host = network.host(*peer);
             let name = &host.nickname;
-            let remedy = if *objection == Objection::Unapproved {
-                let approve = self.settings.host.weft(["route", &subnet.to_string(), &peer.to_string()]);
-                format!("if {name} should get the traffic for this subnet, run `{approve}` with the CA's --key-file")
-            } else {
-                format!("list only the subnets of the machines themselves in {} on {name}", host.setting("routed-subnets"))
+            let setting = host.setting("routed-subnets");
+            let remedy = match objection {
+                Objection::Unapproved => {
+                    let approve = self.settings.host.weft(["route", &subnet.to_string(), &peer.to_string()]);
+                    format!("if {name} should get the traffic for this subnet, run `{approve}` with the CA's --key-file")
+                }
+                Objection::CutOff => {
+                    format!("check the cable and the address of that NIC on {name}; if the subnet has moved, restart its router")
+                }
+                Objection::OtherVersion => {
+                    format!("give containers such addresses, or remove the subnet from {setting} on {name}")
+                }
+                _ => format!("list only the subnets of the machines themselves in {setting} on {name}"),
             };
             let text = format!("{subnet} is not routed through {name}: {objection}");
             Problem::warning(Code::RouteRefused, subnet, text, remedy)

@@ -293,3 +293,9 @@ pub struct ContainerMtu {
     #[prost(bool, tag = "3")]
     pub is_pinned: bool,
 }
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RoutedSubnet {
+    #[prost(bool, tag = "1")]
+    pub is_cut_off: bool,
+}

@@ -268,13 +268,19 @@ impl Calls<'_> {
     }
 
     fn hide(&mut self) -> Attempt {
+        let is_next_hop = self.local.is_next_hop();
         let containers = &mut self.local.containers;
         if self.local.vips.needs_gateway(containers) {
             let text = "this host needs its bridge address for the VIPs that `weft publish` and `weft egress` list: remove those first";
             return reject(text);
         }
-        let is_in_use = containers.iter().any(|attachment| attachment.default_route);
-        let lines = containers.edit_host(|host| host.hide(is_in_use, &mut self.peers.addresses, self.now));
+        let is_in_use = is_next_hop || containers.iter().any(|attachment| attachment.default_route);
+        let mut lines =
+            containers.edit_host(|host| host.hide(is_in_use, &mut self.peers.addresses, self.now));
+        if is_next_hop {
+            let text = "containers have no external access now; this host keeps a bridge address for the subnets that `weft route` lists";
+            lines = vec![text.to_owned()];
+        }
         Ok(Success::applied(Response::Done(lines)))
     }
 

@@ -209,13 +209,18 @@ impl LocalHost {
         Ok(())
     }
 
-    /// Gives the host the bridge address that subnet routes need: as the next hop of other hosts, or of its containers.
-    pub(super) fn advance_routes(&mut self, peers: &mut Peers, outputs: &mut VecDeque<Output>, now: Instant) {
+    /// Whether subnet routes need a bridge address: as the next hop of other hosts, or of this host's containers.
+    pub(super) fn is_next_hop(&self) -> bool {
         let has_users = !self.routes.plan().routes.is_empty() && self.containers.iter().next().is_some();
+        has_users || self.routes.is_announcer()
+    }
+
+    /// Gives the host the bridge address that subnet routes need.
+    pub(super) fn advance_routes(&mut self, peers: &mut Peers, outputs: &mut VecDeque<Output>, now: Instant) {
         // An allocation would make a router that is still alone found a cluster of its own.
         let mesh = &peers.network.mesh;
         let may_allocate = || mesh.cluster_id().is_some() || mesh.records().next().is_some();
-        if (has_users || self.routes.is_announcer()) && may_allocate() && !peers.network.is_catching_up() {
+        if self.is_next_hop() && may_allocate() && !peers.network.is_catching_up() {
             // If no address is free locally, the allocator requests space from a peer, and a later pass tries again.
             let _ = self.get_bridge_address(&mut peers.addresses, outputs, now);
         }
@@ -344,11 +349,9 @@ impl LocalHost {
     /// Returns the desired links and firewall of this host.
     pub(super) fn desired(&self) -> DesiredHost {
         let Self { containers, policies, vips, .. } = self;
-        let rules = containers.firewall(
-            policies.other_interfaces(),
-            vips.plan().kernel.clone(),
-            self.routes.plan().clone(),
-        );
+        let mut lan = vips.plan().kernel.clone();
+        lan.is_watched |= !self.settings.kernel.routed_subnets.is_empty();
+        let rules = containers.firewall(policies.other_interfaces(), lan, self.routes.plan().clone());
         let (enforcement, policy_hash) = (policies.enforcement(), policies.known_hash());
         let links = Desired {
             // Policies see the packets between containers only if the bridge passes them to the firewall.

@@ -30,12 +30,16 @@ pub(super) enum Objection {
     Special(IpNet),
     #[error("it overlaps the container range {0}")]
     Range(IpNet),
+    #[error("containers have no addresses of its IP version here")]
+    OtherVersion,
     #[error("it is in another site, but covers {0}, a host of this site")]
     Neighbour(IpAddr),
     #[error("a host can announce at most {LIMIT} subnets")]
     TooMany,
     #[error("the CA has not approved it")]
     Unapproved,
+    #[error("its NIC in that subnet is down")]
+    CutOff,
 }
 
 /// Checks a subnet against the container `ranges`, and against the `neighbours` that it must not cover.
@@ -47,6 +51,8 @@ pub(super) fn check(subnet: IpNet, ranges: &[IpNet], neighbours: &[IpAddr]) -> R
         Err(Objection::Special(*special))
     } else if let Some(range) = ranges.iter().find(overlaps) {
         Err(Objection::Range(*range))
+    } else if ranges.iter().all(|range| range.addr().is_ipv4() != subnet.addr().is_ipv4()) {
+        Err(Objection::OtherVersion)
     } else if let Some(neighbour) = neighbours.iter().find(|address| subnet.contains(*address)) {
         Err(Objection::Neighbour(*neighbour))
     } else {
@@ -64,7 +70,7 @@ mod tests {
         let neighbour = IpAddr::from([192, 168, 1, 7]);
         for (subnet, verdict) in [
             ("192.168.2.0/24", Ok(())),
-            ("2001:db8::/64", Ok(())),
+            ("2001:db8::/64", Err(Objection::OtherVersion)),
             ("0.0.0.0/0", Err(Objection::TooWide)),
             ("128.0.0.0/2", Err(Objection::TooWide)),
             ("2000::/3", Err(Objection::TooWide)),

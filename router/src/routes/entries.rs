@@ -3,8 +3,9 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_gossip::schema::{Schema, Unreadable};
 use weft_gossip::{PeerName, RecordEntry};
-use weft_schema::Kind;
+use weft_schema::{Kind, record as wire};
 
 /// A subnet in the ID of an entry: its first address and its prefix length.
 pub type SubnetId = (IpAddr, u8);
@@ -21,12 +22,27 @@ pub(super) fn subnet_of((address, length): SubnetId) -> Option<IpNet> {
 }
 
 /// A record entry: its router forwards packets to this subnet.
-#[derive(Debug)]
-pub struct RoutedSubnet;
+#[derive(Debug, Clone, Copy)]
+pub struct RoutedSubnet {
+    /// Whether the router's NIC in the subnet is down, so that any other announcer is better.
+    pub is_cut_off: bool,
+}
 
 impl RecordEntry for RoutedSubnet {
     const KIND: u16 = Kind::RoutedSubnet as u16;
     type Id = SubnetId;
+}
+
+impl Schema for RoutedSubnet {
+    type Wire = wire::RoutedSubnet;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { is_cut_off: self.is_cut_off }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self { is_cut_off: wire.is_cut_off })
+    }
 }
 
 /// A cluster entry: this router may announce this subnet. Only a cluster with a CA requires it.
@@ -38,5 +54,4 @@ impl RecordEntry for RouteApproval {
     type Id = (PeerName, SubnetId);
 }
 
-weft_gossip::empty_schema!(RoutedSubnet);
 weft_gossip::empty_schema!(RouteApproval);

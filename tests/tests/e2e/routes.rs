@@ -83,6 +83,21 @@ fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stat
         }
         ensure!(hosts[2].netns().ip("route get 10.99.1.200").is_err(), "the host's own traffic is routed");
 
+        // The announcer in use loses its cable to the LAN, and its router keeps running.
+        let used = hosts[2].status()?["routes"][0]["host"].clone();
+        let unplugged = usize::from(used == hosts[1].name());
+        fabric.set_port(&hosts[unplugged], 1, "down")?;
+        machine.netns().ip(&format!("route replace default via {}", hosts[1 - unplugged].addresses()[1]))?;
+        for container in &containers {
+            wait_reaches(container.netns(), machine.address(), SOON)?;
+        }
+        ensure!(wait_problem(&hosts[2], Code::RouteRefused)?.message.contains("is down"));
+        fabric.set_port(&hosts[unplugged], 1, "up")?;
+        wait_ended(&hosts[2], Code::RouteRefused)?;
+
+        ensure!(hosts[2].expect(&["hide"])?.contains("keeps a bridge address"));
+        wait_reaches(containers[2].netns(), machine.address(), SOON)?;
+
         let policy = fabric.home().join("policy.yaml");
         let block = "{from: [{ipBlock: {cidr: 10.99.1.201/32}}]}";
         let spec = format!("spec: {{podSelector: {{}}, policyTypes: [Ingress], ingress: [{block}]}}");
@@ -109,8 +124,7 @@ fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stat
 ///   machine ──┬── east1 ──┬── internet ── west1 ── machine
 ///             └── east2 ──┘                                   the next hop in the east is a VIP
 /// ```
-#[test]
-fn a_connection_between_two_lans_survives_the_power_loss_of_a_gateway() -> Result<()> {
+fn survives_the_power_loss_of(gateway: impl Fn(&serde_json::Value) -> &serde_json::Value) -> Result<()> {
     scenario(|fabric| {
         let mut hosts =
             [fabric.host_on("east1", &[0])?, fabric.host_on("east2", &[0])?, fabric.host_on("west1", &[1])?];
@@ -133,11 +147,13 @@ fn a_connection_between_two_lans_survives_the_power_loss_of_a_gateway() -> Resul
         let west = machine(fabric, 1, hosts[2].address())?;
         wait_reaches(west.netns(), east.address(), SOON)?;
         ensure!(seen_as(&west, &east)? == west.address());
+        ensure!(seen_as(&east, &west)? == east.address());
 
         let stream = TcpFlow::start(&west, &east, Duration::from_millis(50))?;
         deadline::pause(Duration::from_secs(2));
-        let used = hosts[2].status()?["routes"][0]["host"].clone();
-        let lost = hosts.iter_mut().find(|host| used == host.name()).context("no announcer")?;
+        let status = hosts[2].status()?;
+        let lost =
+            hosts.iter_mut().find(|host| gateway(&status) == host.name()).context("no such gateway")?;
         let began = deadline::now();
         fabric.silence(lost)?;
         lost.kill()?;
@@ -149,6 +165,16 @@ fn a_connection_between_two_lans_survives_the_power_loss_of_a_gateway() -> Resul
         ensure_in_time!(gap < Duration::from_secs(3), "the stream stood still for {gap:?}");
         Ok(())
     })
+}
+
+#[test]
+fn a_connection_between_two_lans_survives_the_power_loss_of_the_announcer_in_use() -> Result<()> {
+    survives_the_power_loss_of(|status| &status["routes"][0]["host"])
+}
+
+#[test]
+fn a_connection_between_two_lans_survives_the_power_loss_of_the_next_hop() -> Result<()> {
+    survives_the_power_loss_of(|status| &status["egress"][0]["host"])
 }
 
 #[test]

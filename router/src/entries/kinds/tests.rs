@@ -220,7 +220,7 @@ fn the_mtu_entry_keeps_its_meaning() {
 #[test]
 fn the_entries_of_subnet_routes_keep_their_meaning() {
     let mut golden = Golden::parse(ROUTES);
-    golden.entry("routed-subnet", &(parse("192.0.2.0"), 24), &RoutedSubnet);
+    golden.entry("routed-subnet", &(parse("192.0.2.0"), 24), &RoutedSubnet { is_cut_off: true });
     golden.entry("route-approval", &(PEER, (parse("2001:db8::"), 64)), &RouteApproval);
     golden.finish();
 }

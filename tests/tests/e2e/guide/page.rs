@@ -26,7 +26,7 @@ pub(crate) fn section(page: &str, heading: &str) -> Result<Vec<Step>> {
     let (_, below) = text.split_once(heading).with_context(|| format!("{page} has no {heading}"))?;
     let (level, _) = heading.split_once(' ').context("not a heading")?;
     let steps = steps(below.split(&format!("\n{level} ")).next().unwrap_or(below))?;
-    ensure!(steps.len() > 3, "{heading} has only {} commands", steps.len());
+    ensure!(steps.len() > 2, "{heading} has only {} commands", steps.len());
     Ok(steps)
 }
 

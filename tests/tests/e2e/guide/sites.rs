@@ -9,9 +9,12 @@ use super::{copy_archive, page};
 /// What the page expects on each host. The names of the hosts come on the standard input.
 const PREPARE: &str = "set -e; cp $PWD/weft /usr/local/bin/; cat >> /etc/hosts";
 
-/// Follows a section on sites with these names, numbers of hosts, and edges.
-fn follow(heading: &str, sites: &[(&str, usize, Edge)]) -> Result<()> {
-    let steps = page::section("docs/multi-site.md", heading)?;
+/// Follows sections on sites with these names, numbers of hosts, and edges.
+fn follow(headings: &[&str], sites: &[(&str, usize, Edge)]) -> Result<()> {
+    let mut steps = Vec::new();
+    for heading in headings {
+        steps.extend(page::section("docs/multi-site.md", heading)?);
+    }
     scenario(|fabric| {
         let mut hosts = Vec::new();
         for (segment, (site, count, _)) in (0..).zip(sites) {
@@ -55,20 +58,26 @@ fn a_second_site_joins_with_the_lines_of_the_readme() -> Result<()> {
 
 #[test]
 fn two_clouds() -> Result<()> {
-    follow("## Two clouds", &[("paris", 3, Edge::OneToOne), ("tokyo", 3, Edge::OneToOne)])
+    follow(&["## Two clouds"], &[("paris", 3, Edge::OneToOne), ("tokyo", 3, Edge::OneToOne)])
 }
 
 #[test]
 fn an_office_behind_nat() -> Result<()> {
-    follow("## An office behind NAT", &[("paris", 1, Edge::Public), ("office", 2, Edge::Nat)])
+    follow(
+        &["## An office behind NAT", "## Routed subnets"],
+        &[("paris", 1, Edge::Public), ("office", 2, Edge::Nat)],
+    )
 }
 
 #[test]
 fn a_hub_with_spokes() -> Result<()> {
-    follow("## Hub and spoke", &[("hub", 2, Edge::Public), ("shop", 1, Edge::Nat), ("depot", 1, Edge::Nat)])
+    follow(
+        &["## Hub and spoke"],
+        &[("hub", 2, Edge::Public), ("shop", 1, Edge::Nat), ("depot", 1, Edge::Nat)],
+    )
 }
 
 #[test]
 fn a_running_cluster_gets_its_second_site() -> Result<()> {
-    follow("## Adding a site", &[("paris", 2, Edge::Public), ("tokyo", 1, Edge::Nat)])
+    follow(&["## Adding a site"], &[("paris", 2, Edge::Public), ("tokyo", 1, Edge::Nat)])
 }
