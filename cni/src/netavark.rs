@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
-    CniAdd, CniAttached, CniName, PendingOperation, Request, Response, Status, container_name, full_name,
+    CniAdd, CniAttached, CniName, PendingOperation, Registration, Request, Response, RuntimeNames, Status,
 };
 
 use crate::{Document, error::Error, system::System, verbs};
@@ -36,7 +36,7 @@ struct Container {
 #[derive(Deserialize)]
 struct Connection {
     interface_name: String,
-    /// The values of `--network-alias` and `--hostname`, and the short container ID.
+    /// The values of `--network-alias`, the short container ID, and the value of `--hostname`, in this order.
     aliases: Option<Vec<String>>,
     static_ips: Option<Vec<String>>,
     static_mac: Option<String>,
@@ -76,20 +76,23 @@ impl Container {
         CniName { container: self.container_id.clone(), ifname: self.network_options.interface_name.clone() }
     }
 
-    fn names(&self) -> Result<Vec<String>, Error> {
-        let all = self.network_options.aliases.iter().flatten().chain([&self.container_name]);
-        let checked = |name: &String| {
-            let valid = container_name(name).ok_or_else(|| {
-                Error::configuration(format!(
-                    "{name:?} would not resolve: use only letters, digits, '_' and inner '-' in names and aliases"
-                ))
-            })?;
-            Ok(full_name(&valid, self.network.group()))
-        };
-        all.map(checked).collect()
+    fn names(&self) -> Result<RuntimeNames, Error> {
+        let aliases = self.network_options.aliases.iter().flatten().map(String::as_str);
+        let short_id = self.container_id.get(..12);
+        let hostname = aliases.clone().skip_while(|alias| Some(*alias) != short_id).skip(1);
+        let own = hostname.chain([self.container_name.as_str()]);
+        let names = RuntimeNames::new(own, aliases, self.network.group());
+        if let Some(name) = names.unusable.first() {
+            return Err(Error::configuration(format!(
+                "{name:?} would not resolve: use at most {} names, with 1 to 63 letters, digits, hyphens and \
+                 underscores between dots",
+                Registration::ALIAS_LIMIT
+            )));
+        }
+        Ok(names)
     }
 
-    fn request(&self, netns: &str) -> Result<CniAdd, Error> {
+    fn request(&self, netns: &str, names: Vec<String>) -> Result<CniAdd, Error> {
         let connection = &self.network_options;
         if let Some((key, _)) = connection.options.iter().flatten().next() {
             return Err(Error::configuration(format!(
@@ -119,7 +122,7 @@ impl Container {
             timeout_ms: verbs::ADDRESS_TIMEOUT_MS,
             pod: None,
             pod_uid: None,
-            names: self.names()?,
+            names,
         })
     }
 }
@@ -145,9 +148,12 @@ pub(crate) fn run(
 
 /// Attaches a container. Transient errors are retried until the system's timeout.
 fn setup(container: &Container, netns: &str, system: &mut impl System) -> Result<Value, Error> {
-    let add = container.request(netns)?;
+    let names = container.names()?;
+    let add = container.request(netns, Vec::from_iter(names.full))?;
+    let registration = Registration { aliases: names.aliases, ..Registration::default() };
+    let register = Request::Register { id: container.container_id.clone(), registration };
     loop {
-        match attach(&add, system) {
+        match attach(&add, &register, system) {
             Err(error) if error.code == Error::try_again("").code && system.wait_for_router() => {}
             Err(error) => return Err(error),
             Ok((attached, status)) => {
@@ -158,7 +164,11 @@ fn setup(container: &Container, netns: &str, system: &mut impl System) -> Result
     }
 }
 
-fn attach(add: &CniAdd, system: &mut impl System) -> Result<(CniAttached, Box<Status>), Error> {
+fn attach(
+    add: &CniAdd,
+    register: &Request,
+    system: &mut impl System,
+) -> Result<(CniAttached, Box<Status>), Error> {
     let namespace = system.open(&add.netns)?;
     system.replay_pending(&PendingOperation::Del(add.name.clone()))?;
     let Response::Status(status) = system.send(&Request::Status)? else {
@@ -171,7 +181,13 @@ fn attach(add: &CniAdd, system: &mut impl System) -> Result<(CniAttached, Box<St
              network, and separate its services with `weft policy apply`",
         ));
     }
-    Ok((verbs::attach(system, add.clone(), namespace)?, status))
+    let attached = verbs::attach(system, add.clone(), namespace)?;
+    if let Err(error) = system.send(register) {
+        // netavark does not tear down a network whose setup has failed.
+        verbs::remove(system, &PendingOperation::Del(name.clone()))?;
+        return Err(error.into());
+    }
+    Ok((attached, status))
 }
 
 /// Returns what Podman shows in `podman inspect`, and writes into the container's `resolv.conf`.

@@ -62,23 +62,28 @@ fn containers_have_names_and_published_ports_also_after_a_restart() -> Result<()
         shell(
             one,
             &format!(
-                "{run} --network weft --name web -h front --network-alias www -p 8080-8081:79-80 {SERVER}"
+                "{run} --network weft --name web -h front --network-alias www --network-alias Api.Example.org -p 8080-8081:79-80 {SERVER}"
             ),
         )?;
         shell(two, "podman network create -d weft -o mtu=1300 --label com.docker.compose.project=shop shop")?;
-        shell(two, &format!("{run} --network shop --name db -h back --ip 10.32.0.77 {SERVER}"))?;
-        for name in ["web", "www", "front"] {
+        shell(two, &format!("{run} --network shop --name db -h back.lab --ip 10.32.0.77 {SERVER}"))?;
+        for name in ["web", "www", "front", "api.example.org"] {
             wait_page(two, "podman exec db", name, "front")?;
         }
-        wait_page(one, "podman exec web", "db.shop", "back")?;
-        wait_page(one, "podman exec web", "10.32.0.77", "back")?;
+        wait_page(one, "podman exec web", "db.shop", "back.lab")?;
+        wait_page(one, "podman exec web", "10.32.0.77", "back.lab")?;
+        let reverse = shell(one, "podman exec web busybox nslookup 10.32.0.77")?;
+        ensure!(reverse.contains("back.lab.shop.weft.internal"), "{reverse}");
+        wait_page(one, "podman exec web", "back.lab.shop.weft.internal", "back.lab")?;
         wait_page(two, "", "192.0.2.1:8081", "front")?;
         ensure!(shell(two, "podman exec db busybox ip link")?.contains("mtu 1300"));
 
         shell(one, "podman restart web")?;
         wait_page(two, "podman exec db", "web", "front")?;
+        wait_page(two, "podman exec db", "api.example.org", "front")?;
         wait_page(two, "", "192.0.2.1:8081", "front")?;
 
+        refused(one, &format!("{run} --network weft --network-alias a..b {SERVER}"), "would not resolve")?;
         refused(two, "podman network connect weft db", "only one Weft network")?;
         for flags in ["--internal", "--ipv6", "--dns 192.0.2.9", "--opt vlan=5", "--ipam-driver dhcp"] {
             let flag = flags.split(' ').next().unwrap_or_default();

@@ -1,12 +1,12 @@
 //! Compares the router's attachments with the containers that the Docker API lists.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use weft_api::{
-    Attachment, ContainerLabels, DNS_ADDRESS, DNS_DOMAIN, Health, NAMES_LIMIT, Registration, container_name,
-    dns_name, full_name, selectable_labels,
+    Attachment, ContainerLabels, DNS_ADDRESS, Health, RuntimeNames, container_name, dns_name,
+    selectable_labels,
 };
 
 use crate::driver::netns;
@@ -19,9 +19,6 @@ const PROJECT: &str = "com.docker.compose.project";
 const GONE_AFTER: Duration = Duration::from_secs(1);
 /// The same for a container without a name. It may still be starting, and no name or VIP leads to it.
 const NEVER_STARTED_AFTER: Duration = Duration::from_secs(60);
-
-/// The most characters of an unusable name that are reported.
-const SHOWN_LENGTH: usize = 100;
 
 /// A network in the Docker API.
 #[derive(Debug, Deserialize)]
@@ -121,19 +118,6 @@ pub(crate) struct Container {
     state: State,
 }
 
-/// All that a container is called on one network.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Names {
-    /// The full names, which policies and VIPs can select.
-    pub(crate) full: BTreeSet<String>,
-    /// See [`Registration::aliases`].
-    pub(crate) aliases: Vec<String>,
-    /// See [`Registration::network`].
-    pub(crate) network: Option<String>,
-    /// The names that are no DNS names, or exceed the limits.
-    pub(crate) unusable: BTreeSet<String>,
-}
-
 #[derive(Debug, Default, Deserialize)]
 struct HostConfig {
     /// The values of `--dns`.
@@ -184,34 +168,25 @@ struct Requested {
 impl Container {
     /// Returns the container's name, host name, short ID and network aliases. `of` selects the endpoint, by the
     /// placeholder that the router stores as its namespace path. `None` until Docker lists that endpoint.
-    pub(crate) fn names(&self, of: &str) -> Option<Names> {
-        let (network, connection) =
-            self.settings.networks.iter().find(|(_, one)| netns(&one.endpoint) == of)?;
+    pub(crate) fn names(&self, of: &str) -> Option<RuntimeNames> {
+        let (_, connection) = self.connection(of)?;
         let Config { hostname, domain, .. } = &self.config;
         let short_id = self.id.get(..12);
         let hostname = Some(hostname.as_str()).filter(|name| !name.is_empty() && Some(*name) != short_id);
         let qualified = hostname.filter(|_| !domain.is_empty()).map(|name| format!("{name}.{domain}"));
-        // Reverse lookups prefer these, in this order.
         let own = [qualified.as_deref(), hostname, Some(self.name.trim_start_matches('/'))];
-        let own = own.into_iter().flatten().map(|name| (name, true));
         let others = connection.aliases.iter().chain(&connection.dns_names).flatten().map(String::as_str);
-        let group = self.group();
-        let mut names = Names { network: dns_name(network), ..Names::default() };
-        for (given, is_own) in own.chain(short_id.into_iter().chain(others).map(|name| (name, false))) {
-            let Some(name) = dns_name(given) else {
-                names.unusable.insert(given.chars().take(SHOWN_LENGTH).collect());
-                continue;
-            };
-            let name = name.strip_suffix(DNS_DOMAIN).and_then(|name| name.strip_suffix('.')).unwrap_or(&name);
-            let full = container_name(name).map(|name| full_name(&name, group.as_deref()));
-            let full = full.filter(|full| names.full.len() < NAMES_LIMIT || names.full.contains(full));
-            if (is_own || full.is_none()) && names.aliases.iter().all(|known| known != name) {
-                names.aliases.push(name.to_owned());
-            }
-            names.full.extend(full);
-        }
-        names.unusable.extend(names.aliases.drain(names.aliases.len().min(Registration::ALIAS_LIMIT)..));
-        Some(names)
+        let others = short_id.into_iter().chain(others);
+        Some(RuntimeNames::new(own.into_iter().flatten(), others, self.group().as_deref()))
+    }
+
+    /// Returns the name of the network of the endpoint `of`, as in [`Self::names`], if that is a DNS name.
+    pub(crate) fn network(&self, of: &str) -> Option<String> {
+        dns_name(self.connection(of)?.0)
+    }
+
+    fn connection(&self, of: &str) -> Option<(&String, &Connection)> {
+        self.settings.networks.iter().find(|(_, one)| netns(&one.endpoint) == of)
     }
 
     /// Whether the endpoint `of`, as in [`Self::names`], has a static address.
@@ -258,7 +233,7 @@ impl Container {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use weft_api::AttachmentState;
+    use weft_api::{AttachmentState, NAMES_LIMIT};
 
     use super::*;
 
@@ -332,7 +307,7 @@ mod tests {
         let names = container.names("docker/e1").unwrap();
         assert_eq!(Vec::from_iter(names.full), ["1a2b3c4d5e6f", "shop-web-1", "web"]);
         assert_eq!(names.aliases, ["shop-web-1", "web.example"]);
-        assert_eq!(names.network.unwrap(), "shop_default");
+        assert_eq!(container.network("docker/e1").unwrap(), "shop_default");
     }
 
     #[test]

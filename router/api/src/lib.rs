@@ -63,8 +63,8 @@ pub use entries::{EntryState, ListedEntry};
 pub use error::{ApiError, ErrorCode};
 pub use lan::{Egress, FixedAddress, PodAddresses, PodEgress, Published, Route, ServiceAddress, Vips};
 pub use names::{
-    DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, NAMES_LIMIT, Registration, best_name_first, container_name,
-    default_name, dns_name, full_name, parse_full_name, split_name,
+    DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, NAMES_LIMIT, Registration, RuntimeNames, best_name_first,
+    container_name, default_name, dns_name, full_name, parse_full_name, split_name,
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
 pub use policy::{

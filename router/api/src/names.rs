@@ -4,6 +4,7 @@
 //! The *full name* of `db` in the group `shop` is `db.shop`. Routers store and gossip only full names, so names in
 //! different groups never collide. Other DNS names, such as `xmpp.meet.example`, are in a [`Registration`].
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
@@ -48,6 +49,47 @@ pub struct Registration {
 impl Registration {
     /// The most aliases that a container can have.
     pub const ALIAS_LIMIT: usize = 256;
+}
+
+/// All that a runtime calls a container, divided by how the router learns it.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct RuntimeNames {
+    /// The full names, which policies and VIPs can select.
+    pub full: BTreeSet<String>,
+    /// See [`Registration::aliases`].
+    pub aliases: Vec<String>,
+    /// The names that are no DNS names, or exceed the limits.
+    pub unusable: BTreeSet<String>,
+}
+
+impl RuntimeNames {
+    /// The most characters of a malformed name that are kept.
+    const SHOWN_LENGTH: usize = 100;
+
+    /// Divides the names of a container in `group`. Reverse lookups prefer its `own` names, in their order.
+    pub fn new<'a>(
+        own: impl IntoIterator<Item = &'a str>,
+        others: impl IntoIterator<Item = &'a str>,
+        group: Option<&str>,
+    ) -> Self {
+        let own = own.into_iter().map(|name| (name, true));
+        let mut names = Self::default();
+        for (given, is_own) in own.chain(others.into_iter().map(|name| (name, false))) {
+            let Some(name) = dns_name(given) else {
+                names.unusable.insert(given.chars().take(Self::SHOWN_LENGTH).collect());
+                continue;
+            };
+            let name = name.strip_suffix(DNS_DOMAIN).and_then(|name| name.strip_suffix('.')).unwrap_or(&name);
+            let full = container_name(name).map(|name| full_name(&name, group));
+            let full = full.filter(|full| names.full.len() < NAMES_LIMIT || names.full.contains(full));
+            if (is_own || full.is_none()) && names.aliases.iter().all(|known| known != name) {
+                names.aliases.push(name.to_owned());
+            }
+            names.full.extend(full);
+        }
+        names.unusable.extend(names.aliases.drain(names.aliases.len().min(Registration::ALIAS_LIMIT)..));
+        names
+    }
 }
 
 /// Returns a domain name in lowercase and without a final dot. `None` unless it has at most 253 bytes, in labels of 1

@@ -14,11 +14,13 @@ use anyhow::{Context as _, Result, bail};
 use futures_util::future::{join, join_all};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
-use weft_api::{ApiError, Attachment, DockerHeartbeat, ErrorCode, Health, Registration, Request, Response};
+use weft_api::{
+    ApiError, Attachment, DockerHeartbeat, ErrorCode, Health, Registration, Request, Response, RuntimeNames,
+};
 
 use super::docker::{Docker, Event};
 use super::host::Host;
-use crate::members::{Container, Members, Names, Network, Unlisted, members};
+use crate::members::{Container, Members, Network, Unlisted, members};
 
 /// Retry interval while Docker or the router is down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +49,8 @@ struct Inspected {
     /// Docker's ID.
     container_id: String,
     container: Container,
-    names: Names,
+    names: RuntimeNames,
+    network: Option<String>,
     stopping_since: Option<Instant>,
     /// What the router was last sent.
     sent: Option<Registration>,
@@ -58,7 +61,7 @@ impl Inspected {
         let is_stopping =
             self.stopping_since.is_some_and(|since| since.elapsed() < self.container.stop().limit());
         let health = if is_stopping { Health::Stopping } else { self.container.health() };
-        Registration { aliases: self.names.aliases.clone(), network: self.names.network.clone(), health }
+        Registration { aliases: self.names.aliases.clone(), network: self.network.clone(), health }
     }
 }
 
@@ -254,7 +257,9 @@ impl Reconciler {
             None => ((known.health == Health::Stopping).then(Instant::now), None),
         };
         let container_id = container_id.to_owned();
-        let one = Inspected { id: known.id.clone(), container_id, container, names, stopping_since, sent };
+        let network = container.network(&known.netns);
+        let one =
+            Inspected { id: known.id.clone(), container_id, container, names, network, stopping_since, sent };
         inspected.insert(known.netns.clone(), one);
         Ok(())
     }
