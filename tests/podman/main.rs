@@ -7,10 +7,11 @@ use weft_tests::{Machine, deadline, scenario};
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// Configures Podman for a machine without systemd, and gives it the image `box`.
+/// Uncovers Podman, configures it for a machine without systemd, and gives it the image `box`.
 const PREPARE: &str = r#"set -e
 mount -t tmpfs tmpfs /usr/local
 mount -t tmpfs tmpfs /dev/shm
+umount /usr/bin/podman
 mkdir -p /etc/containers /root/box/bin
 echo '{"default": [{"type": "insecureAcceptAnything"}]}' > /etc/containers/policy.json
 cat > /etc/containers/containers.conf <<END
@@ -43,6 +44,15 @@ fn refused(host: &Machine, line: &str, hint: &str) -> Result<()> {
     let outcome = host.run(line, "")?;
     ensure!(outcome.code != 0 && outcome.stderr.contains(hint), "`{line}` should say {hint:?}: {outcome:?}");
     Ok(())
+}
+
+#[test]
+fn the_machines_of_other_tests_do_not_set_podman_up() -> Result<()> {
+    scenario(|fabric| {
+        let printed = shell(&Machine::several(fabric, 1)?[0], "./weft init")?;
+        ensure!(!printed.contains("Podman"), "{printed}");
+        Ok(())
+    })
 }
 
 #[test]

@@ -17,7 +17,8 @@ use crate::process::Process;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Sets the hostname, and mounts private copies of the directories that a user's commands write to. The copy of
-/// `/etc` omits the files of other tests, and of a Weft that is installed on this machine.
+/// `/etc` omits the files of other tests, and of a Weft that is installed on this machine. Podman is hidden, because
+/// `weft init` would install its plugin into the real `/usr/local/libexec`.
 const SETUP: &str = "set -e
 hostname \"$1\"
 mount -t tmpfs tmpfs /run
@@ -26,6 +27,7 @@ cp -a /etc/. /run/etc 2>/dev/null || true
 find /run/etc -name '*weft*' -prune -exec rm -rf {} +
 mount --bind /run/etc /etc
 for dir in /usr/local/bin /var/lib /var/log /root; do mount -t tmpfs tmpfs $dir; done
+[ ! -e /usr/bin/podman ] || mount --bind /dev/null /usr/bin/podman
 exec sleep infinity";
 
 /// Starts Docker with the cgroup `$cgroup`. Debian has Compose only as a separate program, hence the wrapper.

@@ -15,7 +15,7 @@ const PLUGIN: &str = "/usr/local/libexec/netavark/weft";
 const BINARIES: [&str; 2] = ["/usr/bin/podman", "/usr/local/bin/podman"];
 
 pub(super) fn is_installed() -> bool {
-    BINARIES.iter().any(|path| Path::new(path).exists())
+    BINARIES.iter().any(|path| Path::new(path).is_file())
 }
 
 /// Installs the plugin and creates the network, and adds a line to `changes` for each that was missing.
