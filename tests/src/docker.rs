@@ -83,13 +83,18 @@ impl Docker {
         self.expect(&["import", tar.to_str().context("a path that is not text")?, IMAGE]).map(drop)
     }
 
+    /// The address of Docker's API, as in `DOCKER_HOST`.
+    pub fn url(&self) -> String {
+        format!("unix://{}/run/docker.sock", self.home.display())
+    }
+
     /// Runs a command of Docker's client.
     ///
     /// # Errors
     /// When it times out. A non-zero exit code is part of the [`Outcome`], not an error.
     pub fn docker(&self, words: &[&str]) -> Result<Outcome> {
         let mut docker = Command::new("docker");
-        docker.arg("--host").arg(format!("unix://{}/run/docker.sock", self.home.display())).args(words);
+        docker.arg("--host").arg(self.url()).args(words);
         command::run(&mut docker, "", COMMAND)
     }
 
@@ -99,7 +104,7 @@ impl Docker {
     /// When it fails, or does not end in time.
     pub fn compose(&self, file: &Path, words: &[&str]) -> Result<String> {
         let mut compose = Command::new("docker-compose");
-        compose.arg("--host").arg(format!("unix://{}/run/docker.sock", self.home.display()));
+        compose.arg("--host").arg(self.url());
         compose.arg("--file").arg(file).args(["--project-name", "shop"]).args(words);
         command::run(&mut compose, "", COMMAND)?.success(&format!("docker-compose {}", words.join(" ")))
     }

@@ -1,9 +1,12 @@
 //! Compares the router's attachments with the containers that the Docker API lists.
 
+mod options;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use weft_api::{
     Attachment, ContainerLabels, DNS_ADDRESS, Health, RuntimeNames, container_name, dns_name,
     selectable_labels,
@@ -11,6 +14,7 @@ use weft_api::{
 
 use crate::driver::netns;
 use crate::health::{State, Stop};
+pub(crate) use options::Neighbours;
 
 /// The label in which Compose records the project of a container.
 const PROJECT: &str = "com.docker.compose.project";
@@ -25,6 +29,10 @@ const NEVER_STARTED_AFTER: Duration = Duration::from_secs(60);
 pub(crate) struct Network {
     #[serde(rename = "Id")]
     pub(crate) id: String,
+    #[serde(rename = "Name", default)]
+    pub(crate) name: String,
+    #[serde(rename = "Internal", default)]
+    pub(crate) is_internal: bool,
     #[serde(rename = "Driver", default)]
     pub(crate) driver: String,
     /// The network's containers by ID. Only present when a single network is inspected.
@@ -123,6 +131,11 @@ struct HostConfig {
     /// The values of `--dns`.
     #[serde(rename = "Dns")]
     dns: Option<Vec<String>>,
+    /// The values of `--publish`.
+    #[serde(rename = "PortBindings")]
+    ports: Option<BTreeMap<String, IgnoredAny>>,
+    #[serde(rename = "PublishAllPorts", default)]
+    publishes_all: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -156,6 +169,14 @@ struct Connection {
     dns_names: Option<Vec<String>>,
     #[serde(rename = "IPAMConfig")]
     requested: Option<Requested>,
+    /// The values of `--link`, as `NAME` or `NAME:ALIAS`.
+    #[serde(rename = "Links")]
+    links: Option<Vec<String>>,
+    #[serde(rename = "DriverOpts")]
+    driver_options: Option<BTreeMap<String, IgnoredAny>>,
+    /// Present since Docker 28.
+    #[serde(rename = "GwPriority", default)]
+    gateway_priority: i64,
 }
 
 #[derive(Debug, Deserialize)]
@@ -163,6 +184,8 @@ struct Requested {
     /// The value of `--ip`, or empty.
     #[serde(rename = "IPv4Address", default)]
     address: String,
+    #[serde(rename = "LinkLocalIPs")]
+    link_local: Option<Vec<String>>,
 }
 
 impl Container {

@@ -19,16 +19,16 @@ pub(crate) struct Pool {
 impl Pool {
     /// Validates a requested pool. The subnet defaults to the router's whole range, and `ip_range` to the whole subnet.
     pub(crate) fn new(subnet: &str, ip_range: &str, range: Ipv4Net) -> Result<Self, String> {
-        let inside = |text: &str, of: Ipv4Net, whose: &str| match text {
+        let inside = |text: &str, of: Ipv4Net, whose: &str, flag: &str| match text {
             "" => Ok(of),
             _ => {
                 let net = text.parse::<Ipv4Net>().map_err(|_| format!("{text} is not an IPv4 subnet"))?;
                 let inside = of.contains(&net).then(|| net.trunc());
-                inside.ok_or_else(|| format!("{text} is not inside {of}, the {whose}"))
+                inside.ok_or_else(|| format!("{text} is not inside {of}, the {whose}: use {flag} {of} or a part of it, and move static addresses there"))
             }
         };
-        let subnet = inside(subnet, range, "range of the router")?;
-        Ok(Self { subnet, ip_range: inside(ip_range, subnet, "subnet of the network")? })
+        let subnet = inside(subnet, range, "range of the router", "--subnet")?;
+        Ok(Self { subnet, ip_range: inside(ip_range, subnet, "subnet of the network", "--ip-range")? })
     }
 }
 
@@ -75,7 +75,8 @@ mod tests {
             ),
             ("fd00::/64", "", "fd00::/64 is not an IPv4 subnet"),
         ] {
-            assert_eq!(Pool::new(subnet, ip_range, range), Err(error.to_owned()));
+            let refusal = Pool::new(subnet, ip_range, range).unwrap_err();
+            assert!(refusal.starts_with(error), "{refusal}");
         }
     }
 }

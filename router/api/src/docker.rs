@@ -17,6 +17,9 @@ pub struct DockerHeartbeat {
     /// The names that Docker has accepted and DNS cannot serve, by the id of the attachment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable_names: BTreeMap<String, BTreeSet<String>>,
+    /// The options that Docker has accepted and that do not work, by the id of the attachment.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ignored_options: BTreeMap<String, Vec<IgnoredOption>>,
     /// The ids of the attachments whose containers have a static address.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub with_static_address: BTreeSet<String>,
@@ -26,6 +29,17 @@ pub struct DockerHeartbeat {
     /// Whether the plugin keeps the health of containers up to date. Older versions do not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_health: bool,
+}
+
+/// An option of a Docker container that does not work on a Weft network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IgnoredOption {
+    /// The option as `docker run` spells it, such as `--link db:sql`.
+    pub option: String,
+    /// Why it does not work.
+    pub reason: String,
+    /// What to change.
+    pub remedy: String,
 }
 
 impl DockerHeartbeat {

@@ -58,7 +58,7 @@ pub use client::{CALL_PATH, Client, attach_socket};
 pub use cni::{
     CniAdd, CniAttached, CniLease, CniName, CniRoute, PendingOperation, PodName, pending_directory,
 };
-pub use docker::DockerHeartbeat;
+pub use docker::{DockerHeartbeat, IgnoredOption};
 pub use entries::{EntryState, ListedEntry};
 pub use error::{ApiError, ErrorCode};
 pub use lan::{Egress, FixedAddress, PodAddresses, PodEgress, Published, Route, ServiceAddress, Vips};

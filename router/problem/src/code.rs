@@ -176,6 +176,10 @@ codes! {
     DockerPluginDown = "docker-plugin-down" [commands],
     /// `weft-docker` cannot use Docker's API, so the names and labels of containers may be stale.
     DockerUnreachable = "docker-unreachable" [],
+    /// `weft-docker` runs, but Docker has no Weft network, as on a host that was set up from files.
+    DockerNetworkMissing = "docker-network-missing" [commands],
+    /// Docker has accepted an option of a container that does not work on a Weft network.
+    DockerOptionIgnored = "docker-option-ignored" [],
     /// Docker containers were started without the router's DNS server. That is harmless if `daemon.json` sets it.
     DockerWithoutDns = "docker-without-dns" [doctor],
     /// Docker has accepted a name, alias or host name that is not a DNS name, so other hosts cannot resolve it.

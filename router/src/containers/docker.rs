@@ -15,6 +15,8 @@ use super::attachments::Attachment;
 
 /// How long the plugin may be silent. This outlasts a restart by systemd, and a stall on a busy host.
 const TIMEOUT: Duration = DockerHeartbeat::INTERVAL.saturating_mul(5);
+/// How long Docker may lack a Weft network. `weft init` creates one just after it has started the plugin.
+const NETWORK_TIMEOUT: Duration = DockerHeartbeat::INTERVAL.saturating_mul(3);
 /// The most containers that a message names.
 const NAMED: usize = 5;
 
@@ -27,11 +29,13 @@ pub(crate) struct DockerPlugin {
     last: Option<DockerHeartbeat>,
     /// When it arrived, or else when the router started.
     since: Instant,
+    /// Since when Docker answers and has no Weft network.
+    without_network_since: Option<Instant>,
 }
 
 impl DockerPlugin {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { last: None, since: now }
+        Self { last: None, since: now, without_network_since: None }
     }
 
     pub(crate) fn handle_heartbeat(
@@ -46,7 +50,9 @@ impl DockerPlugin {
         if !heartbeat.follows_health {
             containers.forget_docker_health();
         }
-        *self = Self { last: Some(heartbeat.clone()), since: now };
+        let lacks_network = heartbeat.has_networks == Some(false) && heartbeat.error.is_none();
+        let without_network_since = lacks_network.then(|| self.without_network_since.unwrap_or(now));
+        *self = Self { last: Some(heartbeat.clone()), since: now, without_network_since };
     }
 
     /// Whether the plugin is running; `None` if it is neither running nor needed, or still has time to report.
@@ -69,6 +75,18 @@ impl DockerPlugin {
                 restart(host),
             ));
         }
+        let lacks_network = self
+            .without_network_since
+            .is_some_and(|since| now.saturating_duration_since(since) >= NETWORK_TIMEOUT);
+        if let Some(range) = containers.settings.range.filter(|_| lacks_network) {
+            let create = format!("docker network create -d weft --ipam-driver weft --subnet {range} weft");
+            return Some(Finding::warning(
+                Code::DockerNetworkMissing,
+                PLUGIN,
+                "Docker has no Weft network, so its containers cannot reach those of other hosts",
+                Remedy::new("create one").with(host.run(create.split(' '))),
+            ));
+        }
         Some(match &self.last.as_ref()?.error {
             Some(error) if containers.iter().any(Attachment::is_docker) => Finding::warning(
                 Code::DockerUnreachable,
@@ -82,9 +100,17 @@ impl DockerPlugin {
         })
     }
 
-    /// Reports the containers with names that DNS cannot serve, and those whose static address may be allocated.
+    /// Reports the containers with options that do not work, with names that DNS cannot serve, or with a static address
+    /// that may be allocated.
     pub(crate) fn container_problems(&self, containers: &Containers) -> Vec<Problem> {
         let Some(last) = &self.last else { return Vec::new() };
+        let ignored = containers.iter().flat_map(|one| {
+            last.ignored_options.get(&one.key.id).into_iter().flatten().map(|ignored| {
+                let message =
+                    format!("{} of {} does not work: {}", ignored.option, one.name(), ignored.reason);
+                Problem::warning(Code::DockerOptionIgnored, one.name(), message, ignored.remedy.clone())
+            })
+        });
         let unusable = containers.iter().filter_map(|one| {
             let names = last.unusable_names.get(&one.key.id)?;
             let names: Vec<String> = names.iter().take(NAMED).map(|name| format!("{name:?}")).collect();
@@ -101,7 +127,8 @@ impl DockerPlugin {
         });
         let fixed = containers.iter().filter(|one| last.with_static_address.contains(&one.key.id));
         let block = containers.settings.range.and_then(weft_ipam::static_block);
-        unusable.chain(fixed.filter_map(|one| unprotected_address(one, block, &last.pools))).collect()
+        let unprotected = fixed.filter_map(|one| unprotected_address(one, block, &last.pools));
+        ignored.chain(unusable).chain(unprotected).collect()
     }
 
     /// Names the containers that do not use the router's DNS server.

@@ -1,5 +1,7 @@
 //! Docker's containers on two hosts: one network, names, restarts, and nothing left at the end.
 
+mod options;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
@@ -95,20 +97,6 @@ fn containers_of_two_dockers_share_a_network_and_find_each_other_by_name() -> Re
             docker.wait()?;
             docker.expect(&CREATE)?;
         }
-        let refused = dockers[0].docker(&["network", "create", "-d", "weft", "other"])?;
-        ensure!(refused.stderr.contains("add --ipam-driver weft"), "{refused:?}");
-        for (flags, hint) in [
-            ("--opt com.docker.network.driver.mtu=1200", "remove --opt"),
-            ("--ipam-opt a=b", "remove --ipam-opt"),
-            ("--subnet 10.32.5.0/24 --subnet 10.32.6.0/24", "remove the second --subnet"),
-            ("--subnet 10.32.5.0/24 --aux-address printer=10.32.5.9", "remove --aux-address"),
-            ("--subnet 10.32.5.0/24 --gateway 10.32.5.1", "remove --gateway"),
-        ] {
-            let flags: Vec<&str> = flags.split(' ').collect();
-            let refused = dockers[0].docker(&[&CREATE[..6], &flags, &["other"]].concat())?;
-            ensure!(refused.stderr.contains(hint), "{refused:?}");
-        }
-
         let run = |docker: &Docker, name: &str, words: &[&str]| -> Result<String> {
             let common = ["run", "-d", "--name", name, "--network", "mynet", "--dns", "169.254.32.53"];
             let search = ["--dns-search", "weft.internal"];
@@ -119,9 +107,6 @@ fn containers_of_two_dockers_share_a_network_and_find_each_other_by_name() -> Re
         let web = run(&dockers[0], "shop-web-1", &["--network-alias", "web"])?;
         let visitor = run(&dockers[1], "visitor", &[])?;
         ensure!(web != visitor, "both have {web}");
-        dockers[0].expect(&[&CREATE[..6], &["second"]].concat())?;
-        let twice = dockers[0].docker(&["network", "connect", "second", "shop-web-1"])?;
-        ensure!(twice.stderr.contains("only one Weft network"), "{twice:?}");
         wait_pings(&dockers[1], "visitor", &web)?;
         wait_pings(&dockers[1], "visitor", "web")?;
         wait_pings(&dockers[0], "shop-web-1", "visitor")?;

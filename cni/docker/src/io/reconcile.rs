@@ -20,7 +20,7 @@ use weft_api::{
 
 use super::docker::{Docker, Event};
 use super::host::Host;
-use crate::members::{Container, Members, Network, Unlisted, members};
+use crate::members::{Container, Members, Neighbours, Network, Unlisted, members};
 
 /// Retry interval while Docker or the router is down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -189,11 +189,27 @@ impl Reconciler {
         let has_networks = Some(networks.iter().any(|network| network.driver == self.driver));
         let ours = networks.iter().filter(|network| network.driver == self.driver);
         let pools = ours.flat_map(Network::pools).cloned().collect();
+        let internal = networks.iter().filter(|network| network.is_internal);
+        let internal_networks = internal.map(|network| network.name.clone()).collect();
         let attachments = status.attachments;
         let members = members(networks);
         let is_complete = self.register_all(&attachments, &members).await;
-        let mut findings = DockerHeartbeat { has_networks, pools, ..DockerHeartbeat::default() };
-        for (netns, one) in &*self.inspected.lock().await {
+        let findings = self.container_findings(&internal_networks).await;
+        self.findings.send_replace(DockerHeartbeat { has_networks, pools, ..findings });
+        for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {
+            tracing::info!(netns, "removing a stale attachment: Docker no longer lists its container");
+            self.host.call(Request::Detach { id: None, netns, netns_inode: None }).await?;
+        }
+        Ok(if is_complete { SCAN_INTERVAL } else { RETRY_INTERVAL })
+    }
+
+    /// Returns the part of a heartbeat that is about single containers.
+    async fn container_findings(&self, internal_networks: &BTreeSet<String>) -> DockerHeartbeat {
+        let inspected = self.inspected.lock().await;
+        let containers = inspected.values().map(|one| &one.container).collect();
+        let neighbours = Neighbours { containers, internal_networks };
+        let mut findings = DockerHeartbeat::default();
+        for (netns, one) in &*inspected {
             findings
                 .with_static_address
                 .extend(one.container.has_static_address(netns).then(|| one.id.clone()));
@@ -201,13 +217,12 @@ impl Reconciler {
             if !one.names.unusable.is_empty() {
                 findings.unusable_names.insert(one.id.clone(), one.names.unusable.clone());
             }
+            let ignored = one.container.ignored_options(netns, &neighbours);
+            if !ignored.is_empty() {
+                findings.ignored_options.insert(one.id.clone(), ignored);
+            }
         }
-        self.findings.send_replace(findings);
-        for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {
-            tracing::info!(netns, "removing a stale attachment: Docker no longer lists its container");
-            self.host.call(Request::Detach { id: None, netns, netns_inode: None }).await?;
-        }
-        Ok(if is_complete { SCAN_INTERVAL } else { RETRY_INTERVAL })
+        findings
     }
 
     /// Registers all containers. Returns whether that has succeeded; it can fail while a container starts or stops.

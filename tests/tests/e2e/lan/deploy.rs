@@ -91,7 +91,8 @@ fn lasting_requests_all_succeed_while_a_web_tier_is_replaced() -> Result<()> {
         })?;
         let results = client.finish()?;
         let failed: Vec<_> = results.iter().filter(|result| result.is_err()).collect();
-        ensure!(failed.is_empty(), "{} of {} requests have failed: {failed:?}", failed.len(), results.len());
+        println!("{} of {} requests have failed", failed.len(), results.len());
+        ensure!(failed.is_empty(), "{failed:?}");
         let versions: BTreeSet<&str> = results.iter().flatten().map(String::as_str).collect();
         ensure!(versions == ["new", "old"].into(), "{versions:?}");
         ensure!(site.owner(SOON)? == owner, "the VIP has moved, which breaks established connections");
