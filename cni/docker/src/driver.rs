@@ -30,6 +30,8 @@ const ADDRESS_SPACE: &str = "weft";
 /// The name of the container's interface until Docker renames it.
 const INTERFACE: &str = "eth0";
 
+const DNS_PORT: u16 = 53;
+
 /// How long a Docker command waits for the router.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a starting container waits for the router. After a reboot Docker tries to start each container only once,
@@ -227,6 +229,13 @@ fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
 /// Handles `Join`: tells Docker which interface to move into the container, and which on-link routes (`RouteType` 1)
 /// to add.
 fn join(request: &Endpoint, system: &impl System) -> Answer {
+    // Docker would fail to bind the port, and say only that it is in use.
+    if request.publishes_everywhere(DNS_PORT) && status(system, START_TIMEOUT)?.dns.is_some() {
+        return Err(format!(
+            "publish port {DNS_PORT} on one address of the host, as in -p ADDRESS:{DNS_PORT}:{DNS_PORT}/udp: Weft's \
+             DNS server has that port on {DNS_ADDRESS}"
+        ));
+    }
     if !system.sandboxes().join(&request.endpoint, &request.sandbox) {
         return Err(
             "a container can join only one Weft network, because all of them share one layer 2 segment: use one \

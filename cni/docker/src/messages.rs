@@ -112,4 +112,34 @@ pub(crate) struct Endpoint {
     /// The path of the container's network namespace. Only `Join` has it.
     #[serde(rename = "SandboxKey", default)]
     pub(crate) sandbox: String,
+    /// The container's options. Only `Join` has them.
+    #[serde(rename = "Options")]
+    options: Option<SandboxOptions>,
+}
+
+impl Endpoint {
+    /// Whether the container publishes exactly this host port on all of the host's IPv4 addresses.
+    pub(crate) fn publishes_everywhere(&self, port: u16) -> bool {
+        let mut ports = self.options.iter().flat_map(|options| &options.ports).flatten();
+        ports.any(|one| {
+            one.first == port && one.last <= port && ["", "0.0.0.0"].contains(&one.address.as_str())
+        })
+    }
+}
+
+#[derive(Debug, Deserialize)]
+struct SandboxOptions {
+    #[serde(rename = "com.docker.network.portmap")]
+    ports: Option<Vec<HostPorts>>,
+}
+
+/// The host's side of a `--publish`: a range of ports, of which Docker takes a free one.
+#[derive(Debug, Deserialize)]
+struct HostPorts {
+    #[serde(rename = "HostIP", default)]
+    address: String,
+    #[serde(rename = "HostPort", default)]
+    first: u16,
+    #[serde(rename = "HostPortEnd", default)]
+    last: u16,
 }

@@ -41,7 +41,7 @@ const SETUP: [&str; 2] = [
      docker network create -d weft --config-from template ranged
      create --internal inner
      start --name client --network weft --dns 169.254.32.53 --dns-search example --dns-option attempts:3 \
-       --add-host printer:192.0.2.9 --sysctl net.ipv4.ip_default_ttl=33 --expose 80 -P
+       --add-host printer:192.0.2.9 --sysctl net.ipv4.ip_default_ttl=33 --expose 80 -P -p 127.0.0.1:53:53/udp
      start --name in-part --network part
      start --name in-range --network ranged
      start --name odd --network name=inner,driver-opt=speed=9 --link server:sql --link-local-ip 169.254.7.7 \
@@ -94,6 +94,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("--ingress", "create --ingress other", "ngress network"),
     ("--network", "docker network connect part client", "only one Weft network"),
     ("--ip", "start --network weft --ip 10.32.0.7", "10.32.0.7"),
+    ("--publish", "start --network weft -p 53:53/udp", "publish port 53 on one address"),
     ("--ip6", "start --network weft --ip6 fd00::7", "subnet"),
     (
         "--opt",
