@@ -60,6 +60,8 @@ fn a_removed_peer_that_returns_claims_again_the_addresses_of_its_containers() ->
         hosts[1].wait_status("host1's space is known", Duration::from_secs(5), |status| {
             status["ipam"]["owners"].as_array().is_some_and(|owners| !owners.is_empty())
         })?;
+        // This returns when host2 has the cluster's entries. It takes no space, because the address is outside the range.
+        hosts[1].attach_with(&mut fabric.container("outside")?, &["--address", "10.200.0.1/24"])?;
         hosts[0].kill()?;
         hosts[1].wait_reaches(&[], Duration::from_secs(5))?;
         hosts[1].expect(&["peer", "remove", "--force", "host1"])?;
