@@ -38,6 +38,7 @@
 //! | `checksum`, `uplink`, `names` | the IP checksum, uplink ports, and names |
 //! | `io/` | netlink sockets, routes, `/proc/sys` and ioctls, for all features |
 //! | `drops/` | the counters of dropped packets, by reason and by container |
+//! | `multicast/` | IGMP and MLD, by which the router learns the groups of its containers |
 //! | `vxlan/` | the settings of the VXLAN devices, their source filter, and path probes |
 //! | `link/` | the bridge, its ports and its FDB: desired state, actual state, plan, and attaching containers |
 //! | `native/` | native routing between the hosts of one subnet |
@@ -58,6 +59,7 @@ mod host;
 mod io;
 mod kernel;
 pub mod link;
+pub mod multicast;
 pub mod names;
 pub mod nat;
 pub mod native;

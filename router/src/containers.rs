@@ -19,6 +19,8 @@ mod links;
 pub mod mtu;
 pub(crate) mod names;
 mod published;
+mod querier;
+pub mod receivers;
 mod recovery;
 mod request;
 pub(crate) mod reservations;

@@ -35,6 +35,7 @@ use crate::api::CallId;
 use crate::api::io::server::{Callers, IncomingCall};
 use crate::config::{Config, InterfaceName, KernelConfig};
 use crate::containers::io::detached::Detached;
+use crate::containers::io::snooper::Snooper;
 use crate::io::{capabilities, clock, or_never, signals};
 use crate::node::{Node, Output};
 use crate::peers::datapath::Size;
@@ -145,6 +146,7 @@ struct Daemon {
     answers: mpsc::Receiver<Answer>,
     prober: Prober,
     lan: VipSockets,
+    snooper: Snooper,
     /// The DNS server for container names; `None` with `--no-dns`.
     name_server: Option<NameServer>,
     /// The timer for periodically writing the peer records to disk.
@@ -204,6 +206,7 @@ impl Daemon {
             answers,
             prober,
             lan: VipSockets::default(),
+            snooper: Snooper::default(),
             name_server,
             directory_timer,
             calls,
@@ -245,6 +248,7 @@ impl Daemon {
                 Some(call) = self.calls.recv() => self.handle_calls(call),
                 probe = self.prober.recv() => self.node.handle_probe(probe, clock::now()),
                 () = self.lan.readable() => self.node.handle_address_claims(self.lan.read(), clock::now()),
+                groups = self.snooper.changed() => self.node.handle_groups(groups, clock::now()),
                 event = name_server => {
                     self.node.handle_name_server(event.ok_or_else(|| died("the DNS server"))?, clock::now());
                 }
@@ -327,6 +331,7 @@ impl Daemon {
                 Output::Names(peer, named) => self.with_name_server(|server| server.update(peer, named)),
                 Output::Detached { attachment, was_last } => self.detached.add(*attachment, was_last),
                 Output::Listen(listeners) => self.lan.listen(listeners),
+                Output::Snoop(receivers) => self.snooper.follow(receivers),
                 Output::Frame(listener, frame) => self.send_frame(listener, &frame),
                 Output::AttachAgain(attachment) => self.attach_again(&attachment),
                 Output::Persist => {

@@ -12,6 +12,7 @@ pub(crate) const NOT_IP: &str = "neither IP nor ARP";
 pub(crate) const ROGUE_DHCP: &str = "rogue DHCP server";
 pub(crate) const ROGUE_DHCPV6: &str = "rogue DHCPv6 server";
 pub(crate) const ROGUE_ROUTER: &str = "rogue router advertisement";
+pub(crate) const ROGUE_QUERIER: &str = "rogue IGMP or MLD query";
 pub(crate) const REDIRECT: &str = "ICMP redirect";
 
 pub(crate) const FROM_VXLAN_MAC: &str = "from the MAC address of a VXLAN device";
@@ -58,7 +59,7 @@ pub fn remedy(reason: &str, host: &Host) -> Option<(Code, String)> {
         DNS_QUERIES => limit(raise("dns-limit")),
         NEW_CONNECTIONS | OPEN_CONNECTIONS => limit("raise the sysctl net.netfilter.nf_conntrack_max".to_owned()),
         SPOOFED_MAC | SPOOFED_IPV4 | SPOOFED_IPV6 | SPOOFED_ARP | SPOOFED_NDP | NOT_IP | ROGUE_DHCP
-        | ROGUE_DHCPV6 | ROGUE_ROUTER | REDIRECT => rule(
+        | ROGUE_DHCPV6 | ROGUE_ROUTER | ROGUE_QUERIER | REDIRECT => rule(
             "stop it from sending them; only a container that `weft attach --no-spoof-check` has attached may \
              bridge, route, serve DHCP or take other addresses"
                 .to_owned(),

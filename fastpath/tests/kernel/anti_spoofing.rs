@@ -98,6 +98,15 @@ fn udp4(mac: [u8; 6], from: [u8; 4], to: [u8; 4], ports: (u16, u16), options: u8
     ethernet(BROADCAST, mac, 0x0800, &header)
 }
 
+/// Builds an IGMP query from the attacker's own address.
+fn igmp_query() -> Vec<u8> {
+    let mut header = [&[0x45, 0, 0, 28, 0, 0, 0, 0, 1, 2, 0, 0][..], &ME, &[224, 0, 0, 1]].concat();
+    let check = sum(&header).to_be_bytes();
+    header[10..12].copy_from_slice(&check);
+    header.extend([0x11, 100, 0xee, 0x9b, 0, 0, 0, 0]);
+    ethernet([1, 0, 0x5e, 0, 0, 1], OWN, 0x0800, &header)
+}
+
 /// Builds an ARP packet. `form` holds the hardware and protocol types and lengths.
 fn arp(mac: [u8; 6], form: [u8; 6], sender: ([u8; 6], [u8; 4]), kind: u8) -> Vec<u8> {
     let content = [&form[..], &[0, kind], &sender.0, &sender.1, &[0; 6], &YOU].concat();
@@ -169,6 +178,8 @@ fn attacks() -> Vec<(&'static str, Vec<u8>)> {
         ("neither IP nor ARP", ethernet(BROADCAST, OWN, 0x8100, &[&[0, 5, 8, 0][..], &[0; 40]].concat())),
         ("rogue router advertisement", ipv6(LINK, 58, &[134; 16], false)),
         ("rogue router advertisement", ipv6(LINK, 58, &[134; 16], true)),
+        ("rogue IGMP or MLD query", igmp_query()),
+        ("rogue IGMP or MLD query", ipv6(LINK, 58, &[130; 28], true)),
         ("ICMP redirect", ipv6(LINK, 58, &[137; 40], false)),
         ("rogue DHCPv6 server", ipv6(LINK, 17, &UDP6_TO_CLIENT, false)),
         ("rogue DHCPv6 server", ipv6(LINK, 17, &UDP6_FROM_SERVER, false)),

@@ -34,4 +34,5 @@ pub enum Kind {
     ContainerMtu = 38,
     RoutedSubnet = 39,
     RouteApproval = 40,
+    MulticastGroups = 46,
 }

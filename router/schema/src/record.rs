@@ -79,6 +79,12 @@ pub struct Subnets {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
+pub struct MulticastGroups {
+    #[prost(bytes, repeated, tag = "1")]
+    pub groups: Vec<Vec<u8>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct Endpoint {
     #[prost(bytes, repeated, tag = "1")]
     pub addresses: Vec<Vec<u8>>,

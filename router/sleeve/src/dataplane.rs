@@ -14,6 +14,8 @@
 //! Broadcast, multicast and unknown unicast frames are flooded: each peer in the flood set gets a copy. In front of
 //! a slow link, frames and relayed datagrams wait between steps 2 and 3 (`egress.rs`).
 //!
+//! A peer that has named its multicast groups gets no other streams (`groups.rs`).
+//!
 //! Each router has one [`Dataplane`]. It knows nothing about the mesh: the control plane sends it [`Command`]s and
 //! receives [`Event`]s.
 //!
@@ -25,12 +27,14 @@ mod command;
 mod counters;
 mod egress;
 mod event;
+mod groups;
 #[cfg(test)]
 mod tests;
 
 pub use command::Command;
 pub use counters::{Counters, FrameCount, IoCounters};
 pub use event::Event;
+pub use groups::is_always_flooded;
 
 use crate::{
     RejectReason,
@@ -47,6 +51,7 @@ use crate::{
     session::{Batch, Frame, OwnedFrame, Session, SessionConfig},
 };
 use egress::Links;
+use groups::Groups;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
@@ -85,6 +90,7 @@ pub struct Outputs {
 pub struct Dataplane {
     config: SessionConfig,
     switch: Switch,
+    groups: Groups,
     sessions: BTreeMap<PeerName, Session>,
     /// The receive keys. Copy-on-write, because threads hold a reference while they decrypt outside the lock.
     opener: Arc<Opener>,
@@ -103,6 +109,7 @@ impl Dataplane {
         Self {
             config: SessionConfig { me: setup.me, limits: setup.limits, lanes: 1, epoch: now },
             switch: Switch::default(),
+            groups: Groups::default(),
             sessions: BTreeMap::new(),
             opener: Arc::new(Opener::new(setup.me)),
             mac1_check: Mac1Check::new(&setup.noise_key, &setup.psk),
@@ -227,8 +234,12 @@ impl Dataplane {
     /// Sends a copy of the frame to each peer in the flood set.
     fn flood(&mut self, frame: Frame<'_>) {
         self.counters.flooded.add(frame.bytes.len());
+        let group = groups::stream_group(frame.bytes);
         let peers = std::mem::take(&mut self.switch.flood);
         for peer in &peers {
+            if !self.groups.wants(*peer, group) {
+                continue;
+            }
             if let Err(reason) = self.send_frame(*peer, frame) {
                 self.counters.drop_captured(frame.bytes, reason, self.batch.now);
             }
@@ -294,6 +305,7 @@ impl Dataplane {
             Command::Install { peer, keys } => self.install(peer, &keys, now),
             Command::EndSession { peer } => self.end_session(peer),
             Command::Endpoints { peer, macs, flooded } => self.switch.set_endpoints(peer, macs, flooded),
+            Command::Groups { peer, groups } => self.groups.set(peer, groups),
             Command::Address { peer, address } => self.set_address(peer, address),
             Command::Source { peer, source } => self.addresses.set_source(peer, source),
             Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
@@ -341,6 +353,7 @@ impl Dataplane {
     fn end_session(&mut self, peer: PeerName) {
         self.sessions.remove(&peer);
         self.switch.set_endpoints(peer, BTreeSet::new(), false);
+        self.groups.set(peer, None);
         self.timers.set(peer, None);
         Arc::make_mut(&mut self.opener).keys.retain(|_, (owner, _)| *owner != peer);
     }

@@ -16,7 +16,8 @@ use crate::containers::entries::{
 use crate::containers::mtu::ContainerMtu;
 use crate::peers::datapath::Offer;
 use crate::peers::entries::{
-    Endpoint, HostInstallation, LinkQuality, RelayedPeer, RemovalVote, RemoveAfter, Software, VxlanSource,
+    Endpoint, HostInstallation, LinkQuality, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter,
+    Software, VxlanSource,
 };
 use crate::peers::network::Network;
 use crate::policy::entries::{Denied, PolicySet, PolicyState};
@@ -34,6 +35,7 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
     Some(match kind {
         Kind::Offer => entry.reencode::<Offer>(),
         Kind::Endpoint => entry.reencode::<Endpoint>(),
+        Kind::MulticastGroups => entry.reencode::<MulticastGroups>(),
         Kind::ContainerNames => entry.reencode::<ContainerNames>(),
         Kind::LinkQuality => entry.reencode::<LinkQuality>(),
         Kind::RelayedPeer => entry.reencode::<RelayedPeer>(),

@@ -1,5 +1,7 @@
 //! The features that concern this host: containers, names, policies and VIPs, and the glue between them.
 
+mod multicast;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -54,6 +56,8 @@ pub(super) struct LocalHost {
     pub(super) vips: VipController,
     /// The routes to the subnets that hosts announce.
     pub(super) routes: Routes,
+    /// Whether the router follows the multicast groups of its containers.
+    is_snooping: bool,
 }
 
 impl LocalHost {
@@ -74,6 +78,7 @@ impl LocalHost {
             dns_clients: DnsClients::default(),
             denials: Denials::default(),
             routes,
+            is_snooping: false,
             docker: DockerPlugin::new(now),
             vips: VipController::new(shared(), state.vips, mesh),
             reservations: Reservations::new(settings.range, mesh, addresses, now),
@@ -313,6 +318,7 @@ impl LocalHost {
         if changed.contains(&self.settings.me) {
             self.dns_clients.containers_changed();
         }
+        self.update_receivers(&changed, network, outputs);
         for (peer, named) in self.names.update(changed, network) {
             outputs.push_back(Output::Names(peer, named));
             self.policies.names_changed();

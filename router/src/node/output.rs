@@ -8,6 +8,7 @@ use weft_fastpath::{ContainerLink, Listener, MacAddr, ProbeDatapath};
 use weft_gossip::PeerName;
 
 use crate::api::CallId;
+use crate::containers::receivers::Receivers;
 use crate::peers::datapath::Size;
 use crate::reconcile::{Inspection, KernelUpdate};
 use crate::{peers, vip};
@@ -56,6 +57,8 @@ pub enum Output {
     Listen(BTreeSet<Listener>),
     /// Send a frame on the NIC of a listener.
     Frame(Listener, Vec<u8>),
+    /// Follow the multicast groups of these receivers, and report to [`super::Node::handle_groups`].
+    Snoop(Receivers),
     /// Reattach a container to give it a default route, provided that its namespace can be entered.
     AttachAgain(Box<weft_api::Attachment>),
     /// Give the DNS server all named containers of one router, which may be this one.

@@ -36,6 +36,7 @@ fn words(outputs: &[Output]) -> Vec<&'static str> {
         | Output::Probe { .. }
         | Output::FindRoute { .. }
         | Output::Listen(_)
+        | Output::Snoop(_)
         | Output::Frame(..)
         | Output::AttachAgain(_)
         | Output::Transport(_)

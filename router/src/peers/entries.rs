@@ -33,6 +33,16 @@ impl RecordEntry for Endpoint {
     type Id = MacAddr;
 }
 
+/// The multicast groups that the publishing router's pinned endpoints have joined, except link-local ones. Without this
+/// entry, or with an endpoint that is not pinned, a router wants all groups.
+#[derive(Debug)]
+pub struct MulticastGroups(pub BTreeSet<IpAddr>);
+
+impl RecordEntry for MulticastGroups {
+    const KIND: u16 = Kind::MulticastGroups as u16;
+    type Id = ();
+}
+
 /// The quality of the link between two gateways of different sites. Small changes are not published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LinkQuality {

@@ -36,7 +36,7 @@ use weft_sleeve::dataplane::Command;
 
 use super::Output;
 use super::datapath::{self, Peer};
-use super::entries::{Endpoint, HostInstallation};
+use super::entries::{Endpoint, HostInstallation, MulticastGroups};
 use crate::config::Settings;
 use crate::reconcile::UpdateTracker;
 pub(crate) use forwarding::Forwarding;
@@ -262,6 +262,7 @@ impl Network {
         for peer in changed.iter().copied().filter(|peer| *peer != self.settings.me) {
             let remote = self.remote(peer);
             if self.forwarding.datapaths.peer(peer).is_some_and(Peer::has_sleeve) {
+                self.outputs.push_back(Output::Data(Command::Groups { peer, groups: self.groups(peer) }));
                 self.outputs.push_back(Output::Data(endpoints_command(peer, remote.as_ref())));
             }
             updates.change_remote(peer, remote);
@@ -284,6 +285,14 @@ impl Network {
             .datapaths
             .peer(peer)?
             .remote(self.locator.locations.behind(peer).map(addresses).collect())
+    }
+
+    /// Returns the multicast groups to send to a peer; `None` for all. An endpoint that is not pinned may bridge or route
+    /// for receivers that its router cannot see.
+    fn groups(&self, peer: PeerName) -> Option<BTreeSet<IpAddr>> {
+        let entries = &self.mesh.record(peer).filter(|_| self.is_in_other_site(peer))?.entries;
+        let MulticastGroups(groups) = entries.get(&()).readable()?;
+        entries.readable::<Endpoint>().all(|(_, endpoint)| endpoint.is_pinned).then_some(groups)
     }
 
     /// Returns the desired kernel state for every peer.

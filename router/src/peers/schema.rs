@@ -9,7 +9,8 @@ use weft_sleeve::suite::Suites;
 
 use super::datapath::{Fastpath, Offer, Plaintext};
 use super::entries::{
-    Endpoint, HostInstallation, LinkQuality, RelayedPeer, RemovalVote, RemoveAfter, Software, VxlanSource,
+    Endpoint, HostInstallation, LinkQuality, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter,
+    Software, VxlanSource,
 };
 
 weft_gossip::empty_schema!(RelayedPeer);
@@ -105,6 +106,18 @@ impl Schema for Offer {
             suites: Suites::from_bits(known_suites),
             sleeve_versions: version(wire.lowest_sleeve_version)..=version(wire.highest_sleeve_version),
         })
+    }
+}
+
+impl Schema for MulticastGroups {
+    type Wire = wire::MulticastGroups;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire { groups: self.0.to_wire() }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Schema::from_wire(wire.groups).map(Self)
     }
 }
 

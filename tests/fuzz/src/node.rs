@@ -193,6 +193,7 @@ impl World {
             | Output::Probe { .. }
             | Output::FindRoute { .. }
             | Output::Listen(_)
+            | Output::Snoop(_)
             | Output::Frame(..)
             | Output::AttachAgain(_)
             | Output::Inspect(..)

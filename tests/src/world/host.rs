@@ -285,6 +285,8 @@ impl Host {
                 self.control(|node, time| node.leave(time));
                 self.effects.push_back(Effect::Left);
             }
+            // The simulated containers only broadcast, so they have joined no group.
+            Output::Snoop(_) => self.control(|node, time| node.handle_groups(Some([].into()), time)),
             Output::AttachAgain(_) => {} // the routes inside containers are not simulated
             Output::Inspect(..) | Output::Listen(_) | Output::Frame(..) => self
                 .effects

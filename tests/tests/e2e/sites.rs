@@ -8,6 +8,7 @@
 mod bad_links;
 mod chaos;
 mod cuts;
+mod groups;
 mod joining;
 mod nat;
 mod slow_links;
@@ -204,6 +205,10 @@ fn multicast_arrives_once_in_both_sites() -> Result<()> {
             .iter()
             .map(|one| Copies::start(one, PORT, Some(GROUP)))
             .collect::<Result<Vec<_>>>()?;
+        deadline::until_true("the joins are known", 10 * SECOND, || {
+            multicast(&containers[0], GROUP, PORT, b"first")?;
+            Ok(listeners.iter().all(|one| one.of(b"first") > 0))
+        })?;
         let messages: Vec<Vec<u8>> = (0..50u8).map(|number| vec![number; 100]).collect();
         for message in &messages {
             multicast(&containers[0], GROUP, PORT, message)?;

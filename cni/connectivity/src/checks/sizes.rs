@@ -92,7 +92,7 @@ pub(super) fn checks(cluster: &Cluster) -> Vec<Check> {
         check(
             "multicast",
             "multicast reaches pods on all nodes",
-            "Weft floods multicast to every node with pods: see 'weft status peers' for nodes without a datapath, \
+            "Weft sends multicast to every node with a member: see 'weft status peers' for nodes without a datapath, \
              and 'weft status' for dropped frames.",
             multicast(cluster),
         ),

@@ -1,5 +1,5 @@
-//! Anti-spoofing on local ports: a container may send only from its own addresses, and may not act as an IPv6 router
-//! or a DHCP server.
+//! Anti-spoofing on local ports: a container may send only from its own addresses, and may not act as an IPv6 router,
+//! a DHCP server or a multicast querier.
 //!
 //! ```text
 //!   set ports      { type ifname }                              the checked ports: host veths of containers
@@ -21,6 +21,7 @@
 //!   chain verify_ip {
 //!     udp sport 67 counter drop
 //!     udp dport 68 counter drop
+//!     igmp type 0x11 counter drop
 //!     accept
 //!   }
 //!   chain verify {
@@ -38,6 +39,7 @@
 //!   chain verify_ip6 {
 //!     icmpv6 type 134 counter drop
 //!     icmpv6 type 137 counter drop
+//!     icmpv6 type 130 counter drop
 //!     udp sport 547 counter drop
 //!     udp dport 546 counter drop
 //!     ip6 saddr :: ip6 daddr ff02::/16 icmpv6 type { 131, 135, 143 } accept
@@ -68,6 +70,9 @@
 //! which come from `::`. Otherwise a container may use its assigned IPv6 addresses and the EUI-64 link-local address of
 //! its MAC address.
 //!
+//! An IGMP or MLD query sets the time within which its receivers answer. A container that kept sending queries could
+//! so postpone its neighbours' reports, until their routers took them for gone.
+//!
 //! A neighbour advertisement (type 136) must have one of the container's addresses as its target. Advertisements and
 //! solicitations (135) may carry one option: the link-layer address, which must be the container's. Longer messages
 //! are dropped, because a second option could carry a spoofed address. Fragments hide the ICMPv6 type, but receivers
@@ -81,6 +86,7 @@ use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set};
 
 use crate::MacAddr;
 use crate::drops::{Blame, reason};
+use crate::multicast::{IGMP, IGMP_QUERY, MLD_QUERY};
 
 /// EtherTypes.
 const IPV4: u16 = 0x0800;
@@ -88,7 +94,7 @@ pub(super) const ARP: u16 = 0x0806;
 const IPV6: u16 = 0x86dd;
 /// `IPPROTO_UDP` and `IPPROTO_ICMPV6`.
 const UDP: u8 = 17;
-const ICMPV6: u8 = 58;
+pub(super) const ICMPV6: u8 = 58;
 /// The ICMPv6 types of neighbour solicitations and advertisements, followed by the two valid message lengths in bytes:
 /// without options, and with a link-layer address option.
 const SOLICITATION: u8 = 135;
@@ -96,7 +102,7 @@ const ADVERTISEMENT: u8 = 136;
 const WITHOUT_OPTION: u16 = 24;
 const WITH_MAC: u16 = 32;
 /// The ICMPv6 types of MLD reports, in version 1 (RFC 2710) and version 2 (RFC 3810).
-const REPORT_V1: u8 = 131;
+pub(super) const REPORT_V1: u8 = 131;
 const REPORT_V2: u8 = 143;
 /// The start of an ARP header for Ethernet and IPv4: hardware and protocol types and lengths (RFC 826).
 pub(super) const ARP_FORM: [u8; 6] = [0, 1, 8, 0, 6, 4];
@@ -213,6 +219,7 @@ fn ipv4() -> Vec<Rule> {
     vec![
         Blame::InputPort.drop(reason::ROGUE_DHCP, transport(UDP, 0, &67_u16.to_be_bytes())),
         Blame::InputPort.drop(reason::ROGUE_DHCP, transport(UDP, 2, &68_u16.to_be_bytes())),
+        Blame::InputPort.drop(reason::ROGUE_QUERIER, transport(IGMP, 0, &[IGMP_QUERY])),
         accept("own address", Vec::new()),
     ]
 }
@@ -238,6 +245,7 @@ fn ipv6() -> Vec<Rule> {
     vec![
         Blame::InputPort.drop(reason::ROGUE_ROUTER, transport(ICMPV6, 0, &[134])),
         Blame::InputPort.drop(reason::REDIRECT, transport(ICMPV6, 0, &[137])),
+        Blame::InputPort.drop(reason::ROGUE_QUERIER, transport(ICMPV6, 0, &[MLD_QUERY])),
         Blame::InputPort.drop(reason::ROGUE_DHCPV6, transport(UDP, 0, &547_u16.to_be_bytes())),
         Blame::InputPort.drop(reason::ROGUE_DHCPV6, transport(UDP, 2, &546_u16.to_be_bytes())),
         probe(SOLICITATION),
@@ -290,7 +298,7 @@ fn own(header: Header, offset: u32, length: u32, lookup: Expression) -> Vec<Expr
 
 /// Matches packets of the transport `protocol` that have `bytes` at `offset` in the transport header. The bytes are
 /// compared before the protocol, because that comparison is cheaper.
-fn transport(protocol: u8, offset: u32, bytes: &[u8]) -> Vec<Expression> {
+pub(super) fn transport(protocol: u8, offset: u32, bytes: &[u8]) -> Vec<Expression> {
     let length = u32::try_from(bytes.len()).expect("one byte or two");
     [vec![take(Header::Transport, offset, length), is(bytes)], is_protocol(protocol)].concat()
 }

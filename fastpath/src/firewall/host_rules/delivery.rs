@@ -13,6 +13,7 @@
 //!   chain postrouting { oifname "wv*" jump deliver  … }
 //!   chain deliver {
 //!     oifname . ether daddr @macs accept                                       (`macs`, `ports`: see `anti_spoofing`)
+//!     igmp type { 0x12, 0x16 } oifname @ports drop                             (and the same for MLDv1)
 //!     ether daddr & 01:00:00:00:00:00 != 0 accept
 //!     oifname @ports drop
 //!     oifname . ether daddr @unchecked_macs accept
@@ -24,6 +25,9 @@
 //! A container without a spoof check may have silent machines behind it, with any MAC address. It therefore still
 //! receives unknown unicast, except for the MAC addresses that Weft assigns to containers.
 //!
+//! Reports of IGMPv1, IGMPv2 and MLDv1 are kept from containers with a spoof check (RFC 4541, section 2.1.1). A member
+//! that hears such a report suppresses its own, so its router would take it for gone.
+//!
 //! Setting the port flag `flood off` instead would require a static FDB entry for each container, and would cut off
 //! silent machines behind a container.
 
@@ -34,6 +38,7 @@ use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set};
 
 use super::anti_spoofing;
 use crate::MacAddr;
+use crate::multicast::{IGMP, IGMP_V1_REPORT, IGMP_V2_REPORT};
 use crate::names::HOST_VETH_PREFIX;
 
 const CHAIN: &str = "deliver";
@@ -85,8 +90,15 @@ pub(super) fn chain() -> (String, Chain) {
     let port_in = |set: &str| vec![Expression::Meta(Meta::InterfaceOut), Expression::In(set.to_owned())];
     let receiver_in =
         |set: &str| port_and_mac(Meta::InterfaceOut, DESTINATION, Expression::In(set.to_owned()));
+    let report = |protocol, kind| {
+        let is_report = anti_spoofing::transport(protocol, 0, &[kind]);
+        suppress("report of another group member", [is_report, port_in(anti_spoofing::PORTS)].concat())
+    };
     let rules = vec![
         accept("own address", receiver_in(anti_spoofing::MACS)),
+        report(IGMP, IGMP_V1_REPORT),
+        report(IGMP, IGMP_V2_REPORT),
+        report(anti_spoofing::ICMPV6, anti_spoofing::REPORT_V1),
         accept("multicast", vec![link(DESTINATION, 1), Expression::Masked(vec![1]), Expression::Is(vec![1])]),
         suppress(FOR_ANOTHER, port_in(anti_spoofing::PORTS)),
         accept("own address", receiver_in(UNCHECKED_MACS)),

@@ -1,7 +1,10 @@
 //! Commands from the control plane to the data plane.
 
 use crate::{keys::SessionKeys, packet::Destination, path::Path, rate::Rate, route::Source};
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 use weft_gossip::{PeerName, Psk};
 use weft_mac::MacAddr;
 
@@ -69,6 +72,13 @@ pub enum Command {
         macs: BTreeSet<MacAddr>,
         /// Whether the peer gets a copy of broadcast, multicast and unknown unicast frames.
         flooded: bool,
+    },
+    /// Limits the multicast that is flooded to a peer, until its session ends. Link-local groups always pass.
+    Groups {
+        /// The peer.
+        peer: PeerName,
+        /// The groups that the peer wants; `None` for all.
+        groups: Option<BTreeSet<IpAddr>>,
     },
     /// Immediately sends a heartbeat on the path in use, and reports its ack with [`super::Event::Pong`].
     Ping {

@@ -24,9 +24,16 @@ const ROUTER: &str = include_str!("../../../../tests/golden/0.1/entries/router.t
 const REGISTRATION: &str = include_str!("../../../../tests/golden/0.1/entries/registration.txt");
 const MTU: &str = include_str!("../../../../tests/golden/0.1/entries/mtu.txt");
 const ROUTES: &str = include_str!("../../../../tests/golden/0.1/entries/routes.txt");
+const MULTICAST: &str = include_str!("../../../../tests/golden/0.1/entries/multicast.txt");
 /// Every golden file with entries.
-const FILES: [&str; 5] =
-    [ROUTER, REGISTRATION, MTU, ROUTES, include_str!("../../../../tests/golden/0.1/entries/mesh.txt")];
+const FILES: [&str; 6] = [
+    ROUTER,
+    REGISTRATION,
+    MTU,
+    ROUTES,
+    MULTICAST,
+    include_str!("../../../../tests/golden/0.1/entries/mesh.txt"),
+];
 
 const PEER: PeerName = PeerName::from_u64(0x0102_0304_0506_0708);
 const MAC: MacAddr = MacAddr::new([0x0a, 0x58, 10, 32, 0, 2]);
@@ -248,6 +255,14 @@ fn no_kind_reads_a_value_above_its_size_limit() {
             entry.kind
         );
     }
+}
+
+#[test]
+fn multicast_groups_keep_their_meaning() {
+    let mut golden = Golden::parse(MULTICAST);
+    golden.entry("multicast-groups", &(), &MulticastGroups([parse("239.1.1.1"), parse("ff05::1:3")].into()));
+    golden.entry("multicast-groups-none", &(), &MulticastGroups([].into()));
+    golden.finish();
 }
 
 #[test]
