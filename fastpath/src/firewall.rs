@@ -11,6 +11,7 @@
 
 pub(crate) mod conntrack_limits;
 pub mod diagnosis;
+mod guard;
 pub mod host_rules;
 mod invalid;
 pub(crate) mod io;

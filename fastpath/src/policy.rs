@@ -119,6 +119,8 @@ pub struct Enforcement {
     permits: Option<Permits>,
     /// Whether the tables of the router's previous run stay in the kernel.
     is_inherited: bool,
+    /// Whether the filtering tables get copies that a flush of the ruleset leaves in place.
+    has_guards: bool,
 }
 
 /// A container and its policy chains.
@@ -187,9 +189,19 @@ impl Enforcement {
         Self { permits, ..self }
     }
 
+    /// Sets whether the filtering tables get guards (see [`Firewall::guard`](crate::Firewall::guard)).
+    #[must_use]
+    pub fn with_guards(self, has_guards: bool) -> Self {
+        Self { has_guards, ..self }
+    }
+
+    pub(crate) fn has_guards(&self) -> bool {
+        self.has_guards
+    }
+
     /// Returns a desired state that keeps the tables of the router's previous run. New containers get no permit.
     pub fn inherited() -> Self {
-        Self { is_inherited: true, ..Self::default() }
+        Self { is_inherited: true, has_guards: true, ..Self::default() }
     }
 
     /// Whether this is the state that [`Self::inherited`] returns.

@@ -420,7 +420,9 @@ impl PolicyEngine {
         // Store the results that the CLI and `weft doctor` report.
         let gaps = others::gaps(&workloads.here, &enforcement, &self.others);
         let permits = self.had_policy.then(|| self.permits(members.into_keys().collect(), &closed));
-        self.enforcement = Arc::new(enforcement.with_permits(permits));
+        // The policies of other hosts rely on this host's anti-spoofing, even if they isolate no container here.
+        let has_guards = self.had_policy && !(self.is_empty() && closed.is_empty());
+        self.enforcement = Arc::new(enforcement.with_permits(permits).with_guards(has_guards));
         self.resolved = Resolved::new(policies, gaps, closed);
         self.changed = false;
     }

@@ -256,6 +256,11 @@ impl Connection {
         counts.map_err(|error| Error::new(&self.table_id, "", "read", &error))
     }
 
+    /// Returns the table as it was last read or written; `None` if it was absent, or if a request has failed since.
+    pub fn cached(&self) -> Option<&Table> {
+        self.seen.as_ref()?.1.table.as_ref()
+    }
+
     /// Whether the table was absent when it was last read or written.
     pub fn is_absent(&self) -> bool {
         self.seen.as_ref().is_some_and(|(_, state)| state.table.is_none())

@@ -13,10 +13,12 @@ use weft_nftables::{
 };
 
 use super::conntrack_limits::ConntrackLimits;
+use super::guard;
 use super::host_rules::HostRules;
 use super::tables::{OwnTable, Stage, tables};
 use crate::drops::{Dropped, io::Reading};
 use crate::error::Error;
+use crate::io::release::{Release, release};
 use crate::io::{Teardown, settings};
 use crate::names::{BridgeName, is_table_of};
 use crate::nat::Protocol;
@@ -33,6 +35,10 @@ pub use forward::{ForwardChains, ForwardReport};
 pub struct Firewall {
     bridge: BridgeName,
     connections: Vec<(Component, Connection)>,
+    /// The guards, by the position of their originals in `connections`.
+    guards: BTreeMap<usize, Connection>,
+    /// The positions of the tables that have not changed since their guards were written.
+    guarded: BTreeSet<usize>,
     all_tables: TableList,
     /// The last drop counters of each table, by its position in `connections`.
     readings: BTreeMap<usize, Reading>,
@@ -46,13 +52,22 @@ pub struct Firewall {
 impl Firewall {
     pub(crate) fn open(bridge: BridgeName) -> Self {
         let own = OwnTransactions::default();
-        let connections = tables(&bridge, None, &HostRules::default(), &Enforcement::default(), None)
+        let connections: Vec<_> = tables(&bridge, None, &HostRules::default(), &Enforcement::default(), None)
             .into_iter()
             .map(|table| (table.component, Connection::open(table.id).sharing(&own)))
+            .collect();
+        let has_owners = release().is_some_and(Release::has_table_owners);
+        let guards = (connections.iter().enumerate())
+            .filter(|(_, (component, _))| has_owners && guard::is_guarded(*component))
+            .map(|(at, (_, original))| {
+                (at, Connection::open(guard::table_id(original.table_id())).sharing(&own))
+            })
             .collect();
         Self {
             bridge: bridge.clone(),
             connections,
+            guards,
+            guarded: BTreeSet::new(),
             all_tables: TableList::open(),
             readings: BTreeMap::new(),
             conntrack_limits: None,
@@ -113,9 +128,44 @@ impl Firewall {
         let plan = self.planner(table);
         let (_, connection) = &mut self.connections[position];
         let was_untracked = table.component == Component::Policies && !conntrack::has_entries();
-        let changes = connection.converge(plan)?;
+        let changes = connection.converge(plan);
+        if !changes.as_ref().is_ok_and(Vec::is_empty) {
+            self.guarded.remove(&position);
+        }
+        let changes = changes?;
         self.table_changed(table, &changes, was_untracked);
         Ok(changes)
+    }
+
+    /// Brings the guard of a table up to date, after [`Self::converge`] has succeeded for that table. A guard is a copy
+    /// that other processes cannot remove. It exists if `enforcement` asks for it, since Linux 5.12.
+    ///
+    /// # Errors
+    /// Fails like [`Self::converge`]. The guard then keeps its earlier rules.
+    pub fn guard(&mut self, table: &OwnTable<'_>, enforcement: &Enforcement) -> Result<(), Error> {
+        let position = self.position(&table.id)?;
+        let Some(connection) = self.guards.get_mut(&position) else { return Ok(()) };
+        let original = self.connections[position].1.cached().filter(|_| enforcement.has_guards());
+        let Some(original) = original else {
+            // Inherited tables are not restored after a flush, so their guards are all that is left.
+            if !enforcement.is_inherited() && !connection.is_absent() {
+                self.guarded.remove(&position);
+                connection.remove()?;
+            }
+            return Ok(());
+        };
+        if self.guarded.contains(&position) {
+            return Ok(());
+        }
+        let wanted = guard::table(table.component, original);
+        let what = connection.table_id().what;
+        match connection.converge(|found| Table::plan_parts(Some((&wanted, table.id.what)), found, what)) {
+            Ok(_) => _ = self.guarded.insert(position),
+            // A later version may have left expressions that this one cannot write. It soon replaces those tables.
+            Err(error) if enforcement.is_inherited() => tracing::debug!(%error, "cannot copy a table"),
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
     }
 
     /// Changes the tables of [`Stage::Together`] in one transaction. It neither retries nor verifies, so call
@@ -129,6 +179,7 @@ impl Firewall {
             let (position, plan) = (self.position(&table.id)?, self.planner(table));
             let changes = self.connections[position].1.prepare(plan)?;
             if !changes.is_empty() {
+                self.guarded.remove(&position);
                 planned.insert(position, (table, changes));
             }
         }
@@ -152,7 +203,8 @@ impl Firewall {
     pub fn unknown_tables(&self) -> Result<Vec<TableId>, Error> {
         let native = native::table_id(&self.bridge);
         let is_known = |table: &TableId| {
-            let mut known = self.connections.iter().map(|(_, one)| one.table_id()).chain([&native]);
+            let connections = self.connections.iter().map(|(_, one)| one).chain(self.guards.values());
+            let mut known = connections.map(Connection::table_id).chain([&native]);
             known.any(|one| one.family == table.family && one.name == table.name)
         };
         let mut tables = self.all_tables.read()?;
@@ -199,10 +251,11 @@ impl Firewall {
         self.elements_of_permits(permits::ASKED).into_iter().filter_map(request).collect()
     }
 
-    /// Reads a set of the table of permits. A kernel without nftables has no such set.
+    /// Reads a set of the table of permits and of its guard. A kernel without nftables has no such set.
     fn elements_of_permits(&self, (set, key): (&str, Key)) -> BTreeSet<Element> {
-        let position = self.position(&permits::table_id(&self.bridge)).ok();
-        position.and_then(|at| self.connections[at].1.elements(set, key).ok()).unwrap_or_default()
+        let Ok(at) = self.position(&permits::table_id(&self.bridge)) else { return BTreeSet::new() };
+        let tables = [&self.connections[at].1].into_iter().chain(self.guards.get(&at));
+        tables.filter_map(|table| table.elements(set, key).ok()).flatten().collect()
     }
 
     /// Returns the planning function for a table. If this host does not need the table, the function plans its removal.
@@ -253,7 +306,8 @@ impl Firewall {
 
     /// Removes all our tables and FORWARD rules, continuing after errors.
     pub(crate) async fn teardown(&mut self, done: &mut Teardown) {
-        for (_, connection) in &mut self.connections {
+        self.guarded.clear();
+        for connection in self.guards.values_mut().chain(self.connections.iter_mut().map(|(_, one)| one)) {
             match connection.remove() {
                 Ok(true) => done.removed.push(connection.table_id().to_string()),
                 Ok(false) => {}

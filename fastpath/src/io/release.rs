@@ -21,6 +21,11 @@ impl Release {
     pub fn marks_addresses(self) -> bool {
         self >= Self { major: 5, minor: 18 }
     }
+
+    /// Whether an nftables table can belong to a netlink socket (`NFT_TABLE_F_OWNER`, Linux 5.12).
+    pub fn has_table_owners(self) -> bool {
+        self >= Self { major: 5, minor: 12 }
+    }
 }
 
 /// The version of the running kernel.

@@ -86,7 +86,7 @@ impl VipKeeper {
             has_strict_filter: setting("net/ipv4/conf/all/rp_filter")
                 .max(setting("net/ipv4/conf/default/rp_filter"))
                 == Some(1),
-            supports_table_owner: release() >= Some(Release { major: 5, minor: 12 }),
+            supports_table_owner: release().is_some_and(Release::has_table_owners),
         })
     }
 

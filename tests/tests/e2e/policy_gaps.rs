@@ -54,7 +54,6 @@ fn a_flow_that_damaged_rules_let_in_ends_when_they_are_restored() -> Result<()> 
             "flush map inet weftpolicy-weft ingress-4-to",
             "flush chain inet weftpolicy-weft evaluate",
             "insert rule inet weftpolicy-weft evaluate return",
-            "flush ruleset",
         ]) {
             let (server, client) = (udp(&web, port)?, udp(&other, 0)?);
             let arrives = || Ok(client.send_to(b"?", (web.address(), port)).map(|_| hears(&server))?);
@@ -68,6 +67,55 @@ fn a_flow_that_damaged_rules_let_in_ends_when_they_are_restored() -> Result<()> 
             server.send_to(b"!", (other.address(), client.local_addr()?.port()))?;
             ensure!(!arrives()?, "after {damage}");
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_flush_of_the_ruleset_opens_nothing_also_after_a_restart() -> Result<()> {
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        let [web, front, other] = launch(fabric, &mut host)?;
+        let [at_web, at_front, at_other] = [udp(&web, 9)?, udp(&front, 9)?, udp(&other, 9)?];
+        let arrives = |from: &UdpSocket, to: &Container, at| {
+            Ok(from.send_to(b"?", (to.address(), 9)).map(|_| hears(at))?)
+        };
+        deadline::until_true("web is open", LIMIT, || arrives(&at_other, &web, &at_web))?;
+        while hears(&at_web) {}
+        apply(fabric, &host, JAIL)?;
+        let [source, target] = [&web, &front].map(|one| SocketAddrV4::new(one.address(), 9));
+        let forged =
+            datagram(mac_of(front.netns(), "eth0")?, mac_of(other.netns(), "eth0")?, source, target, b"?");
+        let guards = |host: &Host| {
+            Ok::<_, anyhow::Error>(shell(host, "nft list tables")?.matches("weftguard").count())
+        };
+        for damage in ["nft flush ruleset", "nft delete table inet weftpolicy-weft"] {
+            // The plan is answered after the reconciler's pass, which includes the guards.
+            let is_written =
+                || Ok(guards(&host)? >= 5 && host.expect(&["doctor", "--plan"])?.contains("nothing"));
+            deadline::until_true("all tables are written", LIMIT, is_written)?;
+            host.freeze()?;
+            shell(&host, damage)?;
+            ensure!(!arrives(&at_other, &web, &at_web)?, "ingress after {damage}");
+            ensure!(!arrives(&at_web, &front, &at_front)?, "egress after {damage}");
+            send_frame(other.netns(), "eth0", &forged)?;
+            ensure!(!hears(&at_front), "spoofing after {damage}");
+            deadline::until_true("others still talk", LIMIT, || arrives(&at_other, &front, &at_front))?;
+            while hears(&at_front) {}
+            host.thaw()?;
+            let is_repaired = || Ok(host.expect(&["doctor", "--plan"])?.contains("nothing"));
+            deadline::until_true("the tables are back", LIMIT, is_repaired)?;
+            host.kill()?;
+            deadline::until_true("the guards go with the router", LIMIT, || Ok(guards(&host)? == 0))?;
+            ensure!(!arrives(&at_other, &web, &at_web)?, "without a router");
+            host.launch(&[])?;
+            host.wait_ready()?;
+        }
+        apply(fabric, &host, "")?;
+        deadline::until_true("the guards go with the last policy", LIMIT, || Ok(guards(&host)? == 0))?;
+        apply(fabric, &host, JAIL)?;
+        host.expect(&["reset", "--force"])?;
+        ensure!(shell(&host, "nft list tables")?.is_empty(), "a reset leaves tables");
         Ok(())
     })
 }

@@ -51,7 +51,10 @@ fn many_peers_and_ports_are_one_rule_and_too_many_rules_allow_nothing() -> Resul
             apply(fabric, &host, &file(&[json!({"from": from, "ports": ports})]))?;
             ensure!(asks(&front)? == allowed && !asks(&other)?);
             ensure!(
-                host.netns().filters()?.matches("comment \"big\"").count() == 2,
+                super::policy_gaps::shell(&host, "nft list table inet weftpolicy-weft")?
+                    .matches("comment \"big\"")
+                    .count()
+                    == 2,
                 "one rule for each direction"
             );
             ensure!(

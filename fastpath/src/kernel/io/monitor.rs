@@ -15,7 +15,7 @@ use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use weft_nftables::NOTIFICATION_GROUPS;
 
 use super::addresses;
@@ -30,6 +30,9 @@ use crate::vip::io::vip_mark;
 const COLLECT: Duration = Duration::from_millis(100);
 /// The maximum number of messages that are read before other tasks may run.
 const BATCH: usize = 4096;
+
+/// The type of the notification that an nftables table was deleted (`NFT_MSG_DELTABLE` of `NFNL_SUBSYS_NFTABLES`).
+const TABLE_DELETED: u16 = 0x0a02;
 
 /// The rtnetlink multicast groups that the monitor joins.
 const ROUTE_GROUPS: [u32; 10] = [
@@ -74,6 +77,8 @@ pub struct Monitor {
     notifications: BTreeSet<KernelNotification>,
     /// The function that parses a netlink message into a notification.
     read: fn(&[u8]) -> Option<KernelNotification>,
+    /// Whether the deletion of an nftables table is reported at once, because a filter may be missing.
+    watches_tables: bool,
 }
 
 impl Monitor {
@@ -93,7 +98,9 @@ impl Monitor {
     /// # Errors
     /// Fails if a netfilter netlink socket cannot be opened.
     pub fn of_firewall() -> Result<Self, Error> {
-        Self::listen(NETLINK_NETFILTER, NOTIFICATION_GROUPS, |_| Some(KernelNotification::Firewall))
+        let monitor =
+            Self::listen(NETLINK_NETFILTER, NOTIFICATION_GROUPS, |_| Some(KernelNotification::Firewall))?;
+        Ok(Self { watches_tables: true, ..monitor })
     }
 
     fn listen(
@@ -104,7 +111,14 @@ impl Monitor {
         let opening = |error: io::Error| Error::kernel("netlink monitor", "open", &error);
         let mut socket = TokioSocket::new(protocol).map_err(opening)?;
         socket.socket_mut().bind(&SocketAddr::new(0, groups)).map_err(opening)?;
-        Ok(Self { socket, buffer: Vec::with_capacity(8192), due: None, notifications: BTreeSet::new(), read })
+        Ok(Self {
+            socket,
+            buffer: Vec::with_capacity(8192),
+            due: None,
+            notifications: BTreeSet::new(),
+            read,
+            watches_tables: false,
+        })
     }
 
     /// Waits for notifications, and returns all that have arrived since the previous result. Cancel-safe.
@@ -119,7 +133,15 @@ impl Monitor {
                 *self.due.insert(Instant::now() + COLLECT)
             }
         };
-        sleep_until(due).await;
+        if self.watches_tables {
+            // If notifications were lost, a deletion may be among them.
+            while !deletes_table(&self.buffer) && !self.notifications.contains(&KernelNotification::Lost) {
+                let Ok(received) = timeout_at(due, self.receive()).await else { break };
+                received?;
+            }
+        } else {
+            sleep_until(due).await;
+        }
         for _ in 0..BATCH {
             self.buffer.clear();
             // Read the socket directly. Through tokio, the cooperative budget would run out after a few dozen reads,
@@ -149,6 +171,17 @@ impl Monitor {
         }
         Ok(())
     }
+}
+
+/// Whether one of the netlink messages in a datagram reports that an nftables table was deleted.
+fn deletes_table(mut datagram: &[u8]) -> bool {
+    while let Ok(message) = NetlinkBuffer::new_checked(datagram) {
+        if message.message_type() == TABLE_DELETED {
+            return true;
+        }
+        datagram = datagram.get((message.length() as usize).next_multiple_of(4)..).unwrap_or_default();
+    }
+    false
 }
 
 fn read_route_message(bytes: &[u8]) -> Option<KernelNotification> {

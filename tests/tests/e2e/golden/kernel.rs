@@ -83,7 +83,9 @@ fn a_host_has_the_golden_names_and_marks() -> Result<()> {
 /// Adds what a later version might leave: a table in each family, and more chains and sets in each known table.
 fn add_later_objects(host: &Host) -> Result<()> {
     let mut rules = String::new();
-    for table in shell(host, "nft list tables")?.lines().filter(|table| is_ours(table)) {
+    for table in
+        shell(host, "nft list tables")?.lines().filter(|table| is_ours(table) && !table.contains("weftguard"))
+    {
         rules += &format!(
             "{table} {{
                set later-set {{ type mark; elements = {{ 1 }}; }}

@@ -12,7 +12,9 @@ use crate::reconcile::{DesiredKernel, KernelStatus};
 /// Updates the tables where they differ from the desired state. Permits are revoked, but not granted.
 pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: &mut Problems) {
     let (firewall, enforcement) = (&mut fastpath.firewall, &desired.local.enforcement);
-    let revoked = firewall.converge(&permits_table(&desired.local.links.bridge, enforcement, Grant::Nothing));
+    let permits = permits_table(&desired.local.links.bridge, enforcement, Grant::Nothing);
+    let revoked = firewall.converge(&permits);
+    let revoked = revoked.and_then(|_| firewall.guard(&permits, enforcement));
     let mut errors = BTreeMap::from([(Component::Policies, Vec::<Error>::from_iter(revoked.err()))]);
     let filter = desired.filter();
     let tables = desired.tables(&filter, firewall.conntrack_limits());
@@ -21,12 +23,18 @@ pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: 
     {
         tracing::debug!(%error, "cannot change policies and NAT in one transaction; changing policies first");
     }
+    let mut written = Vec::new();
     for table in tables.iter().filter(|table| table.stage != Stage::Permits) {
         // A VIP must not forward to a new backend whose policies the kernel has rejected.
         let lacks_policies = enforcement.has_tables() && !errors[&Component::Policies].is_empty();
         if !(lacks_policies && table.component == Component::VipRules) {
-            errors.entry(table.component).or_default().extend(firewall.converge(table).err());
+            let converged = firewall.converge(table);
+            written.extend(converged.is_ok().then_some(table));
+            errors.entry(table.component).or_default().extend(converged.err());
         }
+    }
+    for table in written {
+        errors.entry(table.component).or_default().extend(firewall.guard(table, enforcement).err());
     }
     if !enforcement.is_empty() {
         errors.entry(Component::Policies).or_default().extend(check_bridge_netfilter().err());
@@ -53,8 +61,10 @@ pub(super) fn grant_permits(fastpath: &mut Fastpath, desired: &DesiredKernel, st
         let of_bridge = problems.of(Component::Bridge).filter(|_| host.links.netfilter);
         let problem = problems.of(Component::Policies).or(of_bridge).cloned();
         let grant = if problem.is_none() { Grant::All } else { Grant::Unrestricted };
-        let granted =
-            fastpath.firewall.converge(&permits_table(&host.links.bridge, &host.enforcement, grant));
+        let permits = permits_table(&host.links.bridge, &host.enforcement, grant);
+        let granted = fastpath.firewall.converge(&permits);
+        let granted = granted
+            .and_then(|changes| fastpath.firewall.guard(&permits, &host.enforcement).map(|()| changes));
         if let Ok(changes @ [_, ..]) = granted.as_deref() {
             fastpath.answer_dropped_arp(changes, |address| desired.mac_of(address));
         }
