@@ -298,8 +298,11 @@ impl Containers {
         let addresses = self.connected().filter(|one| one.spoof_check).flat_map(|one| &one.addresses);
         let exposed = &self.host.exposed;
         let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
-        let local_ports =
-            LocalPorts { name_server: name_server.map(Ipv4Net::addr), limits: settings.kernel.limits };
+        let local_ports = LocalPorts {
+            name_server: name_server.map(Ipv4Net::addr),
+            limits: settings.kernel.limits,
+            mtu: self.mtu(),
+        };
         let (masquerade, masquerade6) = self.masquerades(!subnets.routes.is_empty());
         HostRules {
             other_ingress: others.ingress.clone(),

@@ -179,6 +179,7 @@ fn meta(data: &[u8]) -> Option<Expression> {
         Meta::Family,
         Meta::Protocol,
         Meta::Mark,
+        Meta::Length,
     ];
     known.into_iter().find(|meta| found == (NFT_REG_1, meta_key(*meta))).map(Expression::Meta)
 }
@@ -208,17 +209,18 @@ fn part_of(data: &[u8]) -> Option<(Header, u32, u32)> {
     Some((header, number(data, NFTA_PAYLOAD_OFFSET)?, number(data, NFTA_PAYLOAD_LEN)?))
 }
 
-/// Decodes a `payload` expression that writes to the packet without updating checksums.
+/// Decodes a `payload` expression that writes the TTL, or that writes to the packet without updating checksums.
 fn write(data: &[u8]) -> Option<Expression> {
-    let (header, offset, length) = part_of(data)?;
-    let plain = [NFTA_PAYLOAD_CSUM_TYPE, NFTA_PAYLOAD_CSUM_FLAGS]
-        .iter()
-        .all(|kind| number(data, *kind).unwrap_or_default() == 0);
-    (plain && number(data, NFTA_PAYLOAD_SREG)? == NFT_REG_1).then_some(Expression::Write {
-        header,
-        offset,
-        length,
-    })
+    number(data, NFTA_PAYLOAD_SREG).filter(|register| *register == NFT_REG_1)?;
+    let checksum = [NFTA_PAYLOAD_CSUM_TYPE, NFTA_PAYLOAD_CSUM_OFFSET, NFTA_PAYLOAD_CSUM_FLAGS]
+        .map(|kind| number(data, kind).unwrap_or_default());
+    match (part_of(data)?, checksum) {
+        ((header, offset, length), [0, _, 0]) => Some(Expression::Write { header, offset, length }),
+        ((Header::Network, IPV4_TTL, 1), [NFT_PAYLOAD_CSUM_INET, IPV4_CHECKSUM, 0]) => {
+            Some(Expression::SetTtl)
+        }
+        _ => None,
+    }
 }
 
 fn payload(data: &[u8]) -> Option<Expression> {

@@ -367,6 +367,12 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             data.number(NFTA_PAYLOAD_SREG, NFT_REG_1);
             part_of(data, *header, *offset, *length);
         }),
+        Expression::SetTtl => named(into, "payload", &|data| {
+            data.number(NFTA_PAYLOAD_SREG, NFT_REG_1);
+            part_of(data, Header::Network, IPV4_TTL, 1);
+            data.number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+            data.number(NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM);
+        }),
         Expression::Fwd => named(into, "fwd", &|data| data.number(NFTA_FWD_SREG_DEV, NFT_REG_1)),
         Expression::OverRate(set, limit) => named(into, "dynset", &|data| {
             dynset(data, set, NFT_DYNSET_OP_UPDATE);
@@ -505,6 +511,7 @@ pub(crate) fn meta_key(meta: Meta) -> u32 {
         Meta::Family => NFT_META_NFPROTO,
         Meta::Protocol => NFT_META_L4PROTO,
         Meta::Mark => NFT_META_MARK,
+        Meta::Length => NFT_META_LEN,
     }
 }
 

@@ -225,6 +225,8 @@ pub enum Expression {
         /// The length in bytes.
         length: u32,
     },
+    /// Overwrites the TTL of an IPv4 packet with the register, and updates the header checksum.
+    SetTtl,
     /// Matches if the packets with the key in the register exceed a rate limit (`limit rate over`). The named dynamic
     /// set holds one token bucket per key.
     OverRate(String, Limit),
@@ -307,6 +309,8 @@ pub enum Meta {
     Protocol,
     /// The packet mark (fwmark), which rules can set and policy routing can match.
     Mark,
+    /// The length in bytes, from the network header on, in host byte order.
+    Length,
 }
 
 /// A `ct` key: a field of the packet's conntrack entry. A packet without an entry has only a state.

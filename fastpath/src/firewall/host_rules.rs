@@ -83,6 +83,8 @@ pub struct LocalPorts {
     pub limits: PortLimits,
     /// The address of the DNS server, if there is one. Queries to it are rate-limited per port.
     pub name_server: Option<Ipv4Addr>,
+    /// The containers' MTU, in bytes. A longer frame is a GSO frame.
+    pub mtu: u32,
 }
 
 /// How much one container may send. The kernel rejects a limit of zero.

@@ -98,6 +98,13 @@ const TABLE: &str = r#"table inet weft-weft {
 		udp dport @mesh_udp counter packets 0 bytes 0 meta mark set 0xc96eb452 goto drop-by-saddr comment "container to a mesh port"
 	}
 
+	chain disguised {
+		iifgroup != 2003134068 ip saddr @sources4 accept comment "from a peer"
+		ip ttl & 224 != 0 ip ttl set 31 comment "not VXLAN of this host"
+		iifgroup != 2003134068 ip6 saddr @sources6 accept comment "from a peer"
+		ip6 hoplimit & 224 != 0 ip6 hoplimit set 31 comment "not VXLAN of this host"
+	}
+
 	chain drop-by-daddr {
 		update @dropped-4 { ip daddr . meta mark counter } comment "count by container"
 		update @dropped-6 { ip6 daddr . meta mark counter } comment "count by container"
@@ -123,11 +130,15 @@ const TABLE: &str = r#"table inet weft-weft {
 		udp dport 6784 udp sport & 65024 == 512 ip6 saddr != @sources6 counter packets 0 bytes 0 drop comment "forwarded VXLAN from a non-peer"
 		iifgroup 2003134068 tcp dport @mesh_tcp counter packets 0 bytes 0 meta mark set 0x6937c8ee goto drop-by-saddr comment "container to a mesh port of another host"
 		iifgroup 2003134068 udp dport @mesh_udp counter packets 0 bytes 0 meta mark set 0x6937c8ee goto drop-by-saddr comment "container to a mesh port of another host"
+		@th,64,32 0x8000000 goto disguised comment "like VXLAN"
+		ip6 nexthdr ip goto disguised comment "extension header"
+		ip6 nexthdr ipv6-route goto disguised comment "extension header"
+		ip6 nexthdr ipv6-opts goto disguised comment "extension header"
 	}
 
 	chain input {
 		type filter hook input priority raw; policy accept;
-		th sport & 65024 == 512 iifgroup != 2003134068 ip daddr 192.0.2.1 ip saddr @sources4 accept comment "from a peer"
+		th sport & 65024 == 512 iifgroup != 2003134068 ip daddr 192.0.2.1 ip ttl & 224 != 0 ip saddr @sources4 accept comment "from a peer"
 		iifgroup 2003134068 goto container comment "from a container"
 		th dport 6784 meta l4proto udp counter packets 0 bytes 0 drop comment "not from a peer"
 	}
@@ -343,6 +354,17 @@ fn the_monitor_reports_external_changes_and_nothing_else() {
         nft("flush ruleset");
         timeout(SOON, monitor.changed()).await.expect("a notification").unwrap();
         assert_eq!(converge(Some(&filter())).len(), 1);
+    });
+}
+
+#[test]
+fn the_monitor_reports_a_flush_without_waiting_for_more_changes() {
+    Namespace::new().block_on(|| async {
+        converge(Some(&filter()));
+        let mut monitor = Monitor::of_firewall().unwrap();
+        nft("flush ruleset");
+        // The notification is already queued, and a result that is ready beats the timeout, however busy the machine is.
+        timeout(Duration::from_millis(50), monitor.changed()).await.expect("no delay").unwrap();
     });
 }
 

@@ -16,6 +16,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
 use weft_fastpath::{BridgeName, Filter, Inbound};
 
 use crate::filter::{converge, filter, ip, run};
@@ -358,4 +359,49 @@ fn a_sender_behind_a_host_cannot_masquerade_vxlan() {
     filter.sources.insert(ip("198.51.100.2"));
     world.set(&filter);
     assert!(arrives_from(&world.stranger, PRIVILEGED, peer, 6784), "a peer behind a peer");
+}
+
+/// Sends the VXLAN header from one port to another, with this TTL. Returns the TTL with which it arrives, if it does.
+fn ttl_on_arrival(from: (&Namespace, u16), to: (&Namespace, &str), port: u16, ttl: u8) -> Option<u8> {
+    let target = SocketAddr::new(ip(to.1), port);
+    let any = if target.is_ipv4() { ip("0.0.0.0") } else { ip("::") };
+    let receiver = to.0.run(|| opened(|| UdpSocket::bind((any, port))));
+    let sender = from.0.run(|| opened(|| UdpSocket::bind((any, from.1))));
+    if target.is_ipv4() {
+        setsockopt(&sender, sockopt::Ipv4Ttl, &ttl.into()).unwrap();
+        setsockopt(&receiver, sockopt::Ipv4RecvTtl, &true).unwrap();
+    } else {
+        setsockopt(&sender, sockopt::Ipv6Ttl, &ttl.into()).unwrap();
+        setsockopt(&receiver, sockopt::Ipv6RecvHopLimit, &true).unwrap();
+    }
+    sender.send_to(&[8, 0, 0, 0, 0, 0, 1, 0], target).unwrap();
+    receiver.set_read_timeout(Some(if port == 6784 && ttl < 32 { NEVER } else { SOON })).unwrap();
+    let mut control = nix::cmsg_space!(libc::c_int);
+    let message = recvmsg::<()>(receiver.as_raw_fd(), &mut [], Some(&mut control), MsgFlags::empty()).ok()?;
+    match message.cmsgs().unwrap().next() {
+        Some(ControlMessageOwned::Ipv4Ttl(ttl) | ControlMessageOwned::Ipv6HopLimit(ttl)) => {
+            ttl.try_into().ok()
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Checksum offload could change a port of each forwarded packet, after all filters.
+#[test]
+fn what_resembles_vxlan_is_forwarded_with_a_ttl_at_which_no_peer_accepts_vxlan() {
+    let world = World::new(&wanted());
+    let peer = (&world.peer, PEER[0]);
+    world.host.run(|| run("nft", "add rule ip nat out ip saddr 198.51.100.0/24 masquerade"));
+    for from in [&world.one, &world.stranger] {
+        assert_eq!(ttl_on_arrival((from, PRIVILEGED), peer, 9, 255), Some(31));
+        assert_eq!(ttl_on_arrival((from, ORDINARY), peer, 4789, 64), Some(31), "another overlay");
+        assert_eq!(ttl_on_arrival((from, ORDINARY), peer, 4789, 9), Some(8), "a TTL never grows");
+    }
+    world.host.run(|| std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").unwrap());
+    world.stranger.run(|| run("ip", &format!("-6 route add default via {}", HOST_TO_STRANGER[1])));
+    assert_eq!(ttl_on_arrival((&world.stranger, ORDINARY), (&world.peer, PEER[1]), 9, 64), Some(31));
+    for host in HOST {
+        assert_eq!(ttl_on_arrival((&world.peer, PRIVILEGED), (&world.host, host), 6784, 32), Some(32));
+        assert_eq!(ttl_on_arrival((&world.peer, PRIVILEGED), (&world.host, host), 6784, 31), None);
+    }
 }

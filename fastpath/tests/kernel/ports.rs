@@ -26,7 +26,7 @@ fn limited(arp: u32, macs: u32) -> (Mesh, Vec<Namespace>) {
     let policy = HostRules {
         local_ports: Some(LocalPorts {
             limits: PortLimits { arp, macs, ..PortLimits::default() },
-            name_server: None,
+            ..LocalPorts::default()
         }),
         ..HostRules::default()
     };

@@ -166,6 +166,8 @@ fn bound(kind: SockType, bridge: &str) -> io::Result<OwnedFd> {
     if kind == SockType::Stream {
         setsockopt(&socket, sockopt::ReuseAddr, &true)?; // Earlier connections may still be closing.
     } else {
+        // The rate limit counts a GSO frame once, so it must stay one query instead of becoming 128.
+        setsockopt(&socket, sockopt::UdpGroSegment, &true)?;
         // `SO_RCVBUFFORCE` and `SO_SNDBUFFORCE` fail in a user namespace. Fall back to the host's buffer limits.
         setsockopt(&socket, sockopt::RcvBufForce, &BUFFER)
             .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &BUFFER))?;

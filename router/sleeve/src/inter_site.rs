@@ -185,6 +185,14 @@ mod tests {
     }
 
     #[test]
+    fn a_frame_of_tiny_segments_is_not_segmented() {
+        let (frame, vnet) = packet(false, false, false, &[7; 2500]);
+        let vnet = Offload { segment_size: 1, ..vnet };
+        let sent = sent_over(InterSitePath { room: 1400, is_high_latency: true }, &frame, Some(vnet.into()));
+        assert_eq!(sent.len(), 1);
+    }
+
+    #[test]
     fn gso_frames_are_segmented_only_on_high_latency_paths() {
         for (is_high_latency, frames) in [(true, 3), (false, 1)] {
             let (frame, vnet) = packet(false, false, false, &[7; 2500]);

@@ -14,6 +14,9 @@ const TCP6: u8 = 4;
 pub(super) const UDP: u8 = 5;
 const ECN: u8 = 0x80;
 
+/// The most segments in one frame: 64 kB at Linux's smallest MSS, 48 bytes. The sender chooses the segment size.
+const SEGMENTS: usize = 1366;
+
 const FIN_PUSH: u8 = 0x09;
 const CONGESTION_REDUCED: u8 = 0x80;
 
@@ -112,6 +115,9 @@ impl<'a> Segments<'a> {
             return Err(Unfinishable);
         }
         let (headers, payload) = frame.split_at_checked(transport + length).ok_or(Unfinishable)?;
+        if payload.len() > size * SEGMENTS {
+            return Err(Unfinishable);
+        }
         let checksum = transport + if udp { 6 } else { 16 };
         Ok(Self { headers, payload, size, network, transport, checksum, ipv6, udp })
     }

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::socket::{setsockopt, sockopt};
 use weft_tests::host::{attach_each, mesh, wait_all_on};
 use weft_tests::traffic::{Copies, broadcast, multicast, reaches, wait_reaches};
 use weft_tests::{Container, Fabric, deadline, ensure_in_time, kernel, scenario, timing};
@@ -102,5 +103,32 @@ fn a_container_that_is_over_its_limits_keeps_arp_and_mdns_and_costs_its_neighbou
         join(listener)?;
         let resumes = || Ok(stream(loud, 1).and_then(|_| received(listener))? > 0);
         deadline::until_true("multicast resumes after the storm", SOON, resumes).map(drop)
+    })
+}
+
+#[test]
+fn a_gso_frame_counts_as_many_broadcasts_or_multicasts() -> Result<()> {
+    const FRAMES: u64 = 50;
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(1)?;
+        // As single packets, all frames would fit into the bursts.
+        mesh(&mut hosts, &["--multicast-limit", "256", "--broadcast-limit", "256"])?;
+        let containers = attach_each(fabric, &hosts)?;
+        let socket = containers[0].netns().run(|| Ok(UdpSocket::bind((containers[0].address(), 0))?))?;
+        socket.set_broadcast(true)?;
+        setsockopt(&socket, sockopt::UdpGsoSegment, &100)?;
+        let dropped = || Ok::<_, anyhow::Error>(kernel::port_drops(hosts[0].netns())?["total"]);
+        for _ in 0..FRAMES {
+            socket.send_to(&[0; 100], (GROUP, PORT))?;
+        }
+        ensure!(dropped()? == 0, "single datagrams were dropped");
+        for destination in [GROUP, Ipv4Addr::BROADCAST] {
+            let before = dropped()?;
+            for _ in 0..FRAMES {
+                socket.send_to(&[0; 6400], (destination, PORT))?;
+            }
+            ensure!(dropped()? - before > FRAMES / 2, "GSO frames to {destination} pass");
+        }
+        Ok(())
     })
 }

@@ -9,6 +9,7 @@ use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use nix::sys::socket::{setsockopt, sockopt};
 use weft_tests::attack::{Amount, Storm};
 use weft_tests::dns::{self, Code, NAME_SERVER, Resolver, ask, ask_by_tcp, query};
 use weft_tests::kernel::port_drops;
@@ -94,6 +95,22 @@ fn silent_connections_cost_only_their_sender() -> Result<()> {
         let _held = (0..100).map(|_| dns::connect(stage.evil.netns())).collect::<Result<Vec<_>>>()?;
         stage.user_is_served()?;
         stage.wait_for_limit_warning()
+    })
+}
+
+#[test]
+fn a_gso_frame_gets_at_most_one_answer() -> Result<()> {
+    scenario(|fabric| {
+        let stage = Stage::new(fabric, 1)?;
+        let socket = stage.evil.netns().run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+        let one = query("user");
+        setsockopt(&socket, sockopt::UdpGsoSegment, &i32::try_from(one.len())?)?;
+        socket.send_to(&one.repeat(50), NAME_SERVER)?;
+        stage.user_is_served()?;
+        socket.set_read_timeout(Some(Duration::from_millis(200)))?;
+        let answers = std::iter::from_fn(|| socket.recv(&mut [0; 512]).ok()).count();
+        ensure!(answers <= 1, "{answers} answers to a frame that the rate limit has counted once");
+        Ok(())
     })
 }
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   chain flood {
+//!     meta length > <MTU> goto flood_gso                       like `flood_data`, with 1/128 of its rates
 //!     ether daddr @control goto flood_control
 //!     ether type arp goto flood_arp
 //!     ether daddr 33:33:ff:* goto flood_arp                    neighbour solicitations
@@ -22,6 +23,9 @@
 //!
 //! Address resolution and the control protocols have budgets of their own. So a port that is over a limit keeps its
 //! unicast traffic and its VRRP addresses, and STP can still break the loop.
+//!
+//! A GSO frame becomes up to 128 datagrams after this hook, and nftables cannot read how many. A frame that is too long
+//! to be one packet is therefore charged as that many.
 
 use weft_nftables::builder::{goto, is, link, rule, within};
 use weft_nftables::{Chain, Element, Expression, Header, Key, Limit, Meta, Rule, Set};
@@ -34,13 +38,21 @@ const CHAIN: &str = "flood";
 const CONTROL_CHAIN: &str = "flood_control";
 const ARP_CHAIN: &str = "flood_arp";
 const DATA_CHAIN: &str = "flood_data";
+const GSO_CHAIN: &str = "flood_gso";
 
 const CONTROL: &str = "control";
 const CONTROL_RATES: &str = "control_rates";
 const ARP_RATES: &str = "arp_rates";
 const BROADCAST_RATES: &str = "broadcast_rates";
 const MULTICAST_RATES: &str = "multicast_rates";
+const GSO_BROADCAST_RATES: &str = "gso_broadcast_rates";
+const GSO_MULTICAST_RATES: &str = "gso_multicast_rates";
 const STORMS: &str = "storms";
+
+/// The most datagrams in one GSO frame (`UDP_MAX_SEGMENTS`).
+const SEGMENTS: u32 = 128;
+/// The smallest length that is taken for GSO, in bytes: the power of two above the MTU of Ethernet.
+const GSO_LENGTH: u32 = 2048;
 
 /// The idle timeout of a port's rate limiter, in seconds.
 pub(super) const RATE_TIMEOUT: u64 = 60;
@@ -62,7 +74,7 @@ pub(super) fn dispatch() -> Rule {
     rule("broadcast or multicast", vec![link(0, 1), Expression::Masked(vec![1]), is(&[1]), jump])
 }
 
-pub(super) fn sets() -> [(String, Set); 6] {
+pub(super) fn sets() -> [(String, Set); 8] {
     let groups =
         CONTROL_GROUPS.into_iter().flat_map(|last| [[1, 0, 0x5e, 0, 0, last], [0x33, 0x33, 0, 0, 0, last]]);
     let rates = |key| Set::dynamic(key, RATE_TIMEOUT, Set::GROWING);
@@ -72,13 +84,16 @@ pub(super) fn sets() -> [(String, Set); 6] {
         (ARP_RATES, rates(Key::Interface)),
         (BROADCAST_RATES, rates(Key::Interface)),
         (MULTICAST_RATES, rates(Key::Interface)),
+        (GSO_BROADCAST_RATES, rates(Key::Interface)),
+        (GSO_MULTICAST_RATES, rates(Key::Interface)),
         (STORMS, Set::dynamic(Key::Interface, STORM_TIMEOUT, Set::GROWING)),
     ];
     sets.map(|(name, set)| (name.to_owned(), set))
 }
 
-pub(super) fn chains(limits: PortLimits) -> [(String, Chain); 4] {
+pub(super) fn chains(limits: PortLimits, mtu: u32) -> [(String, Chain); 5] {
     let classify = vec![
+        rule("GSO", [is_longer_than(mtu), vec![goto(GSO_CHAIN)]].concat()),
         rule("control protocol", vec![link(0, 6), within(CONTROL), goto(CONTROL_CHAIN)]),
         rule("ARP", vec![link(12, 2), is(&ARP.to_be_bytes()), goto(ARP_CHAIN)]),
         rule("neighbour solicitation", vec![link(0, 3), is(&SOLICITED_NODES), goto(ARP_CHAIN)]),
@@ -97,21 +112,33 @@ pub(super) fn chains(limits: PortLimits) -> [(String, Chain); 4] {
         (CHAIN, classify),
         (CONTROL_CHAIN, vec![rule("beyond the budget of its group", control)]),
         (ARP_CHAIN, vec![Blame::InputPort.drop(reason::ARP_REQUESTS, arp)]),
-        (DATA_CHAIN, data(limits)),
+        (DATA_CHAIN, data(limits, 1, [BROADCAST_RATES, MULTICAST_RATES])),
+        (GSO_CHAIN, data(limits, SEGMENTS, [GSO_BROADCAST_RATES, GSO_MULTICAST_RATES])),
     ];
     chains.map(|(name, rules)| (name.to_owned(), Chain { base: None, rules }))
 }
 
-fn data(limits: PortLimits) -> Vec<Rule> {
+/// Matches frames that reach the next power of two above the MTU. The length is in host byte order, so it can be masked
+/// but not ordered.
+fn is_longer_than(mtu: u32) -> Vec<Expression> {
+    let least = (mtu + 1).next_power_of_two().max(GSO_LENGTH);
+    let high_bits = Expression::Masked((!(least - 1)).to_ne_bytes().to_vec());
+    vec![Expression::Meta(Meta::Length), high_bits, Expression::IsNot(vec![0; 4])]
+}
+
+/// Returns the limits for frames that count as `packets` each, with their token buckets in the two named sets.
+fn data(limits: PortLimits, packets: u32, [broadcasts, multicasts]: [&str; 2]) -> Vec<Rule> {
+    let broadcast_rate = limits.broadcast.div_ceil(packets);
+    let multicast_rate = limits.multicast.div_ceil(packets);
     let storm = [
         vec![link(0, 6), is(&[0xff; 6])],
         // The burst is small, because a storm passes unchecked until it is used up.
-        exceeds(BROADCAST_RATES, limits.broadcast, limits.broadcast.div_ceil(3)),
+        exceeds(broadcasts, broadcast_rate, broadcast_rate.div_ceil(3)),
         vec![port(), Expression::UpdateSet(STORMS.to_owned())],
     ];
     let multicast = [
         vec![link(0, 6), Expression::IsNot(vec![0xff; 6])],
-        exceeds(MULTICAST_RATES, limits.multicast, limits.multicast),
+        exceeds(multicasts, multicast_rate, multicast_rate),
     ];
     vec![
         rule("detect a storm", storm.concat()),

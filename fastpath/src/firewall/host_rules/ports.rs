@@ -61,8 +61,8 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     let mut input = Vec::new();
     sets.extend(delivery::sets(&wanted.unchecked));
     let mut chains = anti_spoofing::chains();
-    if let Some(LocalPorts { limits, name_server }) = wanted.local_ports {
-        chains.extend(flood::chains(limits));
+    if let Some(LocalPorts { limits, name_server, mtu }) = wanted.local_ports {
+        chains.extend(flood::chains(limits, mtu));
         sets.extend(flood::sets());
         rules.extend(senders(limits));
         let ports = |timeout| Set::dynamic(Key::Interface, timeout, Set::GROWING);

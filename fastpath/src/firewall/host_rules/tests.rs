@@ -170,7 +170,7 @@ fn limits_for_all_ports_need_no_spoof_check() {
     let fewer = HostRules {
         local_ports: Some(LocalPorts {
             limits: PortLimits { macs: 1, ..PortLimits::default() },
-            name_server: None,
+            ..LocalPorts::default()
         }),
         ..HostRules::default()
     };

@@ -14,8 +14,8 @@
 //!   }
 //!   chain input {                           packets to this host
 //!     type filter hook input priority -300; policy accept;
-//!     th sport 512-1023 iifgroup != <ours> ip daddr <destination> ip saddr @sources4 accept
-//!     th sport 512-1023 iifgroup != <ours> ip6 daddr <destination> ip6 saddr @sources6 accept
+//!     th sport 512-1023 iifgroup != <ours> ip daddr <destination> ip ttl >= 32 ip saddr @sources4 accept
+//!     th sport 512-1023 iifgroup != <ours> ip6 daddr <destination> ip6 hoplimit >= 32 ip6 saddr @sources6 accept
 //!     iifgroup <ours> goto container
 //!     udp dport 6784 counter drop
 //!   }
@@ -32,6 +32,13 @@
 //!     udp dport 6784 udp sport 512-1023 ip6 saddr != @sources6 counter drop
 //!     iifgroup <ours> tcp dport @mesh_tcp counter drop
 //!     iifgroup <ours> udp dport @mesh_udp counter drop
+//!     @th,64,32 0x08000000 goto disguised   the flags of VXLAN
+//!     ip6 nexthdr { 0, 43, 60 } goto disguised
+//!   }
+//!   chain disguised {                       packets that checksum offload or NAT could turn into VXLAN
+//!     iifgroup != <ours> ip saddr @sources4 accept
+//!     ip ttl >= 32 ip ttl set 31
+//!     (and the same for IPv6)
 //!   }
 //! }
 //! ```
@@ -58,6 +65,13 @@
 //! host's address. Packets from a *peer* behind this host may pass. Other traffic from these ports to 6784 is rare: DNS
 //! replies come from port 53.
 //!
+//! **Checksum offload.** A sender with `CAP_NET_RAW` chooses where its checksum is written, which happens after all
+//! filters. So any two adjacent bytes can still change, such as a port, and no filter can tell which packet will. A
+//! forwarded packet that resembles VXLAN therefore leaves with a TTL below 32, at which no peer accepts VXLAN, while
+//! every other receiver does. The two bytes cannot repair both the TTL and a port. They could repair the flags, but a
+//! packet with both ports is dropped, or turn an IPv6 extension header into a UDP header. VXLAN devices send with a TTL
+//! of 64, so fastpath spans at most 32 routers.
+//!
 //! **The first rule of `forward`.** With `br_netfilter`, bridged frames between containers traverse `forward` too. A
 //! container may use port 6783 like any other port. The chain `inbound` is part of this table, and has no hook of its
 //! own, so that these frames pass only this one rule.
@@ -66,7 +80,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, destination_port, drop, goto, is, is_protocol, network, octets, rule, within,
+    Hook, IpVersion, accept, destination_port, drop, goto, is, is_protocol, network, octets, rule, take,
+    within,
 };
 use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table};
 
@@ -89,6 +104,14 @@ const SOURCES6: &str = "sources6";
 const SOURCES: [(IpVersion, &str); 2] = [(IpVersion::V4, SOURCES4), (IpVersion::V6, SOURCES6)];
 /// The chain for packets from containers to this host.
 const CONTAINER: &str = "container";
+/// The chain for forwarded packets that checksum offload could turn into VXLAN.
+const DISGUISED: &str = "disguised";
+
+/// The IPv6 extension headers for hop-by-hop options, routing and destination options (RFC 8200).
+const EXTENSION_HEADERS: [u8; 3] = [0, 43, 60];
+
+/// The TTL of forwarded packets that resemble VXLAN. It is one below a power of two, so a mask finds the higher ones.
+const LOW_TTL: u8 = 31;
 
 /// The drop reason for VXLAN from unknown sources.
 const STRANGER: &str = "not from a peer";
@@ -106,6 +129,7 @@ pub(super) fn table(filter: &Filter) -> Table {
         ("input", input(filter)),
         ("forward", forward(filter)),
         (CONTAINER, container()),
+        (DISGUISED, disguised()),
         (inbound::CHAIN, filter.inbound.chain()),
     ];
     let chains = chains.map(|(name, chain)| (name.to_owned(), chain));
@@ -165,11 +189,10 @@ fn from_peers(filter: &Filter) -> Vec<Rule> {
             // If VXLAN is restricted to one local address, accept none over the other IP version.
             Some(_) => continue,
         };
-        let not_ours = vec![Expression::Meta(Meta::GroupIn), Expression::IsNot(GROUP.to_ne_bytes().to_vec())];
         let from_peer = vec![version.source(), within(sources)];
         rules.push(accept(
             "from a peer",
-            [source_port(), not_ours, version.only(), to_us, from_peer].concat(),
+            [source_port(), not_ours(), version.only(), to_us, has_high_ttl(version), from_peer].concat(),
         ));
     }
     rules
@@ -204,7 +227,48 @@ fn forward(filter: &Filter) -> Chain {
     let why = reason::REMOTE_MESH_PORT;
     rules.push(Blame::Source.drop(why, [from_ours(), port(TCP, within(MESH_TCP))].concat()));
     rules.push(Blame::Source.drop(why, [from_ours(), port(UDP, within(MESH_UDP))].concat()));
+    if filter.vxlan_port.is_some() {
+        rules.extend(like_vxlan());
+    }
     Hook::Forward.filter(PRIORITY, rules)
+}
+
+/// Returns the rules that find the packets which could become VXLAN, whatever their protocol and ports.
+fn like_vxlan() -> Vec<Rule> {
+    // The flags and reserved bytes that follow the UDP header (RFC 7348).
+    let flags = vec![take(Header::Transport, 8, 4), is(&[8, 0, 0, 0]), goto(DISGUISED)];
+    let mut rules = vec![rule("like VXLAN", flags)];
+    for next in EXTENSION_HEADERS {
+        let is_next = vec![network(6, 1), is(&[next]), goto(DISGUISED)];
+        rules.push(rule("extension header", [IpVersion::V6.only(), is_next].concat()));
+    }
+    rules
+}
+
+fn disguised() -> Chain {
+    let mut rules = Vec::new();
+    for (version, sources) in SOURCES {
+        let from_peer = vec![version.source(), within(sources)];
+        rules.push(accept("from a peer", [not_ours(), version.only(), from_peer].concat()));
+        let write = match version {
+            IpVersion::V4 => Expression::SetTtl,
+            IpVersion::V6 => {
+                Expression::Write { header: Header::Network, offset: ttl_offset(version), length: 1 }
+            }
+        };
+        let lower = vec![Expression::Value(vec![LOW_TTL]), write];
+        rules.push(rule("not VXLAN of this host", [version.only(), has_high_ttl(version), lower].concat()));
+    }
+    Chain { base: None, rules }
+}
+
+/// Matches packets whose TTL or hop limit is above [`LOW_TTL`].
+fn has_high_ttl(version: IpVersion) -> Vec<Expression> {
+    vec![network(ttl_offset(version), 1), Expression::Masked(vec![!LOW_TTL]), Expression::IsNot(vec![0])]
+}
+
+fn ttl_offset(version: IpVersion) -> u32 {
+    if version == IpVersion::V4 { 8 } else { 7 }
 }
 
 /// Matches packets from the source ports of VXLAN devices.
@@ -216,6 +280,11 @@ fn source_port() -> Vec<Expression> {
 /// Matches packets that arrive on one of our interfaces.
 fn from_ours() -> Vec<Expression> {
     vec![Expression::Meta(Meta::GroupIn), is(&GROUP.to_ne_bytes())]
+}
+
+/// Matches packets that arrive on any other interface.
+fn not_ours() -> Vec<Expression> {
+    vec![Expression::Meta(Meta::GroupIn), Expression::IsNot(GROUP.to_ne_bytes().to_vec())]
 }
 
 /// Matches packets of this protocol whose destination port meets `condition`.
