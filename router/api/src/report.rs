@@ -25,6 +25,26 @@ pub struct Report {
     pub log: Vec<String>,
 }
 
+impl Report {
+    /// Removes the values of container labels, because users put credentials into them. Their keys stay.
+    pub fn remove_label_values(&mut self) {
+        let attachments = self.status.attachments.iter_mut();
+        attachments.flat_map(|one| one.labels.values_mut()).for_each(String::clear);
+        let problems = self.status.problems.iter_mut().chain(&mut self.doctor.problems);
+        let commands = problems.flat_map(|problem| &mut problem.remedy.commands);
+        commands.flat_map(|command| &mut command.argv).chain(&mut self.log).for_each(end_at_label_value);
+    }
+}
+
+/// Cuts off a text after its first `--label=KEY=`, with which a remedy attaches a container again.
+fn end_at_label_value(text: &mut String) {
+    const FLAG: &str = "--label=";
+    let Some(key) = text.find(FLAG).map(|at| at + FLAG.len()) else { return };
+    if let Some(length) = text[key..].find('=') {
+        text.truncate(key + length + 1);
+    }
+}
+
 /// The status and counters from which the `/metrics` page is rendered.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Metrics {
@@ -79,4 +99,22 @@ pub struct Counter {
     pub labels: BTreeMap<String, String>,
     /// The current value.
     pub value: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_keeps_only_the_key_of_a_label() {
+        for (text, kept) in [
+            ("--label=token=a=b", "--label=token="),
+            ("run weft attach '--label=token=a b' --label=more=c", "run weft attach '--label=token="),
+            ("--name=web", "--name=web"),
+        ] {
+            let mut text = text.to_owned();
+            end_at_label_value(&mut text);
+            assert_eq!(text, kept);
+        }
+    }
 }

@@ -64,6 +64,24 @@ impl Token {
         text.strip_prefix(self.prefix()).is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
     }
 
+    /// Returns `text` without the digits of the secrets, CA keys and join tokens in it.
+    pub fn redact(text: &str) -> String {
+        [Self::Secret, Self::CaKey, Self::Join].into_iter().fold(text.to_owned(), |text, token| {
+            let mut parts = text.split(token.prefix());
+            let mut redacted = parts.next().unwrap_or_default().to_owned();
+            for part in parts {
+                let rest = part.trim_start_matches(|c: char| c.is_ascii_hexdigit());
+                // A few digits are the start of a word, as in the file name `weft-secret-backup`.
+                if part.len() - rest.len() < 2 * CHECKSUM {
+                    redacted.extend([token.prefix(), part]);
+                } else {
+                    redacted.extend([token.prefix(), "…", rest]);
+                }
+            }
+            redacted
+        })
+    }
+
     /// Decodes a token of this type.
     ///
     /// # Errors
@@ -104,6 +122,16 @@ mod tests {
 
     const ALL: [Token; 5] =
         [Token::Secret, Token::CaKey, Token::CaPublicKey, Token::ClusterEntry, Token::Join];
+
+    #[test]
+    fn only_what_is_secret_is_redacted() {
+        for token in ALL {
+            let text = format!("invalid '{}' in /etc/weft-secret-backup", token.write(&[7; 32]));
+            let is_public = matches!(token, Token::CaPublicKey | Token::ClusterEntry);
+            let hidden = format!("invalid '{}…' in /etc/weft-secret-backup", token.prefix());
+            assert_eq!(Token::redact(&text), if is_public { text } else { hidden });
+        }
+    }
 
     #[test]
     fn a_token_reads_back_as_itself_and_as_nothing_else() {

@@ -81,7 +81,7 @@ pub(super) enum Command {
     /// Join a cluster, and run the router as a service
     #[command(after_help = SETUP_FOOTER, mut_args(hide_uncommon))]
     Join {
-        /// The output of 'weft token', or '-' for stdin. Peers after it replace the addresses in it
+        /// '-' reads the output of 'weft token' from stdin. Peers after it replace the addresses in it
         #[arg(value_name = "TOKEN")]
         token: String,
         #[command(flatten)]

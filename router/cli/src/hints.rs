@@ -11,11 +11,7 @@ use clap::{
 /// Commands and flags of other tools, as (parent command, space-separated words, hint).
 const KNOWN_WORDS: &[(&str, &str, &str)] = &[
     ("weft", "up start serve daemon", "`weft init` sets this host up and starts the router"),
-    (
-        "weft",
-        "login add",
-        "`weft join TOKEN` joins a cluster, or `weft peer add HOST` if the router is running",
-    ),
+    ("weft", "login add", "`weft join -` joins a cluster, or `weft peer add HOST` if the router is running"),
     (
         "weft",
         "down stop kill shutdown",
@@ -105,7 +101,7 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
         "`weft capture` covers all containers; use `weft capture --container NAME` to select one",
     ),
     ("events", "-f --follow -w --watch", "`weft events` always streams until Ctrl-C"),
-    ("launch", "-d --detach --daemon", "`weft init` and `weft join TOKEN` run the router in the background"),
+    ("launch", "-d --detach --daemon", "`weft init` and `weft join -` run the router in the background"),
     (
         "launch",
         "--password --authkey --auth-key --token",

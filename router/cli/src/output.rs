@@ -74,7 +74,8 @@ impl Output {
 
     /// Prints an error to stderr as one line. On a terminal, a long line is word-wrapped.
     pub(super) fn error(&mut self, message: &str) {
-        let line = message.split_whitespace().collect::<Vec<_>>().join(" ");
+        // A token in the wrong place is quoted like any other invalid argument.
+        let line = weft_api::Token::redact(message).split_whitespace().collect::<Vec<_>>().join(" ");
         let mut text = format!("weft: {line}");
         if let Some(width) = table::terminal_width().filter(|width| *width > 0 && io::stderr().is_terminal())
         {

@@ -57,7 +57,7 @@ const DAEMONSET_CONFLIST: &str = "/etc/cni/net.d/10-weft.conflist";
 /// What `weft init` prints last. It omits the token, because the output of provisioning tools ends up in logs.
 const HOW_TO_JOIN: [&str; 4] = [
     "",
-    "To add a host, run `weft token` here and `weft join TOKEN` there, or there:",
+    "To add a host, paste the output of `weft token` into `weft join -` there, or run there:",
     "",
     "  ssh THIS-HOST weft token | weft join -",
 ];

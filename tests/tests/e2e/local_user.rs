@@ -106,3 +106,22 @@ fn metrics_on_loopback_are_refused_to_pages_from_elsewhere() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn reports_and_errors_repeat_no_secret() -> Result<()> {
+    scenario(|fabric| {
+        let host = launched(fabric, "host1", &[])?;
+        let mut web = fabric.container("web")?;
+        host.attach_with(&mut web, &["--label", "api-token=hunter2"])?;
+        let report = host.expect(&["report"])?;
+        ensure!(report.contains("api-token") && !report.contains("hunter2"), "{report}");
+        let token = format!("weft-join-{}", "5a".repeat(40));
+        let misplaced =
+            [&[token.as_str()][..], &["init", &token], &["status", &token], &["peer", "add", &token]];
+        for words in misplaced {
+            let refused = host.weft(words)?;
+            ensure!(refused.code != 0 && !refused.stderr.contains("5a5a"), "{refused:?}");
+        }
+        Ok(())
+    })
+}

@@ -28,6 +28,7 @@ pub(super) async fn answer(
         Inspection::Report(mut report) => {
             report.plan = plan(fastpath, desired).await.unwrap_or_else(|error| vec![error.to_string()]);
             add_host_lines(&mut report.doctor, fastpath, desired, listening, peers).await;
+            report.remove_label_values();
             Ok(Response::Report(report))
         }
     }
