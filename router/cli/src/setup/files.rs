@@ -44,6 +44,7 @@ impl Installed {
             changed: Vec::new(),
             lock,
         };
+        check_is_trusted(&directory.join(LIST))?;
         installed.paths =
             read(&directory.join(LIST))?.unwrap_or_default().lines().map(PathBuf::from).collect();
         Ok(installed)
@@ -141,6 +142,18 @@ impl Drop for Installed {
     }
 }
 
+/// Refuses a list that another user could have written, because `weft uninstall` deletes what it names.
+fn check_is_trusted(list: &Path) -> Result<()> {
+    let Ok(found) = fs::symlink_metadata(list) else { return Ok(()) };
+    ensure!(
+        found.is_file() && found.uid() == nix::unistd::geteuid().as_raw() && found.mode() & 0o022 == 0,
+        "{} names the files that `weft uninstall` deletes, but other users can change it; check it, and make it a \
+         regular file that only root can write",
+        list.display()
+    );
+    Ok(())
+}
+
 /// Locks a file that only its owner can open, without waiting.
 fn lock(path: &Path) -> Result<File> {
     const BUSY: &str = "another `weft init`, `join` or `uninstall` is running";
@@ -227,6 +240,13 @@ mod tests {
         directory.lock().unwrap();
         let installed = Installed::open(root.path()).unwrap();
         assert_eq!(installed.lock.metadata().unwrap().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn a_list_that_others_can_write_is_refused() {
+        let root = weft_testbed::Directory::new();
+        replace(&root.path().join(LIST), &b"/etc/passwd\n"[..], 0o666).unwrap();
+        assert!(Installed::open(root.path()).is_err());
     }
 
     #[test]

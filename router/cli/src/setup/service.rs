@@ -5,6 +5,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -305,6 +306,7 @@ fn as_service(command: &mut Command) -> &mut Command {
 fn detach(mut command: Command, log: &Path) -> Result<Child> {
     let log = OpenOptions::new()
         .append(true)
+        .custom_flags(libc::O_NOFOLLOW)
         .open(log)
         .with_context(|| format!("cannot open {}", log.display()))?;
     as_service(&mut command).process_group(0).stdout(log.try_clone()?).stderr(log);
