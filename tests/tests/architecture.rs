@@ -410,3 +410,48 @@ fn unsafe_code_lives_only_in_sys() -> Result<()> {
     }
     none("unsafe outside sys.rs", &wrong)
 }
+
+#[test]
+fn the_docker_plugin_is_confined_like_the_router() -> Result<()> {
+    const CONFINING: [&str; 7] = ["Protect", "Private", "Restrict", "SystemCall", "NoNew", "Lock", "Memory"];
+    /// The plugin needs other values for these.
+    const OWN: [&str; 2] = ["RestrictAddressFamilies=", "RestrictNamespaces="];
+    let router = std::fs::read_to_string(root()?.join("packages/weft.service"))?;
+    let plugin = std::fs::read_to_string(root()?.join("packages/weft-docker.service"))?;
+    let confining = router.lines().filter(|line| CONFINING.iter().any(|start| line.starts_with(start)));
+    let settings = confining.map(|line| OWN.into_iter().find(|key| line.starts_with(key)).unwrap_or(line));
+    let missing = settings.filter(|setting| !plugin.lines().any(|line| line.starts_with(setting)));
+    none("weft-docker.service lacks", &missing.map(str::to_owned).collect::<Vec<_>>())
+}
+
+/// A test is named by the end of its file's path, or by the start of its function's name.
+#[test]
+fn every_row_of_the_threat_model_names_a_test_that_exists() -> Result<()> {
+    let sources = sources()?;
+    let root = root()?;
+    let exists = |name: &str| {
+        let function = format!("fn {}", name.trim_end_matches('…'));
+        let path = format!("/{}", name.trim_end_matches(".rs"));
+        let files = [format!("{path}.rs"), format!("{path}/main.rs")];
+        let is_named = |one: &Source| {
+            files.iter().any(|file| one.path.ends_with(file))
+                || name.contains('_') && one.text.contains(&function)
+        };
+        root.join(name).is_file() || sources.iter().any(is_named)
+    };
+    let model = std::fs::read_to_string(root.join("docs/threat-model.md"))?;
+    let tables =
+        model.split("\n\n").filter(|part| part.lines().next().is_some_and(|top| top.ends_with("| Test |")));
+    let rows: Vec<&str> = tables.flat_map(|table| table.lines().skip(2)).collect();
+    ensure!(rows.len() > 50, "only {} rows: the tables have another form", rows.len());
+    let lacks_test = |row: &&str| {
+        let cell = row.rsplit('|').nth(1).unwrap_or_default();
+        let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
+        let promises_nothing = cell.trim() == "no promise";
+        !promises_nothing && (names.is_empty() || !names.into_iter().all(exists))
+    };
+    none(
+        "these rows name no test, or a missing one",
+        &rows.into_iter().filter(lacks_test).map(str::to_owned).collect::<Vec<_>>(),
+    )
+}
