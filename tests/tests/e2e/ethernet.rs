@@ -1,5 +1,6 @@
 //! Without the spoof check, a container does what a machine does on an Ethernet switch.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Duration;
@@ -185,10 +186,10 @@ fn a_mac_flood_without_a_limit_leaves_the_routers_working_and_is_withdrawn() -> 
         })?;
         let announced = || -> Result<usize> {
             let entries = kernel::forwarding(site.hosts[1].netns())?;
-            Ok(entries
-                .iter()
-                .filter(|entry| entry.starts_with("02:99:00") && entry.contains(" dst "))
-                .count())
+            let flooded =
+                entries.iter().filter(|entry| entry.starts_with("02:99:00") && entry.contains(" dst "));
+            // The dump of a table that grows meanwhile repeats entries.
+            Ok(flooded.map(|entry| entry.split(' ').next()).collect::<BTreeSet<_>>().len())
         };
         let mut late = fabric.container("late")?;
         site.all_reach(site.hosts[0].attach(&mut late)?)?;
