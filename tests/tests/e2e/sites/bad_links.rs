@@ -117,6 +117,11 @@ fn frames_go_through_a_third_site_while_the_only_link_between_two_is_lossy() -> 
         deadline::until_true("the detour is taken", 20 * SECOND, || {
             Ok(relays(&hosts[0], &hosts[1])? == ["north1"])
         })?;
+        soon(&containers[0], &containers[1])?;
+        wan.repair();
+        deadline::until_true("the link is used again", 90 * SECOND, || {
+            Ok(relays(&hosts[0], &hosts[1])?.is_empty())
+        })?;
         soon(&containers[0], &containers[1])
     })
 }

@@ -1,5 +1,6 @@
 //! A link that is slower than the routers.
 
+use weft_sleeve::rate::Rate;
 use weft_tests::Netns;
 use weft_tests::traffic::{Background, bind_udp};
 
@@ -76,6 +77,10 @@ fn a_gateway_that_fills_a_queue_in_the_network_suggests_its_rate() -> Result<()>
         });
         let problem = wait_problem(&hosts[0], Code::UplinkCongested)?;
         ensure!(problem.remedy.text.contains("--uplink-rate"), "{problem:?}");
+        let rate: Rate = problem.message.rsplit(' ').next().unwrap_or_default().parse()?;
+        ensure!(problem.remedy.text.contains(&format!(" to {rate} ")), "{problem:?}");
+        let near_the_link = "1600kbit".parse::<Rate>()?..="2200kbit".parse()?;
+        ensure_in_time!(near_the_link.contains(&rate), "it suggests {rate} for a link of 2mbit");
         ensure!(
             in_status(&hosts[1])?.iter().all(|one| one.code != Code::UplinkCongested),
             "the receiver suggests it"
