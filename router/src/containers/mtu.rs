@@ -136,7 +136,8 @@ impl Containers {
         mtu.own = ContainerMtu { bytes, is_agreed: is_member, is_pinned };
         network.mesh.set(&(), Some(&mtu.own), now);
         network.forwarding.datapaths.set_mtu(u16::try_from(bytes).unwrap_or(u16::MAX));
-        let saved = is_member.then_some(bytes);
+        // A router can get containers before it is a member.
+        let saved = (is_member || !self.attachments.is_empty()).then_some(bytes);
         self.edit_host(|host| host.mtu = saved.or(host.mtu));
     }
 
