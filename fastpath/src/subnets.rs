@@ -6,7 +6,7 @@
 //!     ct state new iifgroup <ours> ip saddr != <range> jump arrival
 //!     ip daddr <range> accept
 //!     ip daddr @peers-4 accept
-//!     fib daddr type != unicast accept
+//!     fib daddr type != { unicast, unreachable } accept
 //!     iifgroup <ours> goto select
 //!     iifname @bridges ip saddr @clients-4 goto select           Docker's second interface
 //!     ip saddr <subnet of this host> goto select

@@ -6,7 +6,7 @@
 //!     iifgroup != <ours> iifname != @bridges accept
 //!     ct direction reply accept
 //!     ct status dnat accept
-//!     fib daddr type != unicast accept
+//!     fib daddr type != { unicast, unreachable } accept
 //!     ip saddr @as-192.0.2.51 ip daddr != <range> meta mark set <mark>
 //!   }
 //!   chain postrouting {
@@ -50,8 +50,9 @@ const BRIDGES: &str = "bridges";
 const AFTER_DNAT: i32 = -90;
 const BEFORE_MASQUERADE: i32 = 99;
 const AFTER_MASQUERADE: i32 = 110;
-/// `RTN_UNICAST`.
+/// `RTN_UNICAST` and `RTN_UNREACHABLE`.
 const UNICAST: u32 = 1;
+const UNREACHABLE: u32 = 7;
 /// The IP protocols and ICMP types of redirects (RFC 792, RFC 4861).
 const REDIRECTS: [(u8, u8); 2] = [(1, 5), (58, 137)];
 /// The bits of a packet mark that identify the egress VIP. They exclude 0x4000 and 0x8000, which kube-proxy uses.
@@ -136,8 +137,11 @@ pub(crate) fn suppress_redirects() -> Vec<Rule> {
     rules.into()
 }
 
+/// Matches local, broadcast and multicast destinations. An IPv6 unicast address has the type "unreachable" if the main
+/// table has no route to it.
 pub(crate) fn is_not_unicast() -> Vec<Expression> {
-    vec![Expression::DestinationType, Expression::IsNot(UNICAST.to_ne_bytes().into())]
+    let is_not = |kind: u32| Expression::IsNot(kind.to_ne_bytes().into());
+    vec![Expression::DestinationType, is_not(UNICAST), is_not(UNREACHABLE)]
 }
 
 /// Returns the rules that exempt replies, DNATed connections and local, broadcast or multicast packets from VIP egress.

@@ -1,14 +1,15 @@
 //! Subnet routes: machines without a router, behind the hosts that announce their subnets.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use weft_tests::docker::IMAGE;
 use weft_tests::host::{attach_each, settle};
 use weft_tests::problems::{Code, wait_ended, wait_problem};
 use weft_tests::traffic::{Echo, TcpFlow, pattern, reaches, tcp_round_trip, wait_reaches};
 use weft_tests::wan::Wan;
-use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, kernel, scenario};
+use weft_tests::{Container, Docker, Fabric, Host, deadline, ensure_in_time, kernel, scenario};
 
 use crate::policy_gaps::{shell, udp};
 
@@ -117,6 +118,80 @@ fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stat
         hosts[2].expect(&["reset", "--force"])?;
         ensure!(!shell(&hosts[2], "ip rule")?.contains("fwmark"));
         Ok(())
+    })
+}
+
+/// Docker gives its containers a default route on another interface, and masquerades what they send there.
+#[test]
+fn a_container_of_docker_and_a_machine_reach_each_other_with_their_own_addresses() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = [fabric.host_on("host1", &[0, 1])?, fabric.host("host2")?];
+        let docker = Docker::start(fabric, &hosts[1])?;
+        let first = hosts[0].address().to_string();
+        hosts[0].launch(&["--routed-subnets", "10.99.1.0/24"])?;
+        hosts[1].launch(&[&first])?;
+        settle(&mut hosts)?;
+        docker.wait()?;
+        docker.expect(&["network", "create", "-d", "weft", "--ipam-driver", "weft", "mynet"])?;
+        docker.expect(&["run", "-d", "--name", "web", "--network", "mynet", IMAGE, "/bin/sleep", "1000"])?;
+        let format = "{{.NetworkSettings.Networks.mynet.IPAddress}}";
+        let web: Ipv4Addr = docker.expect(&["inspect", "-f", format, "web"])?.trim().parse()?;
+        let machine = machine(fabric, 1, hosts[0].addresses()[1])?;
+        kernel::drop_arriving(machine.netns(), &format!("ip saddr != {web}"))?;
+        let ping = ["exec", "web", "/bin/ping", "-c", "1", "-W", "1", "10.99.1.200"];
+        deadline::until_true("web reaches the machine", SOON, || Ok(docker.docker(&ping)?.code == 0))?;
+        wait_reaches(machine.netns(), web, SOON)?;
+        docker.expect(&["rm", "-f", "web"]).map(drop)
+    })
+}
+
+#[test]
+fn an_ipv6_subnet_is_routed() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = [fabric.host_on("host1", &[0, 1])?, fabric.host("host2")?];
+        let first = hosts[0].address().to_string();
+        for host in &hosts {
+            host.netns().run(|| Ok(std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1")?))?;
+        }
+        hosts[0].netns().ip("addr add fd99:1::1/64 dev eth1 nodad")?;
+        hosts[0].launch(&["--ipv6-prefix", "fd00:32::/96", "--routed-subnets", "fd99:1::/64"])?;
+        hosts[1].launch(&["--ipv6-prefix", "fd00:32::/96", &first])?;
+        settle(&mut hosts)?;
+        wait_routes(&hosts[1], &["fd99:1::/64"])?;
+        let containers = attach_each(fabric, &hosts)?;
+        let machine = machine(fabric, 1, hosts[0].addresses()[1])?;
+        machine.netns().ip("addr add fd99:1::200/64 dev eth0 nodad")?;
+        machine.netns().ip("route add fd00:32::/96 via fd99:1::1")?;
+        for container in &containers {
+            let own = Ipv6Addr::from_bits((0xfd00_0032 << 96) + u128::from(container.address().to_bits()));
+            wait_reaches(machine.netns(), own, SOON)?;
+            wait_reaches(container.netns(), "fd99:1::200".parse::<Ipv6Addr>()?, SOON)?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn an_announcer_gets_no_packet_for_a_peer_in_its_subnet() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(3)?;
+        let first = hosts[0].address().to_string();
+        hosts[0].launch(&["--routed-subnets", "10.99.0.0/24"])?;
+        hosts[1..].iter_mut().try_for_each(|host| host.launch(&[&first]))?;
+        settle(&mut hosts)?;
+        hosts[2].expect(&["expose"])?;
+        let containers = attach_each(fabric, &hosts[2..])?;
+        let client = containers[0].netns();
+        let machine = machine(fabric, 0, hosts[0].address())?;
+        wait_routes(&hosts[2], &["10.99.0.0/24"])?;
+        wait_reaches(client, machine.address(), SOON)?;
+        let wall = "table ip wall { chain forward { type filter hook forward priority 0; policy drop; }; }\n";
+        kernel::nft(hosts[0].netns(), wall)?;
+        deadline::until_true("the machine is behind host1", SOON, || {
+            Ok(!reaches(client, machine.address())?)
+        })?;
+        wait_reaches(client, hosts[1].address(), SOON)?;
+        wait_reaches(hosts[2].netns(), machine.address(), SOON).map(drop)
     })
 }
 
