@@ -563,9 +563,6 @@ impl Parts {
         {
             data.send(Command::UplinkRate(rate))?;
         }
-        if config.uplink_rate.is_some() && !config.gateway {
-            tracing::warn!("uplink-rate has no effect here, because this router is not a gateway");
-        }
         if let Err(error) = protection::record(config) {
             tracing::error!(%error, "cannot record whether the next launch needs a secret or a CA");
         }

@@ -161,6 +161,10 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
             format!("{peer}: QUIC links require --gateway; add it, or specify the peer without quic://");
         return Err(CliError::Usage(text));
     }
+    if config.uplink_rate.is_some() && !config.gateway {
+        let text = "--uplink-rate requires --gateway: only gateways send to other sites; set it on those, and remove it here";
+        return Err(CliError::Usage(text.to_owned()));
+    }
     if config.gateway && !config.sleeve {
         let text = "--gateway conflicts with --no-sleeve: traffic between sites uses sleeve";
         return Err(CliError::Usage(text.to_owned()));
@@ -329,6 +333,14 @@ mod tests {
             error.to_string(),
             "quic://far:6783: QUIC links require --gateway; add it, or specify the peer without quic://"
         );
+    }
+
+    #[test]
+    fn an_uplink_rate_needs_a_gateway() {
+        let error = parse(&["--nickname", "h", "--uplink-rate", "20mbit"], None).unwrap_err();
+        assert_eq!(error.exit_code(), ExitCode::Usage);
+        assert!(error.to_string().starts_with("--uplink-rate requires --gateway"), "{error}");
+        assert!(parse(&["--nickname", "h", "--uplink-rate", "20mbit", "--gateway"], None).is_ok());
     }
 
     #[test]
