@@ -2,7 +2,7 @@
 
 mod options;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
@@ -79,6 +79,15 @@ pub(crate) type Members = BTreeMap<String, String>;
 pub(crate) fn members(networks: Vec<Network>) -> Members {
     let containers = networks.into_iter().flat_map(|network| network.containers.unwrap_or_default());
     containers.map(|(container, connected)| (netns(&connected.endpoint), container)).collect()
+}
+
+/// Returns the IDs of the containers that are on a bridge network, and on no network of `driver`.
+pub(crate) fn outsiders(networks: &[Network], driver: &str) -> BTreeSet<String> {
+    let on = |driver: &str| -> BTreeSet<String> {
+        let networks = networks.iter().filter(|network| network.driver == driver);
+        networks.flat_map(|network| network.containers.iter().flat_map(BTreeMap::keys)).cloned().collect()
+    };
+    &on("bridge") - &on(driver)
 }
 
 /// The attachments whose endpoints Docker does not list, by their `netns`, with the time at which each becomes stale.

@@ -17,7 +17,8 @@ pub struct DockerHeartbeat {
     /// The names that Docker has accepted and DNS cannot serve, by the id of the attachment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable_names: BTreeMap<String, BTreeSet<String>>,
-    /// The options that Docker has accepted and that do not work, by the id of the attachment.
+    /// The options that Docker has accepted and that do not work, by the id of the attachment. A container without an
+    /// attachment is listed by Docker's name for it, which starts with a slash.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ignored_options: BTreeMap<String, Vec<IgnoredOption>>,
     /// The ids of the attachments whose containers have a static address.

@@ -104,11 +104,14 @@ impl DockerPlugin {
     /// that may be allocated.
     pub(crate) fn container_problems(&self, containers: &Containers) -> Vec<Problem> {
         let Some(last) = &self.last else { return Vec::new() };
-        let ignored = containers.iter().flat_map(|one| {
-            last.ignored_options.get(&one.key.id).into_iter().flatten().map(|ignored| {
-                let message =
-                    format!("{} of {} does not work: {}", ignored.option, one.name(), ignored.reason);
-                Problem::warning(Code::DockerOptionIgnored, one.name(), message, ignored.remedy.clone())
+        let attached =
+            containers.iter().filter_map(|one| Some((one.name(), last.ignored_options.get(&one.key.id)?)));
+        let unattached = last.ignored_options.iter();
+        let unattached = unattached.filter_map(|(key, all)| Some((key.strip_prefix('/')?.to_owned(), all)));
+        let ignored = attached.chain(unattached).flat_map(|(name, all)| {
+            all.iter().map(move |ignored| {
+                let message = format!("{} of {name} does not work: {}", ignored.option, ignored.reason);
+                Problem::warning(Code::DockerOptionIgnored, &name, message, ignored.remedy.clone())
             })
         });
         let unusable = containers.iter().filter_map(|one| {

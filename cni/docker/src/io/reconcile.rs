@@ -20,7 +20,7 @@ use weft_api::{
 
 use super::docker::{Docker, Event};
 use super::host::Host;
-use crate::members::{Container, Members, Neighbours, Network, Unlisted, members};
+use crate::members::{Container, Members, Neighbours, Network, Unlisted, members, outsiders};
 
 /// Retry interval while Docker or the router is down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,6 +75,8 @@ pub(crate) struct Reconciler {
     /// The containers by the `netns` of their attachments, which is new at each start. The lock is held while the router
     /// is called, so that registrations arrive in order, but never while Docker is.
     inspected: Mutex<BTreeMap<String, Inspected>>,
+    /// The containers on no Weft network, by their IDs. Each is inspected once.
+    outsiders: RefCell<BTreeMap<String, Container>>,
     /// The IDs of the containers that have had no event since they were inspected.
     unchanged: RefCell<BTreeSet<String>>,
     needs_scan: Notify,
@@ -93,6 +95,7 @@ impl Reconciler {
             driver,
             findings,
             inspected: Mutex::default(),
+            outsiders: RefCell::default(),
             unchanged: RefCell::default(),
             needs_scan: Notify::new(),
         }
@@ -188,19 +191,35 @@ impl Reconciler {
         let networks = self.docker.networks().await?;
         let has_networks = Some(networks.iter().any(|network| network.driver == self.driver));
         let ours = networks.iter().filter(|network| network.driver == self.driver);
+        let weft_networks = ours.clone().map(|network| network.name.clone()).collect();
         let pools = ours.flat_map(Network::pools).cloned().collect();
         let internal = networks.iter().filter(|network| network.is_internal);
         let internal_networks = internal.map(|network| network.name.clone()).collect();
         let attachments = status.attachments;
+        let outsiders = outsiders(&networks, &self.driver);
         let members = members(networks);
         let is_complete = self.register_all(&attachments, &members).await;
-        let findings = self.container_findings(&internal_networks).await;
+        self.inspect_outsiders(&outsiders).await;
+        let mut findings = self.container_findings(&internal_networks).await;
+        for (name, ignored) in self.outsiders.borrow().values().filter_map(|one| one.left_out(&weft_networks))
+        {
+            findings.ignored_options.insert(name, vec![ignored]);
+        }
         self.findings.send_replace(DockerHeartbeat { has_networks, pools, ..findings });
         for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {
             tracing::info!(netns, "removing a stale attachment: Docker no longer lists its container");
             self.host.call(Request::Detach { id: None, netns, netns_inode: None }).await?;
         }
         Ok(if is_complete { SCAN_INTERVAL } else { RETRY_INTERVAL })
+    }
+
+    /// Inspects those of these containers that are new, and forgets all others. After a failure, the next scan does.
+    async fn inspect_outsiders(&self, ids: &BTreeSet<String>) {
+        self.outsiders.borrow_mut().retain(|id, _| ids.contains(id));
+        let new = ids.iter().filter(|id| !self.outsiders.borrow().contains_key(*id));
+        let attempts = new.map(async |id| Some((id.clone(), self.docker.container(id).await.ok()?)));
+        let inspected = join_all(attempts).await;
+        self.outsiders.borrow_mut().extend(inspected.into_iter().flatten());
     }
 
     /// Returns the part of a heartbeat that is about single containers.

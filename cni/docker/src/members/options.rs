@@ -33,6 +33,22 @@ impl Container {
         found.into_iter().flatten().collect()
     }
 
+    /// Finds a Compose service that is meant for Weft, because it has the router's DNS server, but is on none of the
+    /// `weft_networks`. Returns Docker's name for the container, and the finding.
+    pub(crate) fn left_out(&self, weft_networks: &BTreeSet<String>) -> Option<(String, IgnoredOption)> {
+        let is_meant = self.group().is_some() && self.uses_router_dns();
+        let is_left_out = self.settings.networks.keys().all(|name| !weft_networks.contains(name));
+        let network = self.settings.networks.keys().next().filter(|_| is_meant && is_left_out)?;
+        let ignored = IgnoredOption {
+            option: format!("--network {network}"),
+            reason: "it is no Weft network, so the containers of other hosts cannot reach this one"
+                .to_owned(),
+            remedy: "put the service on a network with `driver: weft`, or remove its `dns` if it needs none"
+                .to_owned(),
+        };
+        Some((self.name.clone(), ignored))
+    }
+
     /// Finds a link whose alias only Docker knows, so that it ends when the target moves to another host.
     fn link(&self, connection: &Connection, neighbours: &Neighbours<'_>) -> Option<IgnoredOption> {
         let links = connection.links.iter().flatten().filter_map(|link| link.split_once(':'));
@@ -143,6 +159,21 @@ mod tests {
         assert!(ignored(json!({"Links": harmless})).is_empty());
         assert_eq!(ignored(json!({"Links": ["postgres:db", "/postgres:/web/sql"]})), ["--link postgres:sql"]);
         assert_eq!(ignored(json!({"Links": ["far:db"]})), ["--link far:db"]);
+    }
+
+    #[test]
+    fn only_a_compose_service_with_our_resolver_is_reported_for_lacking_a_weft_network() {
+        let is_reported = |labels: Value, dns: &str, other: &str| {
+            let networks = json!({"back": {"EndpointID": "e1"}, other: {"EndpointID": ""}});
+            let db = json!({"Name": "/db", "Config": {"Labels": labels}, "HostConfig": {"Dns": [dns]},
+                "NetworkSettings": {"Networks": networks}});
+            let db: Container = serde_json::from_value(db).unwrap();
+            db.left_out(&["weft".to_owned()].into()).is_some()
+        };
+        assert!(is_reported(json!({PROJECT: "shop"}), "169.254.32.53", "front"));
+        assert!(!is_reported(json!({PROJECT: "shop"}), "169.254.32.53", "weft"), "it is still starting");
+        assert!(!is_reported(json!({PROJECT: "shop"}), "192.0.2.9", "front"));
+        assert!(!is_reported(json!({}), "169.254.32.53", "front"), "it may be meant for `weft attach`");
     }
 
     #[test]

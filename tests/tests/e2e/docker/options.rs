@@ -42,6 +42,7 @@ const SETUP: [&str; 2] = [
      create --internal inner
      start --name client --network weft --dns 169.254.32.53 --dns-search example --dns-option attempts:3 \
        --add-host printer:192.0.2.9 --sysctl net.ipv4.ip_default_ttl=33 --expose 80 -P -p 127.0.0.1:53:53/udp
+     start --name left-out --label com.docker.compose.project=shop --dns 169.254.32.53
      start --name in-part --network part
      start --name in-range --network ranged
      start --name odd --network name=inner,driver-opt=speed=9 --link server:sql --link-local-ip 169.254.7.7 \
@@ -59,6 +60,7 @@ const ACCEPTED: &[(&str, &str, &str)] = &[
     ("--label", "docker network ls --filter label=owner=ops", "part"),
     ("--scope", "docker network inspect -f '{{.Scope}}' part", "local"),
     ("--network", "page client api", "back"),
+    ("--network", "problems", "--network bridge of left-out does not work"),
     ("--network container:", "docker run --rm --network container:client box:1 wget -q -O - server", "front"),
     ("--name", "page client first.api", "back"),
     ("--network-alias", "page client www.example", "front"),
