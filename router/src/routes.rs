@@ -326,7 +326,9 @@ impl Routes {
                 Objection::OtherVersion => {
                     format!("give containers such addresses, or remove the subnet from {setting} on {name}")
                 }
-                _ => format!("list only the subnets of the machines themselves in {setting} on {name}"),
+                Objection::TooWide | Objection::Special(_) | Objection::Range(_) | Objection::Neighbour(_) | Objection::TooMany => {
+                    format!("list only the subnets of the machines themselves in {setting} on {name}")
+                }
             };
             let text = format!("{subnet} is not routed through {name}: {objection}");
             Problem::warning(Code::RouteRefused, subnet, text, remedy)
