@@ -64,7 +64,7 @@ test-all: test ## tier 2, before a merge: also every real-host test and the long
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
 NIGHTLY := test-timed e2e-internet e2e-chaos fuzz fuzz-tenant bench-instructions check-features e2e-kernel e2e-package \
-  e2e-upgrade e2e-podman e2e-admission e2e-kubernetes-all
+  e2e-upgrade e2e-podman e2e-docker-13 e2e-admission e2e-kubernetes-all
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 
@@ -158,6 +158,10 @@ e2e-upgrade: setup-test ### three hosts are upgraded from the baseline and rolle
 e2e-podman: tested ### Debian 13's Podman on two hosts, from `weft init` to `weft uninstall`
 	$(CARGO) --config 'target."cfg(unix)".runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "podman crun"]' \
 	  test $(TESTED) --test=podman
+
+e2e-docker-13: tested ### the policy tests with Docker, on the Docker of Debian 13
+	$(CARGO) --config 'target."cfg(unix)".runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "docker.io docker-cli"]' \
+	  test $(TESTED) --test=e2e -- --test-threads=1 policy_docker
 
 # DEBIAN=12: only this release. QUICK=1: only the part that CI runs.
 e2e-kernel: tested ### the important tests of real hosts on the kernels of Debian 12 and 13, in a virtual machine

@@ -26,7 +26,7 @@ jobs:
           - fuzz-tenant
           - bench-instructions
           - check-features audit
-          - e2e-upgrade e2e-podman
+          - e2e-upgrade e2e-podman e2e-docker-13
           - e2e-kernel e2e-package
           - e2e-admission e2e-kubernetes-all
     container:

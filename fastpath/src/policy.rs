@@ -3,7 +3,7 @@
 //! This module compiles the policies that `weft-policy` has resolved into two tables named `weftpolicy-<bridge>`, which
 //! exist only while there is something to enforce. The `inet` table dispatches each packet to the chains of its client
 //! and its server (see `chains`). The `bridge` table drops frames that the `inet` table cannot evaluate (see `frames`).
-//! A third table closes the port of every container that has no permit (see `permits`).
+//! A third table closes the port of every container that has no permit (see `permits` and `gateway`).
 //!
 //! ```text
 //! map egress-4-to    { type ipv4_addr : verdict }     from the address of each isolated container to its egress chain
@@ -13,6 +13,7 @@
 //!
 //! chain forward {
 //!   type filter hook forward priority 0; policy accept;
+//!   iifname != @bridges oifname != @bridges accept    our bridge, and others with isolated containers
 //!   jump evaluate                                     on our bridge, once per allowed connection (see `marks`)
 //! }
 //! chain output {
@@ -22,7 +23,6 @@
 //!   ct state new,established ct direction original jump ends-to                       forwarded by IPVS
 //! }
 //! chain evaluate {
-//!   iifname != @bridges oifname != @bridges accept    our bridge, and others with isolated containers
 //!   ip saddr . ip daddr @itself-4 jump hairpin        (see `hairpin`)
 //!   icmpv6 type 135-136 ip6 hoplimit 255 … accept     neighbour discovery (see `icmp`)
 //!   icmp ct state related goto error-4                ICMP errors (see `icmp`)
@@ -50,7 +50,7 @@
 //!
 //! **The host.** The table sees packets between containers only because the bridge passes them to netfilter
 //! ([`Flag::Netfilter`](crate::link::Flag::Netfilter)). Traffic between the host itself and its containers is exempt,
-//! so a node always reaches its own pods.
+//! so a node always reaches its own pods. `host` has the exceptions.
 //!
 //! **Services.** The `forward` hook runs after DNAT and before SNAT, in both directions, so it sees the addresses of
 //! the two containers and not that of a service. IPVS is different: it receives the client's packet locally and resends
@@ -69,6 +69,7 @@ use weft_policy::{Direction, Policies};
 
 use crate::drops::with_counters;
 use crate::names::{BridgeName, table_name};
+pub use host::HostAccess;
 pub use marks::Marks;
 pub use permits::{Grant, Permits};
 use secondary::BridgePort;
@@ -77,7 +78,9 @@ mod chains;
 mod conditions;
 pub(crate) mod denied;
 mod frames;
+pub(crate) mod gateway;
 mod hairpin;
+mod host;
 mod icmp;
 pub(crate) mod io;
 mod marks;
@@ -102,6 +105,8 @@ pub struct Member {
     pub other_ports: Vec<BridgePort>,
     /// The container's indices in `Policies::endpoints`, one per policy source (Kubernetes or `weft policy apply`).
     pub endpoints: Vec<u32>,
+    /// Which connections to its own host are exempt from its policies.
+    pub host_access: HostAccess,
 }
 
 /// The desired policy enforcement. The default enforces nothing.
@@ -268,6 +273,16 @@ impl Enforcement {
         permits::plan(self.permits.as_ref(), &self.isolated, grant, bridge, found)
     }
 
+    /// Returns the changes that bring the permits on Docker's gateway bridge to the desired state, as far as `grant`
+    /// allows.
+    pub(crate) fn plan_gateway(&self, grant: Grant, found: Option<&Table>) -> Vec<TableChange> {
+        if self.is_inherited {
+            return Vec::new();
+        }
+        let wanted = self.permits.as_ref().and_then(|permits| permits.gateway.as_ref());
+        gateway::plan(wanted, &self.isolated, grant, found)
+    }
+
     fn plan(&self, wanted: Option<&Table>, found: Option<&Table>, what: &'static str) -> Vec<TableChange> {
         if self.is_inherited {
             return Vec::new();
@@ -294,7 +309,8 @@ fn packets_table(
     isolated: &[Isolated<'_>],
     mut table: Table,
 ) -> Table {
-    let forward = vec![rule("no cached verdict", vec![Expression::Jump(EVALUATE.to_owned())])];
+    let elsewhere = accept("another network", interfaces(&Expression::NotIn(BRIDGES.to_owned())));
+    let forward = vec![elsewhere, rule("no cached verdict", vec![Expression::Jump(EVALUATE.to_owned())])];
     table.chains.insert(FORWARD.to_owned(), Hook::Forward.filter(PRIORITY, forward));
     table.sets.insert(BRIDGES.to_owned(), bridges(bridge, isolated));
     add_chain(&mut table, EVALUATE, evaluate());
@@ -314,18 +330,17 @@ fn packets_table(
     hairpin::add_to(&mut table);
     icmp::add_to(&mut table, ranges);
     midstream::add_to(&mut table);
-    let output = [to_backends(isolated, &mut table), ipvs_rules()].concat();
+    let output =
+        [host::add_to(&mut table, isolated), to_backends(isolated, &mut table), ipvs_rules()].concat();
     table.chains.insert("output".to_owned(), Hook::Output.filter(PRIORITY, output));
     with_counters(table)
 }
 
 /// Returns the rules of the chain `evaluate`, which dispatch on the kind of packet.
 fn evaluate() -> Vec<Rule> {
-    let elsewhere = accept("another network", interfaces(&Expression::NotIn(BRIDGES.to_owned())));
     let [to, back] = End::ALL.map(|sender| goto(&sender.chain()));
     let answer = rule("reply", vec![Expression::Ct(CtKey::Direction), is(&[1]), back]);
     [
-        vec![elsewhere],
         hairpin::dispatch_rules(),
         icmp::dispatch_rules(),
         midstream::dispatch_rules(),

@@ -307,6 +307,8 @@ impl Containers {
         HostRules {
             other_ingress: others.ingress.clone(),
             other_addresses: others.addresses(),
+            gateway_checks: self.iter().filter_map(|one| self.gateway_check(one, others)).collect(),
+            gateway_bridge: others.gateway_bridge.clone(),
             masquerade,
             masquerade6,
             nat: self.nat(),
@@ -319,6 +321,18 @@ impl Containers {
             forward: true,
             forward6: settings.ipv6.is_some(),
         }
+    }
+
+    /// Returns a container's port on Docker's gateway bridge, with its spoof check. Replies to the clients of a VIP
+    /// follow the default route, so they leave there with the container's Weft address.
+    pub(crate) fn gateway_check(
+        &self,
+        attachment: &Attachment,
+        others: &SecondaryInterfaces,
+    ) -> Option<(String, SpoofCheck)> {
+        let (port, mac) = others.gateway_port(&attachment.key.host_veth(&self.settings)?)?;
+        let addresses = &port.addresses | &self.all_addresses(attachment);
+        Some((port.host_veth.clone(), SpoofCheck { mac, addresses }))
     }
 
     /// Sets whether the cluster requires a secret, which the masquerade rules depend on.

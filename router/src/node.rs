@@ -336,6 +336,7 @@ impl Node {
     pub fn handle_other_interfaces(&mut self, others: &SecondaryInterfaces) {
         if self.local.policies.set_others(others) {
             self.updates.postpone_policies();
+            self.local.dns_clients.containers_changed();
             self.local.vips.containers_changed();
             self.local.routes.inputs_changed();
         }

@@ -14,6 +14,7 @@
 
 mod denials;
 mod dns_clients;
+mod docker;
 pub mod entries;
 mod exemptions;
 mod kubernetes;
@@ -66,6 +67,8 @@ pub(crate) struct PolicyEngine {
     exemptions: Exemptions,
     /// The containers' non-Weft interfaces.
     others: SecondaryInterfaces,
+    /// The ids of the containers whose DNS queries Docker forwards from the host.
+    with_host_resolver: BTreeSet<String>,
     /// Whether the kernel has the rules for the saved sets, and gossip has yet to deliver the remote containers that
     /// they name. Rules computed without those would interrupt allowed connections.
     may_inherit: bool,
@@ -109,6 +112,8 @@ pub(crate) struct Workloads<'a> {
     elsewhere: Vec<&'a Listed>,
     /// The networks from which containers get their addresses.
     ranges: Vec<IpNet>,
+    /// Whether a Docker container is attached, or is being attached.
+    has_docker: bool,
 }
 
 impl<'a> Workloads<'a> {
@@ -122,6 +127,7 @@ impl<'a> Workloads<'a> {
             addresses: containers.all_addresses(attachment),
             link_local: attachment.mac.link_local().into(),
             since: attachment.since,
+            is_docker: attachment.is_docker(),
             identity: match attachment {
                 one if one.is_adopted() => Identity::Lost { has_all_addresses: one.spoof_check },
                 one if one.awaits_docker() => Identity::Pending,
@@ -129,6 +135,7 @@ impl<'a> Workloads<'a> {
             },
         };
         Self {
+            has_docker: containers.iter().any(Attachment::is_docker),
             here: containers.connected().map(local).collect(),
             elsewhere: names.elsewhere().map(|(_, one)| one).collect(),
             ranges: settings.with_ipv6(settings.range.as_slice()).into_iter().collect(),
@@ -150,6 +157,7 @@ struct LocalContainer {
     /// The container's autoconfigured IPv6 link-local address.
     link_local: IpAddr,
     identity: Identity,
+    is_docker: bool,
     /// When the container was attached.
     since: Timestamp,
 }
@@ -309,6 +317,14 @@ impl PolicyEngine {
         changed
     }
 
+    /// Sets the ids of the containers whose DNS queries Docker forwards from the host.
+    pub(crate) fn set_host_resolvers(&mut self, ids: &BTreeSet<String>) {
+        if self.with_host_resolver != *ids {
+            self.with_host_resolver.clone_from(ids);
+            self.containers_changed();
+        }
+    }
+
     /// Returns the local containers' non-Weft interfaces.
     pub(crate) fn other_interfaces(&self) -> &SecondaryInterfaces {
         &self.others
@@ -418,12 +434,14 @@ impl PolicyEngine {
             Enforcement::new(bridge, &workloads.ranges, &open, &members, &backends, &self.marks);
 
         // Store the results that the CLI and `weft doctor` report.
-        let gaps = others::gaps(&workloads.here, &enforcement, &self.others);
-        let permits = self.had_policy.then(|| self.permits(members.into_keys().collect(), &closed));
+        let restricted_dns = docker::restricted_dns(&workloads.here, &policies, &members);
+        let mut gaps = others::gaps(&workloads.here, &enforcement, &self.others);
+        gaps.extend(docker::resolver_gaps(&workloads.here, &(&restricted_dns & &self.with_host_resolver)));
+        let permits = self.had_policy.then(|| self.permits(members, &closed, workloads.has_docker));
         // The policies of other hosts rely on this host's anti-spoofing, even if they isolate no container here.
         let has_guards = self.had_policy && !(self.is_empty() && closed.is_empty());
         self.enforcement = Arc::new(enforcement.with_permits(permits).with_guards(has_guards));
-        self.resolved = Resolved::new(policies, gaps, closed);
+        self.resolved = Resolved::new(policies, gaps, closed, restricted_dns);
         self.changed = false;
     }
 
@@ -457,8 +475,16 @@ impl PolicyEngine {
     }
 
     /// Returns the permits for the kernel. A cluster that has never had a policy needs none.
-    fn permits(&self, ports: BTreeSet<String>, closed: &[Closed]) -> Permits {
+    fn permits(&self, members: BTreeMap<String, Member>, closed: &[Closed], has_docker: bool) -> Permits {
         let closed_elsewhere = closed.iter().flat_map(|one| others::ports(&self.others, &one.host_veth));
-        Permits { ports, closed_elsewhere: closed_elsewhere.collect(), stamp: Some(self.stamp()) }
+        let may_restrict = !self.is_empty() || self.missing_sets.is_some() || !closed.is_empty();
+        let closes_gateway = has_docker && may_restrict && !self.others.gateway_bridge.is_shared;
+        let gateway = closes_gateway.then(|| docker::gateway_permits(&members, &self.others));
+        Permits {
+            ports: members.into_keys().collect(),
+            gateway,
+            closed_elsewhere: closed_elsewhere.collect(),
+            stamp: Some(self.stamp()),
+        }
     }
 }

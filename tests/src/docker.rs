@@ -34,7 +34,8 @@ pub const IMAGE: &str = "box:1";
 
 /// Runs a program with this host's own `/run`, where Docker looks for plugins, and without the machine's settings for
 /// Docker.
-const OWN_RUN: &str = "mount --make-rprivate / && mount --bind \"$1\" /run && mount -t tmpfs tmpfs /etc/docker && shift && exec \"$@\"";
+const OWN_RUN: &str = "mount --make-rprivate / && mount --bind \"$1/resolv.conf\" /etc/resolv.conf && \
+                       mount --bind \"$1\" /run && mount -t tmpfs tmpfs /etc/docker && shift && exec \"$@\"";
 
 /// A running Docker.
 #[derive(Debug)]
@@ -54,8 +55,17 @@ impl Docker {
     /// # Errors
     /// When a program is missing.
     pub fn start(fabric: &Fabric, host: &Host) -> Result<Self> {
+        Self::start_with_resolver(fabric, host, Path::new("/etc/resolv.conf"))
+    }
+
+    /// Like [`Self::start`], with this file as Docker's `/etc/resolv.conf`.
+    ///
+    /// # Errors
+    /// When a program is missing.
+    pub fn start_with_resolver(fabric: &Fabric, host: &Host, resolver: &Path) -> Result<Self> {
         let home = fabric.home().join(format!("{}-docker", host.name()));
         std::fs::create_dir_all(home.join("run"))?;
+        std::fs::copy(resolver, home.join("run/resolv.conf"))?;
         let run = fabric.home().file_name().unwrap_or_default().to_string_lossy();
         let cgroup = format!("/{run}-{}-docker", host.name());
         let mut dockerd = with_own_run(&home, Path::new("dockerd"));

@@ -157,7 +157,7 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
             ],
         ),
         ("weft-cni", &["weft-api"]),
-        ("weft-docker", &["weft-api"]),
+        ("weft-docker", &["weft-api", "weft-nftables"]),
         ("weft-kube", &["weft-api", "weft-policy"]),
         (
             "weft-tests",

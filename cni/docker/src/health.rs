@@ -16,6 +16,8 @@ const FIRST_REAL_TIME_SIGNAL: i32 = 34;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct State {
+    /// The container's first process.
+    pub(crate) pid: u32,
     status: String,
     /// Absent if the container has no health check.
     health: Option<Check>,

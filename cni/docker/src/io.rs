@@ -4,4 +4,5 @@ pub(crate) mod docker;
 pub(crate) mod host;
 mod interface;
 pub(crate) mod reconcile;
+pub(crate) mod resolver;
 pub(crate) mod server;

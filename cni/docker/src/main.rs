@@ -28,11 +28,10 @@ use nix::sys::stat::{Mode, umask};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tracing_subscriber::{filter::Targets, fmt, prelude::*};
-use weft_api::DockerHeartbeat;
 
 use io::docker::Docker;
 use io::host::Host;
-use io::reconcile::{Reconciler, send_heartbeats};
+use io::reconcile::{Findings, Reconciler, send_heartbeats};
 use io::server::Server;
 
 /// Docker network and IPAM driver that attaches containers to the local Weft router
@@ -83,7 +82,7 @@ async fn run(args: Args) -> Result<()> {
     tracing::info!(socket = %args.plugin.display(), "listening for Docker requests");
     // Docker names a plugin after its socket.
     let driver = args.plugin.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-    let (findings, latest) = watch::channel(DockerHeartbeat::default());
+    let (findings, latest) = watch::channel(Findings::default());
     tokio::select! {
         result = server.serve(host.clone()) => result,
         () = Reconciler::new(docker, host.clone(), driver, findings).run() => Ok(()),

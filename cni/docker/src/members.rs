@@ -3,6 +3,7 @@
 mod options;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
@@ -164,6 +165,9 @@ struct Config {
 struct Settings {
     #[serde(rename = "Networks")]
     networks: BTreeMap<String, Connection>,
+    /// The path of the container's network namespace.
+    #[serde(rename = "SandboxKey", default)]
+    sandbox: PathBuf,
 }
 
 #[derive(Debug, Deserialize)]
@@ -251,6 +255,22 @@ impl Container {
     /// Whether the container was started with the router's DNS server.
     pub(crate) fn uses_router_dns(&self) -> bool {
         self.host_config.dns.iter().flatten().any(|server| server.parse() == Ok(DNS_ADDRESS))
+    }
+
+    /// Whether the container was started with any DNS server.
+    pub(crate) fn has_dns(&self) -> bool {
+        self.host_config.dns.iter().flatten().next().is_some()
+    }
+
+    /// Whether the container is only on networks with these names.
+    pub(crate) fn is_only_on(&self, networks: &BTreeSet<String>) -> bool {
+        self.settings.networks.keys().all(|name| networks.contains(name))
+    }
+
+    /// Returns the paths of the container's network namespace. The first is visible only in Docker's mount namespace,
+    /// and the second needs the right to trace the container.
+    pub(crate) fn namespaces(&self) -> [PathBuf; 2] {
+        [self.settings.sandbox.clone(), format!("/proc/{}/ns/net", self.state.pid).into()]
     }
 
     /// Returns the container's Compose project. A project name that is not a DNS label is replaced by its FNV-1a hash.

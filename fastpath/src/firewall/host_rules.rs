@@ -19,8 +19,10 @@ use weft_nftables::{Family, ForeignChain, Table, TableChange, TableId};
 use crate::MacAddr;
 use crate::names::{BridgeName, table_name};
 use crate::nat::Nat;
+use crate::policy::secondary::{self, GatewayBridge};
 use crate::subnets::SubnetRoutes;
 use crate::vip::DesiredVips;
+use crate::vxlan::filter::Filter;
 
 mod anti_spoofing;
 mod arp;
@@ -28,6 +30,7 @@ mod delivery;
 mod dns;
 mod flood;
 mod forward;
+pub(super) mod gateway;
 mod masquerade;
 mod ports;
 
@@ -65,6 +68,10 @@ pub struct HostRules {
     /// Other programs' host interfaces that receive packets from our containers. Traffic from these interfaces to the
     /// mesh ports is dropped.
     pub other_ingress: BTreeSet<String>,
+    /// The addresses that each container may send from on Docker's gateway bridge, by its port there.
+    pub gateway_checks: BTreeMap<String, SpoofCheck>,
+    /// Docker's gateway bridge.
+    pub gateway_bridge: GatewayBridge,
     /// The addresses that our containers have on other programs' bridges. The conntrack limits cover these addresses.
     pub other_addresses: BTreeSet<IpAddr>,
     /// The IPv4 addresses of the host and of its containers with a spoof check. ARP requests for them are not
@@ -129,6 +136,22 @@ impl HostRules {
             (table, format!("{} ports with a spoof check", self.spoof_checks.len()))
         });
         Table::plan(wanted.as_ref().map(|(table, summary)| (table, summary.as_str())), found, PORTS)
+    }
+
+    /// Plans the `bridge` or the `inet` table for the secondary interfaces of containers.
+    pub(crate) fn plan_secondary(
+        &self,
+        family: Family,
+        filter: Option<&Filter>,
+        found: Option<&Table>,
+    ) -> Vec<TableChange> {
+        let filter = filter.filter(|_| !self.other_ingress.is_empty());
+        let mut wanted = filter.map(|filter| secondary::table(filter, &self.other_ingress));
+        if family == Family::Bridge {
+            wanted = wanted.map(|table| gateway::add_checks(table, &self.gateway_checks));
+        }
+        let summary = format!("{} interfaces", self.other_ingress.len());
+        Table::plan(wanted.as_ref().map(|table| (table, summary.as_str())), found, secondary::WHAT)
     }
 
     /// Whether the FORWARD chain of `backend` must accept the traffic of our bridge.

@@ -15,7 +15,7 @@ use super::host_rules::{self, HostRules};
 use super::invalid;
 use crate::names::BridgeName;
 use crate::nat;
-use crate::policy::{self, Enforcement, Grant, permits, secondary};
+use crate::policy::{self, Enforcement, Grant, gateway, permits, secondary};
 use crate::problem::Component;
 use crate::subnets;
 use crate::vip::{egress, ingress};
@@ -66,14 +66,27 @@ pub fn tables<'a>(
         table(Component::Policies, policy::frames_table_id(bridge), |found| enforcement.plan_frames(found)),
     ];
     all.extend(tables_of_host_rules(bridge, filter, rules, conntrack_limits));
-    all.push(permits_table(bridge, enforcement, Grant::All));
+    let needs_permits = enforcement.permits().is_some_and(|permits| permits.gateway.is_some());
+    all.push(table(Component::PortRules, host_rules::gateway::table_id(bridge), move |found| {
+        host_rules::gateway::plan(&rules.gateway_checks, &rules.gateway_bridge, needs_permits, found)
+    }));
+    all.extend(permits_tables(bridge, enforcement, Grant::All));
     all
 }
 
-/// Returns the table of permits, with those that `grant` allows.
-pub fn permits_table<'a>(bridge: &'a BridgeName, enforcement: &'a Enforcement, grant: Grant) -> OwnTable<'a> {
-    let plan = move |found: Option<&Table>| enforcement.plan_permits(bridge, grant, found);
-    OwnTable { stage: Stage::Permits, ..table(Component::Policies, permits::table_id(bridge), plan) }
+/// Returns the tables of permits, with those that `grant` allows: by address on Docker's gateway bridge, and by port.
+pub fn permits_tables<'a>(
+    bridge: &'a BridgeName,
+    enforcement: &'a Enforcement,
+    grant: Grant,
+) -> [OwnTable<'a>; 2] {
+    let addresses = move |found: Option<&Table>| enforcement.plan_gateway(grant, found);
+    let ports = move |found: Option<&Table>| enforcement.plan_permits(bridge, grant, found);
+    let tables = [
+        table(Component::Policies, gateway::table_id(bridge), addresses),
+        table(Component::Policies, permits::table_id(bridge), ports),
+    ];
+    tables.map(|table| OwnTable { stage: Stage::Permits, ..table })
 }
 
 /// Lists the tables that are derived from the [`HostRules`]: NAT, VIPs, port rules and conntrack limits.
@@ -83,7 +96,10 @@ fn tables_of_host_rules<'a>(
     rules: &'a HostRules,
     conntrack_limits: Option<ConntrackLimits>,
 ) -> Vec<OwnTable<'a>> {
-    let others = move |found: Option<&Table>| secondary::plan(filter, &rules.other_ingress, found);
+    let others = move |family| {
+        let plan = move |found: Option<&Table>| rules.plan_secondary(family, filter, found);
+        table(Component::PortRules, secondary::table_id(family, bridge), plan)
+    };
     let (persistent, with_router) = (ingress::IngressTable::Persistent, ingress::IngressTable::WithRouter);
     vec![
         table(Component::Translation, host_rules::masquerade_table_id(bridge), |found| {
@@ -114,8 +130,8 @@ fn tables_of_host_rules<'a>(
         table(Component::PortRules, host_rules::ports_table_id(bridge), |found| {
             rules.plan_ports(bridge, found)
         }),
-        table(Component::PortRules, secondary::table_id(Family::Bridge, bridge), others),
-        table(Component::PortRules, secondary::table_id(Family::Inet, bridge), others),
+        others(Family::Bridge),
+        others(Family::Inet),
         table(Component::ConntrackLimits, conntrack_limits::table_id(bridge), move |found| {
             conntrack_limits::plan(conntrack_limits, bridge, &rules.other_addresses, found)
         }),

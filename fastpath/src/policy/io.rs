@@ -3,23 +3,24 @@
 //! The kernel assigns an ID (nsid) to the namespace of each veth peer, and can dump addresses by nsid. So discovery
 //! needs neither `setns` nor a namespace descriptor, which would keep the namespace alive.
 
+mod gateway;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_packet_core::NLM_F_DUMP;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 
-use super::secondary::{BridgePort, SecondaryInterface, SecondaryInterfaces};
+use super::secondary::{BridgePort, GATEWAY_BRIDGE, SecondaryInterface, SecondaryInterfaces};
 use crate::error::Error;
 use crate::io::netlink::{Kernel, retry_while_busy};
 use crate::link::Owner;
 use crate::link::io::observe::{self, Observed};
 use crate::names::{BridgeName, Role};
+use gateway::GatewayPorts;
 
-/// Docker's gateway bridge. Only containers are attached to it, so the whole bridge is blocked from the mesh ports,
-/// including interfaces that have not been discovered yet.
-const DOCKER_BRIDGE: &str = "docker_gwbridge";
 /// The index of `lo` in every namespace.
 const LOOPBACK: u32 = 1;
 /// Limits both the addresses recorded per interface and the number of non-veth interfaces reported, because a
@@ -36,13 +37,20 @@ pub struct InterfaceDiscovery {
     /// The namespace IDs (nsids) of attached containers. An ID is removed once no veth links that namespace to the
     /// host.
     namespaces: BTreeSet<i32>,
+    gateway: GatewayPorts,
     /// Whether to scan again soon. The host gets no notification when an address is added inside a container.
     pub is_due: bool,
 }
 
 impl InterfaceDiscovery {
     pub(crate) fn open(bridge: BridgeName) -> Result<Self, Error> {
-        Ok(Self { bridge, kernel: Kernel::strict()?, namespaces: BTreeSet::new(), is_due: false })
+        Ok(Self {
+            bridge,
+            kernel: Kernel::strict()?,
+            namespaces: BTreeSet::new(),
+            gateway: GatewayPorts::default(),
+            is_due: false,
+        })
     }
 
     /// Records the namespace ID of a newly attached container, so that it is still scanned if it deletes its Weft veth.
@@ -50,8 +58,8 @@ impl InterfaceDiscovery {
         self.namespaces.extend(namespace);
     }
 
-    /// Returns the secondary interfaces of all containers. If `inside` is false, the container namespaces are not
-    /// inspected and only the host-side interfaces are returned, which takes one netlink request.
+    /// Returns the secondary interfaces of all containers. If `inside` is false, only the host-side interfaces and
+    /// the ports on Docker's gateway bridge are returned, which takes one netlink request unless such a port is new.
     ///
     /// # Errors
     /// Fails if the interfaces or addresses of the host cannot be dumped.
@@ -70,16 +78,24 @@ impl InterfaceDiscovery {
         found
             .ingress
             .extend(ends.values().flatten().copied().filter(|end| !self.is_ours(&host, end)).cloned());
-        found.ingress.extend(host.seen.contains_key(DOCKER_BRIDGE).then(|| DOCKER_BRIDGE.to_owned()));
-        if !inside {
-            return Ok(found);
-        }
-        let networks = self.addresses(None).await?;
+        // Only containers are on Docker's gateway bridge, so all of it is blocked from the mesh ports.
+        found.ingress.extend(host.seen.contains_key(GATEWAY_BRIDGE).then(|| GATEWAY_BRIDGE.to_owned()));
+        let ours = ends.iter().filter(|(_, ends)| ends.iter().any(|end| self.is_ours(&host, end)));
+        let ours: BTreeSet<i32> = ours.map(|(namespace, _)| *namespace).collect();
+        self.is_due |= self.gateway.update(&self.kernel, &host, &ours).await?;
+        found.gateway_bridge = self.gateway.bridge();
+        let networks = if inside { Some(addresses(&self.kernel, None).await?) } else { None };
         for (namespace, ends) in ends {
-            let others = match self.addresses(Some(namespace)).await {
-                Ok(addresses) => self.others(&host, &networks, &ends, addresses),
-                Err(error) => vec![SecondaryInterface::Unenforced(format!("any other interface ({error})"))],
-            };
+            let pinned = ends.iter().filter_map(|end| self.gateway.port(&host, end));
+            let mut others: Vec<_> = pinned.map(SecondaryInterface::Bridged).collect();
+            if let Some(networks) = &networks {
+                others.extend(match addresses(&self.kernel, Some(namespace)).await {
+                    Ok(addresses) => self.others(&host, networks, &ends, addresses),
+                    Err(error) => {
+                        vec![SecondaryInterface::Unenforced(format!("any other interface ({error})"))]
+                    }
+                });
+            }
             let ours: Vec<&String> = ends.into_iter().filter(|end| self.is_ours(&host, end)).collect();
             for end in &ours {
                 let siblings = ours.iter().filter(|other| *other != end);
@@ -95,7 +111,8 @@ impl InterfaceDiscovery {
         matches!(&host.actual.links[end].owner, Owner::Ours(mark) if mark.bridge == self.bridge && matches!(mark.role, Role::Container(_)))
     }
 
-    /// Returns the secondary interfaces of one container, given its host veths (`ends`) and its addresses (`inside`).
+    /// Returns the secondary interfaces of one container, except its port on the gateway bridge, given
+    /// its host veths (`ends`) and its addresses (`inside`).
     fn others(
         &self,
         host: &Observed,
@@ -107,10 +124,13 @@ impl InterfaceDiscovery {
         for end in ends {
             let addresses = host.seen[*end].below.and_then(|index| inside.remove(&index)).unwrap_or_default();
             if !self.is_ours(host, end) {
-                others.push(match bridge_port(host, networks, end, &addresses) {
-                    Ok(port) => SecondaryInterface::Bridged(port),
-                    Err(reason) => SecondaryInterface::Unenforced(format!("its link to {end} ({reason})")),
-                });
+                match bridge_port(host, networks, end, &addresses) {
+                    Ok(port) if port.bridge == GATEWAY_BRIDGE => {}
+                    Ok(port) => others.push(SecondaryInterface::Bridged(port)),
+                    Err(reason) => {
+                        others.push(SecondaryInterface::Unenforced(format!("its link to {end} ({reason})")));
+                    }
+                }
             }
         }
         inside.remove(&LOOPBACK);
@@ -122,25 +142,23 @@ impl InterfaceDiscovery {
         }
         others
     }
-
-    /// Dumps the addresses in the namespace with this nsid, or those of the host.
-    async fn addresses(&self, namespace: Option<i32>) -> Result<Addresses, Error> {
-        let mut request = AddressMessage::default();
-        request.attributes.extend(namespace.map(AddressAttribute::TargetNetNsId));
-        let dump = || self.kernel.send(RouteNetlinkMessage::GetAddress(request.clone()), NLM_F_DUMP);
-        let mut found = Addresses::new();
-        for answer in retry_while_busy("addresses", "list", dump).await? {
-            if let RouteNetlinkMessage::NewAddress(message) = answer {
-                found.entry(message.header.index).or_default().extend(observe::address_of(&message));
-            }
-        }
-        Ok(found)
-    }
 }
 
-/// Returns the bridge port for a host veth, or the reason why policies cannot be enforced on it. Container addresses
-/// outside the bridge's subnets are ignored. Otherwise a container could claim any address and have its own policies
-/// applied to that address.
+/// Dumps the addresses in the namespace with this nsid, or those of the host.
+async fn addresses(kernel: &Kernel, namespace: Option<i32>) -> Result<Addresses, Error> {
+    let mut request = AddressMessage::default();
+    request.attributes.extend(namespace.map(AddressAttribute::TargetNetNsId));
+    let dump = || kernel.send(RouteNetlinkMessage::GetAddress(request.clone()), NLM_F_DUMP);
+    let mut found = Addresses::new();
+    for answer in retry_while_busy("addresses", "list", dump).await? {
+        if let RouteNetlinkMessage::NewAddress(message) = answer {
+            found.entry(message.header.index).or_default().extend(observe::address_of(&message));
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the bridge port for a host veth, or the reason why policies cannot be enforced on it.
 fn bridge_port(
     host: &Observed,
     networks: &Addresses,
@@ -148,9 +166,7 @@ fn bridge_port(
     addresses: &[IpNet],
 ) -> Result<BridgePort, String> {
     let bridge = host.actual.links[end].bridge.clone().ok_or("not on a bridge")?;
-    let networks = host.seen.get(&bridge).and_then(|seen| networks.get(&seen.index)).into_iter().flatten();
-    let networks: Vec<&IpNet> =
-        networks.filter(|net| !matches!(net, IpNet::V6(six) if six.addr().is_unicast_link_local())).collect();
+    let networks = subnets(host, networks, &bridge);
     if networks.is_empty() {
         return Err(format!("this host has no address on {bridge}"));
     }
@@ -163,9 +179,23 @@ fn bridge_port(
             return Err(format!("sysctl net.bridge.{setting} is not set to 1"));
         }
     }
-    let addresses = addresses
-        .iter()
-        .map(IpNet::addr)
-        .filter(|address| networks.iter().any(|net| net.contains(address) && net.addr() != *address));
-    Ok(BridgePort { bridge, host_veth: end.to_owned(), addresses: addresses.take(LIMIT).collect() })
+    Ok(BridgePort {
+        bridge,
+        host_veth: end.to_owned(),
+        addresses: within(&networks, addresses),
+        pinned_mac: None,
+    })
+}
+
+/// Returns the host's addresses on a bridge, except the link-local one.
+fn subnets(host: &Observed, networks: &Addresses, bridge: &str) -> Vec<IpNet> {
+    let all = host.seen.get(bridge).and_then(|seen| networks.get(&seen.index)).into_iter().flatten();
+    all.copied().filter(|net| !matches!(net, IpNet::V6(six) if six.addr().is_unicast_link_local())).collect()
+}
+
+/// Returns a container's addresses within the `subnets` of a bridge. If others counted, a container could claim any
+/// address and have its own policies applied to that address.
+fn within(subnets: &[IpNet], addresses: &[IpNet]) -> BTreeSet<IpAddr> {
+    let fits = |address: &IpAddr| subnets.iter().any(|net| net.contains(address) && net.addr() != *address);
+    addresses.iter().map(IpNet::addr).filter(fits).take(LIMIT).collect()
 }

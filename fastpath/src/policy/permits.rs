@@ -33,7 +33,8 @@
 //! wait in its own kernel for an ARP reply, which would be requested again only after a second. The router therefore
 //! answers the requests in `asked` when it opens the port, and no packet is lost.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use weft_nftables::builder::{Hook, goto, is, link, rule, within};
 use weft_nftables::{Element, Expression, Family, Header, Key, Meta, Set, Table, TableChange, TableId};
@@ -68,6 +69,9 @@ pub struct Permits {
     pub ports: BTreeSet<String>,
     /// The ports that containers without a permit have on other programs' bridges.
     pub closed_elsewhere: BTreeSet<String>,
+    /// The addresses that may use Docker's gateway bridge, by the host veth of their container. `None` leaves that
+    /// bridge open.
+    pub gateway: Option<BTreeMap<String, BTreeSet<IpAddr>>>,
     /// A number that identifies the policies. A router that finds it at startup knows that the cluster has had a
     /// policy, even if its state is lost.
     pub stamp: Option<u32>,

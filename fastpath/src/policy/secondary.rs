@@ -1,7 +1,7 @@
 //! The secondary interfaces of our containers, such as the one on Docker's `docker_gwbridge`.
 //!
 //! Policies must also be enforced on secondary interfaces (see `policy`), and their traffic must not reach the mesh
-//! ports. Two identical tables drop that traffic, one for bridge ports and one for routed interfaces. The tables exist
+//! ports. Two tables drop that traffic, one for bridge ports and one for routed interfaces. The tables exist
 //! only while they are needed.
 //!
 //! ```text
@@ -15,15 +15,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use weft_nftables::builder::{Hook, IpVersion, destination_port, inside, is, is_protocol, network, within};
-use weft_nftables::{Element, Expression, Family, Key, Meta, Set, Table, TableChange, TableId};
+use weft_nftables::{Element, Expression, Family, Key, Meta, Set, Table, TableId};
 use weft_policy::Protocol;
 
+use crate::MacAddr;
 use crate::drops::{Blame, reason, with_counters};
 use crate::names::{BridgeName, table_name};
 use crate::vxlan::filter::{Filter, LOOPBACK};
 
-const WHAT: &str = "filter for secondary interfaces of containers";
+/// The bridge through which Docker gives our containers published ports and external access.
+pub(crate) const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+pub(crate) const WHAT: &str = "filter for secondary interfaces of containers";
 const INTERFACES: &str = "interfaces";
 /// `NF_IP_PRI_RAW`, which runs before ordinary filter chains.
 const PRIORITY: i32 = -300;
@@ -36,9 +40,30 @@ pub struct SecondaryInterfaces {
     /// The host interfaces on which packets from secondary interfaces arrive. An interface stays listed even if its
     /// container has deleted its Weft link.
     pub ingress: BTreeSet<String>,
+    /// Docker's gateway bridge.
+    pub gateway_bridge: GatewayBridge,
+}
+
+/// Docker's gateway bridge, `docker_gwbridge`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct GatewayBridge {
+    /// The host's addresses on it, with their prefix lengths.
+    pub subnets: Vec<IpNet>,
+    /// Whether it has ports that are not those of our containers, as with Swarm. It then needs no permits.
+    pub is_shared: bool,
+    /// Whether the kernel can delete the rules for its unknown ports when the router exits.
+    pub supports_table_owner: bool,
 }
 
 impl SecondaryInterfaces {
+    /// Returns the port on Docker's gateway bridge of the container with this host veth, and its MAC address there.
+    pub fn gateway_port(&self, host_veth: &str) -> Option<(&BridgePort, MacAddr)> {
+        self.containers.get(host_veth)?.iter().find_map(|interface| match interface {
+            SecondaryInterface::Bridged(port) => Some((port, port.pinned_mac?)),
+            SecondaryInterface::Weft(_) | SecondaryInterface::Unenforced(_) => None,
+        })
+    }
+
     /// Returns the addresses of all containers on other programs' bridges.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
         let mut addresses = BTreeSet::new();
@@ -71,25 +96,16 @@ pub struct BridgePort {
     pub host_veth: String,
     /// The container's addresses within the networks of that bridge.
     pub addresses: BTreeSet<IpAddr>,
+    /// On Docker's gateway bridge, the MAC address with which the port came up. `addresses` are then fixed too.
+    pub pinned_mac: Option<MacAddr>,
 }
 
 pub(crate) fn table_id(family: Family, bridge: &BridgeName) -> TableId {
     TableId { family, name: table_name("other", bridge), what: WHAT }
 }
 
-/// Returns the changes that reconcile the table (`bridge` or `inet`) that blocks secondary interfaces from the mesh
-/// ports.
-pub(crate) fn plan(
-    filter: Option<&Filter>,
-    ingress: &BTreeSet<String>,
-    found: Option<&Table>,
-) -> Vec<TableChange> {
-    let wanted = filter.filter(|_| !ingress.is_empty()).map(|filter| table(filter, ingress));
-    let summary = format!("{} interfaces", ingress.len());
-    Table::plan(wanted.as_ref().map(|table| (table, summary.as_str())), found, WHAT)
-}
-
-fn table(filter: &Filter, ingress: &BTreeSet<String>) -> Table {
+/// Builds the table (`bridge` or `inet`) that blocks secondary interfaces from the mesh ports.
+pub(crate) fn table(filter: &Filter, ingress: &BTreeSet<String>) -> Table {
     // Match the IP version field, which works in both table families and is not hidden by a VLAN tag.
     let is_ipv4 = vec![network(0, 1), Expression::Masked(vec![0xf0]), is(&[0x40])];
     let from_container = vec![Expression::Meta(Meta::InterfaceIn), within(INTERFACES)];

@@ -38,7 +38,12 @@ fn enforcement(objects: &Objects, here: &[u8]) -> Enforcement {
         let addresses = [[10, 0, 0, *at].into()].into();
         (
             format!("wv{at}"),
-            Member { other_ports: Vec::new(), addresses, endpoints: vec![u32::from(*at) - 1] },
+            Member {
+                host_access: HostAccess::All,
+                other_ports: Vec::new(),
+                addresses,
+                endpoints: vec![u32::from(*at) - 1],
+            },
         )
     };
     let members = here.iter().map(member).collect();
@@ -148,6 +153,7 @@ fn a_remote_backend_is_enforced_even_if_local_containers_share_a_chain() {
     let policies =
         objects(3, &[("all", json!({"ingress": rules})), ("own", isolate("even", "none"))]).resolve();
     let member = |at: u8| Member {
+        host_access: HostAccess::All,
         addresses: [[10, 0, 0, at].into()].into(),
         other_ports: Vec::new(),
         endpoints: vec![u32::from(at) - 1],

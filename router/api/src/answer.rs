@@ -46,6 +46,8 @@ pub enum Response {
     ClusterEntries(crate::EntryState),
     /// The result of a CNI `ADD`.
     CniAttached(Box<CniAttached>),
+    /// The ids of the Docker containers that may not query every resolver, of those that a heartbeat has asked about.
+    RestrictedDns(std::collections::BTreeSet<String>),
 }
 
 /// The reply envelope on both sockets: a response or an error.

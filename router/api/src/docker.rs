@@ -14,6 +14,10 @@ pub struct DockerHeartbeat {
     pub error: Option<String>,
     /// The ids of the attachments whose containers were not given the router's DNS server.
     pub without_dns: BTreeSet<String>,
+    /// The ids of the attachments whose containers were given no DNS server, so that Docker may forward their queries
+    /// from the host. If there are any, the response is [`Response::RestrictedDns`](crate::Response::RestrictedDns).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub with_host_resolver: BTreeSet<String>,
     /// The names that Docker has accepted and DNS cannot serve, by the id of the attachment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable_names: BTreeMap<String, BTreeSet<String>>,

@@ -44,6 +44,9 @@ pub struct Registration {
     pub network: Option<String>,
     /// Whether the container should get new clients.
     pub health: Health,
+    /// Whether all networks of the container are internal. The router then forwards none of its DNS queries.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_internal: bool,
 }
 
 impl Registration {

@@ -115,6 +115,7 @@ impl Context<'_> {
             | Response::PolicyVerdict(_)
             | Response::Denied(_)
             | Response::ClusterEntries(_)
+            | Response::RestrictedDns(_)
             | Response::CniAttached(_) => Err(CliError::Unexpected),
         }?;
         Ok(ExitCode::Done)

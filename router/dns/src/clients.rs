@@ -13,6 +13,7 @@ use super::Transport;
 
 /// A container of this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Client {
     /// The container's IP addresses, which are the source addresses of its queries.
     pub addresses: Vec<IpAddr>,
@@ -28,6 +29,9 @@ pub struct Client {
     /// Whether the container's policies are still pending from Kubernetes. Until they arrive, its queries are not
     /// forwarded.
     pub awaits_policies: bool,
+    /// Whether the container may have no external access, as on an `--internal` network of Docker. Its queries are not
+    /// forwarded.
+    pub is_internal: bool,
 }
 
 /// All containers of this host.
@@ -70,7 +74,7 @@ impl Clients {
         let allows = |(address, client): (&IpAddr, &Arc<Client>)| {
             let port = Some((protocol, resolver.port()));
             let connection = Connection { client: *address, server: resolver.ip(), port };
-            !client.awaits_policies && connection.evaluate(&self.policies).is_ok()
+            !client.awaits_policies && !client.is_internal && connection.evaluate(&self.policies).is_ok()
         };
         *self.verdicts.entry(key).or_insert_with(|| match self.by_address.get_key_value(&sender) {
             Some(client) => allows(client),

@@ -141,6 +141,8 @@ pub struct Registration {
     /// 0 is ready, 1 starting, 2 unhealthy, 3 paused and 4 stopping. No other value is ready.
     #[prost(uint32, tag = "3")]
     pub health: u32,
+    #[prost(bool, tag = "20")]
+    pub is_internal: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

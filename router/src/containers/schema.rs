@@ -31,15 +31,20 @@ impl Schema for Registered {
     type Wire = wire::Registration;
 
     fn to_wire(&self) -> Self::Wire {
-        let Registration { aliases, network, health } = self.0.clone();
+        let Registration { aliases, network, health, is_internal } = self.0.clone();
         let number = HEALTH.into_iter().zip(0..).find(|(known, _)| *known == health);
-        Self::Wire { aliases, network, health: number.map_or(u32::MAX, |(_, number)| number) }
+        Self::Wire { aliases, network, is_internal, health: number.map_or(u32::MAX, |(_, number)| number) }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         let health = HEALTH.into_iter().zip(0..).find(|(_, number)| *number == wire.health);
         let health = health.map_or(Health::Unknown, |(health, _)| health);
-        Ok(Self(Registration { aliases: wire.aliases, network: wire.network, health }))
+        Ok(Self(Registration {
+            aliases: wire.aliases,
+            network: wire.network,
+            health,
+            is_internal: wire.is_internal,
+        }))
     }
 }
 

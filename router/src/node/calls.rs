@@ -197,7 +197,13 @@ impl Calls<'_> {
 
     fn note_docker_plugin(&mut self, heartbeat: &DockerHeartbeat) -> Success {
         self.local.docker.handle_heartbeat(heartbeat, &mut self.local.containers, self.now);
-        Success::Now(done())
+        let asked = &heartbeat.with_host_resolver;
+        self.local.policies.set_host_resolvers(asked);
+        // An older plugin asks about no container, and knows no other response.
+        if asked.is_empty() {
+            return Success::Now(done());
+        }
+        Success::Now(Response::RestrictedDns(asked & &self.local.policies.resolved().restricted_dns))
     }
 
     fn detach_pod(&mut self, key: &LinkKey) -> Success {

@@ -49,7 +49,7 @@ pub(super) struct LocalHost {
     /// The network policies.
     pub(super) policies: PolicyEngine,
     /// Tracks whether the DNS server has the current local containers and their policies.
-    dns_clients: DnsClients,
+    pub(super) dns_clients: DnsClients,
     /// The connections that policies have denied.
     pub(super) denials: Denials,
     /// The VIPs for ingress and egress.

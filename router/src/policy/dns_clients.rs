@@ -33,7 +33,11 @@ impl DnsClients {
         self.sent_policies = Arc::downgrade(policies);
         let client = |attachment: &Attachment| {
             let (names, pod) = (&attachment.names, attachment.pod_name());
+            // Until Docker describes a container, only a port on the gateway bridge shows that it is not internal.
+            let has_gateway = containers.gateway_check(attachment, engine.other_interfaces()).is_some();
             Client {
+                is_internal: attachment.registration.is_internal
+                    || attachment.awaits_docker() && !has_gateway,
                 addresses: attachment.addresses.iter().map(|address| address.addr().into()).collect(),
                 spoof_check: attachment.spoof_check,
                 network: attachment.registration.network.clone(),

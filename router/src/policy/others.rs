@@ -4,22 +4,68 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
+use weft_api::DNS_ADDRESS;
 use weft_fastpath::{Enforcement, Member, SecondaryInterface, SecondaryInterfaces};
 
 use super::LocalContainer;
 
-/// An interface of an isolated container on which its policies are not enforced.
+/// Something of an isolated container on which its policies are not enforced.
 #[derive(Debug)]
 pub(super) struct Gap {
     pub(super) container: String,
     /// The container's addresses on the Weft network.
     pub(super) addresses: BTreeSet<IpAddr>,
-    interface: String,
+    pub(super) kind: GapKind,
+}
+
+/// Where policies are not enforced.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum GapKind {
+    /// An interface. The text names it, and the reason.
+    Interface(String),
+    /// Docker's gateway bridge is open to new ports, because another program uses it too.
+    SharedGateway,
+    /// Docker forwards the container's DNS queries from the host.
+    HostResolver,
+}
+
+impl Gap {
+    pub(super) fn new(container: &LocalContainer, kind: GapKind) -> Self {
+        Self { container: container.shown(), addresses: container.addresses.clone(), kind }
+    }
+
+    /// Says what closes the gap.
+    pub(super) fn advice(&self) -> String {
+        match self.kind {
+            GapKind::Interface(_) => {
+                "remove that interface or filter it yourself; docs/network-policy.md says where \
+                                      policies are enforced"
+                    .to_owned()
+            }
+            GapKind::SharedGateway => {
+                "run Swarm, and the containers that `docker network inspect docker_gwbridge` \
+                                       lists outside Weft networks, on other hosts"
+                    .to_owned()
+            }
+            GapKind::HostResolver => {
+                format!("recreate it with `--dns {DNS_ADDRESS}`, or `dns: {DNS_ADDRESS}` in Compose")
+            }
+        }
+    }
 }
 
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "policies are not enforced for {} on {}", self.container, self.interface)
+        let place = match &self.kind {
+            GapKind::Interface(interface) => interface,
+            GapKind::SharedGateway => {
+                "docker_gwbridge in the moment after each start (Swarm or another container shares that bridge)"
+            }
+            GapKind::HostResolver => {
+                "the DNS queries that Docker forwards from the host, until weft-docker has redirected them after each start"
+            }
+        };
+        write!(f, "policies are not enforced for {} on {}", self.container, place)
     }
 }
 
@@ -84,7 +130,10 @@ pub(super) fn gaps(
                 }
                 SecondaryInterface::Weft(_) | SecondaryInterface::Bridged(_) => continue,
             };
-            gaps.push(Gap { container: one.shown(), addresses: one.addresses.clone(), interface });
+            gaps.push(Gap::new(one, GapKind::Interface(interface)));
+        }
+        if others.gateway_bridge.is_shared && isolated.is_some_and(|end| others.gateway_port(end).is_some()) {
+            gaps.push(Gap::new(one, GapKind::SharedGateway));
         }
     }
     gaps

@@ -9,7 +9,7 @@ use weft_api::{ApiError, Code, PodName, PolicyVerdict, PolicyView, Problem};
 use weft_ipam::arbiter::Timestamp;
 use weft_policy::{Connection, Direction, Policies, Protocol, describe};
 
-use super::others::Gap;
+use super::others::{Gap, GapKind};
 use super::permits::Wait;
 use super::{Listed, LocalContainer, Workloads};
 use crate::peers::network::Network;
@@ -27,6 +27,8 @@ pub(crate) struct Resolved {
     gaps: Vec<Gap>,
     /// The containers of this host that have no permit.
     pub(super) closed: Vec<Closed>,
+    /// The ids of the Docker containers of this host that may not query every resolver.
+    pub(crate) restricted_dns: BTreeSet<String>,
 }
 
 /// A container without a permit.
@@ -41,8 +43,13 @@ pub(super) struct Closed {
 }
 
 impl Resolved {
-    pub(super) fn new(policies: Policies, gaps: Vec<Gap>, closed: Vec<Closed>) -> Self {
-        Self { policies: Arc::new(policies), gaps, closed }
+    pub(super) fn new(
+        policies: Policies,
+        gaps: Vec<Gap>,
+        closed: Vec<Closed>,
+        restricted_dns: BTreeSet<String>,
+    ) -> Self {
+        Self { policies: Arc::new(policies), gaps, closed, restricted_dns }
     }
 
     pub(crate) fn policies(&self) -> &Arc<Policies> {
@@ -97,7 +104,7 @@ impl Resolved {
 
     /// Reports the policies that are not enforced as written, and the closed containers.
     pub(super) fn problems(&self, network: &Network, now: Timestamp) -> Vec<Problem> {
-        let Self { policies, gaps, closed } = self;
+        let Self { policies, gaps, closed, .. } = self;
         let mut problems = Vec::new();
         problems.extend(policies.problems.iter().map(|text| {
             let advice =
@@ -109,8 +116,7 @@ impl Resolved {
             Problem::warning(Code::PolicyInvalid, "policies", text, advice)
         }));
         problems.extend(gaps.iter().map(|gap| {
-            let advice = "remove that interface or filter it yourself; docs/network-policy.md says where policies are enforced";
-            Problem::warning(Code::PolicyBypassed, &gap.container, gap.to_string(), advice)
+            Problem::warning(Code::PolicyBypassed, &gap.container, gap.to_string(), gap.advice())
         }));
         let is_starting =
             |one: &Closed| one.wait == Wait::Docker && now.0.abs_diff(one.since.0) < NAMING_TIME;
@@ -175,10 +181,13 @@ impl Resolved {
             Ok(()) => (verdict(true, "allowed".to_owned()), vec![client, server]),
             Err(denial) => {
                 let isolated = if denial.direction == Direction::Egress { client } else { server };
-                let reason = match self.gaps.iter().find(|gap| gap.addresses.contains(&isolated)) {
-                    Some(gap) => format!("only partly {denial}:\n{gap}"),
-                    None => denial.to_string(),
-                };
+                let applies =
+                    |gap: &&Gap| gap.kind != GapKind::HostResolver || denial.direction == Direction::Egress;
+                let reason =
+                    match self.gaps.iter().filter(applies).find(|gap| gap.addresses.contains(&isolated)) {
+                        Some(gap) => format!("only partly {denial}:\n{gap}"),
+                        None => denial.to_string(),
+                    };
                 (verdict(false, reason), vec![isolated])
             }
         }

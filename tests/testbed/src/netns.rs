@@ -51,12 +51,8 @@ impl Netns {
     /// # Errors
     /// When this process may not create namespaces.
     pub fn create(role: &str) -> Result<Self> {
-        let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
-        let name = format!("{PREFIX}{}-{serial}-{role}", std::process::id());
-        prepare_home().context("cannot prepare /run/netns")?;
-        let path = Path::new(HOME).join(&name);
-        File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
-        let owned = Owned { name };
+        let netns = Self::named(role)?;
+        let path = netns.path();
         std::thread::spawn(move || -> Result<()> {
             unshare(CloneFlags::CLONE_NEWNET)
                 .context("cannot leave the network namespace: root is needed")?;
@@ -69,9 +65,30 @@ impl Netns {
         })
         .join()
         .map_err(|_| anyhow!("the thread that makes a namespace panicked"))??;
-        let netns = Self(Arc::new(owned));
         netns.ip("link set dev lo up")?;
         Ok(netns)
+    }
+
+    /// Gives a name to the namespace of a process, such as a Docker container.
+    ///
+    /// # Errors
+    /// When the process has ended.
+    pub fn of_process(role: &str, pid: u32) -> Result<Self> {
+        let netns = Self::named(role)?;
+        let none: Option<&str> = None;
+        mount(Some(format!("/proc/{pid}/ns/net").as_str()), &netns.path(), none, MsFlags::MS_BIND, none)
+            .with_context(|| format!("cannot mount the namespace of process {pid}"))?;
+        Ok(netns)
+    }
+
+    /// Creates the file on which a namespace is then mounted.
+    fn named(role: &str) -> Result<Self> {
+        let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
+        let name = format!("{PREFIX}{}-{serial}-{role}", std::process::id());
+        prepare_home().context("cannot prepare /run/netns")?;
+        let path = Path::new(HOME).join(&name);
+        File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        Ok(Self(Arc::new(Owned { name })))
     }
 
     /// The name under `/run/netns`.

@@ -50,6 +50,7 @@ mod other_interfaces;
 mod policy;
 mod policy_changes;
 mod policy_cluster;
+mod policy_docker;
 mod policy_gaps;
 mod policy_limits;
 mod policy_matrix;

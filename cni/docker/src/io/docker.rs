@@ -36,6 +36,15 @@ const EVENTS: [&str; 10] = [
     "kill",
 ];
 
+/// Docker's configuration file.
+const CONFIG: &str = "/etc/docker/daemon.json";
+
+/// Whether Docker's configuration gives DNS servers to the containers without `--dns`. Its API does not say.
+pub(crate) fn has_default_dns() -> bool {
+    let config = std::fs::read(CONFIG).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    config.is_some_and(|config: serde_json::Value| config["dns"][0].is_string())
+}
+
 /// A client for Docker's unix socket. Every request opens its own connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Docker {
@@ -72,6 +81,12 @@ impl Event {
     /// The ID of the container or network that the event is about.
     pub(crate) fn subject(&self) -> &str {
         &self.actor.id
+    }
+
+    /// The ID of the container that the event changes: its subject, or the one that joins or leaves a network.
+    pub(crate) fn container(&self) -> &str {
+        let is_connection = matches!(self.action.as_str(), "connect" | "disconnect");
+        self.actor.attributes.get("container").filter(|_| is_connection).unwrap_or(&self.actor.id)
     }
 
     /// The signal that Docker has sent to the container, if this is a `kill` event.

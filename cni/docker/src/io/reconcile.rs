@@ -12,14 +12,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use futures_util::future::{join, join_all};
+use ipnet::Ipv4Net;
 use tokio::sync::{Mutex, Notify, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use weft_api::{
     ApiError, Attachment, DockerHeartbeat, ErrorCode, Health, Registration, Request, Response, RuntimeNames,
 };
 
-use super::docker::{Docker, Event};
+use super::docker::{Docker, Event, has_default_dns};
 use super::host::Host;
+use super::resolver::{Redirects, Resolver};
 use crate::members::{Container, Members, Neighbours, Network, Unlisted, members, outsiders};
 
 /// Retry interval while Docker or the router is down.
@@ -31,14 +33,28 @@ const REPORT_AFTER: Duration = Duration::from_secs(10);
 /// How long Docker's API must fail before its networks no longer count, as when Docker has been uninstalled.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
-/// Sends the router the latest `findings` at regular intervals. Never returns.
-pub(crate) async fn send_heartbeats(host: &Host, findings: watch::Receiver<DockerHeartbeat>) {
+/// The result of the last scan.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Findings {
+    heartbeat: DockerHeartbeat,
+    /// The containers whose DNS queries Docker may forward from the host.
+    resolvers: Vec<Resolver>,
+}
+
+/// Sends the router the latest `findings`, at regular intervals and when they change, and redirects the DNS queries of
+/// the containers that its response names. Never returns.
+pub(crate) async fn send_heartbeats(host: &Host, mut findings: watch::Receiver<Findings>) {
+    let mut redirects = Redirects::default();
     loop {
-        let heartbeat = DockerHeartbeat { follows_health: true, ..findings.borrow().clone() };
-        if let Err(error) = host.call(Request::DockerHeartbeat(heartbeat)).await {
-            tracing::debug!(%error, "cannot send a heartbeat to the router");
+        let Findings { mut heartbeat, resolvers } = findings.borrow_and_update().clone();
+        heartbeat.follows_health = true;
+        heartbeat.with_host_resolver = resolvers.iter().map(|one| one.id.clone()).collect();
+        match host.call(Request::DockerHeartbeat(heartbeat)).await {
+            Ok(Response::RestrictedDns(ids)) => redirects.update(&resolvers, &ids),
+            Ok(_) => redirects.update(&resolvers, &BTreeSet::new()),
+            Err(error) => tracing::debug!(%error, "cannot send a heartbeat to the router"),
         }
-        sleep(DockerHeartbeat::INTERVAL).await;
+        let _ = timeout(DockerHeartbeat::INTERVAL, findings.changed()).await; // Either is a reason to send.
     }
 }
 
@@ -51,6 +67,8 @@ struct Inspected {
     container: Container,
     names: RuntimeNames,
     network: Option<String>,
+    /// Whether all its networks are internal.
+    is_internal: bool,
     stopping_since: Option<Instant>,
     /// What the router was last sent.
     sent: Option<Registration>,
@@ -61,7 +79,12 @@ impl Inspected {
         let is_stopping =
             self.stopping_since.is_some_and(|since| since.elapsed() < self.container.stop().limit());
         let health = if is_stopping { Health::Stopping } else { self.container.health() };
-        Registration { aliases: self.names.aliases.clone(), network: self.network.clone(), health }
+        Registration {
+            aliases: self.names.aliases.clone(),
+            network: self.network.clone(),
+            health,
+            is_internal: self.is_internal,
+        }
     }
 }
 
@@ -71,7 +94,7 @@ pub(crate) struct Reconciler {
     host: Host,
     /// The name by which Docker knows this plugin.
     driver: String,
-    findings: watch::Sender<DockerHeartbeat>,
+    findings: watch::Sender<Findings>,
     /// The containers by the `netns` of their attachments, which is new at each start. The lock is held while the router
     /// is called, so that registrations arrive in order, but never while Docker is.
     inspected: Mutex<BTreeMap<String, Inspected>>,
@@ -79,16 +102,13 @@ pub(crate) struct Reconciler {
     outsiders: RefCell<BTreeMap<String, Container>>,
     /// The IDs of the containers that have had no event since they were inspected.
     unchanged: RefCell<BTreeSet<String>>,
+    /// The names of the internal networks.
+    internal: RefCell<BTreeSet<String>>,
     needs_scan: Notify,
 }
 
 impl Reconciler {
-    pub(crate) fn new(
-        docker: Docker,
-        host: Host,
-        driver: String,
-        findings: watch::Sender<DockerHeartbeat>,
-    ) -> Self {
+    pub(crate) fn new(docker: Docker, host: Host, driver: String, findings: watch::Sender<Findings>) -> Self {
         Self {
             docker,
             host,
@@ -97,6 +117,7 @@ impl Reconciler {
             inspected: Mutex::default(),
             outsiders: RefCell::default(),
             unchanged: RefCell::default(),
+            internal: RefCell::default(),
             needs_scan: Notify::new(),
         }
     }
@@ -126,7 +147,7 @@ impl Reconciler {
         loop {
             let event = events.next().await?;
             self.note_stop(&event).await;
-            self.unchanged.borrow_mut().remove(event.subject());
+            self.unchanged.borrow_mut().remove(event.container());
             self.needs_scan.notify_one();
         }
     }
@@ -176,9 +197,9 @@ impl Reconciler {
     }
 
     fn note_docker_failure(&self, error: &str, lasted: Duration) {
-        self.findings.send_modify(|findings| {
-            findings.error = (lasted >= REPORT_AFTER).then(|| error.to_owned());
-            findings.has_networks = (lasted >= FORGET_AFTER).then_some(false);
+        self.findings.send_modify(|Findings { heartbeat, .. }| {
+            heartbeat.error = (lasted >= REPORT_AFTER).then(|| error.to_owned());
+            heartbeat.has_networks = (lasted >= FORGET_AFTER).then_some(false);
         });
     }
 
@@ -194,18 +215,19 @@ impl Reconciler {
         let weft_networks = ours.clone().map(|network| network.name.clone()).collect();
         let pools = ours.flat_map(Network::pools).cloned().collect();
         let internal = networks.iter().filter(|network| network.is_internal);
-        let internal_networks = internal.map(|network| network.name.clone()).collect();
+        self.internal.replace(internal.map(|network| network.name.clone()).collect());
         let attachments = status.attachments;
         let outsiders = outsiders(&networks, &self.driver);
         let members = members(networks);
         let is_complete = self.register_all(&attachments, &members).await;
         self.inspect_outsiders(&outsiders).await;
-        let mut findings = self.container_findings(&internal_networks).await;
+        let mut heartbeat = DockerHeartbeat { has_networks, pools, ..self.container_findings().await };
         for (name, ignored) in self.outsiders.borrow().values().filter_map(|one| one.left_out(&weft_networks))
         {
-            findings.ignored_options.insert(name, vec![ignored]);
+            heartbeat.ignored_options.insert(name, vec![ignored]);
         }
-        self.findings.send_replace(DockerHeartbeat { has_networks, pools, ..findings });
+        let resolvers = self.host_resolvers(&attachments).await;
+        self.findings.send_replace(Findings { heartbeat, resolvers });
         for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {
             tracing::info!(netns, "removing a stale attachment: Docker no longer lists its container");
             self.host.call(Request::Detach { id: None, netns, netns_inode: None }).await?;
@@ -223,10 +245,11 @@ impl Reconciler {
     }
 
     /// Returns the part of a heartbeat that is about single containers.
-    async fn container_findings(&self, internal_networks: &BTreeSet<String>) -> DockerHeartbeat {
+    async fn container_findings(&self) -> DockerHeartbeat {
         let inspected = self.inspected.lock().await;
         let containers = inspected.values().map(|one| &one.container).collect();
-        let neighbours = Neighbours { containers, internal_networks };
+        let internal_networks = self.internal.borrow();
+        let neighbours = Neighbours { containers, internal_networks: &internal_networks };
         let mut findings = DockerHeartbeat::default();
         for (netns, one) in &*inspected {
             findings
@@ -242,6 +265,25 @@ impl Reconciler {
             }
         }
         findings
+    }
+
+    /// Lists the containers that have no DNS server of their own.
+    async fn host_resolvers(&self, attachments: &[Attachment]) -> Vec<Resolver> {
+        if has_default_dns() {
+            return Vec::new();
+        }
+        let inspected = self.inspected.lock().await;
+        let resolver = |known: &Attachment| {
+            let one = inspected.get(&known.netns).filter(|one| !one.container.has_dns())?;
+            Some(Resolver {
+                id: one.id.clone(),
+                endpoint: known.netns.clone(),
+                address: known.addresses.first()?.parse::<Ipv4Net>().ok()?.addr(),
+                namespaces: one.container.namespaces(),
+                is_internal: one.is_internal,
+            })
+        };
+        attachments.iter().filter_map(resolver).collect()
     }
 
     /// Registers all containers. Returns whether that has succeeded; it can fail while a container starts or stops.
@@ -292,8 +334,17 @@ impl Reconciler {
         };
         let container_id = container_id.to_owned();
         let network = container.network(&known.netns);
-        let one =
-            Inspected { id: known.id.clone(), container_id, container, names, network, stopping_since, sent };
+        let is_internal = container.is_only_on(&self.internal.borrow());
+        let one = Inspected {
+            id: known.id.clone(),
+            container_id,
+            container,
+            names,
+            network,
+            is_internal,
+            stopping_since,
+            sent,
+        };
         inspected.insert(known.netns.clone(), one);
         Ok(())
     }

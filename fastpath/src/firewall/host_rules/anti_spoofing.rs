@@ -98,7 +98,7 @@ pub(super) const ICMPV6: u8 = 58;
 /// The ICMPv6 types of neighbour solicitations and advertisements, followed by the two valid message lengths in bytes:
 /// without options, and with a link-layer address option.
 const SOLICITATION: u8 = 135;
-const ADVERTISEMENT: u8 = 136;
+pub(super) const ADVERTISEMENT: u8 = 136;
 const WITHOUT_OPTION: u16 = 24;
 const WITH_MAC: u16 = 32;
 /// The ICMPv6 types of MLD reports, in version 1 (RFC 2710) and version 2 (RFC 3810).
@@ -166,6 +166,14 @@ pub(super) fn chains() -> BTreeMap<String, Chain> {
         ("verify_neighbour", neighbour()),
     ];
     chains.into_iter().map(|(name, rules)| (name.to_owned(), Chain { base: None, rules })).collect()
+}
+
+/// Returns the chains for a bridge without DHCP clients. A container may serve DHCP there, behind a published port.
+pub(super) fn chains_without_dhcp_filter() -> BTreeMap<String, Chain> {
+    let mut chains = chains();
+    chains
+        .insert("verify_ip".to_owned(), Chain { base: None, rules: vec![accept("own address", Vec::new())] });
+    chains
 }
 
 /// Returns the sets of checked ports and their allowed addresses.

@@ -27,6 +27,8 @@ fn desired_state() -> HostRules {
         spoof_checks: BTreeMap::from([("wv01".to_owned(), spoof_check(1))]),
         unchecked: BTreeMap::new(),
         other_ingress: BTreeSet::new(),
+        gateway_checks: BTreeMap::new(),
+        gateway_bridge: GatewayBridge::default(),
         other_addresses: BTreeSet::new(),
         local_addresses: BTreeSet::new(),
         forward: true,

@@ -8,11 +8,11 @@ use nix::sys::socket::{self, MsgFlags, SockFlag, SockType};
 use weft_nftables::TableChange;
 
 use super::Fastpath;
-use crate::MacAddr;
 use crate::io::sys;
 use crate::link::desired::Desired;
-use crate::policy::permits;
+use crate::policy::{gateway, permits};
 use crate::vip::frames::Message;
+use crate::{HostRules, MacAddr};
 
 /// Sends gratuitous ARP for the bridge's IP addresses after its MAC address has changed. Otherwise containers would use
 /// the old MAC address for half a minute. Link-local addresses are announced only to local containers, because every
@@ -37,6 +37,23 @@ impl Fastpath {
         let host_veths: Vec<String> = desired.ports.keys().map(|port| self.bridge.host_veth(port)).collect();
         if let Err(error) = announce(mac, address, &host_veths) {
             tracing::warn!(%address, %error, "cannot send gratuitous ARP to the containers");
+        }
+    }
+
+    /// Announces the host's address on Docker's gateway bridge to the containers that the `granted` changes admit there.
+    /// Their first packets may be waiting for it.
+    pub fn announce_gateway(granted: &[TableChange], rules: &HostRules) {
+        let opened =
+            rules.gateway_checks.iter().filter(|(_, check)| gateway::opens(granted, &check.addresses));
+        let ports: Vec<String> = opened.map(|(port, _)| port.clone()).collect();
+        for subnet in &rules.gateway_bridge.subnets {
+            if let IpAddr::V4(address) = subnet.addr()
+                && !ports.is_empty()
+                && let Some(mac) = host_mac(address)
+                && let Err(error) = announce(mac, address, &ports)
+            {
+                tracing::debug!(%address, %error, "cannot announce the gateway; the containers will ask again");
+            }
         }
     }
 

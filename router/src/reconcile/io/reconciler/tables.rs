@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use weft_api::Problem;
 use weft_fastpath::{
-    Component, Error, Fastpath, Grant, Problems, Stage, Teardown, check_bridge_netfilter, permits_table,
+    Component, Error, Fastpath, Grant, Problems, Stage, Teardown, check_bridge_netfilter, permits_tables,
 };
 
 use crate::reconcile::{DesiredKernel, KernelStatus};
@@ -12,10 +11,10 @@ use crate::reconcile::{DesiredKernel, KernelStatus};
 /// Updates the tables where they differ from the desired state. Permits are revoked, but not granted.
 pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: &mut Problems) {
     let (firewall, enforcement) = (&mut fastpath.firewall, &desired.local.enforcement);
-    let permits = permits_table(&desired.local.links.bridge, enforcement, Grant::Nothing);
-    let revoked = firewall.converge(&permits);
-    let revoked = revoked.and_then(|_| firewall.guard(&permits, enforcement));
-    let mut errors = BTreeMap::from([(Component::Policies, Vec::<Error>::from_iter(revoked.err()))]);
+    let permits = permits_tables(&desired.local.links.bridge, enforcement, Grant::Nothing);
+    let revoke = |table| firewall.converge(table).and_then(|_| firewall.guard(table, enforcement)).err();
+    let revoked: Vec<Error> = permits.iter().filter_map(revoke).collect();
+    let mut errors = BTreeMap::from([(Component::Policies, revoked)]);
     let filter = desired.filter();
     let tables = desired.tables(&filter, firewall.conntrack_limits());
     if enforcement.has_tables()
@@ -59,16 +58,23 @@ pub(super) fn grant_permits(fastpath: &mut Fastpath, desired: &DesiredKernel, st
     if host.enforcement.permits().is_some() {
         // The rules see no packets between containers until the bridge has been set up for them.
         let of_bridge = problems.of(Component::Bridge).filter(|_| host.links.netfilter);
-        let problem = problems.of(Component::Policies).or(of_bridge).cloned();
+        let mut problem = problems.of(Component::Policies).or(of_bridge).cloned();
         let grant = if problem.is_none() { Grant::All } else { Grant::Unrestricted };
-        let permits = permits_table(&host.links.bridge, &host.enforcement, grant);
-        let granted = fastpath.firewall.converge(&permits);
-        let granted = granted
-            .and_then(|changes| fastpath.firewall.guard(&permits, &host.enforcement).map(|()| changes));
-        if let Ok(changes @ [_, ..]) = granted.as_deref() {
-            fastpath.answer_dropped_arp(changes, |address| desired.mac_of(address));
+        let [addresses, ports] = permits_tables(&host.links.bridge, &host.enforcement, grant).map(|table| {
+            let firewall = &mut fastpath.firewall;
+            let granted = firewall.converge(&table);
+            let guarded =
+                granted.and_then(|changes| firewall.guard(&table, &host.enforcement).map(|()| changes));
+            guarded.unwrap_or_else(|error| {
+                problem.get_or_insert_with(|| error.into());
+                Vec::new()
+            })
+        });
+        if !ports.is_empty() {
+            fastpath.answer_dropped_arp(&ports, |address| desired.mac_of(address));
         }
-        problems.set(Component::Policies, problem.or(granted.err().map(Problem::from)));
+        Fastpath::announce_gateway(&addresses, &host.rules);
+        problems.set(Component::Policies, problem);
     }
     status.policy_hash = host.policy_hash.filter(|_| problems.of(Component::Policies).is_none());
 }

@@ -1,0 +1,184 @@
+//! Redirects the DNS queries of restricted containers from Docker's resolver to the router's.
+//!
+//! For a container without `--dns`, Docker forwards queries from the host's network namespace, where no rule can tell
+//! them from the host's own. So the rules are in the container's namespace:
+//!
+//! ```text
+//! table ip weftdns {
+//!   chain output      { ip daddr 127.0.0.11 udp dport 53 dnat to 169.254.32.53 }     and TCP, before Docker's rules
+//!   chain postrouting { ip daddr 169.254.32.53 masquerade }
+//!   chain input       { ip daddr 127.0.0.11 drop }                                   the resolver's real ports
+//!   chain prerouting  { iifname != "lo" ip daddr 127.0.0.0/8 drop }                  `route_localnet` would admit it
+//! }
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::thread;
+
+use anyhow::{Context as _, Result, anyhow};
+use ipnet::Ipv4Net;
+use nix::ifaddrs::getifaddrs;
+use nix::sched::{CloneFlags, setns};
+use weft_api::DNS_ADDRESS;
+use weft_nftables::builder::{Hook, IpVersion, destination_port, drop, inside, is, is_protocol, rule};
+use weft_nftables::{Connection, CtKey, Expression, Family, Meta, Table, TableId};
+
+const WHAT: &str = "redirection of DNS queries";
+/// The address of Docker's resolver in every container.
+const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
+const DNS_PORT: u16 = 53;
+/// `IPPROTO_UDP` and `IPPROTO_TCP`.
+const PROTOCOLS: [u8; 2] = [17, 6];
+/// Just before the priorities of iptables for raw packets, DNAT and SNAT.
+const RAW: i32 = -301;
+const DNAT: i32 = -101;
+const SNAT: i32 = 99;
+
+/// Docker's resolver in a container that has no DNS server of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Resolver {
+    /// The id of the container's attachment, and its `netns`, which is new at each start.
+    pub(crate) id: String,
+    pub(crate) endpoint: String,
+    /// The container's Weft address.
+    pub(crate) address: Ipv4Addr,
+    /// The paths under which its network namespace may be found.
+    pub(crate) namespaces: [PathBuf; 2],
+    /// Whether it may have no external access.
+    pub(crate) is_internal: bool,
+}
+
+/// The network namespace of a container.
+struct Sandbox {
+    namespace: File,
+    /// The name of the container's Weft interface.
+    interface: String,
+}
+
+/// What has been written into the containers, by their endpoints.
+#[derive(Default)]
+pub(crate) struct Redirects {
+    /// Whether each container is redirected. One that is missing may have been, by an earlier run of the plugin.
+    written: BTreeMap<String, (Sandbox, bool)>,
+    /// The containers whose failure has been logged.
+    failed: BTreeSet<String>,
+}
+
+impl Redirects {
+    /// Redirects the internal containers and those with `restricted` ids, and no others. The next call retries a failure.
+    pub(crate) fn update(&mut self, resolvers: &[Resolver], restricted: &BTreeSet<String>) {
+        let is_listed = |endpoint: &String| resolvers.iter().any(|one| one.endpoint == *endpoint);
+        self.failed.retain(is_listed);
+        // A container that has left the network may keep running.
+        for (_, (sandbox, is_on)) in self.written.extract_if(.., |endpoint, _| !is_listed(endpoint)) {
+            if is_on && let Err(error) = sandbox.redirect(false) {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "cannot give a container Docker's resolver back"
+                );
+            }
+        }
+        for one in resolvers {
+            let on = one.is_internal || restricted.contains(&one.id);
+            if let Err(error) = self.set(one, on)
+                && on
+                && self.failed.insert(one.endpoint.clone())
+            {
+                tracing::warn!(
+                    id = one.id,
+                    error = format!("{error:#}"),
+                    "cannot redirect DNS queries; retrying"
+                );
+            }
+        }
+    }
+
+    fn set(&mut self, one: &Resolver, on: bool) -> Result<()> {
+        if self.written.get(&one.endpoint).is_some_and(|(_, is_on)| *is_on == on) {
+            return Ok(());
+        }
+        let [key, of_process] = &one.namespaces;
+        let sandbox = Sandbox::open(key, one.address).or_else(|_| Sandbox::open(of_process, one.address))?;
+        sandbox.redirect(on)?;
+        self.written.insert(one.endpoint.clone(), (sandbox, on));
+        Ok(())
+    }
+}
+
+impl Sandbox {
+    /// Opens a network namespace. Fails unless it has `address`, because a process ID can be reused.
+    fn open(path: &Path, address: Ipv4Addr) -> Result<Self> {
+        let namespace = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+        let interface = within(&namespace, || {
+            let found = getifaddrs()?.find(|one| {
+                one.address.is_some_and(|own| own.as_sockaddr_in().is_some_and(|own| own.ip() == address))
+            });
+            Ok(found.with_context(|| format!("the container does not have {address}"))?.interface_name)
+        })?;
+        Ok(Self { namespace, interface })
+    }
+
+    fn redirect(&self, on: bool) -> Result<()> {
+        within(&self.namespace, || {
+            // A redirected query has a loopback source until it is masqueraded.
+            let setting = format!("/proc/sys/net/ipv4/conf/{}/route_localnet", self.interface);
+            let mut connection =
+                Connection::open(TableId { family: Family::Ipv4, name: "weftdns".to_owned(), what: WHAT });
+            if on {
+                let table = table();
+                connection.converge(|found| Table::plan(Some((&table, "to the router")), found, WHAT))?;
+                return std::fs::write(&setting, "1").with_context(|| format!("cannot write {setting}"));
+            }
+            if connection.observe()?.1.table.is_some() {
+                let _ = std::fs::write(&setting, "0"); // The interface may be gone.
+                connection.remove()?;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Runs `work` on a thread in a network namespace.
+fn within<T: Send>(namespace: &File, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    thread::scope(|scope| {
+        let entered = || {
+            setns(namespace, CloneFlags::CLONE_NEWNET).context("cannot enter the container's namespace")?;
+            work()
+        };
+        let ended = thread::Builder::new().name("resolver".to_owned()).spawn_scoped(scope, entered)?;
+        ended.join().unwrap_or_else(|_| Err(anyhow!("the thread in the container's namespace panicked")))
+    })
+}
+
+fn table() -> Table {
+    let to = |address: Ipv4Addr| vec![IpVersion::V4.destination(), is(&address.octets())];
+    let redirect = |protocol| {
+        let port = vec![destination_port(), is(&DNS_PORT.to_be_bytes())];
+        let dnat = vec![
+            Expression::Value(DNS_ADDRESS.octets().into()),
+            Expression::Dnat { version: IpVersion::V4, with_port: false },
+        ];
+        rule("query", [to(RESOLVER), is_protocol(protocol), port, dnat].concat())
+    };
+    let masquerade = rule("query", [to(DNS_ADDRESS), vec![Expression::Masquerade]].concat());
+    let from_outside = vec![Expression::Meta(Meta::InterfaceIn), Expression::IsNot(b"lo\0".into())];
+    let to_loopback = inside(IpVersion::V4.destination(), LOOPBACK.into());
+    // A redirected query may have had the resolver's address as its source.
+    let reply =
+        [vec![Expression::Ct(CtKey::Direction), is(&[1])], from_outside.clone(), vec![Expression::Accept]];
+    let input = vec![rule("reply of the router", reply.concat()), drop("Docker's resolver", to(RESOLVER))];
+    let chains = [
+        ("output", Hook::Output.nat(DNAT, PROTOCOLS.map(redirect).into())),
+        ("postrouting", Hook::Postrouting.nat(SNAT, vec![masquerade])),
+        ("input", Hook::Input.filter(0, input)),
+        (
+            "prerouting",
+            Hook::Prerouting.filter(RAW, vec![drop("loopback", [from_outside, to_loopback].concat())]),
+        ),
+    ];
+    Table { chains: chains.map(|(name, chain)| (name.to_owned(), chain)).into(), ..Table::default() }
+}

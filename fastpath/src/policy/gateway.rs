@@ -1,0 +1,116 @@
+//! The `inet` table that closes Docker's gateway bridge to every address without a permit.
+//!
+//! Docker adds a container's port to that bridge without telling its network driver, so the router finds the port only
+//! afterwards. Rules of the `bridge` family cannot name a port's bridge on most kernels, and so could not tell that port
+//! from one of another Docker network. This table names the bridge, and is in place before the port exists.
+//!
+//! ```text
+//! table inet weftpermit-<bridge> {
+//!   set permits-4 { type ipv4_addr }                                    and the same for IPv6
+//!   chain prerouting  { iifname "docker_gwbridge" ip saddr != @permits-4 counter drop }
+//!   chain postrouting { oifname "docker_gwbridge" ip daddr != @permits-4 counter drop }
+//! }
+//! ```
+//!
+//! Anti-spoofing keeps a new port from using the address of a known one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use weft_nftables::builder::{Hook, IpVersion, accept};
+use weft_nftables::{Element, Expression, Family, Meta, Set, Table, TableChange, TableId};
+
+use super::secondary::GATEWAY_BRIDGE;
+use super::{Grant, icmp};
+use crate::drops::reason::NO_PERMIT;
+use crate::drops::{Blame, with_counters};
+use crate::names::{BridgeName, table_name};
+
+const WHAT: &str = "permits on Docker's gateway bridge";
+/// Before conntrack (-200), so that a closed container creates no entries.
+const PRIORITY: i32 = -290;
+const PERMITS: &str = "permits";
+
+pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
+    TableId { family: Family::Inet, name: table_name("permit", bridge), what: WHAT }
+}
+
+/// Returns the changes that reconcile the table. `wanted` has the addresses of each container by its host veth, and
+/// `isolated` the host veths of the containers that need rules.
+pub(super) fn plan(
+    wanted: Option<&BTreeMap<String, BTreeSet<IpAddr>>>,
+    isolated: &BTreeSet<String>,
+    grant: Grant,
+    found: Option<&Table>,
+) -> Vec<TableChange> {
+    let Some(wanted) = wanted else { return Table::plan(None, found, WHAT) };
+    // Without the table every address is open, so creating it opens none.
+    let is_open = |address: IpAddr| {
+        let has_it = |set: &Set| set.elements.contains(&Element::Address(address));
+        found.is_none_or(|table| table.sets.get(&IpVersion::of(address).name(PERMITS)).is_some_and(has_it))
+    };
+    let mut addresses = BTreeSet::new();
+    for (port, own) in wanted {
+        let may_add = grant == Grant::All || grant == Grant::Unrestricted && !isolated.contains(port);
+        addresses.extend(own.iter().copied().filter(|address| may_add || is_open(*address)));
+    }
+    let summary = format!("{} containers", wanted.len());
+    Table::plan_parts(Some((&table(&addresses), &summary)), found, WHAT)
+}
+
+/// Whether these changes to the table give a permit to one of the `addresses`.
+pub(crate) fn opens(changes: &[TableChange], addresses: &BTreeSet<IpAddr>) -> bool {
+    changes.iter().any(|change| match change {
+        TableChange::Add { elements, .. } => {
+            addresses.iter().any(|address| elements.contains(&Element::Address(*address)))
+        }
+        _ => false,
+    })
+}
+
+fn table(addresses: &BTreeSet<IpAddr>) -> Table {
+    let mut table = Table::default();
+    for ip in IpVersion::ALL {
+        let own = addresses.iter().copied().filter(|address| IpVersion::of(*address) == ip);
+        table.sets.insert(ip.name(PERMITS), Set::new(ip.key(), own.map(Element::Address).collect()));
+    }
+    let rules = |interface, blame: Blame, address: fn(IpVersion) -> Expression| {
+        let name = [GATEWAY_BRIDGE.as_bytes(), &[0]].concat();
+        let mut rules = vec![
+            accept("another interface", vec![Expression::Meta(interface), Expression::IsNot(name)]),
+            IpVersion::V6.restrict(accept("neighbour discovery", icmp::is_neighbour_discovery())),
+        ];
+        rules.extend(IpVersion::ALL.map(|ip| {
+            ip.restrict(blame.drop(NO_PERMIT, vec![address(ip), Expression::NotIn(ip.name(PERMITS))]))
+        }));
+        rules
+    };
+    let from = rules(Meta::InterfaceIn, Blame::Source, IpVersion::source);
+    let to = rules(Meta::InterfaceOut, Blame::Destination, IpVersion::destination);
+    table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, from));
+    table.chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, to));
+    with_counters(table)
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_nftables::TableState;
+
+    use super::*;
+
+    #[test]
+    fn an_address_opens_only_after_its_rules_are_in_effect() {
+        let mut kernel = TableState::default();
+        let mut write = |containers: &[u8], grant| {
+            let own = |last: &u8| (last.to_string(), [IpAddr::from([172, 18, 0, *last])].into());
+            let wanted = containers.iter().map(own).collect();
+            let changes = plan(Some(&wanted), &["5".to_owned()].into(), grant, kernel.table.as_ref());
+            changes.iter().for_each(|change| kernel.after(change));
+            kernel.table.as_ref().unwrap().sets["permits-4"].elements.len()
+        };
+        assert_eq!(write(&[2, 3], Grant::Nothing), 2, "the first policy interrupts no container");
+        assert_eq!(write(&[2, 4, 5], Grant::Nothing), 1);
+        assert_eq!(write(&[2, 4, 5], Grant::Unrestricted), 2);
+        assert_eq!(write(&[2, 4, 5], Grant::All), 3);
+    }
+}
