@@ -22,7 +22,7 @@ cni:
   debianBinDir: /usr/lib/cni
   confDir: /etc/cni/net.d
 
-# The nodes that run a router. To bootstrap IPAM in a new cluster, they must be a majority of its Linux nodes.
+# The nodes that run a router.
 nodeSelector:
   kubernetes.io/os: linux
 

@@ -47,14 +47,14 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weft}
 subjects:
   - {kind: ServiceAccount, name: weft, namespace: weft}
 ---
-# The first node chooses the pod range, and records it for the others in an immutable ConfigMap.
+# The first node chooses the cluster ID and the pod range, and records them for the others in immutable ConfigMaps.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: weft
   namespace: weft
 rules:
-  - {apiGroups: [""], resources: [configmaps], resourceNames: [weft-range], verbs: [get, create, patch]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [weft-cluster, weft-range], verbs: [get, create, patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -104,8 +104,9 @@ pub struct Config {
     pub discovery: bool,
     /// Whether the dial targets of the previous launch are kept in addition to those on the command line.
     pub resume: bool,
-    /// Whether to delay attaching Kubernetes pods until `weft-kube` has synced the network policies.
-    pub await_policies: bool,
+    /// Whether `weft-kube` manages this router. Pods then wait for their network policies, the router founds no cluster
+    /// by election, and `cluster_id` applies only if the state has none.
+    pub managed: bool,
     /// The site (data centre) of this peer.
     pub site: Nickname,
     /// Whether this peer is a gateway, which connects to other sites.

@@ -153,6 +153,7 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
     ipvs) ipvs_checks ;;
     helm) chart_checks ;;
     overlap) range_checks ;;
+    membership) three_nodes && membership_checks ;;
     neighbours) three_nodes && neighbour_checks ;;
     flannel) holds "pods move from Flannel as the guide says" move flannel migrate-from-flannel.md "Migrate a running cluster" ;;
     weave) holds "pods move from Weave as the guide says" move weave migrate-from-weave.md "Migrate Kubernetes" ;;

@@ -50,7 +50,7 @@ fn the_api_server_is_asked_only_for_what_nodes_policies_and_services_need() -> R
     ]);
     ensure!(find(&documents, "ClusterRole")?["rules"] == rules);
     let rules = json!([
-        {"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["weft-range"], "verbs": ["get", "create", "patch"]},
+        {"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["weft-cluster", "weft-range"], "verbs": ["get", "create", "patch"]},
     ]);
     ensure!(find(&documents, "Role")?["rules"] == rules);
     let (pod, containers) = pod("weft.yaml")?;

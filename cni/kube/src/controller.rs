@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use weft_api::{IpamState, Status};
 
-use crate::node::{Node, Nodes, Settings};
+use crate::cluster::Affiliation;
+use crate::node::{Network, Node, Nodes, Settings};
 
 /// Resync interval while the router matches the Node objects. A node change triggers a reconcile pass sooner.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,13 +30,15 @@ pub enum Action {
     RestartRouter,
     /// Replace the addresses that the router dials.
     SetTargets(Vec<String>),
-    /// Annotate our Node object with the peer name and, if `available`, set `NetworkUnavailable=False`.
+    /// Annotate our Node object with the peer name and, unless `network` is unknown, set its condition.
     PatchNode {
         /// The name of the peer.
         peer: String,
-        /// Whether the router can attach pods.
-        available: bool,
+        /// The state of the router.
+        network: Network,
     },
+    /// Ask the router to give the node a bridge address, which it lacks after a reset.
+    PrepareForPods,
     /// Ask the router to remove the named peers. It removes only those that a majority of routers cannot reach.
     RemoveLost(BTreeSet<String>),
     /// Remove the named peer without a majority.
@@ -95,15 +98,28 @@ impl Controller {
             Action::RestartRouter => self.restarted_for = None,
             Action::SetTargets(_) => self.sent_targets = None,
             // The next pass sees the same difference.
-            Action::PatchNode { .. } | Action::RemoveLost(_) | Action::RemoveByForce(_) => {}
+            Action::PatchNode { .. }
+            | Action::PrepareForPods
+            | Action::RemoveLost(_)
+            | Action::RemoveByForce(_) => {}
         }
     }
 
     /// Compares the cluster's nodes with the router's status, and returns the actions to apply in order.
-    pub fn decide(&mut self, nodes: &Nodes, status: &Status, now: Instant) -> Vec<Action> {
+    pub fn decide(
+        &mut self,
+        nodes: &Nodes,
+        status: &Status,
+        affiliation: Affiliation,
+        now: Instant,
+    ) -> Vec<Action> {
+        if affiliation == Affiliation::Other {
+            self.busy = true;
+            return Vec::from_iter(nodes.get(&self.name).and_then(|here| patch(here, status, affiliation)));
+        }
         let mut actions = Vec::new();
         let gone = self.update_members(nodes, status, &mut actions);
-        self.busy = !gone.is_empty() || !status.ready;
+        self.busy = !gone.is_empty() || !status.ready || affiliation == Affiliation::Unknown;
         // If our own Node object is gone, this node has left the cluster and must not make changes to the cluster.
         let Some(here) = nodes.get(&self.name) else { return actions };
         let file = self.settings.file(&self.name, here, nodes);
@@ -125,12 +141,14 @@ impl Controller {
             actions.push(Action::SetTargets(sent_targets.1.clone()));
             self.sent_targets = Some(sent_targets);
         }
-        // A split router still allocates. One node with the state of another cluster must not keep new nodes tainted.
-        let available = status.ready || status.ipam.state == IpamState::Split;
-        if here.peer.as_ref() != Some(&status.peer.name) || available && !here.available {
+        if let Some(patch) = patch(here, status, affiliation) {
             self.busy = true;
-            actions.push(Action::PatchNode { peer: status.peer.name.clone(), available });
-        } else {
+            actions.push(patch);
+        } else if affiliation == Affiliation::Ours {
+            if status.ipam.state == IpamState::Ready && status.exposed.is_empty() {
+                self.busy = true;
+                actions.push(Action::PrepareForPods);
+            }
             actions.extend(self.remove_gone(gone, nodes, status, now));
         }
         actions
@@ -192,6 +210,25 @@ impl Controller {
         }
         Some(Action::RemoveLost(gone))
     }
+}
+
+/// Returns the change that makes our Node object describe the router.
+///
+/// A member stays one while its router is not ready, and also if it has lost its state while pods run. Otherwise another
+/// node could found a ring that hands out the addresses of those pods.
+fn patch(here: &Node, status: &Status, affiliation: Affiliation) -> Option<Action> {
+    let is_same_peer = here.peer.as_ref() == Some(&status.peer.name);
+    let network = match (affiliation, here.network) {
+        (Affiliation::Other, _) => Network::OtherCluster,
+        (Affiliation::Ours, _) if status.ready => Network::Available,
+        (_, Network::Available) if is_same_peer || !status.attachments.is_empty() => Network::Available,
+        // A router that the Node object names could pass its old cluster ID on to a new cluster.
+        (Affiliation::Unknown, Network::Unknown) => return None,
+        (_, Network::Unknown) => Network::Unknown,
+        (_, _) => Network::Joining,
+    };
+    let peer = status.peer.name.clone();
+    (!is_same_peer || network != here.network).then_some(Action::PatchNode { peer, network })
 }
 
 #[cfg(test)]

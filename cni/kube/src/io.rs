@@ -1,6 +1,7 @@
 //! Access to the operating system: the API server, the router's socket and the state files.
 
 pub(crate) mod api_server;
+pub(crate) mod cluster;
 pub(crate) mod error_log;
 pub(crate) mod files;
 pub(crate) mod policies;

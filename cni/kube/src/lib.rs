@@ -1,6 +1,6 @@
 //! The sans-IO logic of `weft-kube`, the sidecar that configures a router from the Kubernetes API.
 //!
-//! It derives the router's peers, address range, virtual IPs and egress from nodes, pods and services. `main.rs`
+//! It derives the router's cluster, peers, address range, virtual IPs and egress from nodes, pods and services. `main.rs`
 //! watches the API server and applies the results.
 //!
 //! # Example
@@ -16,6 +16,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+pub mod cluster;
 pub mod confirmation;
 pub mod controller;
 pub mod egress;

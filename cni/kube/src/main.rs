@@ -5,6 +5,8 @@
 //!                              ▲     └──► our Node object: the router's peer name; NetworkUnavailable=False
 //!        the router's status ──┘
 //!
+//!  ConfigMap weft-cluster, Node objects ──► router: the cluster to join, and whether to found its ring
+//!
 //!  NetworkPolicy, Pod, Namespace objects ──watch──► router: network policies, fixed and egress addresses
 //!
 //!  Service, EndpointSlice objects ──watch──► service status: a VIP from the pool ──► router: serve the VIP
@@ -26,14 +28,17 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing_subscriber::{filter::Targets, fmt, prelude::*};
 use weft_api::Request;
+use weft_kube::cluster::{Affiliation, Rules, Step};
 use weft_kube::controller::{Action, Controller};
 use weft_kube::node::{Nodes, Settings};
 use weft_kube::services::{Assigner, Pool};
 
 use io::api_server::ApiServer;
+use io::cluster::{self, ClusterController};
 use io::error_log::ErrorLog;
 use io::files::{self, Files};
 use io::range::RangeController;
@@ -74,6 +79,9 @@ struct Args {
     /// The pod range (CIDR) [default: a free range, chosen when the cluster is new]
     #[arg(long, env = "WEFT_RANGE")]
     range: Option<String>,
+    /// The ID of the Weft cluster that the peers outside belong to [default: a random ID, or the one of those peers]
+    #[arg(long, env = "WEFT_CLUSTER_ID", value_parser = cluster::parse_id)]
+    cluster_id: Option<String>,
     /// Unused LAN addresses for LoadBalancer services: comma-separated FIRST-LAST ranges, CIDRs or single addresses
     #[arg(long, env = "WEFT_SERVICE_POOL", default_value = "")]
     #[expect(clippy::doc_markdown, reason = "this is the text of --help")]
@@ -149,20 +157,37 @@ async fn run(args: Args) -> Result<()> {
                 configured: args.range,
                 bridge: args.bridge,
             };
+            let rules =
+                Rules { node: node.clone(), configured: args.cluster_id, peers: settings.others.clone() };
+            let mut cluster = ClusterController::new(api.clone(), files.clone(), rules);
             if files.settings()?.is_empty() {
-                prepare(&node, &settings, &range, &files).await?;
+                prepare(&node, &settings, &range, &mut cluster).await?;
             }
-            let controller = Controller::new(node.clone(), settings, files.settings()?, files.members()?);
+            let is_ours = watch::Sender::new(false);
+            let controller =
+                Controller::new(node.clone(), settings.clone(), files.settings()?, files.members()?);
             let router = Router::new(args.socket);
-            let policies = io::policies::serve(api.client(), node.clone(), router.clone());
-            let range = range.serve(router.clone());
+            let policies =
+                io::policies::serve(api.client(), node.clone(), router.clone(), is_ours.subscribe());
+            let range_checks = range.clone().serve(router.clone(), is_ours.subscribe());
             let assigner = Assigner { pool: args.service_pool, needs_class: args.service_class_only };
             let services = io::services::serve(api.client(), node.clone(), assigner, router.clone());
-            let shell = Shell { node, api, router, files, controller, error_log: ErrorLog::default() };
+            let shell = Shell {
+                node,
+                api,
+                router,
+                files,
+                settings,
+                controller,
+                cluster,
+                range,
+                is_ours,
+                error_log: ErrorLog::default(),
+            };
             tokio::select! {
                 done = shell.serve() => done,
                 never = policies => match never {},
-                never = range => match never {},
+                never = range_checks => match never {},
                 never = services => match never {},
             }
         }
@@ -183,26 +208,37 @@ async fn launch(files: &Files, range: Option<String>) -> Result<()> {
     }
     let weft = std::env::current_exe()?.with_file_name("weft");
     let mut command = std::process::Command::new(&weft);
-    command.args(["launch", "--await-policies", "--config"]).arg(files.settings_path());
+    command.args(["launch", "--managed", "--config"]).arg(files.settings_path());
     let range = range.map_or_else(|| files.range(), Ok)?;
+    // Without IPAM there is no ring to found, and no address that two clusters could both allocate.
+    let id = files.cluster_id()?;
+    if !id.is_empty() && range != "none" {
+        command.env("WEFT_CLUSTER_ID", id);
+    }
     if !range.is_empty() {
         command.env("WEFT_RANGE", range);
     }
     Err(command.exec()).with_context(|| format!("cannot start {}", weft.display()))
 }
 
-/// Saves the settings for the router's first start, so that it joins its peers instead of founding its own cluster.
-async fn prepare(name: &str, settings: &Settings, range: &RangeController, files: &Files) -> Result<()> {
-    let attempt = async |connect_timeout| -> Result<String> {
+/// Saves the settings for the router's first start.
+async fn prepare(
+    name: &str,
+    settings: &Settings,
+    range: &RangeController,
+    cluster: &mut ClusterController,
+) -> Result<()> {
+    let mut attempt = async |connect_timeout| -> Result<String> {
         let nodes = ApiServer::new(connect_timeout).await?.list().await?;
         let here = nodes.get(name).with_context(|| format!("node {name} not found in the cluster"))?;
         range.prepare(name, &nodes).await?;
+        cluster.prepare(&nodes).await?;
         Ok(settings.file(name, here, &nodes))
     };
     let (mut error_log, mut failures) = (ErrorLog::default(), 0);
     loop {
         match attempt(if failures < QUICK_ATTEMPTS { RETRY } else { CONNECT_TIMEOUT }).await {
-            Ok(file) => return files.save_settings(&file),
+            Ok(file) => return range.files.save_settings(&file),
             Err(error) => error_log.log(format!("the router cannot start yet: {error:#}")),
         }
         failures += 1;
@@ -216,7 +252,12 @@ struct Shell {
     api: ApiServer,
     router: Router,
     files: Files,
+    settings: Settings,
     controller: Controller,
+    cluster: ClusterController,
+    range: RangeController,
+    /// Whether the router is known to be in the cluster of the nodes.
+    is_ours: watch::Sender<bool>,
     error_log: ErrorLog,
 }
 
@@ -248,14 +289,34 @@ impl Shell {
 
     async fn reconcile(&mut self, nodes: &Nodes) -> Result<()> {
         let status = self.router.status().await?;
-        for action in self.controller.decide(nodes, &status, Instant::now().into_std()) {
+        let (affiliation, step) = self.cluster.check(nodes, &status).await;
+        let is_ours = affiliation == Affiliation::Ours;
+        self.is_ours.send_if_modified(|before| std::mem::replace(before, is_ours) != is_ours);
+        for action in self.controller.decide(nodes, &status, affiliation, Instant::now().into_std()) {
             if let Err(error) = self.apply(action.clone()).await {
                 self.controller.failed(&action);
                 return Err(error);
             }
         }
+        match step {
+            Some(step) => {
+                if step == Step::Reset {
+                    self.replace_settings(nodes).await?;
+                }
+                self.cluster.apply(step, &self.router, &status).await?;
+            }
+            None if affiliation == Affiliation::Other => self.cluster.report(&self.router, &status).await?,
+            None => {}
+        }
         self.error_log.clear();
         Ok(())
+    }
+
+    /// Replaces the range and the peers that another cluster has left for the router's next start.
+    async fn replace_settings(&self, nodes: &Nodes) -> Result<()> {
+        let here = nodes.get(&self.node).context("this node has left the cluster")?;
+        self.range.prepare(&self.node, nodes).await?;
+        self.files.save_settings(&self.settings.file(&self.node, here, nodes))
     }
 
     async fn apply(&self, action: Action) -> Result<()> {
@@ -270,7 +331,11 @@ impl Shell {
                 tracing::info!(targets = targets.join(" "), "updating the router's targets");
                 self.router.call(Request::PeerAdd { peers: targets, replace: true }).await?;
             }
-            Action::PatchNode { peer, available } => self.api.mark_node(&self.node, &peer, available).await?,
+            Action::PatchNode { peer, network } => self.api.mark_node(&self.node, &peer, network).await?,
+            Action::PrepareForPods => {
+                // This fails until a peer has granted addresses, and the next pass repeats it.
+                let _ = self.router.call(Request::CniInstalled).await;
+            }
             Action::RemoveByForce(name) => {
                 self.router.call(Request::PeerRemove { name: name.clone(), force: true }).await?;
                 tracing::info!(

@@ -25,11 +25,30 @@ pub struct Node {
     pub site: Option<String>,
     /// Whether the node is a gateway to other sites.
     pub gateway: bool,
-    /// Whether the node has the condition `NetworkUnavailable=False`.
-    pub available: bool,
+    /// What the node's condition `NetworkUnavailable` says.
+    pub network: Network,
+}
+
+/// The condition `NetworkUnavailable` of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum Network {
+    /// Weft has not set it.
+    #[default]
+    Unknown,
+    /// The router has joined the cluster.
+    Available,
+    /// The node has a new router, which has not joined yet.
+    Joining,
+    /// The router has the state of another cluster.
+    OtherCluster,
 }
 
 impl Node {
+    /// The name of the node's peer, if that has joined the cluster.
+    pub fn member(&self) -> Option<&str> {
+        self.peer.as_deref().filter(|_| self.network == Network::Available)
+    }
+
     /// Creates a node with the site and gateway role from its labels.
     pub fn labelled<'a>(label: impl Fn(&str) -> Option<&'a str>) -> Self {
         Self {
@@ -78,8 +97,7 @@ impl Settings {
         nodes.filter_map(|(_, node)| target(node)).chain(others.cloned()).collect()
     }
 
-    /// Renders the node-specific config file for `weft launch`. A new router must know its peers from the start: on its
-    /// own, it would claim the whole address range.
+    /// Renders the node-specific config file for `weft launch`.
     pub fn file(&self, name: &str, here: &Node, nodes: &Nodes) -> String {
         // Strings and arrays have the same syntax in JSON and TOML.
         let (site, peers) = (json!(self.site(here)), json!(self.targets(name, here, nodes)));

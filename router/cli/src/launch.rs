@@ -143,7 +143,7 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         dns: !launch.no_dns,
         discovery: !launch.no_discovery,
         resume: launch.resume,
-        await_policies: launch.await_policies,
+        managed: launch.managed,
         site: launch.site,
         gateway: launch.gateway,
         bridge: router.bridge,

@@ -28,7 +28,8 @@ pub(super) async fn restore(
     }
     let mut state = next_state(config, loaded)?;
     let identity = identity(config, store)?;
-    if loaded.bytes.is_none() && (store.was_used() || resources.has_leftovers) {
+    let only_joins = config.managed && config.range.is_some();
+    if loaded.bytes.is_none() && (only_joins || store.was_used() || resources.has_leftovers) {
         state.cluster_entries = EntryBatch::lost();
     }
     let mut node_config = node_config(config, identity.clone(), &state, kernel)?;
@@ -41,7 +42,7 @@ pub(super) async fn restore(
     node_config.datapaths.sleeve = config.sleeve.then_some(resources.listen.port());
     node_config.mesh.directory = store.directory();
     node_config.policies =
-        PolicyStart { awaits_kubernetes: config.await_policies, stamp: resources.fastpath.firewall.stamp() };
+        PolicyStart { awaits_kubernetes: config.managed, stamp: resources.fastpath.firewall.stamp() };
     let mut node = Node::new(node_config, state, clock::now());
     node.set_clock(clock::unix_time(), clock::now());
     node.adopt_kernel(&found, clock::now());

@@ -26,8 +26,10 @@ use crate::store::io::{self as store, Loaded, Store};
 pub(super) fn next_state(config: &Config, loaded: &Loaded) -> Result<State, ConfigError> {
     let dir = config.state_dir.display();
     let mut state = loaded.state(&config.state_dir).map_err(|error| ConfigError(error.to_string()))?;
+    // A managed router keeps serving the pods of its old cluster, and `weft-kube` resets it once they are gone.
     if let Some((given, saved)) = config.cluster_id.zip(state.launch.cluster_id)
         && given != saved
+        && !config.managed
     {
         return Err(ConfigError(format!(
             "the state in {dir} belongs to the cluster {saved}, not to {given}: set `cluster-id` to {saved}"

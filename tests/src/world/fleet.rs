@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use weft_api::Request;
 use weft_gossip::PeerName;
+use weft_kube::cluster::Affiliation;
 use weft_kube::controller::{Action, Controller};
 use weft_kube::node::{Node, Nodes, Settings};
 use weft_router::config::Ports;
@@ -113,7 +114,7 @@ impl Cluster {
             let Some(status) = machine.router.as_ref().map(|router| router.node.status(time)) else {
                 continue;
             };
-            for action in controller.decide(nodes, &status, time) {
+            for action in controller.decide(nodes, &status, Affiliation::Ours, time) {
                 match action {
                     Action::SetTargets(peers) => {
                         world.run_operation(Operation::SendRequest(
@@ -131,13 +132,14 @@ impl Cluster {
                             Request::PeerRemove { name, force: true },
                         ));
                     }
-                    Action::PatchNode { peer, available } => {
+                    Action::PatchNode { peer, network } => {
                         if let Some(node) = nodes.get_mut(&node_name(*host)) {
-                            (node.peer, node.available) = (Some(peer), available);
+                            node.peer = Some(peer);
+                            node.network = network;
                         }
                     }
                     Action::RestartRouter => world.check(Err(format!("host{host} is restarted"))),
-                    Action::SaveSettings(_) | Action::SaveMembers(_) => {}
+                    Action::SaveSettings(_) | Action::SaveMembers(_) | Action::PrepareForPods => {}
                 }
             }
         }

@@ -18,6 +18,7 @@ struct Scene {
     controller: Controller,
     nodes: Nodes,
     status: Status,
+    affiliation: Affiliation,
     now: Instant,
 }
 
@@ -30,11 +31,17 @@ impl Scene {
         let settings = Settings { port: 6783, site: "default".to_owned(), others: Vec::new() };
         let status = serde_json::from_value(json!({
             "version": "test", "ready": true, "encryption": true, "targets": [], "connections": [], "attachments": [],
-            "peer": {"name": peer(me), "nickname": me, "incarnation": 1, "site": "default"}, "peers": [],
+            "peer": {"name": peer(me), "nickname": me, "incarnation": 1, "site": "default"}, "peers": [], "exposed": ["10.32.0.1/12"],
             "ipam": {"state": "ready", "reason": null, "range": null, "owned": 0, "used": 0, "owners": []},
         }));
         let controller = Controller::new(me.to_owned(), settings, String::new(), BTreeSet::new());
-        let mut scene = Self { controller, nodes: Nodes::new(), status: status.unwrap(), now };
+        let mut scene = Self {
+            controller,
+            nodes: Nodes::new(),
+            status: status.unwrap(),
+            affiliation: Affiliation::Ours,
+            now,
+        };
         names.iter().for_each(|name| scene.join(name));
         scene.decide();
         assert_eq!(scene.decide(), []);
@@ -45,7 +52,12 @@ impl Scene {
     fn join(&mut self, name: &str) {
         let last = u8::try_from(self.nodes.len() + 1).unwrap();
         let internal = Some(IpAddr::from([10, 0, 0, last]));
-        let node = Node { internal, peer: Some(peer(name)), available: true, ..Node::labelled(|_| None) };
+        let node = Node {
+            internal,
+            peer: Some(peer(name)),
+            network: Network::Available,
+            ..Node::labelled(|_| None)
+        };
         self.nodes.insert(name.to_owned(), node);
         if peer(name) != self.status.peer.name {
             self.know(&peer(name), true);
@@ -66,7 +78,7 @@ impl Scene {
     }
 
     fn decide(&mut self) -> Vec<Action> {
-        self.controller.decide(&self.nodes, &self.status, self.now)
+        self.controller.decide(&self.nodes, &self.status, self.affiliation, self.now)
     }
 
     /// Advances time until a removal is requested, and returns its peers.
@@ -121,13 +133,38 @@ fn what_could_not_be_saved_is_saved_later() {
 fn the_node_gets_the_peer_name_and_becomes_available_once_the_router_is_ready() {
     let mut scene = Scene::new(&["a", "b"]);
     scene.nodes.insert("a".to_owned(), Node::labelled(|_| None)); // recreated under the same name
-    let mark_node = |available| Action::PatchNode { peer: peer("a"), available };
+    let mark_node = |network| Action::PatchNode { peer: peer("a"), network };
     scene.status.ready = false;
-    assert_eq!(scene.decide().last(), Some(&mark_node(false)));
+    scene.affiliation = Affiliation::Unknown;
+    assert!(!scene.decide().contains(&mark_node(Network::Unknown)));
+    scene.affiliation = Affiliation::Ours;
+    assert_eq!(scene.decide().last(), Some(&mark_node(Network::Unknown)));
     scene.nodes.get_mut("a").unwrap().peer = Some(peer("a"));
-    assert!(!scene.decide().contains(&mark_node(false)));
+    assert!(!scene.decide().contains(&mark_node(Network::Unknown)));
     scene.status.ready = true;
-    assert_eq!(scene.decide(), [mark_node(true)]);
+    assert_eq!(scene.decide(), [mark_node(Network::Available)]);
+}
+
+#[test]
+fn a_node_is_unavailable_with_a_new_router_or_one_of_another_cluster() {
+    let mut scene = Scene::new(&["a", "b"]);
+    let mark_node = |network| Action::PatchNode { peer: "new".to_owned(), network };
+    scene.status.ready = false;
+    assert_eq!(scene.decide(), [], "the same router is still a member");
+    scene.status.peer.name = "new".to_owned();
+    assert_eq!(scene.decide(), [mark_node(Network::Joining)]);
+    scene.status.ready = true;
+    scene.affiliation = Affiliation::Unknown;
+    assert_eq!(scene.decide(), [mark_node(Network::Joining)]);
+    scene.affiliation = Affiliation::Other;
+    assert_eq!(scene.decide(), [mark_node(Network::OtherCluster)]);
+}
+
+#[test]
+fn a_router_that_was_reset_gets_a_bridge_address_again() {
+    let mut scene = Scene::new(&["a", "b"]);
+    scene.status.exposed.clear();
+    assert_eq!(scene.decide(), [Action::PrepareForPods]);
 }
 
 #[test]

@@ -10,12 +10,28 @@ use kube::{Api, Client, Config, ResourceExt as _};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
-use weft_kube::node::{Node, Nodes, PEER_ANNOTATION};
+use weft_kube::node::{Network, Node, Nodes, PEER_ANNOTATION};
 
 use super::watch_cache::WatchCache;
 
 /// The node condition that network plugins clear. Some clouds set it on new nodes, which blocks scheduling there.
 const CONDITION: &str = "NetworkUnavailable";
+/// The states of that condition, each with its status, reason and message.
+const STATES: [(Network, &str, &str, &str); 3] = [
+    (Network::Available, "False", "WeftIsReady", "the router of this node is ready"),
+    (
+        Network::Joining,
+        "True",
+        "WeftIsJoining",
+        "the router of this node has not joined the cluster: see `weft status`",
+    ),
+    (
+        Network::OtherCluster,
+        "True",
+        "WeftIsInAnotherCluster",
+        "the router of this node belongs to another Weft cluster, and joins once the node has no pods",
+    ),
+];
 /// Timeout for a list or patch request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -42,6 +58,16 @@ struct Condition {
     #[serde(rename = "type")]
     kind: String,
     status: String,
+    reason: Option<String>,
+}
+
+impl Condition {
+    /// The state that Weft has written; `None` for another condition, or one that another network plugin has set.
+    fn network(&self) -> Option<Network> {
+        let is_same = |status, reason| self.status == status && self.reason.as_deref() == Some(reason);
+        let state = STATES.iter().find(|(_, status, reason, _)| is_same(*status, *reason));
+        state.filter(|_| self.kind == CONDITION).map(|(network, ..)| *network)
+    }
 }
 
 /// Extracts the fields that the controller uses.
@@ -61,7 +87,7 @@ fn node(object: &NodeObject) -> Node {
         internal: address("InternalIP"),
         external: address("ExternalIP"),
         peer: object.annotations().get(PEER_ANNOTATION).cloned(),
-        available: status.conditions.iter().any(|known| known.kind == CONDITION && known.status == "False"),
+        network: status.conditions.iter().find_map(Condition::network).unwrap_or_default(),
         ..Node::labelled(|name| object.labels().get(name).map(String::as_str))
     }
 }
@@ -112,14 +138,16 @@ impl ApiServer {
         Ok(list.items.iter().map(|object| (object.name_any(), node(object))).collect())
     }
 
-    /// Annotates a node with its peer name and, if `available`, sets `NetworkUnavailable=False`.
-    pub(crate) async fn mark_node(&self, name: &str, peer: &str, available: bool) -> Result<()> {
+    /// Annotates a node with its peer name and, unless `network` is unknown, sets its condition.
+    pub(crate) async fn mark_node(&self, name: &str, peer: &str, network: Network) -> Result<()> {
         let now = Timestamp::now().to_string();
-        let condition = json!({
-            "type": CONDITION, "status": "False", "reason": "WeftIsReady", "message": "the router of this node is ready",
-            "lastHeartbeatTime": now, "lastTransitionTime": now,
-        });
-        let conditions: Vec<_> = available.then_some(condition).into_iter().collect();
+        let state = STATES.iter().find(|(state, ..)| *state == network);
+        let conditions = Vec::from_iter(state.map(|(_, status, reason, message)| {
+            json!({
+                "type": CONDITION, "status": status, "reason": reason, "message": message,
+                "lastHeartbeatTime": now, "lastTransitionTime": now,
+            })
+        }));
         let annotations = BTreeMap::from([(PEER_ANNOTATION, peer)]);
         self.patch(
             name,

@@ -1,4 +1,5 @@
-//! The state files that survive a restart: the router's config, its range, and this cluster's peers (one per line).
+//! The state files that survive a restart: the router's config, range and cluster ID, and this cluster's peers (one per
+//! line).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,6 +11,7 @@ use anyhow::{Context as _, Result};
 
 const SETTINGS: &str = "weft.toml";
 const RANGE: &str = "range";
+const CLUSTER_ID: &str = "cluster-id";
 const MEMBERS: &str = "members";
 /// Polling interval while waiting for the first config file.
 const INTERVAL: Duration = Duration::from_millis(50);
@@ -52,6 +54,15 @@ impl Files {
 
     pub(crate) fn save_range(&self, range: &str) -> Result<()> {
         self.write(RANGE, range)
+    }
+
+    /// The recorded cluster ID; empty if none was saved.
+    pub(crate) fn cluster_id(&self) -> Result<String> {
+        read(&self.0.join(CLUSTER_ID))
+    }
+
+    pub(crate) fn save_cluster_id(&self, id: &str) -> Result<()> {
+        self.write(CLUSTER_ID, id)
     }
 
     /// The peers that run or ran on nodes of this cluster.

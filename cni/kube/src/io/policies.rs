@@ -15,6 +15,7 @@ use kube::runtime::watcher;
 use kube::{Api, Client, Resource, ResourceExt as _};
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use weft_api::{FixedAddress, PodAddresses, Request};
@@ -61,8 +62,13 @@ struct Caches {
     cluster_policies: WatchCache<PolicyObject, Object>,
 }
 
-/// Keeps the local router's policies up to date. Never returns.
-pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infallible {
+/// Keeps the local router's policies up to date. No pod may start unless the router `is_ours`. Never returns.
+pub(crate) async fn serve(
+    client: Client,
+    node: String,
+    router: Router,
+    mut is_ours: watch::Receiver<bool>,
+) -> Infallible {
     let mut known = Caches::watch(&client, node);
     let mut confirmations = Confirmations::default();
     let mut reads = JoinSet::<(String, Result<Snapshot>)>::new();
@@ -73,6 +79,10 @@ pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infal
                 Ok(()) => pusher.push_within(DEBOUNCE),
                 Err(error) => pusher.error_log.log(format!("network policies: watch failed: {error:#}")),
             },
+            Ok(()) = is_ours.changed() => {
+                pusher.last_push = None; // the router may have been reset
+                pusher.push_within(DEBOUNCE);
+            }
             Some(Ok((namespace, read))) = reads.join_next() => {
                 let read = read.map_err(|error| pusher.error_log.log(format!("cannot read network policies, so new pods cannot start yet: {error:#}")));
                 let confirmed = confirmations.handle_read(&namespace, read.ok().as_ref(), &known.snapshot(&namespace));
@@ -80,7 +90,8 @@ pub(crate) async fn serve(client: Client, node: String, router: Router) -> Infal
             }
             begin = pusher.wait() => {
                 let Some(policies) = known.policies() else { continue };
-                for namespace in confirmations.handle_pods(&known.local_pods()) {
+                let pods = if *is_ours.borrow() { known.local_pods() } else { Vec::new() };
+                for namespace in confirmations.handle_pods(&pods) {
                     let client = client.clone();
                     reads.spawn(async move { (namespace.clone(), read_snapshot(client, &namespace).await) });
                 }

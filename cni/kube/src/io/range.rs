@@ -15,6 +15,7 @@ use kube::{Api, Client, Config};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use weft_api::Request;
 use weft_kube::node::Nodes;
@@ -42,6 +43,7 @@ struct ServiceRanges {
 }
 
 /// Chooses and monitors the range of this node's router.
+#[derive(Clone)]
 pub(crate) struct RangeController {
     pub(crate) client: Client,
     pub(crate) files: Files,
@@ -54,7 +56,7 @@ pub(crate) struct RangeController {
 impl RangeController {
     /// Saves the range for the router's first start on the node `name`. The caller retries on error.
     pub(crate) async fn prepare(&self, name: &str, nodes: &Nodes) -> Result<()> {
-        let is_new = nodes.iter().all(|(other, node)| other == name || node.peer.is_none());
+        let is_new = nodes.iter().all(|(other, node)| other == name || node.member().is_none());
         if let Some(configured) = &self.configured {
             // A node that joins a running cluster must use the cluster's range, even if that range has a conflict.
             if is_new
@@ -77,10 +79,12 @@ impl RangeController {
         self.files.save_range(&range)
     }
 
-    /// Checks the range in use periodically. Never returns.
-    pub(crate) async fn serve(self, router: Router) -> Infallible {
+    /// Checks the range in use periodically, while the router is in our cluster. Never returns.
+    pub(crate) async fn serve(self, router: Router, mut is_ours: watch::Receiver<bool>) -> Infallible {
         let mut error_log = ErrorLog::default();
         loop {
+            // The sender outlives this task.
+            let _ = is_ours.wait_for(|is_ours| *is_ours).await;
             let checked = self.check(&router).await;
             match &checked {
                 Ok(()) => error_log.clear(),

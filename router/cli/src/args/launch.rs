@@ -133,9 +133,9 @@ pub(crate) struct Launch {
     /// Also dial the targets saved by the previous run
     #[arg(long, env = "WEFT_RESUME", value_parser = switch)]
     pub resume: bool,
-    /// Delay attaching pods until weft-kube has synced their policies; set by `weft-kube launch`
-    #[arg(long, env = "WEFT_AWAIT_POLICIES", value_parser = switch, hide = true)]
-    pub await_policies: bool,
+    /// Leave the choice of the cluster and the admission of pods to weft-kube; set by `weft-kube launch`
+    #[arg(long, env = "WEFT_MANAGED", value_parser = switch, hide = true)]
+    pub managed: bool,
     /// Site (data centre) of this router
     #[arg(long, value_name = "NAME", env = "WEFT_SITE", default_value = "default")]
     pub site: Nickname,

@@ -162,7 +162,7 @@ impl Network {
                 "run `weft uninstall`, and then `weft join` with a token of the other cluster"
             }
             Installation::DaemonSet { .. } => {
-                "run `weft reset --force` in the Weft pod, and recreate the node's pods"
+                "delete the node's pods, so that its router joins the cluster in the ConfigMap weft-cluster"
             }
             Installation::Manual { .. } => {
                 "run `weft reset`, and launch the router with a peer of the other cluster"
@@ -172,8 +172,8 @@ impl Network {
         let error =
             |code, remedy: Remedy| Problem::error(code, names.join(", "), text, remedy).about(&foreign);
         let mut problem = match (members.is_empty(), are_several) {
-            // The config of a service names its cluster, so a reset would not move it.
-            (true, true) if host.installation == Installation::Service => {
+            // The config of a service or a DaemonSet names its cluster, so a reset is not what moves it.
+            (true, true) if !matches!(host.installation, Installation::Manual { .. }) => {
                 error(Code::StrayHost, format!("{condition}, {move_host}").into())
             }
             (true, true) => error(Code::StrayHost, self.start_afresh(condition)),

@@ -1,0 +1,172 @@
+//! Decides which Weft cluster the router belongs to. The API server answers that, so routers hold no election.
+//!
+//! ```text
+//!  ConfigMap weft-cluster    the cluster ID, which is written once, and the peer that may found the ring
+//!  Node objects              the members: nodes whose router has joined
+//! ```
+//!
+//! Every router starts with the recorded ID, and only joins. If no node is a member, the cluster is new or was scaled to
+//! zero. One router then names itself in the ConfigMap, by compare-and-swap, and founds the ring. Another can take its
+//! place once no Node object names it.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use weft_api::{Code, IpamState, Problem, Status};
+
+use crate::node::{Network, Node, Nodes};
+
+/// The name of the ConfigMap that records the cluster, in the namespace where `weft-kube` runs.
+pub const CONFIG_MAP: &str = "weft-cluster";
+
+/// The contents of the ConfigMap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    /// The cluster ID, as 32 hex digits.
+    pub id: String,
+    /// The name of the peer that may found the ring.
+    pub founder: Option<String>,
+}
+
+/// How the router relates to the cluster of the nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Affiliation {
+    /// It belongs to that cluster, though it may lack the ring. Only then may pods start.
+    Ours,
+    /// The cluster ID is not known yet.
+    Unknown,
+    /// It has the state of another cluster.
+    Other,
+}
+
+/// The ID to record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NewId {
+    /// The cluster is new.
+    Random,
+    /// The cluster exists, or `WEFT_CLUSTER_ID` names it.
+    Given(String),
+}
+
+/// A side effect for the caller to apply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Create the ConfigMap.
+    Record(NewId),
+    /// Restart the router, which has started before the ID was known.
+    Restart,
+    /// Reset the router, which has the state of another cluster and no pods.
+    Reset,
+    /// Name the router as the founder, unless the ConfigMap has changed since it was read.
+    Claim,
+    /// Make the router found the ring.
+    Found,
+}
+
+/// The rules for one node.
+#[derive(Clone, Debug)]
+pub struct Rules {
+    /// The name of our Node object.
+    pub node: String,
+    /// The value of `WEFT_CLUSTER_ID`.
+    pub configured: Option<String>,
+    /// The value of `WEFT_PEERS`.
+    pub peers: Vec<String>,
+}
+
+impl Rules {
+    /// Compares the router with the record, which is `None` if it is missing or cannot be read.
+    pub fn affiliation(&self, record: Option<&Record>, nodes: &Nodes, status: &Status) -> Affiliation {
+        let has_joined = nodes.get(&self.node).and_then(Node::member) == Some(status.peer.name.as_str());
+        let is_first_guest = members(nodes).next().is_none() && self.has_outside_peers(nodes);
+        match (record, &status.cluster_id) {
+            _ if status.ipam.state == IpamState::Off => Affiliation::Ours,
+            (Some(record), Some(id)) if record.id == *id => Affiliation::Ours,
+            (Some(_), Some(_)) => Affiliation::Other,
+            (None, _) if has_joined || is_first_guest => Affiliation::Ours,
+            (_, _) => Affiliation::Unknown,
+        }
+    }
+
+    /// Returns the next step, if there is one. `nodes` must have been read after `record`.
+    pub fn next_step(&self, record: Option<&Record>, nodes: &Nodes, status: &Status) -> Option<Step> {
+        let here = nodes.get(&self.node).filter(|_| status.ipam.state != IpamState::Off)?;
+        let Some(record) = record else { return self.new_id(nodes, Some(status)).map(Step::Record) };
+        let Some(id) = &status.cluster_id else { return Some(Step::Restart) };
+        if *id != record.id {
+            return status.attachments.is_empty().then_some(Step::Reset);
+        }
+        let may_have_ring = !status.ipam.owners.is_empty()
+            || members(nodes).next().is_some()
+            || self.has_outside_peers(nodes);
+        // The others must see our name on a Node object before they see it in the record.
+        if may_have_ring || here.peer.as_ref() != Some(&status.peer.name) {
+            return None;
+        }
+        if record.founder == here.peer {
+            return Some(Step::Found);
+        }
+        let has_founder = record.founder.is_some() && nodes.values().any(|node| node.peer == record.founder);
+        (!has_founder).then_some(Step::Claim)
+    }
+
+    /// Returns the ID for a missing record; `None` if this node cannot know it. `status` is `None` before the router's
+    /// first start.
+    ///
+    /// A running cluster keeps its ID. A router proves that it has this ID by knowing most of the members.
+    pub fn new_id(&self, nodes: &Nodes, status: Option<&Status>) -> Option<NewId> {
+        if let Some(id) = &self.configured {
+            return Some(NewId::Given(id.clone()));
+        }
+        if members(nodes).next().is_some() {
+            return id_shared_with(&members(nodes).collect(), status?);
+        }
+        // Earlier versions name their router, but leave the condition that a previous network plugin has set.
+        let named = nodes.values().filter(|node| node.network == Network::Unknown);
+        let named = named.filter_map(|node| node.peer.as_deref()).collect();
+        let kept = status.and_then(|status| id_shared_with(&named, status));
+        kept.or_else(|| (!self.has_outside_peers(nodes)).then_some(NewId::Random))
+    }
+
+    /// Whether `WEFT_PEERS` names a host that is not a node. That host may have the ring, so no node founds one.
+    fn has_outside_peers(&self, nodes: &Nodes) -> bool {
+        let is_node = |peer: &String| {
+            let peer = peer.split_once("://").map_or(peer.as_str(), |(_, rest)| rest);
+            let with_port = peer.parse().ok().map(|address: SocketAddr| address.ip());
+            match with_port.or_else(|| peer.parse::<IpAddr>().ok()) {
+                None => peer.split(':').next().is_some_and(|host| nodes.contains_key(host)),
+                address => nodes.values().any(|node| node.internal == address || node.external == address),
+            }
+        };
+        !self.peers.iter().all(is_node)
+    }
+
+    /// Explains why a router of another cluster takes no pods.
+    pub fn problem(&self, record: &Record, status: &Status) -> Problem {
+        let node = &self.node;
+        let text = format!(
+            "{node} takes no new pods: its router belongs to the cluster {}, but the ConfigMap {CONFIG_MAP} names {}",
+            status.cluster_id.as_deref().unwrap_or_default(),
+            record.id
+        );
+        let remedy = format!(
+            "delete the pods that `weft status attachments` lists on {node}; its router then joins by itself"
+        );
+        Problem::error(Code::OtherCluster, CONFIG_MAP, text, remedy)
+    }
+}
+
+fn members(nodes: &Nodes) -> impl Iterator<Item = &str> {
+    nodes.values().filter_map(Node::member)
+}
+
+/// Returns the router's cluster ID, if it knows most of these peers.
+fn id_shared_with(peers: &BTreeSet<&str>, status: &Status) -> Option<NewId> {
+    let known = status.peers.iter().map(|peer| &peer.name).chain([&status.peer.name]);
+    let known: BTreeSet<&str> = known.map(String::as_str).collect();
+    let knows_most = 2 * known.intersection(peers).count() > peers.len();
+    status.cluster_id.clone().filter(|_| knows_most).map(NewId::Given)
+}
+
+#[cfg(test)]
+mod tests;
