@@ -44,7 +44,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: cni-bin, mountPath: /host/opt/cni/bin}
-            - {name: cni-bin-debian, mountPath: /host/usr/lib/cni}
+            - {name: usr-lib, mountPath: /host/usr/lib}
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
         # Removes the bridge, the pod interfaces, the firewall rules and the router's state.
         - name: reset
@@ -84,9 +84,9 @@ spec:
           hostPath: {path: /run/dbus, type: DirectoryOrCreate}
         - name: cni-bin
           hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
-        # Remove this volume and its mount if /usr is read-only, as on Flatcar or Talos.
-        - name: cni-bin-debian
-          hostPath: {path: /usr/lib/cni, type: DirectoryOrCreate}
+        # Not /usr/lib/cni itself, which the kubelet cannot create if /usr is read-only, as on Flatcar or Talos.
+        - name: usr-lib
+          hostPath: {path: /usr/lib, type: DirectoryOrCreate}
         - name: cni-conf
           hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}
         - name: var-lib

@@ -18,7 +18,7 @@ settings:
 # The host directories in which the container runtime looks for CNI plugins and their configuration.
 cni:
   binDir: /opt/cni/bin
-  # A second directory for the plugin, which Debian's runtimes use. Set it to "" if /usr is read-only.
+  # A second directory for the plugin, which Debian's runtimes use. Its parent is mounted, unless you set it to "".
   debianBinDir: /usr/lib/cni
   confDir: /etc/cni/net.d
 

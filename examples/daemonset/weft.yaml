@@ -209,8 +209,8 @@ spec:
             limits: {memory: 64Mi}
           volumeMounts:
             - {name: cni-bin, mountPath: /host/opt/cni/bin}
-            # Debian's container runtimes look for plugins in /usr/lib/cni.
-            - {name: cni-bin-debian, mountPath: /host/usr/lib/cni}
+            # Debian's container runtimes look for plugins in /usr/lib/cni. It is used only if it exists.
+            - {name: usr-lib, mountPath: /host/usr/lib}
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
             # The installer leaves a marker file here, so the router prepares the host for pods.
             - {name: run, mountPath: /run/weft}
@@ -220,9 +220,9 @@ spec:
           hostPath: {path: /run/dbus, type: DirectoryOrCreate}
         - name: cni-bin
           hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
-        # Remove this volume and its mount if /usr is read-only, as on Flatcar or Talos.
-        - name: cni-bin-debian
-          hostPath: {path: /usr/lib/cni, type: DirectoryOrCreate}
+        # Not /usr/lib/cni itself, which the kubelet cannot create if /usr is read-only, as on Flatcar or Talos.
+        - name: usr-lib
+          hostPath: {path: /usr/lib, type: DirectoryOrCreate}
         - name: cni-conf
           hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}
         - name: run

@@ -192,6 +192,11 @@ hold() { # NODE: its PID 1. Gives the node its own /run, /proc and /sys, and kee
   done
   mkdir -p "$CNI_BIN" /etc/kubernetes/manifests
   cp -u /usr/lib/cni/{bandwidth,bridge,host-local,loopback,portmap} "$CNI_BIN"
+  if [ "$1" = node3 ]; then # as on Talos and Flatcar, /usr is read-only and has no lib/cni
+    mkdir -p /run/hidden/lib
+    mknod /run/hidden/lib/cni c 0 0
+    mount -t overlay "$1-usr" -o ro,lowerdir=/run/hidden:/usr /usr
+  fi
   mount --make-rshared /
   echo "$pid" >"$S/run/$1"
   while :; do sleep infinity; done # while bash waits, it reaps the node's orphans

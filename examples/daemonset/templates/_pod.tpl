@@ -30,8 +30,8 @@
   {{- range $volume := $pod.volumes -}}
     {{- if eq $volume.name "cni-bin" -}}
       {{- $_ = set $volume.hostPath "path" $values.cni.binDir -}}
-    {{- else if eq $volume.name "cni-bin-debian" -}}
-      {{- $_ = set $volume.hostPath "path" (default $values.cni.binDir $values.cni.debianBinDir) -}}
+    {{- else if eq $volume.name "usr-lib" -}}
+      {{- $_ = set $volume.hostPath "path" (empty $values.cni.debianBinDir | ternary $values.cni.binDir (dir (default "" $values.cni.debianBinDir))) -}}
     {{- else if eq $volume.name "cni-conf" -}}
       {{- $_ = set $volume.hostPath "path" $values.cni.confDir -}}
     {{- else if and (eq $volume.name "secret") (not $.settings.WEFT_SECRET_FILE) -}}

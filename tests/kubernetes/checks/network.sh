@@ -81,7 +81,7 @@ own_test() { # it has deadlines of its own, which a busy machine may miss once
 nothing_left() {
   local node
   for node in $(nodes); do
-    on "$node" sh -c "ip -brief link; nft list tables; ls /var/lib /run $CNI_CONF $CNI_BIN /usr/lib/cni" >"$K/now/left" && ! grep weft "$K/now/left" || return 1
+    on "$node" sh -c "ip -brief link; nft list tables; ls /var/lib /run $CNI_CONF $CNI_BIN; [ ! -e /usr/lib/cni ] || ls /usr/lib/cni" >"$K/now/left" && ! grep weft "$K/now/left" || return 1
   done
 }
 
