@@ -183,7 +183,7 @@ e2e-kubernetes-all: tested ### the same in every mode, with a rollback to the ba
 	@baseline=$$(tests/upgrade/baseline.sh) && PROGRAMS=$$baseline/bin IMAGE=weft.invalid/weft:baseline \
 	  $$baseline/source/examples/daemonset/build.sh $(BASELINE_IMAGE)
 	@BEFORE=$(or $(BEFORE),$(BASELINE_IMAGE)) $(MAKE) --no-print-directory e2e-kubernetes \
-	  MODES="encrypted clear native dual k3s rke2 microk8s ipvs helm flannel weave overlap membership crowd neighbours"
+	  MODES="encrypted clear native dual k3s rke2 microk8s ipvs helm flannel weave overlap membership two-clusters crowd neighbours"
 
 # Needs etcd, kube-apiserver and kubectl in the PATH, or micromamba, which installs them into the target directory.
 e2e-admission: tested ### what the token of weft-kube may change, on a real API server

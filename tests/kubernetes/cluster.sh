@@ -11,6 +11,8 @@
 #   cluster.sh signal NODE SERVICE KILL|STOP|CONT   SERVICE: kubelet, containerd, apiserver, …
 #   cluster.sh apiserver             starts that one again, and `proxy NODE` kube-proxy
 #   cluster.sh spawn NODE SERVICE COMMAND...   a service of your own; its output is in now/log
+#   cluster.sh second NODE...        with CLUSTER=second: another cluster in 172.31.8.0/24, routed by `outside`, with its control plane
+#                                    on node8. The same variable directs `kubectl` and `start` to it
 #   cluster.sh down                  ends everything and removes it; logs stay in $WEFT_KUBERNETES/now/log
 #
 # Settings for `up`:
@@ -29,7 +31,8 @@ K=${WEFT_KUBERNETES:-$HOME/.cache/weft-kubernetes}
 B=$K/conda/bin
 S=$K/now # all state of the running cluster
 C=$S/etc
-IPV4=172.31.7 IPV6=fd00:31:7:
+IPV4=172.31.7 IPV6=fd00:31:7: SWITCH=switch CONTROL=node1
+[ "${CLUSTER:-}" != second ] || C=$S/etc/second IPV4=172.31.8 IPV6=fd00:31:8: SWITCH=switch2 CONTROL=node8
 PATH=$PATH:/usr/sbin:/sbin
 unset {http,https}_proxy {HTTP,HTTPS}_PROXY
 
@@ -70,7 +73,7 @@ inside() { # NODE COMMAND...
 }
 
 as_admin() { # COMMAND...: it is ended after DEADLINE seconds, if that is set
-  KUBECONFIG=$C/admin.conf KUBECACHEDIR=$S/cache timeout --foreground "${DEADLINE:-0}" nsenter --net=/run/netns/k8s-node1 "$@"
+  KUBECONFIG=$C/admin.conf KUBECACHEDIR=$S/cache timeout --foreground "${DEADLINE:-0}" nsenter --net="/run/netns/k8s-$CONTROL" "$@"
 }
 
 kubectl() { as_admin "$B/kubectl" "$@"; }
@@ -102,7 +105,7 @@ apiVersion: v1
 kind: Config
 current-context: weft
 contexts: [{name: weft, context: {cluster: weft, user: $1}}]
-clusters: [{name: weft, cluster: {server: "https://$(address node1):6443", certificate-authority: $C/ca.crt}}]
+clusters: [{name: weft, cluster: {server: "https://$(address $CONTROL):6443", certificate-authority: $C/ca.crt}}]
 users: [{name: $1, user: {client-certificate: $C/$1.crt, client-key: $C/$1.key}}]
 YAML
 }
@@ -110,7 +113,7 @@ YAML
 configure() {
   openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout "$C/ca.key" -out "$C/ca.crt" \
     -subj /CN=kubernetes -days 3650 2>/dev/null
-  certificate apiserver /CN=apiserver "IP:$(address node1),IP:$SERVICES.1,DNS:kubernetes.default,DNS:kubernetes.default.svc"
+  certificate apiserver /CN=apiserver "IP:$(address $CONTROL),IP:$SERVICES.1,DNS:kubernetes.default,DNS:kubernetes.default.svc"
   certificate admin /O=system:masters/CN=admin
   for part in scheduler controller-manager proxy; do certificate $part /CN=system:kube-$part; done
   echo "nameserver $IPV4.1" >"$C/resolv.conf"
@@ -218,7 +221,7 @@ machine() { # NODE: its namespaces and its link to the switch
   configure_node "$1"
   ip netns add "$net"
   ip -n k8s-outside link add "$1" type veth peer name eth0 netns "$net"
-  ip -n k8s-outside link set "$1" master switch up
+  ip -n k8s-outside link set "$1" master $SWITCH up
   ip -n "$net" link set lo up
   ip -n "$net" link set eth0 up
   ip -n "$net" address add "$(address "$1")/24" dev eth0
@@ -278,7 +281,7 @@ guest() { # NODE: runs in the virtual machine. Its NIC is connected to the switc
 proxy() { spawn "$1" kube-proxy "$B/kube-proxy" --config="$C/proxy.yaml" --hostname-override="$1"; } # NODE
 
 apiserver() {
-  spawn node1 apiserver "$B/kube-apiserver" --etcd-servers=http://127.0.0.1:2379 --advertise-address="$(address node1)" \
+  spawn $CONTROL apiserver "$B/kube-apiserver" --etcd-servers=http://127.0.0.1:2379 --advertise-address="$(address $CONTROL)" \
     --client-ca-file="$C/ca.crt" --tls-cert-file="$C/apiserver.crt" --tls-private-key-file="$C/apiserver.key" \
     --kubelet-client-certificate="$C/admin.crt" --kubelet-client-key="$C/admin.key" \
     --kubelet-preferred-address-types=InternalIP --service-account-issuer=https://kubernetes.default.svc \
@@ -289,12 +292,12 @@ apiserver() {
 }
 
 control() { # on node1, as kubeadm has it: the API server must reach pods
-  spawn node1 etcd "$B/etcd" --data-dir="$S/etcd" --unsafe-no-fsync
+  spawn $CONTROL etcd "$B/etcd" --data-dir="$S/etcd/$CONTROL" --unsafe-no-fsync
   apiserver
-  spawn node1 controller-manager "$B/kube-controller-manager" --kubeconfig="$C/controller-manager.conf" \
+  spawn $CONTROL controller-manager "$B/kube-controller-manager" --kubeconfig="$C/controller-manager.conf" \
     --use-service-account-credentials --service-account-private-key-file="$C/ca.key" --root-ca-file="$C/ca.crt" \
     --leader-elect=false ${API:+"--emulated-version=$API"}
-  spawn node1 scheduler "$B/kube-scheduler" --kubeconfig="$C/scheduler.conf" --leader-elect=false ${API:+"--emulated-version=$API"}
+  spawn $CONTROL scheduler "$B/kube-scheduler" --kubeconfig="$C/scheduler.conf" --leader-elect=false ${API:+"--emulated-version=$API"}
 }
 
 up() { # NODE...
@@ -307,13 +310,25 @@ up() { # NODE...
   configure
   ip netns add k8s-outside
   ip -n k8s-outside link set lo up
-  # Fix the MAC address. The bridge would otherwise inherit a node's, and change it when another node joins.
-  ip -n k8s-outside link add switch address 02:00:ac:1f:07:01 type bridge
-  ip -n k8s-outside address add $IPV4.1/24 dev switch
-  ip -n k8s-outside address add $IPV6:1/64 dev switch nodad
-  ip -n k8s-outside link set switch up
   boot outside
-  machine node1
+  populate "$@"
+}
+
+second() { # NODE...
+  [ "${CLUSTER:-}" = second ] || fail "set CLUSTER=second"
+  mkdir -p "$C"
+  configure
+  inside outside sysctl -qw net.ipv4.ip_forward=1
+  populate "$@"
+}
+
+populate() { # NODE...: the switch, the control plane, these nodes, and DNS
+  # Fix the MAC address. The bridge would otherwise inherit a node's, and change it when another node joins.
+  ip -n k8s-outside link add $SWITCH address "02:00:ac:1f:0${IPV4##*.}:01" type bridge
+  ip -n k8s-outside address add $IPV4.1/24 dev $SWITCH
+  ip -n k8s-outside address add $IPV6:1/64 dev $SWITCH nodad
+  ip -n k8s-outside link set $SWITCH up
+  machine $CONTROL
   control
   local node starts=() one
   for node in "$@"; do start "$node" & starts+=($!); done
@@ -358,6 +373,6 @@ case ${1:-help} in
     cp "$2" "$S/images/"
     for node in "$S"/run/node*; do load "${node##*/}" "$S/images/${2##*/}"; done ;;
   in) inside "${@:2}" ;;
-  kubectl | helm | start | gone | signal | spawn | apiserver | proxy | emulate | down | hold | guest) "$@" ;;
+  kubectl | helm | second | start | gone | signal | spawn | apiserver | proxy | emulate | down | hold | guest) "$@" ;;
   *) sed -n '2,/^set/{/^#/s/^# \?//p}' "$0" ;;
 esac

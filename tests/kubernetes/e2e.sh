@@ -152,6 +152,7 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
     crowd) three_nodes && holds "no new pod sends a forbidden packet while the API server is slow and refuses" crowd "${CROWD:-500}" ;;
     ipvs) ipvs_checks ;;
     helm) chart_checks ;;
+    two-clusters) two_clusters_checks ;;
     overlap) range_checks ;;
     membership) three_nodes && membership_checks ;;
     neighbours) three_nodes && neighbour_checks ;;
