@@ -83,6 +83,8 @@ pub struct SubnetRoutes {
     pub clients: BTreeMap<IpAddr, IpAddr>,
     /// Whether containers may reach only these subnets through this host, because it gives them no external access.
     pub is_confined: bool,
+    /// Whether connections to the subnets of this host are masqueraded all the same, so that their replies return here.
+    pub masquerades_own: bool,
 }
 
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
@@ -219,6 +221,10 @@ impl SubnetRoutes {
         for (subnet, via) in routes {
             let Some(number) = via.map_or(Some(HERE), |mac| numbers.get(&mac).copied()) else { continue };
             let to_it = || has(IpVersion::destination, *subnet);
+            if via.is_none() && self.masquerades_own {
+                rules.push(accept("to a subnet of this host, with masquerade", to_it()));
+                continue;
+            }
             if vips.egress.keys().any(|vip| subnet.contains(vip)) {
                 rules.push(accept(
                     "as an egress VIP in that subnet",

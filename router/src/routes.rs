@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use weft_api::{Code, Problem};
+use weft_api::{Code, Installation, Problem};
 use weft_fastpath::vip::Nics;
 use weft_fastpath::{MacAddr, SecondaryInterface, SubnetRoutes};
 use weft_gossip::{Mesh, PeerName, Record};
@@ -171,16 +171,11 @@ impl Routes {
         self.choose(&admitted, &hops, network);
 
         let used: BTreeSet<PeerName> = self.chosen.values().copied().collect();
-        let mut room = usize::from(SubnetRoutes::SYMMETRIC).saturating_sub(used.len());
         hops.remove(&self.settings.me);
-        hops.retain(|peer, addresses| {
-            let is_spare = !used.contains(peer)
-                && room > 0
-                && !addresses.is_empty()
-                && !Distance::to(*peer, network).is_down;
-            room -= usize::from(is_spare);
-            is_spare || used.contains(peer)
-        });
+        let is_up = |peer: &PeerName| !hops[peer].is_empty() && !Distance::to(*peer, network).is_down;
+        let is_gateway = |peer| network.mesh.record(peer).is_some_and(|record| record.gateway.is_some());
+        let kept = next_hops(used, hops.keys().copied().filter(is_up).collect(), is_gateway);
+        hops.retain(|peer, _| kept.contains(peer));
         let plan =
             if self.chosen.is_empty() { SubnetRoutes::default() } else { self.kernel(hops, ranges, context) };
         std::mem::replace(&mut self.plan, plan) != self.plan
@@ -279,6 +274,10 @@ impl Routes {
                 .collect(),
             // Pods without `ipMasq` reach external networks with their own addresses.
             is_confined: !containers.host().outward && containers.iter().all(|one| one.pod.is_none()),
+            // Every node announces the same subnets, so a reply could arrive at a node that has not seen the request.
+            // kube-proxy would drop it there as invalid.
+            masquerades_own: containers.host().outward
+                && matches!(self.settings.host.installation, Installation::DaemonSet { .. }),
             ..SubnetRoutes::default()
         };
         for container in containers.connected() {
@@ -346,4 +345,32 @@ fn site_addresses(mesh: &Mesh) -> Vec<IpAddr> {
     let own = mesh.own_record();
     let records = mesh.records().filter(|record| record.site == own.site).chain([own]);
     records.flat_map(Record::addresses).map(|address: SocketAddr| address.ip()).collect()
+}
+
+/// Returns the announcers that packets may be sent to: those in use, and for replies as many `others` as the kernel can
+/// tell apart. Gateways come first, so that an administrator can choose among more announcers than that.
+fn next_hops(
+    mut used: BTreeSet<PeerName>,
+    mut others: Vec<PeerName>,
+    is_gateway: impl Fn(PeerName) -> bool,
+) -> BTreeSet<PeerName> {
+    others.retain(|peer| !used.contains(peer));
+    others.sort_by_key(|peer| !is_gateway(*peer));
+    others.truncate(usize::from(SubnetRoutes::SYMMETRIC).saturating_sub(used.len()));
+    used.extend(others);
+    used
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gateway_gets_its_replies_among_any_number_of_announcers() {
+        let all: Vec<PeerName> =
+            (1..=500_u64).map(|number| format!("{number:016x}").parse().unwrap()).collect();
+        let kept = next_hops([all[300]].into(), all.clone(), |peer| peer == all[400]);
+        assert!(kept.contains(&all[300]) && kept.contains(&all[400]));
+        assert_eq!(kept.len(), usize::from(SubnetRoutes::SYMMETRIC));
+    }
 }

@@ -118,6 +118,7 @@ faults() {
   holds "a node is deleted and its machine is gone: within 10 s others have its addresses" deleted
   holds "the machine comes back under its old name and joins" returned
   holds "after ${REPLACED:-3} replaced machines nothing is lost" replaced "${REPLACED:-3}"
+  [ "$mode" != encrypted ] || holds "a routed machine and the pods of every node reach each other" routed_machine
   [ "$mode" != clear ] || holds "an unencrypted cluster gets its first secret, and pods go on talking" first_secret
 }
 

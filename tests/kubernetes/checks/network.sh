@@ -67,6 +67,18 @@ all_on() { # DATAPATH: do all nodes use it?
   for node in $(nodes); do weft "$node" status -o json | jq -e "all(.peers[]; .datapath == \"$1\")" || return 1; done
 }
 
+routed_machine() { # as docs/kubernetes.md says, with a next hop that has neither pod
+  local name worked=0
+  ours patch configmap weft --patch '{"data": {"WEFT_ROUTED_SUBNETS": "172.31.7.0/24"}}' && ours rollout restart daemonset/weft &&
+    rolled_out && on outside ip route replace "$(weft node1 status ipam -o json | jq -r .range)" via 172.31.7.13 || return 1
+  for name in near far; do
+    soon on outside curl -fsS -m 2 "http://$(address $name):8080/hostname" &&
+      soon pod $name curl -sS -m 2 -o /dev/null http://172.31.7.1:8088/ || worked=1
+  done
+  on outside ip route flush via 172.31.7.13
+  return $worked
+}
+
 connectivity_test() {
   nsenter --net=/run/netns/k8s-node1 "$programs/weft" connectivity-test --outside=172.31.7.1:8088 --timeout="${TIMEOUT}s" \
     --kubectl="$K/conda/bin/kubectl" --kubeconfig="$K/now/etc/admin.conf"
