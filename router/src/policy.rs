@@ -1,7 +1,7 @@
 //! Network policies, resolved for the containers of this host.
 //!
 //! ```text
-//!  weft-kube ──────────► Kubernetes ─────────────────────┐          ┌──► nftables rules ──► reconciler
+//!  weft-kube, leases ──► Kubernetes ─────────────────────┐          ┌──► nftables rules ──► reconciler
 //!  weft policy apply ──► cluster entries ──► PolicySets ─┼─ update ─┤
 //!  attachments, names ─► Workloads ──────────────────────┘          └──► Resolved ──► CLI, DNS server, Denials
 //! ```
@@ -19,6 +19,7 @@ pub mod entries;
 mod exemptions;
 mod kubernetes;
 mod lagging;
+mod leases;
 mod others;
 mod permits;
 mod report;
@@ -34,9 +35,9 @@ use std::time::Instant;
 use ipnet::IpNet;
 use weft_api::{ApiError, ContainerLabels, PodName};
 use weft_fastpath::{BridgeName, Enforcement, Marks, Member, Permits, SecondaryInterfaces};
-use weft_gossip::{CatchUp, ClusterEntries, Mesh};
+use weft_gossip::{CatchUp, ClusterEntries, Mesh, PeerName};
 use weft_ipam::arbiter::Timestamp;
-use weft_policy::{Policies, fit_into_kernel};
+use weft_policy::{Node, Policies, fit_into_kernel};
 
 use crate::config::Settings;
 use crate::containers::Containers;
@@ -90,6 +91,8 @@ pub(crate) struct PolicyEngine {
 pub struct SavedPolicies {
     /// The policies of Kubernetes, as JSON.
     pub(crate) kubernetes: Option<Vec<u8>>,
+    /// The nodes that came with them.
+    pub(crate) nodes: Vec<Node>,
     pub(crate) fallbacks: Fallbacks,
     /// The policies that only keep containers isolated while an entry is unreadable, as JSON.
     pub(crate) isolation: Option<String>,
@@ -165,8 +168,8 @@ struct LocalContainer {
 impl PolicyEngine {
     /// Restores the saved policies. `version` is a random initial version for the conntrack marks.
     pub(crate) fn new(saved: Option<SavedPolicies>, mesh: &Mesh, start: PolicyStart, version: u64) -> Self {
-        let SavedPolicies { kubernetes, fallbacks, isolation, had_policy } = saved.unwrap_or_default();
-        let kubernetes = Kubernetes::restore(kubernetes);
+        let SavedPolicies { kubernetes, nodes, fallbacks, isolation, had_policy } = saved.unwrap_or_default();
+        let kubernetes = Kubernetes::restore(kubernetes, nodes);
         let sets = PolicySets::restore(fallbacks, isolation.as_deref(), mesh.cluster_entries());
         let mut engine = Self {
             had_policy: had_policy || start.stamp.is_some() || kubernetes.unreadable.is_some(),
@@ -205,6 +208,7 @@ impl PolicyEngine {
         let readable = readable.map(|policies| self.encoded.get_or_init(|| encode(policies)));
         SavedPolicies {
             kubernetes: readable.or(self.kubernetes.unreadable.as_ref()).cloned(),
+            nodes: self.kubernetes.nodes.clone(),
             fallbacks: self.sets.fallbacks(),
             isolation: self.sets.saved_isolation(),
             had_policy: self.had_policy,
@@ -337,10 +341,23 @@ impl PolicyEngine {
         }
     }
 
-    /// Sets the Kubernetes policies and the confirmed pods. Returns whether the state file must be rewritten.
+    /// Reads the addresses of pods and bridges from the records of the `changed` routers.
+    pub(crate) fn peers_changed(
+        &mut self,
+        changed: &BTreeSet<PeerName>,
+        network: &Network,
+        settings: &Settings,
+    ) {
+        if self.kubernetes.is_in_use() && self.kubernetes.leases.update(changed, network, settings) {
+            self.changed |= !self.kubernetes.is_empty();
+        }
+    }
+
+    /// Sets what `weft-kube` has sent. Returns whether the state file must be rewritten.
     pub(crate) fn set_cluster(
         &mut self,
         policies: &Policies,
+        nodes: &[Node],
         confirmed: &BTreeSet<String>,
     ) -> Result<bool, ApiError> {
         if !policies.is_sound() {
@@ -350,9 +367,10 @@ impl PolicyEngine {
             before.clone_from(confirmed);
         }
         self.kubernetes.unreadable = None;
-        let is_new = self.kubernetes.policies.as_ref() != Some(policies);
+        let is_new = self.kubernetes.policies.as_ref() != Some(policies) || self.kubernetes.nodes != nodes;
         if is_new {
             self.kubernetes.policies = Some(policies.clone());
+            self.kubernetes.nodes = nodes.to_vec();
             self.encoded = OnceCell::new();
             self.policies_changed();
         }

@@ -88,6 +88,7 @@ basics() {
   holds "weft doctor finds nothing on any node" soon doctors
   holds "weft connectivity-test finds nothing wrong" own_test
   holds "network policies hold, also through services" policies
+  holds "a policy admits a pod of another node in its postStart hook, and the API server by its node's address" webhook
   holds "services of the type LoadBalancer get addresses of the pool, and answer there" balancers
   holds "the pods of a StatefulSet keep their addresses while each node is drained" stateful_set
   holds "pods appear outside as the address that their namespace names" egress_address

@@ -1,5 +1,6 @@
 //! Converts CIDR blocks with exceptions (`ipBlock`) to address ranges for nftables interval sets.
 
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
@@ -20,6 +21,17 @@ impl Block {
     /// Whether the address is in the block and in none of its exceptions.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.net.contains(&address) && !self.except.iter().any(|net| net.contains(&address))
+    }
+}
+
+impl fmt::Display for Block {
+    /// Writes `NET`, or `NET except NET and NET`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.net)?;
+        for (at, net) in self.except.iter().enumerate() {
+            write!(f, " {} {net}", if at == 0 { "except" } else { "and" })?;
+        }
+        Ok(())
     }
 }
 

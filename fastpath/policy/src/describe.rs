@@ -16,12 +16,7 @@ pub fn describe(policies: &Policies, rule: &Rule) -> String {
 
 fn others(policies: &Policies, peers: &Peers) -> String {
     let groups = peers.groups.iter().filter_map(|group| Some(policies.groups.get(*group)?.name.clone()));
-    let blocks = peers.blocks.iter().map(|block| {
-        let except: Vec<String> = block.except.iter().map(ToString::to_string).collect();
-        let except =
-            if except.is_empty() { String::new() } else { format!(" except {}", except.join(" and ")) };
-        format!("{}{except}", block.net)
-    });
+    let blocks = peers.blocks.iter().map(ToString::to_string);
     list(groups.chain(blocks).collect(), "none")
 }
 

@@ -47,6 +47,7 @@
 //! manifest   policy files → objects, validated as by the Kubernetes API
 //! unmatched  selectors that have no effect
 //! resolve    objects → model
+//! leases     adds the addresses that routers gossip to the model
 //! budget     limits on the CPU time and memory spent on resolving
 //! cost       limits on the size of the nftables ruleset
 //! describe   human-readable rules
@@ -63,6 +64,7 @@ mod cost;
 mod describe;
 mod evaluate;
 mod label;
+mod leases;
 mod manifest;
 mod model;
 mod object;
@@ -76,6 +78,7 @@ pub use cost::fit_into_kernel;
 pub use describe::describe;
 pub use evaluate::{Connection, Denial};
 pub use label::{ContainerLabels, LabelError, check_label, selectable_labels};
+pub use leases::{Leases, Lessee, Node};
 pub use manifest::{Manifest, ManifestError};
 pub use model::{
     Action, Direction, Endpoint, Group, Peers, Policies, Policy, PortSet, Ports, Protocol, Rule, Tier,

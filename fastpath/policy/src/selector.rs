@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Deserializer};
 
 use crate::budget::{self, Budget};
+use crate::leases::UNKNOWN_PODS;
 use crate::model::{Group, Protocol};
 use crate::object::{Labels, NamedPort, Objects};
 
@@ -185,6 +186,12 @@ impl<'a> Groups<'a> {
         let nodes = (0..).zip(all).skip(self.objects.pods.len());
         let members = nodes.filter(|(_, node)| selector.selects(&node.labels)).map(|(at, _)| at).collect();
         self.add(name, members)
+    }
+
+    /// Returns the group of the pods that the API server does not list. It is empty until the router fills it.
+    pub(crate) fn unknown_pods(&mut self) -> usize {
+        let known = self.known.get(UNKNOWN_PODS).copied();
+        known.unwrap_or_else(|| self.add(UNKNOWN_PODS.to_owned(), BTreeSet::new()))
     }
 
     /// Resolves a named port to its port numbers. Returns each protocol and number with the group of pods that use it.

@@ -226,12 +226,15 @@ pub enum Request {
     },
     /// Replace all Kubernetes network policies. Answered with `Response::Done` once they are enforced.
     SetPolicies {
-        /// The policies, with all pods of the cluster. The router fills in the addresses of its local pods.
+        /// The policies, with all pods of the cluster. The router adds the addresses that gossip has.
         policies: SentPolicies,
         /// The UIDs of the local pods that may start. A pod is listed once `policies` includes every policy that was
         /// created before the pod.
         #[serde(default)]
         confirmed: BTreeSet<String>,
+        /// The nodes, each with its router and its pods. Only that router can announce the address of such a pod.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        nodes: Vec<weft_policy::Node>,
     },
     /// Replace the list of problems reported by `weft-kube`. The list is lost when the router restarts. Answered with
     /// `Response::Done`.

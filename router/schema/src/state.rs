@@ -164,6 +164,19 @@ pub struct SavedPolicies {
     pub had_policy: bool,
     #[prost(string, optional, tag = "4")]
     pub isolation: Option<String>,
+    /// Not part of `kubernetes`, so that a router that does not know the field can still read the policies.
+    #[prost(message, repeated, tag = "40")]
+    pub nodes: Vec<KubernetesNode>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct KubernetesNode {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(string, tag = "2")]
+    pub peer: String,
+    #[prost(string, repeated, tag = "3")]
+    pub pods: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

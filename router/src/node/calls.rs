@@ -110,7 +110,9 @@ impl Calls<'_> {
             Request::IpamLookup { id, cidr } => self.look_up(id, optional(cidr.as_deref())?),
             Request::Found { force } => self.found(*force),
             Request::Prime { .. } => self.prime(),
-            Request::SetPolicies { policies, confirmed } => self.set_policies(policies, confirmed),
+            Request::SetPolicies { policies, confirmed, nodes } => {
+                self.set_policies(policies, nodes, confirmed)
+            }
             Request::SetProblems { problems } => Ok(self.set_problems(problems)),
             Request::SetServices { services } => Ok(self.set_services(services)),
             Request::SetPodAddresses(pods) => Ok(self.set_pod_addresses(pods)),
@@ -336,7 +338,12 @@ impl Calls<'_> {
 
     // Calls from `weft-kube`, and policy queries.
 
-    fn set_policies(&mut self, policies: &SentPolicies, confirmed: &BTreeSet<String>) -> Attempt {
+    fn set_policies(
+        &mut self,
+        policies: &SentPolicies,
+        nodes: &[weft_policy::Node],
+        confirmed: &BTreeSet<String>,
+    ) -> Attempt {
         let policies = match policies {
             SentPolicies::Readable(policies) => policies,
             SentPolicies::Unreadable(json) => {
@@ -348,7 +355,7 @@ impl Calls<'_> {
                 );
             }
         };
-        if self.local.policies.set_cluster(policies, confirmed)? {
+        if self.local.policies.set_cluster(policies, nodes, confirmed)? {
             self.durability.change();
         }
         Ok(Success::Applied(Pending::Policies(Vec::new())))

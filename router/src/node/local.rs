@@ -319,6 +319,7 @@ impl LocalHost {
             self.dns_clients.containers_changed();
         }
         self.update_receivers(&changed, network, outputs);
+        self.policies.peers_changed(&changed, network, &self.settings);
         for (peer, named) in self.names.update(changed, network) {
             outputs.push_back(Output::Names(peer, named));
             self.policies.names_changed();

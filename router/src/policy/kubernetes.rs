@@ -1,9 +1,9 @@
 //! The input from `weft-kube`: the Kubernetes policies, and the new pods that may start.
 //!
-//! `weft-kube` knows a pod's labels before the kubelet asks for its network, but not its address. The router knows the
-//! address first, because it allocates it. So the policies refer to pods by name, and the router fills in the addresses
-//! of local pods. A new pod waits until its policies are known (`node/local.rs`). If that times out, the kubelet
-//! retries.
+//! `weft-kube` knows a pod's labels before the kubelet asks for its network, but not its address. The routers know the
+//! address first, because they allocate it. So the policies refer to pods by name, and the router fills in the addresses
+//! from its attachments and from the leases of its peers. A new pod waits until its policies are known
+//! (`node/local.rs`). If that times out, the kubelet retries.
 //!
 //! Policies of a later version that cannot be read in full are not used at all. The previous ones stay in force. If
 //! there are none, as after a rollback, containers are closed until `weft-kube` sends readable ones.
@@ -12,15 +12,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::{Code, PodName, Problem};
-use weft_policy::{Policies, Policy};
+use weft_policy::{Node, Policies, Policy};
 
 use super::LocalContainer;
+use super::leases::LeaseIndex;
 
 /// The policies and confirmed pods from the latest `weft-kube` call.
 #[derive(Debug, Default)]
 pub(super) struct Kubernetes {
     /// The Kubernetes policies; `None` if `weft-kube` has never sent any, as is the case outside Kubernetes.
     pub(super) policies: Option<Policies>,
+    /// The router and the pods of each node.
+    pub(super) nodes: Vec<Node>,
+    /// The addresses that the routers use.
+    pub(super) leases: LeaseIndex,
     /// The UIDs of the pods that may start; `None` if pods start without waiting. The UIDs are not persisted, because
     /// policies may change while the host is off.
     pub(super) confirmed: Option<BTreeSet<String>>,
@@ -30,10 +35,10 @@ pub(super) struct Kubernetes {
 
 impl Kubernetes {
     /// Reads the JSON in the saved state.
-    pub(super) fn restore(json: Option<Vec<u8>>) -> Self {
+    pub(super) fn restore(json: Option<Vec<u8>>, nodes: Vec<Node>) -> Self {
         let policies =
             json.as_ref().and_then(|json| serde_json::from_slice(json).ok()).filter(Policies::is_sound);
-        Self { unreadable: json.filter(|_| policies.is_none()), policies, confirmed: None }
+        Self { unreadable: json.filter(|_| policies.is_none()), policies, nodes, ..Self::default() }
     }
 
     /// Whether there are policies, and no version of them is readable.
@@ -92,47 +97,39 @@ impl Kubernetes {
         self.policies.as_ref().map_or(self.unreadable.is_none(), |all| all.policies.is_empty())
     }
 
-    /// Returns the policies with the local containers' addresses filled in, and each container's endpoint in them.
+    /// Returns the policies with the addresses that the routers know, and each local container's endpoint in them.
     pub(super) fn with_containers(&self, here: &[LocalContainer]) -> (Policies, Vec<Option<u32>>) {
         let mut policies = self.policies.clone().unwrap_or_default();
-        let endpoints = fill_in_addresses(&mut policies, here);
+        if policies.policies.is_empty() {
+            return (policies, vec![None; here.len()]);
+        }
+        let endpoints = find_endpoints(&policies, here);
+        policies.add_leases(&self.nodes, &self.leases.by_peer);
+        // A deleted pod may still list an address that is now in use here.
+        let ours: BTreeSet<&IpAddr> = here.iter().flat_map(|one| &one.addresses).collect();
+        policies.endpoints.iter_mut().for_each(|one| one.addresses.retain(|address| !ours.contains(address)));
+        for (container, at) in here.iter().zip(&endpoints) {
+            if let Some(at) = *at {
+                policies.endpoints[at as usize].addresses.extend(&container.addresses);
+            }
+        }
         (policies, endpoints)
     }
 }
 
-/// Writes the local containers' addresses into the Kubernetes policies, because the API server reports them late.
 /// Returns each container's index in `policies.endpoints`, if it has one.
-fn fill_in_addresses(policies: &mut Policies, here: &[LocalContainer]) -> Vec<Option<u32>> {
-    if policies.policies.is_empty() {
-        return vec![None; here.len()];
-    }
-    let previous_owners = remove_local_addresses(policies, here);
+fn find_endpoints(policies: &Policies, here: &[LocalContainer]) -> Vec<Option<u32>> {
     let names: BTreeMap<&str, u32> =
         policies.endpoints.iter().map(|one| one.name.as_str()).zip(0..).collect();
+    let indexed = policies.endpoints.iter().zip(0..);
+    let owners: BTreeMap<&IpAddr, u32> =
+        indexed.flat_map(|(one, at)| one.addresses.iter().map(move |address| (address, at))).collect();
     let find = |one: &LocalContainer| match &one.pod {
         Some(pod) => names.get(pod.to_string().as_str()).copied(),
         // A container that has no pod name is matched to an endpoint by its address.
-        None => one.addresses.iter().find_map(|address| previous_owners.get(address)).copied(),
+        None => one.addresses.iter().find_map(|address| owners.get(address)).copied(),
     };
-    let found: Vec<Option<u32>> = here.iter().map(find).collect();
-    for (container, at) in here.iter().zip(&found) {
-        if let Some(at) = *at {
-            policies.endpoints[at as usize].addresses.extend(&container.addresses);
-        }
-    }
-    found
-}
-
-/// Removes the local containers' addresses from all endpoints, because a deleted pod may still list a reused address.
-/// Returns the index of the endpoint that had each address.
-fn remove_local_addresses(policies: &mut Policies, here: &[LocalContainer]) -> BTreeMap<IpAddr, u32> {
-    let ours: BTreeSet<IpAddr> = here.iter().flat_map(|one| &one.addresses).copied().collect();
-    let mut previous_owners = BTreeMap::new();
-    for (at, endpoint) in (0..).zip(&mut policies.endpoints) {
-        let taken = endpoint.addresses.extract_if(.., |address| ours.contains(address));
-        previous_owners.extend(taken.map(|address| (address, at)));
-    }
-    previous_owners
+    here.iter().map(find).collect()
 }
 
 #[cfg(test)]
@@ -148,7 +145,7 @@ mod tests {
         let endpoints = vec![pod("a/gone"), pod("a/new"), pod("a/gone-too")];
         let policy =
             Policy { name: "a/any".to_owned(), tier: Tier::Network, selects: 0, ingress: None, egress: None };
-        let mut policies = Policies { endpoints, policies: vec![policy], ..Policies::default() };
+        let policies = Policies { endpoints, policies: vec![policy], ..Policies::default() };
         let new = LocalContainer {
             id: "new".to_owned(),
             names: Vec::new(),
@@ -160,7 +157,9 @@ mod tests {
             identity: crate::policy::permits::Identity::Final,
             since: weft_ipam::arbiter::Timestamp::default(),
         };
-        assert_eq!(fill_in_addresses(&mut policies, &[new]), [Some(1)]);
+        let kubernetes = Kubernetes { policies: Some(policies), ..Kubernetes::default() };
+        let (policies, endpoints) = kubernetes.with_containers(&[new]);
+        assert_eq!(endpoints, [Some(1)]);
         let counts: Vec<usize> = policies.endpoints.iter().map(|one| one.addresses.len()).collect();
         assert_eq!(counts, [0, 1, 0]);
     }

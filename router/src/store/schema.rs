@@ -7,6 +7,7 @@ use weft_fastpath::MacAddr;
 use weft_gossip::schema::{Schema, Unreadable, required};
 use weft_gossip::{PeerName, codec};
 use weft_ipam::arbiter::Timestamp;
+use weft_policy::Node;
 use weft_schema::{record, state as wire};
 
 use super::state::{LIMIT, State};
@@ -176,6 +177,7 @@ impl Schema for SavedPolicies {
         let fallbacks = self.fallbacks.clone().into_iter();
         Self::Wire {
             kubernetes: self.kubernetes.clone(),
+            nodes: self.nodes.iter().cloned().map(node_to_wire).collect(),
             fallbacks: fallbacks.map(|(id, PolicySet(json))| (id, record::PolicySet { json })).collect(),
             isolation: self.isolation.clone(),
             had_policy: self.had_policy,
@@ -185,11 +187,20 @@ impl Schema for SavedPolicies {
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         Ok(Self {
             kubernetes: wire.kubernetes,
+            nodes: wire.nodes.into_iter().map(node_from_wire).collect(),
             fallbacks: wire.fallbacks.into_iter().map(|(id, set)| (id, PolicySet(set.json))).collect(),
             isolation: wire.isolation,
             had_policy: wire.had_policy,
         })
     }
+}
+
+fn node_to_wire(node: Node) -> wire::KubernetesNode {
+    wire::KubernetesNode { name: node.name, peer: node.peer, pods: node.pods.into_iter().collect() }
+}
+
+fn node_from_wire(wire: wire::KubernetesNode) -> Node {
+    Node { name: wire.name, peer: wire.peer, pods: wire.pods.into_iter().collect() }
 }
 
 fn service_to_wire(service: &ServiceAddress) -> wire::ServiceAddress {

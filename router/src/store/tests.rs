@@ -57,6 +57,7 @@ fn filled() -> State {
     };
     let policies = SavedPolicies {
         kubernetes: Some(KUBERNETES.into()),
+        nodes: Vec::new(),
         fallbacks: [("default/db".into(), PolicySet(POLICY.into()))].into(),
         isolation: Some(POLICY.into()),
         had_policy: true,

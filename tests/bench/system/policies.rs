@@ -37,7 +37,8 @@ pub(super) fn enforce(stage: &Stage, count: usize) -> Result<()> {
         policies: (0..count).map(policy).collect(),
         ..Objects::default()
     };
-    let request = Request::SetPolicies { policies: objects.resolve().into(), confirmed: [].into() };
+    let request =
+        Request::SetPolicies { policies: objects.resolve().into(), confirmed: [].into(), nodes: Vec::new() };
     for host in &stage.hosts {
         Client::new(host.socket()).call(&request).with_context(|| format!("policies on {}", host.name()))?;
     }

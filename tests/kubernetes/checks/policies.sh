@@ -76,6 +76,28 @@ policies() {
     kubectl -n shop delete networkpolicy one && soon reaches "yyyy yyyy yyyy yyyy" && kubectl delete namespace shop --wait=false
 }
 
+# --- addresses that the API server does not have ---
+
+hook_pod() { # NAME NODE [CONTAINER-FIELD]
+  apply <<<"{apiVersion: v1, kind: Pod, metadata: {name: $1, namespace: hook, labels: {role: $1}}, spec: {nodeName: $2,
+    serviceAccountName: pods, terminationGracePeriodSeconds: 0, containers: [{name: server, image: 'local/tools:1', ${3:-}}]}}" &&
+    ready -n hook "pod/$1"
+}
+
+is_denied() { pod "$1" bash -c '! curl -sf -m 2 "http://$0:8080/hostname"' "$2"; } # POD ADDRESS
+
+webhook() { # the kubelet reports a pod's address only after its hook, which here waits for the server
+  local server
+  kubectl create namespace hook && kubectl -n hook create serviceaccount pods && hook_pod server node2 &&
+    apply <<<"{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: server, namespace: hook},
+      spec: {podSelector: {matchLabels: {role: server}},
+      ingress: [{from: [{podSelector: {matchLabels: {role: client}}}, {ipBlock: {cidr: 172.31.7.11/32}}]}]}}" &&
+    server=$(address -n hook server) && soon is_denied near "$server" &&
+    hook_pod client node1 "lifecycle: {postStart: {exec: {command: [sh, -c, 'until curl -sf -m 1 $server:8080/hostname; do sleep 0.1; done']}}}" &&
+    soon kubectl --request-timeout=4s get --raw /api/v1/namespaces/hook/pods/server:8080/proxy/hostname &&
+    ! on node3 curl -sf -m 2 "http://$server:8080/hostname" && kubectl delete namespace hook --wait=false
+}
+
 # --- new pods that immediately try a forbidden connection ---
 
 forbidden() { cat "$K/now/log/outside-forbidden" && pod far cat /tmp/forbidden; } # prints who has reached port 9

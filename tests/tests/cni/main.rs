@@ -8,6 +8,7 @@ mod dual_stack;
 mod faults;
 mod hostile;
 mod install;
+mod policies;
 mod ports;
 mod reboot;
 mod runtime;

@@ -63,7 +63,8 @@ impl Cluster {
 }
 
 fn enforce(host: &Host, policies: &Policies) -> Result<()> {
-    let request = Request::SetPolicies { policies: policies.clone().into(), confirmed: [].into() };
+    let request =
+        Request::SetPolicies { policies: policies.clone().into(), confirmed: [].into(), nodes: Vec::new() };
     Client::new(host.socket()).call(&request).with_context(|| host.name().to_owned())?;
     Ok(())
 }

@@ -89,8 +89,11 @@ fn enforce(hosts: &[Host], objects: &Objects) -> Result<()> {
         let calls: Vec<_> = hosts
             .iter()
             .map(|host| {
-                let request =
-                    Request::SetPolicies { policies: policies.clone().into(), confirmed: [].into() };
+                let request = Request::SetPolicies {
+                    policies: policies.clone().into(),
+                    confirmed: [].into(),
+                    nodes: Vec::new(),
+                };
                 scope.spawn(move || Client::new(host.socket()).call(&request))
             })
             .collect();

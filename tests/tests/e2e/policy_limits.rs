@@ -116,7 +116,7 @@ fn thousands_of_policies_in_one_namespace_cost_only_that_namespace() -> Result<(
             let (policies, before) = (objects.resolve().into(), host.running()?.cpu_time()?);
             // The request costs about a second of CPU time, so a starved router misses its timeout. Like weft-kube,
             // send it again.
-            let request = Request::SetPolicies { policies, confirmed: [].into() };
+            let request = Request::SetPolicies { policies, confirmed: [].into(), nodes: Vec::new() };
             deadline::until("the policies are enforced", LIMIT, || {
                 Ok(Some(Client::new(host.socket()).call(&request)?))
             })?;

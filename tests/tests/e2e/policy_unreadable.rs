@@ -132,7 +132,9 @@ fn unreadable_policies_of_kubernetes_close_the_containers_until_readable_ones_ar
         let mut host = fabric.host("host1")?;
         let [web, front, _other] = super::policy_limits::launch(fabric, &mut host)?;
         let client = Client::new(host.socket());
-        let send = |policies| client.call(&Request::SetPolicies { policies, confirmed: [].into() });
+        let send = |policies| {
+            client.call(&Request::SetPolicies { policies, confirmed: [].into(), nodes: Vec::new() })
+        };
         let later = json!({"endpoints": [], "groups": [], "policies": [], "default": "deny"});
         let is_closed = || Ok(!reaches(front.netns(), web.address())?);
         wait_reaches(front.netns(), web.address(), LIMIT)?;

@@ -60,7 +60,11 @@ impl<'a> Cluster<'a> {
         } else {
             self.objects().resolve()
         };
-        let request = weft_api::Request::SetPolicies { policies: policies.into(), confirmed: [].into() };
+        let request = weft_api::Request::SetPolicies {
+            policies: policies.into(),
+            confirmed: [].into(),
+            nodes: Vec::new(),
+        };
         // These must never be refused, because the policies of all other tenants come in the same call.
         let tell = |host: &Host| {
             let call = || Ok(Some(Client::new(host.socket()).call(&request)?));

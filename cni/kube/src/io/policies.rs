@@ -3,6 +3,7 @@
 //! Every change pushes the full state, so no update can be missed and the last push wins. A push is two requests: the
 //! fixed and egress addresses of pods, then the policies with the pods that may start ([`weft_kube::confirmation`]).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use tokio::time::{Instant, sleep_until};
 use weft_api::{FixedAddress, PodAddresses, Request};
 use weft_kube::confirmation::{Confirmations, LocalPod, Namespace, Snapshot};
 use weft_kube::egress;
+use weft_kube::node::PEER_ANNOTATION;
 use weft_kube::pods::{self, PodSpec, PodStatus};
 use weft_policy::{Kind, Object, Objects, Policies, labels};
 
@@ -48,16 +50,25 @@ type PolicyObject = ApiObject<Value, IgnoredAny>;
 #[derive(Debug, PartialEq)]
 struct CachedPod {
     pod: weft_policy::Pod,
+    /// The node that the pod is scheduled on; empty if there is none yet.
+    node: String,
     /// The pod's UID; `None` unless the pod is scheduled on this node.
     local_uid: Option<String>,
     fixed: Option<FixedAddress>,
+}
+
+/// A node, and the name of the peer that runs on it.
+#[derive(Debug, PartialEq)]
+struct CachedNode {
+    endpoint: weft_policy::Pod,
+    peer: Option<String>,
 }
 
 /// The watch caches of all resource kinds that policies depend on.
 struct Caches {
     pods: WatchCache<PodObject, Option<CachedPod>>,
     namespaces: WatchCache<NamespaceObject, Namespace>,
-    nodes: WatchCache<NodeObject, weft_policy::Pod>,
+    nodes: WatchCache<NodeObject, CachedNode>,
     policies: WatchCache<PolicyObject, Object>,
     cluster_policies: WatchCache<PolicyObject, Object>,
 }
@@ -95,7 +106,8 @@ pub(crate) async fn serve(
                     let client = client.clone();
                     reads.spawn(async move { (namespace.clone(), read_snapshot(client, &namespace).await) });
                 }
-                let policies = Request::SetPolicies { policies: policies.into(), confirmed: confirmations.confirmed().clone() };
+                let nodes = if policies.policies.is_empty() { Vec::new() } else { known.nodes() };
+                let policies = Request::SetPolicies { policies: policies.into(), confirmed: confirmations.confirmed().clone(), nodes };
                 pusher.push([Request::SetPodAddresses(known.addresses()), policies], begin).await;
             }
         }
@@ -186,7 +198,7 @@ impl Caches {
                 all(client, &ApiResource::erase::<v1::Namespace>(&())),
                 read_namespace,
             ),
-            nodes: WatchCache::new(all(client, &ApiResource::erase::<Node>(&())), api_server::endpoint),
+            nodes: WatchCache::new(all(client, &ApiResource::erase::<Node>(&())), read_node),
             policies: WatchCache::new(policies, |one| policy(Kind::NetworkPolicy, one)),
             cluster_policies: WatchCache::new(cluster, |one| policy(Kind::ClusterNetworkPolicy, one))
                 .optional(),
@@ -210,12 +222,28 @@ impl Caches {
         let namespaces = self.namespaces.all.as_ref()?;
         let objects = Objects {
             pods: self.pods.all.as_ref()?.values().flatten().map(|known| known.pod.clone()).collect(),
-            nodes: self.nodes.all.as_ref()?.values().cloned().collect(),
+            nodes: self.nodes.all.as_ref()?.values().map(|known| known.endpoint.clone()).collect(),
             namespaces: namespaces.iter().map(|(name, one)| (name.clone(), one.labels.clone())).collect(),
             policies: policies.values().chain(cluster.values()).cloned().collect(),
         };
         // If there are no policies, the router does not need the list of pods.
         Some(if objects.policies.is_empty() { Policies::default() } else { objects.resolve() })
+    }
+
+    /// The nodes that name their router, each with the pods that are scheduled on it.
+    fn nodes(&self) -> Vec<weft_policy::Node> {
+        let mut pods = BTreeMap::<&str, BTreeSet<String>>::new();
+        for known in self.pods.values().flatten() {
+            pods.entry(&known.node).or_default().insert(known.pod.full_name());
+        }
+        let node = |(name, known): (&String, &CachedNode)| {
+            Some(weft_policy::Node {
+                name: known.endpoint.full_name(),
+                peer: known.peer.clone()?,
+                pods: pods.remove(name.as_str()).unwrap_or_default(),
+            })
+        };
+        self.nodes.all.iter().flatten().filter_map(node).collect()
     }
 
     /// The fixed addresses of all pods, and the egress addresses of the pods on our node.
@@ -289,7 +317,15 @@ fn read_pod(object: &PodObject, node: &str) -> Option<CachedPod> {
     let annotation = object.annotations().get(pods::FIXED_ANNOTATION).map(String::as_str);
     let is_stateful = object.owner_references().iter().any(|owner| owner.kind == "StatefulSet");
     let fixed = pods::fixed_address(&pod, annotation, is_stateful);
-    Some(CachedPod { pod, local_uid: object.uid().filter(|_| object.spec.node_name == node), fixed })
+    let local_uid = object.uid().filter(|_| object.spec.node_name == node);
+    Some(CachedPod { pod, node: object.spec.node_name.clone(), local_uid, fixed })
+}
+
+fn read_node(object: &NodeObject) -> CachedNode {
+    CachedNode {
+        endpoint: api_server::endpoint(object),
+        peer: object.annotations().get(PEER_ANNOTATION).cloned(),
+    }
 }
 
 fn read_namespace(object: &NamespaceObject) -> Namespace {

@@ -2,6 +2,9 @@
 //!
 //! Invalid rules fail closed, as the specification requires: an `Accept` rule matches nothing, and any other rule
 //! denies everything.
+//!
+//! A pod that the API server does not list, such as one of another cluster, has no labels. A `Deny` rule matches it if
+//! its selectors require none. No other rule does.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +16,7 @@ use serde_json::Value;
 use super::{Reader, WRONG_END};
 use crate::blocks::Block;
 use crate::model::{Action, Direction, Peers, Policy, Ports, Protocol, Rule, Tier};
-use crate::object::{Kind, Object};
+use crate::object::{Kind, Labels, Object};
 use crate::selector::{Groups, Selector, Within, null_as_default};
 
 const NO_NAMES: &str = "domainNames are not enforced, so they allow no traffic; use `networks` instead";
@@ -53,6 +56,18 @@ enum ClusterPeer {
     Nodes(Selector),
     Networks(Vec<IpNet>),
     DomainNames(IgnoredAny),
+}
+
+impl ClusterPeer {
+    /// Whether a pod without labels, in a namespace without labels, would match.
+    fn selects_unlabelled_pods(&self) -> bool {
+        let none = &Labels::new();
+        match self {
+            Self::Namespaces(namespaces) => namespaces.selects(none),
+            Self::Pods(pods) => pods.namespace_selector.selects(none) && pods.pod_selector.selects(none),
+            Self::Nodes(_) | Self::Networks(_) | Self::DomainNames(_) => false,
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -173,6 +188,9 @@ fn cluster_rule(reader: &mut Reader<'_, '_>, direction: Direction, at: u32, valu
         match peer {
             ClusterPeer::Namespaces(_) | ClusterPeer::Pods(_) => {
                 peers.groups.extend(selected_pods(reader, peer));
+                if action == Action::Deny && peer.selects_unlabelled_pods() {
+                    peers.groups.insert(reader.groups.unknown_pods());
+                }
             }
             ClusterPeer::Nodes(nodes) => {
                 peers.groups.insert(reader.groups.nodes(nodes));

@@ -53,7 +53,11 @@ fn jobs(outputs: &[Output]) -> Vec<usize> {
 
 impl Bench {
     fn set_policies(&mut self, policies: &Policies) -> CallId {
-        self.call(Request::SetPolicies { policies: policies.clone().into(), confirmed: [].into() })
+        self.call(Request::SetPolicies {
+            policies: policies.clone().into(),
+            confirmed: [].into(),
+            nodes: Vec::new(),
+        })
     }
 
     /// Returns the reason why this connection is allowed or denied.
@@ -109,6 +113,7 @@ fn beside_weft_kube_a_pod_starts_only_when_it_is_confirmed() {
     bench.call(Request::SetPolicies {
         policies: Policies::default().into(),
         confirmed: ["1-1".to_owned()].into(),
+        nodes: Vec::new(),
     });
     assert!(!starts(&mut bench, "web", Some("2-2")), "another pod of that name may have other policies");
     assert!(starts(&mut bench, "web", Some("1-1")));

@@ -229,7 +229,11 @@ impl<'a> Site<'a> {
             ],
             ..Objects::default()
         };
-        let request = Request::SetPolicies { policies: objects.resolve().into(), confirmed: [].into() };
+        let request = Request::SetPolicies {
+            policies: objects.resolve().into(),
+            confirmed: [].into(),
+            nodes: Vec::new(),
+        };
         self.hosts.iter().try_for_each(|host| Ok(Client::new(host.socket()).call(&request).map(drop)?))
     }
 
