@@ -64,7 +64,7 @@ test-all: test ## tier 2, before a merge: also every real-host test and the long
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
 NIGHTLY := test-timed e2e-internet e2e-chaos fuzz fuzz-tenant bench-instructions check-features e2e-kernel e2e-package \
-  e2e-upgrade e2e-podman e2e-docker-13 e2e-admission e2e-kubernetes-all
+  e2e-upgrade e2e-podman e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-conformance
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 
@@ -184,6 +184,10 @@ e2e-kubernetes-all: tested ### the same in every mode, with a rollback to the ba
 	  $$baseline/source/examples/daemonset/build.sh $(BASELINE_IMAGE)
 	@BEFORE=$(or $(BEFORE),$(BASELINE_IMAGE)) $(MAKE) --no-print-directory e2e-kubernetes \
 	  MODES="encrypted clear native dual k3s rke2 microk8s ipvs helm flannel weave overlap membership two-clusters crowd neighbours"
+
+# CASES=Cyclonus/^1: only these. Needs Go 1.26, or micromamba installs it.
+e2e-conformance: ### upstream's suites for NetworkPolicy and ClusterNetworkPolicy on a real cluster
+	@$(MAKE) --no-print-directory e2e-kubernetes MODES=upstream
 
 # Needs etcd, kube-apiserver and kubectl in the PATH, or micromamba, which installs them into the target directory.
 e2e-admission: tested ### what the token of weft-kube may change, on a real API server

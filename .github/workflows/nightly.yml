@@ -29,6 +29,7 @@ jobs:
           - e2e-upgrade e2e-podman e2e-docker-13
           - e2e-kernel e2e-package
           - e2e-admission e2e-kubernetes-all
+          - e2e-conformance
     container:
       image: rust:1.95.0-bookworm
       options: --privileged --volume /tmp # the tests make namespaces, and containerd cannot keep its layers on an overlay

@@ -8,6 +8,7 @@
 #   AWAY=600          this many seconds without an API server, in place of 15
 #   REPLACED=60       this many machines are replaced, in place of 3
 #   BEFORE=weft.tar   downgrades to this earlier image, which needs a tag of its own, and upgrades again
+#   CASES=Cyclonus/^1 in the mode upstream, only the cases that match this pattern of `go test -run`
 #   WEFT_TIMED=1      enforces wall-clock limits; otherwise times are only printed
 #
 # To add a check, write a function in a file of checks/, and name it with `holds` in a list below.
@@ -155,6 +156,7 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
     ipvs) ipvs_checks ;;
     helm) chart_checks ;;
     two-clusters) two_clusters_checks ;;
+    upstream) upstream_checks ;;
     overlap) range_checks ;;
     membership) three_nodes && membership_checks ;;
     neighbours) three_nodes && neighbour_checks ;;

@@ -1,8 +1,8 @@
 #!/bin/bash
 # install.sh [MODE...]: installs what cluster.sh needs and is not there yet. Kubernetes, etcd, CoreDNS and Helm come from
 # conda-forge, all else from Debian. Images for pods are built from these binaries. The mode `neighbours` adds images with Traefik
-# and HAProxy, and `ipvs` the virtual machine. The conda-forge packages and the images go into one directory outside the
-# repository, WEFT_KUBERNETES.
+# and HAProxy, `ipvs` the virtual machine, and `upstream` two suites that are built from Go modules. The conda-forge packages and
+# the images go into one directory outside the repository, WEFT_KUBERNETES.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 K=${WEFT_KUBERNETES:-$HOME/.cache/weft-kubernetes}
@@ -69,6 +69,27 @@ neighbours() {
   image sidecar
 }
 
+upstream() ( # the suites, their CRD, and the stand-in for agnhost under the names of the images that they ask for
+  local root=$work/agnhost module agnhost
+  if ! command -v go >/dev/null; then
+    conda "$K/go" go-nocgo=1.26
+    PATH=$K/go/bin:$PATH
+  fi
+  # Without optimisation, client-go compiles much faster.
+  local flags=(-buildvcs=false '-gcflags=all=-N -l -dwarf=false' '-ldflags=-s -w')
+  export CGO_ENABLED=0
+  cd "$here/upstream"
+  go test -c -vet=off "${flags[@]}" -o "$K/upstream/suites" .
+  go build "${flags[@]}" -o "$root/agnhost" ./agnhost
+  ln -s agnhost "$root/worker"
+  copy "$root" bash
+  ln -s usr/bin "$root/bin"
+  module=$(go list -m -f '{{.Dir}}' sigs.k8s.io/network-policy-api)
+  install -m 644 "$module"/config/crd/experimental/*_clusternetworkpolicies.yaml "$K/upstream/crd.yaml"
+  agnhost=$(awk '$1 == "image:" { print $2; exit }' "$module/conformance/base/manifests.yaml")
+  "$here/../../examples/daemonset/archive.sh" "$root" "$agnhost,mfenwick100/cyclonus-worker:latest" "$K/images/agnhost.tar" /agnhost pause
+)
+
 "$here/../setup.sh" kubernetes
 mkdir -p "$K/images"
 conda "$K/conda" kubernetes-{server,node,client}=1.34.3 etcd=3.4.16 coredns=1.8.4 kubernetes-helm=4.2.0
@@ -76,3 +97,4 @@ pause
 tools
 [[ $* != *neighbours* ]] || neighbours
 [[ $* != *ipvs* ]] || "$here/../setup.sh" kernels
+[[ $* != *upstream* ]] || upstream
