@@ -145,7 +145,9 @@ impl Firewall {
     pub fn guard(&mut self, table: &OwnTable<'_>, enforcement: &Enforcement) -> Result<(), Error> {
         let position = self.position(&table.id)?;
         let Some(connection) = self.guards.get_mut(&position) else { return Ok(()) };
-        let original = self.connections[position].1.cached().filter(|_| enforcement.has_guards());
+        let original = self.connections[position].1.cached();
+        let original =
+            original.filter(|table| enforcement.has_guards() && table.flags & Table::FLAG_OWNER == 0);
         let Some(original) = original else {
             // Inherited tables are not restored after a flush, so their guards are all that is left.
             if !enforcement.is_inherited() && !connection.is_absent() {

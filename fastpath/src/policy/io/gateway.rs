@@ -125,7 +125,7 @@ impl GatewayPorts {
         GatewayBridge {
             subnets: self.subnets.clone(),
             is_shared: self.is_shared,
-            supports_table_owner: release() >= Some(Release { major: 5, minor: 12 }),
+            supports_table_owner: release().is_some_and(Release::has_table_owners),
         }
     }
 }
