@@ -60,11 +60,9 @@ pub(super) fn plan(
 
 /// Whether these changes to the table give a permit to one of the `addresses`.
 pub(crate) fn opens(changes: &[TableChange], addresses: &BTreeSet<IpAddr>) -> bool {
-    changes.iter().any(|change| match change {
-        TableChange::Add { elements, .. } => {
-            addresses.iter().any(|address| elements.contains(&Element::Address(*address)))
-        }
-        _ => false,
+    changes.iter().any(|change| {
+        let TableChange::Add { elements, .. } = change else { return false };
+        addresses.iter().any(|address| elements.contains(&Element::Address(*address)))
     })
 }
 

@@ -1,4 +1,4 @@
-//! Traffic between isolated containers and their own host, where a process of the host may act for somebody else.
+//! Traffic between isolated containers and their own host, where a process of the host may act for another client.
 //!
 //! `docker-proxy` accepts connections to a published port on every address of the host, and repeats them from the
 //! host's address on a Docker bridge. So the host is not exempt at a container's addresses on other bridges, nor as the

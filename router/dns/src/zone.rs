@@ -264,7 +264,8 @@ mod tests {
 
     fn in_docker(names: &[&str], aliases: &[&str], health: Health, address: &str) -> Named {
         let aliases = aliases.iter().map(ToString::to_string).collect();
-        let registration = Registration { aliases, network: Some("front".to_owned()), health };
+        let registration =
+            Registration { aliases, network: Some("front".to_owned()), health, is_internal: false };
         Named { registration, ..container(names, address) }
     }
 

@@ -154,6 +154,7 @@ mod tests {
             host_veth: None,
             addresses: [address].into(),
             link_local: address,
+            is_docker: false,
             identity: crate::policy::permits::Identity::Final,
             since: weft_ipam::arbiter::Timestamp::default(),
         };

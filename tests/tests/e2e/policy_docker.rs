@@ -160,7 +160,9 @@ impl Matrix<'_> {
                 let send = cells.iter().map(|(way, port, protocol, message, _)| {
                     scope.spawn(|| way.send(*port, protocol, message))
                 });
-                Vec::from_iter(send).into_iter().try_for_each(|sent| sent.join().unwrap())
+                Vec::from_iter(send)
+                    .into_iter()
+                    .try_for_each(|sent| sent.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
             })?;
             deadline::pause(SILENCE);
             for (_, _, server) in &self.servers {

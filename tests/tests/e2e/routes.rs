@@ -236,7 +236,6 @@ fn survives_the_power_loss_of(gateway: impl Fn(&serde_json::Value) -> &serde_jso
         deadline::pause(Duration::from_secs(2));
         let ended = deadline::now();
         let gap = stream.finish()?.longest_gap(began, ended);
-        println!("the stream stood still for {gap:?}");
         ensure_in_time!(gap < Duration::from_secs(3), "the stream stood still for {gap:?}");
         Ok(())
     })

@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ipnet::IpNet;
 use netlink_packet_route::link::LinkAttribute;
+use tokio::time::Instant;
 
 use super::{addresses, subnets, within};
 use crate::MacAddr;

@@ -202,8 +202,12 @@ fn a_registration_keeps_its_meaning() {
 
     let mut golden = Golden::parse(REGISTRATION);
     for health in [Ready, Starting, Unhealthy, Paused, Stopping] {
-        let registration =
-            weft_api::Registration { aliases: vec!["a.b".into()], network: Some("n".into()), health };
+        let registration = weft_api::Registration {
+            aliases: vec!["a.b".into()],
+            network: Some("n".into()),
+            health,
+            is_internal: false,
+        };
         golden.entry(health.as_str(), &MAC, &Registered(registration));
     }
     golden.finish();
