@@ -43,10 +43,10 @@ demo-sites: setup ## two data centres on this machine, joined by gateways throug
 	@tests/as-root.sh $(TARGET)/debug/datacenters
 
 build: setup ## development binaries in target/debug: quick to build, not for installing or measuring
-	$(BUILD) --bin weft --bin weft-net --bin weft-docker
+	$(BUILD) --bin weft --bin weft-net --bin weft-docker --bin weft-connectivity
 
 build-release: setup ## optimised binaries in target/release
-	$(CARGO) build --release -p weft-cli -p weft-cni -p weft-docker --bins
+	$(CARGO) build --release -p weft-cli -p weft-cni -p weft-docker -p weft-connectivity --bins
 
 # weft-bench, weft-cni and weft-docker have no library to test. Naming them gives dependencies the features that they have in the
 # whole workspace, so none is compiled again.
@@ -79,7 +79,7 @@ check: setup-check ## format, vocabulary, lints, documentation, licences and ban
 	@diff -ru docs/reference $(TARGET)/reference || { echo 'docs/reference is stale: run `make reference`'; exit 1; }
 
 # The tests need the same build, and reuse it.
-reference_in = $(CARGO) build --quiet $(TESTED) --bin weft --bin weft-docker --bin weft-kube && rm -rf $(1) && \
+reference_in = $(CARGO) build --quiet $(TESTED) --bin weft --bin weft-docker --bin weft-kube --bin weft-connectivity && rm -rf $(1) && \
   docs/reference.sh $(TARGET)/debug $(1)
 
 reference: setup ### regenerates docs/reference from the source
@@ -111,7 +111,7 @@ slow-others:
 	@$(call logged,RAYON_NUM_THREADS=1 $(RUN_TESTS) $(addprefix --test=,$(SLOW_OTHERS)) -- --quiet --test-threads=1)
 
 tested: setup-test-all
-	$(CARGO) build $(TESTED) --bin weft --bin weft-net --bin weft-kube --bin weft-docker --tests
+	$(CARGO) build $(TESTED) --bin weft --bin weft-net --bin weft-kube --bin weft-docker --bin weft-connectivity --tests
 	@PROGRAMS=$(TARGET)/debug examples/daemonset/build.sh
 
 test-timed: tested ### every test, one at a time, with wall-clock limits enforced; needs an idle machine
@@ -231,6 +231,7 @@ fuzz-tenant: build-release tested ### a hostile tenant sends real routers polici
 check-features: setup ### the crates that a release builds alone, where no other crate enables the features that they need
 	$(CARGO) check --quiet -p weft-kube
 	$(CARGO) check --quiet -p weft-cni
+	$(CARGO) check --quiet -p weft-connectivity
 
 check-workflows: ### the GitHub workflows; needs actionlint or micromamba
 	@tests/setup.sh workflows

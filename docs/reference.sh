@@ -11,6 +11,7 @@ section() { # BINARY [SUBCOMMAND]: the help, which must not depend on the enviro
 
 "$programs/weft" --config /dev/null reference "$pages"
 {
+  section weft-connectivity
   section weft-docker
   section weft-kube
   section weft-kube leave

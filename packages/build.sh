@@ -23,7 +23,7 @@ tree=$work/debian/weft
 share=$tree/usr/share
 
 install -D -s --strip-program="${ARCH:+$ARCH-linux-gnu-}strip" -t "$tree/usr/bin" \
-  "$programs/weft" "$programs/weft-net" "$programs/weft-docker"
+  "$programs/weft" "$programs/weft-net" "$programs/weft-docker" "$programs/weft-connectivity"
 install -D -m 644 -t "$tree/lib/systemd/system" "$here/weft.service" "$here/weft-docker.service"
 install -D -m 644 -t "$tree/lib/systemd/network" "$here/05-weft.network" "$here/05-weft.link"
 install -D -m 644 -t "$tree/usr/lib/NetworkManager/conf.d" "$here/05-weft.conf"
@@ -44,7 +44,7 @@ weft completions fish >"$share/fish/vendor_completions.d/weft.fish"
   echo
   cat "$root/LICENSE-MIT"
 } >"$share/doc/weft/copyright"
-"$here/sbom.sh" weft-cli weft-cni weft-docker >"$share/doc/weft/weft.cdx.json"
+"$here/sbom.sh" weft-cli weft-cni weft-docker weft-connectivity >"$share/doc/weft/weft.cdx.json"
 [ ! -e "$programs/third-party-licences.gz" ] || install -m 644 "$programs/third-party-licences.gz" "$share/doc/weft/"
 
 # The guides and examples keep their relative paths, so that the links between them work.

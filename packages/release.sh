@@ -30,7 +30,7 @@ for arch; do
   packages/build.sh "$work/$arch" >/dev/null
   examples/daemonset/build.sh "$work/$arch/image.tar" >/dev/null
   gzip -9n <"$work/$arch/image.tar" >"$dist/weft-image-$version-$arch.tar.gz"
-  packages/sbom.sh weft-cli weft-cni weft-docker weft-kube >"$dist/$name.cdx.json"
+  packages/sbom.sh weft-cli weft-cni weft-docker weft-kube weft-connectivity >"$dist/$name.cdx.json"
 
   # The tarball has the same files as the package, with the binaries at the top level.
   tree=$work/$name

@@ -17,7 +17,7 @@ build() { # TARGET PROFILE "PROGRAM..." FLAG...
   done
 }
 echo "static.sh: building for $arch"
-build "$triple" release "weft weft-docker" -p weft-cli -p weft-docker
+build "$triple" release "weft weft-docker weft-connectivity" -p weft-cli -p weft-docker -p weft-connectivity
 build "$triple" cni weft-kube -p weft-kube
 
 # The plugin is started for every pod, so it is built for size and with musl: 0.5 MB; with glibc it is three times that.
@@ -57,7 +57,7 @@ notice() { printf '\n======== %s\n\n' "$1" && cat "$2"; }
   notice glibc /usr/share/doc/libc6/copyright
   notice glibc /usr/share/common-licenses/LGPL-2.1
   [ -z "$musl" ] || notice musl "$work/musl-dev/usr/share/doc/musl-dev/copyright"
-  cargo tree --locked -p weft-cli -p weft-cni -p weft-docker -p weft-kube -e normal --target "$triple" --prefix none |
+  cargo tree --locked -p weft-cli -p weft-cni -p weft-docker -p weft-kube -p weft-connectivity -e normal --target "$triple" --prefix none |
     awk '/^[^ ]/ && !/^weft-/ { print $1 "-" substr($2, 2) }' | LC_ALL=C sort -u | while read -r crate; do
     set -- "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$crate"
     for file in "$1"/LICEN[CS]E* "$1"/COPYING* "$1"/NOTICE*; do

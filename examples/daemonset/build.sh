@@ -1,5 +1,5 @@
 #!/bin/sh
-# build.sh [OUT.tar]: builds the DaemonSet image: `weft`, `weft-net` and `weft-kube` in one layer, without a base image.
+# build.sh [OUT.tar]: builds the DaemonSet image: four binaries in one layer, without a base image.
 #   PROGRAMS=target/debug   use these binaries and their shared libraries instead of building static ones
 #   ARCH=aarch64            the target architecture; defaults to this machine's
 #   IMAGE=weft.invalid/weft:latest
@@ -20,12 +20,12 @@ trap 'rm -rf "$layer"' EXIT
 chmod 755 "$layer"
 mkdir -p "$(dirname "$out")"
 
-for program in weft weft-net weft-kube; do
+for program in weft weft-net weft-kube weft-connectivity; do
   install -D -s --strip-program="${ARCH:+$ARCH-linux-gnu-}strip" -t "$layer/usr/local/bin" "$PROGRAMS/$program"
   for library in $(ldd "$PROGRAMS/$program" 2>/dev/null | grep -o '/[^ ]*'); do install -D "$library" "$layer$library"; done
 done
 licences=$PROGRAMS/third-party-licences.gz
 [ ! -e "$licences" ] || install -D -m 644 -t "$layer/usr/share/doc/weft" "$licences" "$root"/LICENSE-*
-"$root/packages/sbom.sh" weft-cli weft-cni weft-kube >"${out%.tar}.cdx.json"
+"$root/packages/sbom.sh" weft-cli weft-cni weft-kube weft-connectivity >"${out%.tar}.cdx.json"
 "$here/archive.sh" "$layer" "$image" "$out" /usr/local/bin/weft
 echo "$out: $image, $(du -k "$out" | cut -f1) KiB"

@@ -2,7 +2,7 @@
 # archive.sh: tries the archive on a fresh Debian 12 with systemd and Docker, in a virtual machine: `weft init`, a reboot,
 # and `weft uninstall`, after which nothing may be left. archive-guest.sh does that inside.
 #   WEFT_ARCHIVE=FILE  an archive from `make release`; by default one is packed from PROGRAMS
-#   PROGRAMS=DIR       the directory of weft, weft-net and weft-docker; by default that of the tests
+#   PROGRAMS=DIR       the directory of the binaries; by default that of the tests
 # Needs root, and no KVM. The first time takes some minutes more, because Debian is unpacked.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -25,7 +25,7 @@ unpack minbase udev,iproute2,nftables,procps,libpcap0.8,docker.io,busybox-static
 if [ -n "${WEFT_ARCHIVE:-}" ]; then
   cp "$WEFT_ARCHIVE" "$work/tree/srv/weft.tar"
 else
-  install -D -s -t "$work/weft-0" "$programs"/{weft,weft-net,weft-docker}
+  install -D -s -t "$work/weft-0" "$programs"/{weft,weft-net,weft-docker,weft-connectivity}
   tar -C "$work" -cf "$work/tree/srv/weft.tar" weft-0
 fi
 echo host1 >"$work/tree/etc/hostname"

@@ -55,6 +55,7 @@ talk() { # DATAPATH FLAG...
 echo "192.0.2.1 first.example" >>/etc/hosts
 (umask 077 && weft secret generate >/tmp/secret)
 weft-docker --help >/dev/null
+weft connectivity-test --help >/dev/null
 echo '{"cniVersion":"1.0.0"}' | CNI_COMMAND=VERSION weft-net | grep -q supportedVersions
 talk fastpath
 talk sleeve --secret-file /tmp/secret

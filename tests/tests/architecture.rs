@@ -146,7 +146,6 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
             "weft-cli",
             &[
                 "weft-api",
-                "weft-connectivity",
                 "weft-fastpath",
                 "weft-gossip",
                 "weft-policy",

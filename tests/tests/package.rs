@@ -83,6 +83,7 @@ fn the_package_has_everything_and_its_parts_fit_together() -> Result<()> {
         "lib/systemd/system/weft-docker.service",
         "lib/systemd/system/weft.service",
         "usr/bin/weft",
+        "usr/bin/weft-connectivity",
         "usr/bin/weft-docker",
         "usr/bin/weft-net",
         "usr/lib/NetworkManager/conf.d/05-weft.conf",

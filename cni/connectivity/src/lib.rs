@@ -2,12 +2,11 @@
 //!
 //! ```text
 //!  kubectl get ──► Cluster ──► checks ──► actions per test pod ──► kubectl exec ──► evaluate ──► Report
-//!                                                                  (`weft` in the pod runs them)
 //! ```
 //!
 //! The command runs wherever `kubectl` works. In a new namespace it starts two pods on every node, one on the pod
-//! network and one on the host network. The image has no shell, so `weft` itself acts as server ([`serve`]) and prober
-//! ([`probe`]) there. A single `kubectl exec` runs all actions of a pod.
+//! network and one on the host network. The image has no shell, so this crate's binary acts as server ([`serve`]) and
+//! prober ([`probe`]) there. A single `kubectl exec` runs all actions of a pod.
 //!
 //! Building the checks and evaluating their results are pure functions. `io/` runs `kubectl` and opens the sockets.
 //!
@@ -41,8 +40,10 @@ mod io;
 mod manifest;
 mod objects;
 mod report;
+mod text;
 
 pub use io::prober::probe;
 pub use io::run::{Error, Options, run};
 pub use io::server::serve;
 pub use report::{Failure, Outcome, Report, Verdict};
+pub use text::text;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::{Arg, Args as Group, Parser, Subcommand, ValueEnum};
 use weft_gossip::Target;
 
-use super::value::{AddressArgument, ContainerName, ExternalAddress, Id, Label, Subnet, Timeout};
+use super::value::{AddressArgument, ContainerName, Id, Label, Subnet, Timeout};
 pub(super) use cluster::{Egress, EntriesCommand, PolicyCommand, Publish, Renew, Route, Signing};
 pub(super) use launch::{Launch, RouterFlags};
 use weft_router::config::{InterfaceName, Nickname};
@@ -176,7 +176,12 @@ pub(super) enum Command {
     #[command(subcommand)]
     Cni(CniCommand),
     /// Test pod connectivity in a Kubernetes cluster
-    ConnectivityTest(ConnectivityTest),
+    #[command(disable_help_flag = true)]
+    ConnectivityTest {
+        /// See 'weft connectivity-test --help'
+        #[arg(value_name = "OPTIONS", trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<std::ffi::OsString>,
+    },
     /// Leave the cluster, detach containers and remove all state
     Reset {
         #[command(flatten)]
@@ -464,45 +469,6 @@ pub(super) struct Wait {
     /// Maximum time to wait, such as 500ms, 10s or 2m
     #[arg(long, value_name = "TIME", default_value = "10s")]
     pub timeout: Timeout,
-}
-
-#[derive(Debug, Group)]
-#[command(args_conflicts_with_subcommands = true)]
-pub(super) struct ConnectivityTest {
-    /// kubectl binary; needs permission to create a namespace
-    #[arg(long, value_name = "PATH", default_value = "kubectl")]
-    pub kubectl: PathBuf,
-    /// kubeconfig file
-    #[arg(long, value_name = "PATH")]
-    pub kubeconfig: Option<PathBuf>,
-    /// kubeconfig context [default: the current context]
-    #[arg(long, value_name = "NAME")]
-    pub context: Option<String>,
-    /// Image for the test pods [default: the routers' image]
-    #[arg(long, value_name = "IMAGE")]
-    pub image: Option<String>,
-    /// External TCP endpoint for the egress check, or 'none'
-    #[arg(long, value_name = "ADDR", default_value = "1.1.1.1:443")]
-    pub outside: ExternalAddress,
-    /// Maximum time to wait for the test pods to start
-    #[arg(long, value_name = "TIME", default_value = "60s")]
-    pub timeout: Timeout,
-    /// Do not delete the test pods afterwards
-    #[arg(long)]
-    pub keep: bool,
-    #[command(subcommand)]
-    pub pod_command: Option<TestPodCommand>,
-}
-
-/// The hidden subcommands that run inside the test pods.
-#[derive(Debug, Subcommand)]
-pub(super) enum TestPodCommand {
-    /// Serve requests from the other test pods
-    #[command(hide = true)]
-    Serve { port: u16 },
-    /// Run a list of probes
-    #[command(hide = true)]
-    Probe { actions: String },
 }
 
 #[derive(Debug, Subcommand)]

@@ -269,7 +269,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
             context.show(response)
         }
         args::Command::Doctor { plan: false, outside, router } => doctor::run(&mut context, &router, outside),
-        args::Command::ConnectivityTest(test) => connectivity::run(&mut context, test),
+        args::Command::ConnectivityTest { arguments } => connectivity::run(json, &arguments),
         args::Command::Reset { consent, router } => reset::run(&mut context, consent, &router),
         args::Command::Secret(args::SecretCommand::Generate) => secret::generate(&mut context),
         args::Command::Entries { command } => entries::run(&mut context, command),

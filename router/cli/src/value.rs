@@ -3,12 +3,7 @@
 
 pub(super) mod vip;
 
-use std::{
-    fmt,
-    net::{Ipv4Addr, SocketAddr},
-    str::FromStr,
-    time::Duration,
-};
+use std::{fmt, net::Ipv4Addr, str::FromStr, time::Duration};
 
 use ipnet::Ipv4Net;
 
@@ -178,22 +173,6 @@ fn duration(text: &str) -> Option<Duration> {
     };
     let number: u64 = digits.parse().ok()?;
     number.checked_mul(unit).map(Duration::from_millis)
-}
-
-/// An external address and port, or `none`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ExternalAddress(pub(super) Option<SocketAddr>);
-
-impl FromStr for ExternalAddress {
-    type Err = ConfigError;
-
-    fn from_str(text: &str) -> Result<Self, ConfigError> {
-        if text == "none" {
-            return Ok(Self(None));
-        }
-        let address = text.parse().map_err(|_| ConfigError("expected ADDRESS:PORT or 'none'".to_owned()))?;
-        Ok(Self(Some(address)))
-    }
 }
 
 /// Parses the environment variable of a boolean flag. An empty value is false.

@@ -21,10 +21,10 @@ use weft_router::io::clock;
 use super::Host;
 use super::files::Installed;
 use super::systemd;
-use crate::cni;
+use crate::{cni, connectivity};
 
 /// The binaries of the archive. All but the first are optional.
-const BINARIES: [&str; 3] = [ROUTER, cni::PLUGIN, PLUGIN];
+const BINARIES: [&str; 4] = [ROUTER, cni::PLUGIN, PLUGIN, connectivity::BINARY];
 /// The names of the two binaries that run as services, and of their units.
 const ROUTER: &str = "weft";
 const PLUGIN: &str = "weft-docker";

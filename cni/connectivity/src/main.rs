@@ -1,0 +1,129 @@
+//! The `weft-connectivity` binary, which `weft connectivity-test` starts. The test pods run it too.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use clap::{Parser, Subcommand, ValueEnum};
+use weft_connectivity::Options;
+
+/// Test pod connectivity in a Kubernetes cluster
+#[derive(Debug, Parser)]
+#[command(bin_name = "weft connectivity-test", version, max_term_width = 100, args_override_self = true)]
+struct Args {
+    /// kubectl binary; needs permission to create a namespace
+    #[arg(long, value_name = "PATH", default_value = "kubectl")]
+    kubectl: PathBuf,
+    /// kubeconfig file
+    #[arg(long, value_name = "PATH")]
+    kubeconfig: Option<OsString>,
+    /// kubeconfig context [default: the current context]
+    #[arg(long, value_name = "NAME")]
+    context: Option<OsString>,
+    /// Image for the test pods [default: the routers' image]
+    #[arg(long, value_name = "IMAGE")]
+    image: Option<String>,
+    /// External TCP endpoint for the egress check, or 'none'
+    #[arg(long, value_name = "ADDR", default_value = "1.1.1.1:443", value_parser = outside)]
+    outside: Outside,
+    /// Maximum time to wait for the test pods to start
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = timeout)]
+    timeout: Duration,
+    /// Do not delete the test pods afterwards
+    #[arg(long)]
+    keep: bool,
+    /// Output format
+    #[arg(long, short, value_name = "text|json", hide_possible_values = true, default_value = "text")]
+    output: Format,
+    /// Alias for '-o json'
+    #[arg(long, hide = true)]
+    json: bool,
+    #[command(subcommand)]
+    pod_command: Option<PodCommand>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Format {
+    Text,
+    Json,
+}
+
+/// The hidden subcommands that run inside the test pods.
+#[derive(Debug, Subcommand)]
+enum PodCommand {
+    /// Serve requests from the other test pods
+    #[command(hide = true)]
+    Serve { port: u16 },
+    /// Run a list of probes
+    #[command(hide = true)]
+    Probe { actions: String },
+}
+
+/// A server outside the cluster. The alias keeps clap from taking the flag for optional.
+type Outside = Option<SocketAddr>;
+
+fn outside(text: &str) -> Result<Outside, &'static str> {
+    if text == "none" {
+        return Ok(None);
+    }
+    text.parse().map(Some).map_err(|_| "expected ADDRESS:PORT or 'none'")
+}
+
+fn timeout(text: &str) -> Result<Duration, &'static str> {
+    let digits = text.trim_end_matches(char::is_alphabetic);
+    let time = match (digits.parse::<u32>(), &text[digits.len()..]) {
+        (Ok(number), "ms") => Duration::from_millis(1) * number,
+        (Ok(number), "" | "s") => Duration::from_secs(1) * number,
+        (Ok(number), "m") => Duration::from_secs(60) * number,
+        _ => return Err("expected a duration such as 500ms, 10s or 2m"),
+    };
+    Ok(time)
+}
+
+fn main() -> ExitCode {
+    run(Args::parse()).unwrap_or_else(|error| {
+        say(&format!("weft: {error:#}"));
+        ExitCode::FAILURE
+    })
+}
+
+fn run(args: Args) -> Result<ExitCode> {
+    match &args.pod_command {
+        Some(PodCommand::Serve { port }) => weft_connectivity::serve(*port)?,
+        Some(PodCommand::Probe { actions }) => print(&weft_connectivity::probe(actions)?)?,
+        None => return test(args),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn test(args: Args) -> Result<ExitCode> {
+    let mut flags = Vec::new();
+    for (flag, value) in [("--kubeconfig", args.kubeconfig), ("--context", args.context)] {
+        flags.extend(value.into_iter().flat_map(|value| [flag.into(), value]));
+    }
+    let Args { kubectl, image, keep, outside, timeout, .. } = args;
+    let report = weft_connectivity::run(&Options { kubectl, flags, image, keep, outside, timeout }, &mut say)?;
+    if args.json || args.output == Format::Json {
+        print(&(serde_json::to_string_pretty(&report)? + "\n"))?;
+    } else {
+        print(&weft_connectivity::text(&report, comfy_table::Table::new().width()))?;
+    }
+    Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Writes to stdout, without colours if `NO_COLOR` is set.
+fn print(text: &str) -> Result<()> {
+    match anstream::stdout().write_all(text.as_bytes()) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        written => written.context("cannot write the output"),
+    }
+}
+
+/// Writes a line to stderr. A failure to do so cannot be reported.
+fn say(line: &str) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
