@@ -97,7 +97,7 @@ logged = { $(1); } >$(TARGET)/$@.log 2>&1; status=$$?; echo; cat $(TARGET)/$@.lo
 
 quick-others:
 	$(RUN_TESTS) --lib --bins $(addprefix --test=,$(QUICK_OTHERS)) -- --quiet --test-threads=4
-	WEFT_SEEDS=4 $(RUN_TESTS) --test=sim_world -- --quiet small_clusters sites seeds_that_once
+	WEFT_SEEDS=4 $(RUN_TESTS) --test=sim_world -- --quiet small_clusters sites regression_
 
 quick-on-hosts:
 	@$(call logged,$(RUN_TESTS) $(addprefix --test=,$(QUICK_ON_HOSTS)) -- --quiet --test-threads=$(THREADS) && \

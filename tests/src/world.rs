@@ -45,6 +45,7 @@ mod policies;
 mod quic;
 mod reconciler;
 mod recovery;
+mod regressions;
 mod router;
 mod rules;
 mod scenario;
@@ -86,6 +87,7 @@ pub use fleet::{
     deleted_node_and_partition, partition_beyond_remove_after, replaced_machines, replaced_plain_hosts,
 };
 pub use policies::Policies;
+pub use regressions::{detour_appears_late, relays_fail_in_turn, sites_apart_for_minutes};
 pub use scenario::{Outcome, SeedFailure, Shape, run};
 pub use secrecy::recorded_and_seized;
 

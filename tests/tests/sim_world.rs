@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use rayon::prelude::*;
 use weft_tests::world::{
-    Policies, Sabotage, Shape, blocked_udp, booted_alone, deleted_node_and_partition,
-    partition_beyond_remove_after, removed_while_running, replaced_machines, replaced_plain_hosts,
-    restarted_with_stale_records, run,
+    Policies, Sabotage, Shape, blocked_udp, booted_alone, deleted_node_and_partition, detour_appears_late,
+    partition_beyond_remove_after, relays_fail_in_turn, removed_while_running, replaced_machines,
+    replaced_plain_hosts, restarted_with_stale_records, run, sites_apart_for_minutes,
 };
 
 #[global_allocator]
@@ -34,17 +34,6 @@ const SITES: Shape = Shape { least: 4, most: 10, sites: true, ..SMALL };
 /// From a few to fifty hosts, biased towards small clusters.
 const MIXED: Shape = Shape { most: 50, ..SMALL };
 
-/// Regression seeds, each with its kind of world and the bug that it found.
-const ONCE: &[(u64, Shape, &str)] = &[
-    (253, SMALL, "a path through relays was tried for ever, because the search began anew only in theory"),
-    (177, SITES, "the cluster counted as converged while probes through relays were still backing off"),
-    (
-        193,
-        SITES,
-        "a gateway stayed on a lossy link, because the detour became possible only after its search",
-    ),
-];
-
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
@@ -64,7 +53,7 @@ fn clock() -> Instant {
 
 /// Runs the simulations, and prints their results.
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "seeds that fail, and how fast it went")]
-fn hold(worlds: impl Iterator<Item = (u64, Shape)>) -> Result<()> {
+fn simulate(worlds: impl Iterator<Item = (u64, Shape)>) -> Result<()> {
     let (began, mut failed, mut outcomes) = (clock(), Vec::new(), Vec::new());
     let verbose = number("WEFT_SEED").is_some();
     let worlds: Vec<_> = worlds.collect();
@@ -100,27 +89,37 @@ fn hold(worlds: impl Iterator<Item = (u64, Shape)>) -> Result<()> {
 
 #[test]
 fn small_clusters_survive_every_fault_and_recover() -> Result<()> {
-    hold(seeds(20).map(|seed| (seed, SMALL)))
+    simulate(seeds(20).map(|seed| (seed, SMALL)))
 }
 
 #[test]
 fn sites_behind_nat_survive_every_fault_and_recover() -> Result<()> {
-    hold(seeds(8).map(|seed| (seed, SITES)))
+    simulate(seeds(8).map(|seed| (seed, SITES)))
 }
 
 #[test]
 fn clusters_of_up_to_fifty_hosts_survive_every_fault_and_recover() -> Result<()> {
-    hold(seeds(2).map(|seed| (seed, MIXED)))
+    simulate(seeds(2).map(|seed| (seed, MIXED)))
 }
 
 #[test]
-fn seeds_that_once_broke_something_hold() -> Result<()> {
-    hold(ONCE.iter().map(|(seed, shape, _)| (*seed, *shape)))
+fn regression_the_search_for_a_relay_returns_to_those_that_have_failed() -> Result<()> {
+    relays_fail_in_turn().map_err(|error| anyhow!(error))
+}
+
+#[test]
+fn regression_idle_hosts_of_two_sites_find_each_other_after_a_long_partition() -> Result<()> {
+    sites_apart_for_minutes().map_err(|error| anyhow!(error))
+}
+
+#[test]
+fn regression_a_gateway_leaves_its_lossy_link_for_a_detour_that_appears_later() -> Result<()> {
+    detour_appears_late().map_err(|error| anyhow!(error))
 }
 
 #[test]
 fn no_container_is_less_restricted_than_the_policies_that_its_router_has_saved() -> Result<()> {
-    hold(seeds(16).map(|seed| (seed, Shape { policies: Policies::Changing, ..SMALL })))
+    simulate(seeds(16).map(|seed| (seed, Shape { policies: Policies::Changing, ..SMALL })))
 }
 
 #[test]

@@ -106,7 +106,8 @@ fn test(args: Args) -> Result<ExitCode> {
         flags.extend(value.into_iter().flat_map(|value| [flag.into(), value]));
     }
     let Args { kubectl, image, keep, outside, timeout, .. } = args;
-    let report = weft_connectivity::run(&Options { kubectl, flags, image, keep, outside, timeout }, &mut say)?;
+    let report =
+        weft_connectivity::run(&Options { kubectl, flags, image, keep, outside, timeout }, &mut say)?;
     if args.json || args.output == Format::Json {
         print(&(serde_json::to_string_pretty(&report)? + "\n"))?;
     } else {

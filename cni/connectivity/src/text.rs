@@ -38,7 +38,8 @@ pub fn text(report: &Report, width: Option<u16>) -> String {
 /// Formats the failures of a check, and its advice.
 fn details(check: &Outcome, width: Option<u16>) -> String {
     let shown = check.failures.iter().take(SHOWN);
-    let mut lines: Vec<String> = shown.map(|failure| format!("{}: {}", failure.tried, failure.found)).collect();
+    let mut lines: Vec<String> =
+        shown.map(|failure| format!("{}: {}", failure.tried, failure.found)).collect();
     if check.failures.len() > SHOWN {
         lines.push(format!("and {} more", check.failures.len() - SHOWN));
     }

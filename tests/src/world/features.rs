@@ -20,7 +20,7 @@ const CONTAINER_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x32, 0, 0, 0, 0, 0, 0)
 pub(super) struct Features {
     pub(super) sites: Rc<Sites>,
     /// The router's place in `sites`.
-    host: HostId,
+    pub(super) host: HostId,
     pub(super) has_ca: bool,
     pub(super) native_routing: bool,
     pub(super) container_ipv6: bool,

@@ -16,6 +16,7 @@ use super::network::Network;
 use super::paths::{Paths, Traffic};
 use super::router::Launch;
 use super::scenario::epoch;
+use super::sites::Sites;
 use super::workload::Operation;
 
 const LATENCY: Duration = Duration::from_millis(1);
@@ -26,6 +27,16 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates a world whose routers all start at once. With `entropy`, they use real keys drawn from it.
 pub(super) fn healthy(hosts: usize, secret: bool, entropy: Option<fn() -> Entropy>) -> World {
+    healthy_in(Sites::default(), hosts, secret, entropy)
+}
+
+/// Like [`healthy`], with the hosts in these sites.
+pub(super) fn healthy_in(
+    sites: Sites,
+    hosts: usize,
+    secret: bool,
+    entropy: Option<fn() -> Entropy>,
+) -> World {
     let launch = Launch {
         range: "10.32.0.0/12".parse().expect("this is a network"),
         voters: Some(hosts),
@@ -40,11 +51,12 @@ pub(super) fn healthy(hosts: usize, secret: bool, entropy: Option<fn() -> Entrop
         key_limits: KeyLimits::default(),
         real_keys: entropy.is_some(),
         entropy,
-        features: Features::default(),
+        features: Features { sites: sites.into(), ..Features::default() },
     };
     let clock = epoch();
     let all = (0..hosts).map(|host| {
         let mut launch = launch.clone();
+        launch.features.host = host;
         launch.peers.retain(|peer| *peer != host);
         Host::new(launch, format!("host{host}"), key(host, 0), clock)
     });

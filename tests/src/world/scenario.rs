@@ -21,11 +21,11 @@ use super::unlike::Unlike;
 use super::workload::Operation;
 
 /// The time to converge after the last fault. A peer that has long been unreachable is dialled only once a minute.
-const RECOVERY: Duration = Duration::from_secs(120);
+pub(super) const RECOVERY: Duration = Duration::from_secs(120);
 /// After convergence, no packet may be lost for this long, even while routers upgrade to better datapaths.
 const WELL: Duration = Duration::from_secs(40);
 /// The time for traffic to move off a lossy link. A link that was lossy is shunned for 30 s after it has recovered.
-const AVOIDANCE: Duration = Duration::from_secs(45);
+pub(super) const AVOIDANCE: Duration = Duration::from_secs(45);
 /// One in this many worlds uses real handshakes and signatures.
 const REAL_KEYS: u64 = 16;
 

@@ -84,6 +84,21 @@ impl Sites {
         Self { all, overlap }
     }
 
+    /// Makes sites without NAT, each from its number of hosts and of gateways. All dial the first.
+    pub(super) fn routed(sizes: &[(usize, usize)]) -> Self {
+        let mut all: Vec<Site> = Vec::new();
+        for (hosts, gateways) in sizes {
+            let first = all.last().map_or(0, |site| site.hosts.end);
+            all.push(Site {
+                hosts: first..first + hosts,
+                gateways: first..first + gateways,
+                edge: Edge::Routed,
+                dials: 0..all.len().min(1),
+            });
+        }
+        Self { all, overlap: false }
+    }
+
     /// The number of a host's site.
     pub(super) fn number(&self, host: HostId) -> usize {
         self.all.iter().take_while(|site| site.hosts.end <= host).count()
