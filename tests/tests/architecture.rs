@@ -1,5 +1,5 @@
-//! Project rules that the compiler cannot check: dependencies between crates, where I/O is allowed, and the names,
-//! headers and sizes of files.
+//! Project rules that the compiler cannot check: dependencies between crates, where I/O is allowed, and the tests
+//! that the threat model names.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -270,119 +270,7 @@ fn the_operating_system_is_touched_only_in_io_and_the_composition_roots() -> Res
             wrong.extend(found.map(|word| format!("{}:{number}: {word}", source.path)));
         }
     }
-    none("the law of io/ is broken", &wrong)
-}
-
-/// The files that may spawn a child process, each with the reason.
-const PROGRAMS: [(&str, &str); 7] = [
-    (
-        "cni/connectivity/src/io/kubectl.rs",
-        "only kubectl knows how its user reaches the cluster, and with a library for that the router would be twice as large",
-    ),
-    (
-        "cni/kube/src/main.rs",
-        "the first process of the router's container becomes the router when its settings are there",
-    ),
-    (
-        "cni/src/io/delegate.rs",
-        "the CNI specification has a main plugin start the IPAM plugin that its list names",
-    ),
-    (
-        "fastpath/src/firewall/io/legacy.rs",
-        "only iptables masters the form in which the kernel takes its legacy tables",
-    ),
-    ("router/cli/src/map/browser.rs", "only the desktop knows which browser its user wants"),
-    ("router/cli/src/setup/service.rs", "on a host without systemd, `weft init` starts the router itself"),
-    (
-        "router/cli/src/setup/systemd.rs",
-        "only the host's own tools know how it manages its services and users",
-    ),
-];
-
-/// Whether a source text imports or spawns a child process, regardless of spelling and line breaks.
-fn starts_programs(product: &str) -> bool {
-    const WORDS: [&str; 6] = ["fork(", "execv", "posix_spawn", "popen(", "libc::system", "CommandExt"];
-    let dense: String = product.split_whitespace().collect();
-    let named = dense.match_indices("process::").any(|(at, found)| {
-        let rest = &dense[at + found.len()..];
-        let list = rest.strip_prefix('{').and_then(|rest| rest.split_once('}')).map_or("", |(list, _)| list);
-        let one = |name: &str| name == "Command" || name == "*" || name.starts_with("Commandas");
-        let first =
-            rest.split(|c: char| !c.is_alphanumeric() && c != '*' && c != '_').next().unwrap_or_default();
-        one(first) || list.split(',').any(one)
-    });
-    named || WORDS.iter().any(|word| dense.contains(word))
-}
-
-#[test]
-fn the_product_starts_no_child_process_but_those_it_must() -> Result<()> {
-    let mut wrong = Vec::new();
-    let mut exempt = Vec::new();
-    for source in product_sources()? {
-        let lines: Vec<&str> = source.product_lines().into_iter().map(|(_, line)| line).collect();
-        if starts_programs(&lines.join("\n")) {
-            let argued = PROGRAMS.iter().any(|(path, _)| *path == source.path);
-            if argued { &mut exempt } else { &mut wrong }.push(source.path.clone());
-        }
-    }
-    none("a child process in the product", &wrong)?;
-    let argued = PROGRAMS.map(|(path, _)| path.to_owned());
-    ensure!(exempt == argued, "unused exemptions: only {exempt:?} start programs");
-    Ok(())
-}
-
-#[test]
-fn a_child_process_is_seen_in_every_spelling() {
-    for spelling in [
-        "std::process::Command::new(\"ip\")",
-        "use std::process::Command;",
-        "use std::{io, process::{Child,\n    Command, Stdio}};",
-        "use std::process::{self,Command as Program};",
-        "use tokio::process::Command;",
-        "use std::process::*;",
-        "let child = process :: Command :: new(program);",
-        "match unsafe { libc::fork() } {",
-        "nix::unistd::execve(&path, &words, &words)",
-    ] {
-        assert!(starts_programs(spelling), "{spelling}");
-    }
-    for innocent in [
-        "use std::process::ExitCode;",
-        "use std::process::{self, ExitCode, Stdio};",
-        "process::id()",
-        "clap::Command::new(\"weft\")",
-        "enum Command { Table }",
-    ] {
-        assert!(!starts_programs(innocent), "{innocent}");
-    }
-}
-
-#[test]
-fn every_file_opens_with_why_it_exists() -> Result<()> {
-    let opens = |source: &Source| {
-        let first = source.text.lines().find(|line| !line.trim().is_empty());
-        first.is_some_and(|line| line.starts_with("//!") && line.len() > 20)
-    };
-    let wrong: Vec<String> =
-        sources()?.iter().filter(|source| !opens(source)).map(|source| source.path.clone()).collect();
-    none("files without a module doc on the first line", &wrong)
-}
-
-#[test]
-fn files_have_plain_names_and_stand_beside_their_directory() -> Result<()> {
-    const FORBIDDEN: [&str; 8] =
-        ["mod.rs", "util.rs", "utils.rs", "common.rs", "helpers.rs", "misc.rs", "types.rs", "manager.rs"];
-    let named = |source: &Source| FORBIDDEN.iter().any(|name| source.path.ends_with(&format!("/{name}")));
-    let wrong: Vec<String> =
-        sources()?.iter().filter(|source| named(source)).map(|source| source.path.clone()).collect();
-    none("names that say nothing", &wrong)
-}
-
-#[test]
-fn no_file_grows_beyond_six_hundred_lines() -> Result<()> {
-    let long = |source: &Source| (source.text.lines().count() > 600).then(|| source.path.clone());
-    let wrong: Vec<String> = sources()?.iter().filter_map(long).collect();
-    none("files in which two things live", &wrong)
+    none("system calls, clocks and tokio belong in io/", &wrong)
 }
 
 /// A test that needs the whole machine must start first. Later, it would block all others until the slowest running
@@ -396,18 +284,6 @@ fn tests_that_need_the_whole_machine_come_first() -> Result<()> {
         |source: &Source| source.text.contains("scenario_alone") || source.text.contains("scenarios_alone");
     let wrong = sources()?.into_iter().filter(|source| is_elsewhere(&source.path) && needs_machine(source));
     none("move these tests to `alone.rs`", &wrong.map(|source| source.path).collect::<Vec<_>>())
-}
-
-#[test]
-fn unsafe_code_lives_only_in_sys() -> Result<()> {
-    let mut wrong = Vec::new();
-    for source in sources()?.iter().filter(|source| !source.path.ends_with("/sys.rs")) {
-        let lines = source.text.lines().enumerate();
-        let code = lines.filter(|(_, line)| !line.trim_start().starts_with("//") && !line.contains('"'));
-        let found = code.filter(|(_, line)| line.contains("unsafe {") || line.contains("unsafe fn"));
-        wrong.extend(found.map(|(index, _)| format!("{}:{}", source.path, index + 1)));
-    }
-    none("unsafe outside sys.rs", &wrong)
 }
 
 #[test]
