@@ -339,8 +339,7 @@ mod tests {
     fn a_host_veth_keeps_its_name_over_releases() {
         assert_eq!(fnv1a(b"foobar"), 0x8594_4171_f739_67e8, "the published FNV-1a vector");
         let name = BridgeName::default().host_veth(&port("c1", "eth0"));
-        assert_eq!(name.len(), 15);
-        assert!(name.starts_with("wv"));
+        assert_eq!(name, "wv48bcce48ef32c");
     }
 
     #[test]
