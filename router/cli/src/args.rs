@@ -155,7 +155,7 @@ pub(super) enum Command {
     /// Allocate and release IP addresses without attaching
     #[command(subcommand)]
     Ipam(IpamCommand),
-    /// Found a cluster here, or again after all hosts lost their state
+    /// Found a cluster here, or again after all state is lost
     Found {
         /// Found it even if some peers do not answer
         #[arg(long)]

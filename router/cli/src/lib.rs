@@ -25,6 +25,7 @@ mod error;
 mod events;
 mod exit_code;
 mod expose;
+mod help;
 mod hints;
 mod io;
 mod ipam;
@@ -131,7 +132,7 @@ fn command() -> Command {
     fn without_environment(command: Command) -> Command {
         command.mut_args(|arg| arg.hide_env(true)).mut_subcommands(without_environment)
     }
-    without_environment(Args::command())
+    help::grouped(without_environment(Args::command()))
 }
 
 /// Builds the clap command whose defaults are the values in the config file.
