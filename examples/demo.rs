@@ -8,11 +8,11 @@ use anyhow::Result;
 use weft_testbed::{Fabric, deadline, scenario};
 
 /// Runs a demo on a fresh underlay. The first step that fails ends it with an error.
-pub fn perform(play: impl FnOnce(&Fabric, &mut Narrator) -> Result<()>) -> ExitCode {
+pub fn run(demo: impl FnOnce(&Fabric, &mut Narrator) -> Result<()>) -> ExitCode {
     if let Err(error) = scenario::clean_up_when_interrupted(|| {}) {
         return failed(&error);
     }
-    match scenario::perform(|fabric| play(fabric, &mut Narrator::new())) {
+    match scenario::run(|fabric| demo(fabric, &mut Narrator::new())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => failed(&error),
     }

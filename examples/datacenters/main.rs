@@ -23,10 +23,10 @@ const PING_TIMEOUT: Duration = Duration::from_secs(10);
 const LATENCY: Duration = Duration::from_millis(20);
 
 fn main() -> ExitCode {
-    weft_examples::perform(play)
+    weft_examples::run(demo)
 }
 
-fn play(fabric: &Fabric, narrator: &mut Narrator) -> Result<()> {
+fn demo(fabric: &Fabric, narrator: &mut Narrator) -> Result<()> {
     narrator.line("Weft: one layer 2 overlay across two data centres.")?;
     narrator.step("Launch one gateway per site; west is behind NAT, so it dials east")?;
     narrator.command("east1", "weft launch --secret-file S --site east --gateway east2")?;

@@ -22,10 +22,10 @@ use weft_testbed::{Container, Fabric, Host, deadline, host};
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
-    weft_examples::perform(play)
+    weft_examples::run(demo)
 }
 
-fn play(fabric: &Fabric, narrator: &mut Narrator) -> Result<()> {
+fn demo(fabric: &Fabric, narrator: &mut Narrator) -> Result<()> {
     let begin = deadline::now();
     narrator.line("Weft: a layer 2 overlay for containers on several hosts, without a datastore.")?;
     let mut hosts = fabric.hosts(3)?;

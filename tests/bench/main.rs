@@ -92,10 +92,10 @@ fn run() -> Result<()> {
     let command = arguments.next().unwrap_or_default();
     let settings = Settings::parse(arguments)?;
     match command.as_str() {
-        "clock" => scenario::perform(|_| clock::run(&settings)),
+        "clock" => scenario::run(|_| clock::run(&settings)),
         "instructions" => instructions::run(&settings),
         "count" => instructions::count(&settings),
-        "internet" => scenario::perform(|_| internet::run(&settings)),
+        "internet" => scenario::run(|_| internet::run(&settings)),
         _ => bail!("name a command: clock, instructions, count or internet"),
     }
 }

@@ -8,7 +8,7 @@ mod storm;
 mod wiretap;
 
 pub use connection_flood::ConnectionFlood;
-pub use junk::{Noise, flood, speak};
+pub use junk::{Noise, flood, send_junk};
 pub use relay::{Conversation, Relay};
 pub use slowloris::{Slowloris, SlowlorisReport};
 pub use storm::{Amount, Storm};

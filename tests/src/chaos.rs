@@ -69,7 +69,7 @@ fn disturb(cluster: &Cluster<'_>, schedule: &Schedule, seed: u64) -> Result<()> 
             Ok(())
         };
         let threads: Vec<_> = (0..=CLIENTS).map(|number| scope.spawn(move || client(number))).collect();
-        let mut result = cluster.suffer(schedule);
+        let mut result = cluster.run_schedule(schedule);
         is_over.store(true, Ordering::Relaxed);
         for thread in threads {
             result = result.and(thread.join().unwrap_or_else(|_| Err(anyhow!("a client has panicked"))));

@@ -56,7 +56,7 @@ impl Containerd {
     /// # Errors
     /// When a program is missing, or containerd does not come up.
     pub fn start(fabric: &Fabric, name: &str, netns: &Netns) -> Result<Self> {
-        stand_on_firm_ground()?;
+        check_prerequisites()?;
         SWEPT.call_once(leftovers::sweep);
         let home = fabric.home().join(format!("{name}-cd"));
         for dir in ["cni/bin", "cni/net.d", "root", "state", "pods"] {
@@ -182,7 +182,7 @@ impl Drop for Containerd {
 }
 
 /// Checks the prerequisites, so that a missing one gives a clear error.
-fn stand_on_firm_ground() -> Result<()> {
+fn check_prerequisites() -> Result<()> {
     for tool in ["containerd", "ctr", "runc", "busybox", "iptables", "tar", "sha256sum"] {
         let dirs = ["/usr/local/bin", "/usr/local/sbin", "/usr/bin", "/usr/sbin", "/bin", "/sbin"];
         let found = dirs.iter().any(|dir| Path::new(dir).join(tool).exists());

@@ -33,7 +33,7 @@ impl Flaky {
     }
 
     /// Makes one netlink call in this many fail, in later launches on a host.
-    pub fn afflict(&self, host: &mut Host, one_in: u32, seed: u64) {
+    pub fn enable(&self, host: &mut Host, one_in: u32, seed: u64) {
         let tally = tally(host);
         let words = [
             ("LD_PRELOAD", self.library.display().to_string()),

@@ -204,17 +204,17 @@ fn a_trail_reports_what_was_lost_and_for_how_long() -> Result<()> {
 }
 
 #[test]
-fn a_torrent_delivers_every_byte_and_reports_the_longest_stall() -> Result<()> {
+fn a_tcp_flow_delivers_every_byte_and_reports_the_longest_stall() -> Result<()> {
     scenario(|fabric| {
         let (one, two) = cabled(fabric)?;
         let begin = deadline::now();
-        let torrent = TcpFlow::start(&one, &two, Duration::from_millis(10))?;
+        let flow = TcpFlow::start(&one, &two, Duration::from_millis(10))?;
         deadline::pause(Duration::from_secs(1));
         two.netns().ip("link set dev eth0 down")?;
         deadline::pause(Duration::from_millis(700));
         two.netns().ip("link set dev eth0 up")?;
         deadline::pause(Duration::from_millis(1000));
-        let carried = torrent.finish()?;
+        let carried = flow.finish()?;
         let gap = carried.longest_gap(begin, deadline::now());
         ensure!(
             carried.bytes > 300_000 && gap > Duration::from_millis(250),

@@ -32,7 +32,7 @@ const SOON: Duration = Duration::from_secs(20);
 
 /// Starts the baseline on all hosts. Each step then replaces the build of the listed hosts with the other one, and the
 /// last step must leave all of them on the baseline again.
-fn play(fabric: &Fabric, datapath_in_east: &'static str, steps: &[&[usize]]) -> Result<()> {
+fn switch_versions(fabric: &Fabric, datapath_in_east: &'static str, steps: &[&[usize]]) -> Result<()> {
     let mut cluster = Cluster::start(fabric, Builds::find(fabric)?, datapath_in_east)?;
     checks::all(&cluster).context("with the baseline on all hosts")?;
     let tables = checks::tables(&cluster)?;
@@ -65,16 +65,20 @@ fn take_step(
 /// In this order, every pair of hosts has each of the two builds on each side.
 #[test]
 fn hosts_on_fastpath_are_upgraded_and_rolled_back_one_at_a_time() -> Result<()> {
-    scenario(|fabric| play(fabric, "fastpath", &[&[EAST1], &[EAST2], &[WEST1], &[EAST1], &[EAST2], &[WEST1]]))
+    scenario(|fabric| {
+        switch_versions(fabric, "fastpath", &[&[EAST1], &[EAST2], &[WEST1], &[EAST1], &[EAST2], &[WEST1]])
+    })
 }
 
 #[test]
 fn hosts_on_sleeve_are_upgraded_and_rolled_back_one_at_a_time() -> Result<()> {
-    scenario(|fabric| play(fabric, "sleeve", &[&[WEST1], &[EAST2], &[EAST1], &[WEST1], &[EAST2], &[EAST1]]))
+    scenario(|fabric| {
+        switch_versions(fabric, "sleeve", &[&[WEST1], &[EAST2], &[EAST1], &[WEST1], &[EAST2], &[EAST1]])
+    })
 }
 
 /// No peer is left to return what a router fails to read from its state.
 #[test]
 fn each_build_starts_from_the_state_of_the_other_when_all_hosts_change_at_once() -> Result<()> {
-    scenario(|fabric| play(fabric, "fastpath", &[&[EAST1, EAST2, WEST1], &[EAST1, EAST2, WEST1]]))
+    scenario(|fabric| switch_versions(fabric, "fastpath", &[&[EAST1, EAST2, WEST1], &[EAST1, EAST2, WEST1]]))
 }

@@ -78,7 +78,7 @@ impl Harness {
         self.now = until;
     }
 
-    fn order(&mut self, rest: &[u8]) {
+    fn request(&mut self, rest: &[u8]) {
         let [verb, which, ..] = *rest else { return };
         let (id, now) = (format!("id{}", which % 8), self.now);
         let address = Ipv4Addr::from(0x0a20_0000 + u32::from(which));
@@ -112,7 +112,7 @@ pub(super) fn drive(bytes: &[u8]) {
             3 => harness
                 .allocator
                 .set_startup(Startup { catch_up: CatchUp::Done, ..Startup::default() }, harness.now),
-            4 => harness.order(rest),
+            4 => harness.request(rest),
             5 => harness.reachable = rest.first().copied().unwrap_or(0),
             6 => harness.restart(!rest.is_empty()),
             _ => harness.wait(Duration::from_millis(rest.first().map_or(5, |tens| u64::from(*tens) * 20))),
@@ -126,12 +126,12 @@ pub(super) fn drive(bytes: &[u8]) {
 pub(super) fn messages() -> Vec<Vec<u8>> {
     let (mut one, mut two) = (Harness::new(0), Harness::new(1));
     let mut said = Vec::new();
-    one.order(&[0, 1]);
+    one.request(&[0, 1]);
     for round in 0..12 {
         two.heard.insert(0, one.allocator.published());
-        two.order(&[round % 2, 40 + round / 4]);
+        two.request(&[round % 2, 40 + round / 4]);
         one.heard.insert(1, two.allocator.published());
-        one.order(&[round % 3, 9 + round]);
+        one.request(&[round % 3, 9 + round]);
         said.extend([one.allocator.published(), two.allocator.published()].map(encode));
         one.wait(Duration::from_millis(700));
         two.wait(Duration::from_millis(700));

@@ -271,7 +271,7 @@ impl World {
                     self.node.handle_call(CallId(self.calls), request, now);
                 }
             }
-            2 => self.tell::<datapath::Offer>(&(), rest),
+            2 => self.publish::<datapath::Offer>(&(), rest),
             3 => self.announce(rest),
             4 | 5 => {
                 if let Some(said) = super::allocator::decode(rest) {
@@ -279,7 +279,7 @@ impl World {
                     self.peer.handle_timeout(now);
                 }
             }
-            6 => self.tell::<RemovalVote>(&identity(first % 4).name(), rest.get(1..).unwrap_or_default()),
+            6 => self.publish::<RemovalVote>(&identity(first % 4).name(), rest.get(1..).unwrap_or_default()),
             7 => {
                 let mac = MacAddr::vxlan_of(identity(2 + (first >> 7)).name().as_u64());
                 let probe = match first & 3 {
@@ -295,14 +295,14 @@ impl World {
             11 => self.kernel_fails = !self.kernel_fails,
             12 => self.disk_fails = !self.disk_fails,
             13 => self.cut(),
-            15 => self.tell::<ContainerNames>(&MacAddr::new([0x0a, 0x58, 10, 32, 0, 2]), rest),
+            15 => self.publish::<ContainerNames>(&MacAddr::new([0x0a, 0x58, 10, 32, 0, 2]), rest),
             _ => self.wait(Duration::from_millis(u64::from(first) * 20)),
         }
         self.pump();
     }
 
     /// The peer publishes the record entry that `bytes` encode, or withdraws it if they do not decode.
-    fn tell<F: RecordEntry>(&mut self, id: &F::Id, bytes: &[u8]) {
+    fn publish<F: RecordEntry>(&mut self, id: &F::Id, bytes: &[u8]) {
         self.peer.set(id, schema::decode::<F>(bytes, 64 << 10).ok().as_ref(), self.now);
         self.peer.handle_timeout(self.now);
     }

@@ -76,7 +76,7 @@ pub fn flood(from: &Netns, to: SocketAddr, count: usize, seed: u64) -> Result<()
 ///
 /// # Errors
 /// When it cannot connect, or the far side has not ended the connection ten seconds later.
-pub fn speak(from: &Netns, to: SocketAddr, words: &[u8], chunk: usize) -> Result<(Vec<u8>, Duration)> {
+pub fn send_junk(from: &Netns, to: SocketAddr, words: &[u8], chunk: usize) -> Result<(Vec<u8>, Duration)> {
     from.run(|| {
         let mut stream = TcpStream::connect_timeout(&to, TIMEOUT).context("TCP connect")?;
         stream.set_nodelay(true)?;

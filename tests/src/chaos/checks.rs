@@ -14,7 +14,7 @@ use super::cluster::{Cluster, MACHINES, Machine, RANGE};
 use super::starts::{GUARDED, VIP};
 use crate::host::address_in;
 use crate::timing::Mode;
-use crate::traffic::silent_ones;
+use crate::traffic::unanswered_addresses;
 use crate::{Netns, deadline, kernel};
 
 /// The time from contact between two hosts to the end of a duplicate.
@@ -281,7 +281,7 @@ impl Cluster<'_> {
         let holders = self.holders();
         let addresses: Vec<Ipv4Addr> = holders.iter().map(|holder| holder.address).collect();
         for holder in &holders {
-            let silent = silent_ones(&holder.netns, &addresses, Duration::from_secs(1))?;
+            let silent = unanswered_addresses(&holder.netns, &addresses, Duration::from_secs(1))?;
             ensure!(silent.is_empty(), "{holder} gets no answer from {silent:?}");
         }
         Ok(())

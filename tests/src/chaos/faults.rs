@@ -18,7 +18,7 @@ const WEST: u8 = 1;
 
 impl Cluster<'_> {
     /// Runs a schedule. A step that takes long delays the later ones, and shortens none.
-    pub(super) fn suffer(&self, schedule: &Schedule) -> Result<()> {
+    pub(super) fn run_schedule(&self, schedule: &Schedule) -> Result<()> {
         let mut previous = std::time::Duration::ZERO;
         for (at, step) in &schedule.steps {
             deadline::pause(*at - std::mem::replace(&mut previous, *at));

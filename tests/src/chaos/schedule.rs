@@ -155,7 +155,7 @@ impl Schedule {
                 deck.extend(kinds);
                 deck.shuffle(&mut dealer.rng);
             }
-            if deck.pop().and_then(|kind| dealer.deal(kind)).is_some() {
+            if deck.pop().and_then(|kind| dealer.add_fault(kind)).is_some() {
                 dealer.now = dealer.after(PAUSE);
             } else {
                 dealer.now += Duration::from_millis(PAUSE.start);
@@ -213,7 +213,7 @@ impl Dealer {
     }
 
     /// Adds the steps of one fault; `None` if it is impossible at this time.
-    fn deal(&mut self, kind: Kind) -> Option<()> {
+    fn add_fault(&mut self, kind: Kind) -> Option<()> {
         let mut members: Vec<usize> =
             (0..MACHINES).filter(|machine| self.machines[*machine].is_some()).collect();
         members.shuffle(&mut self.rng);

@@ -269,7 +269,7 @@ impl World {
         }
         self.faults.dead = None;
         let name = self.hosts[host].name.to_string();
-        self.become_new(host);
+        self.reinstall(host);
         self.run_operation(Operation::RemovePeer { by: (host + 1) % self.hosts.len(), name });
         self.power_on(host);
     }
@@ -280,17 +280,17 @@ impl World {
         self.calls
             .retain(|_, (asked, operation)| *asked != host || !matches!(operation, Operation::Reset(_)));
         self.stop(host, true);
-        self.become_new(host);
+        self.reinstall(host);
         self.end_containers(host);
     }
 
-    fn become_new(&mut self, host: HostId) {
+    fn reinstall(&mut self, host: HostId) {
         self.rules.removed(self.hosts[host].name);
         self.faults.replaced += 1;
         let replaced = self.faults.replaced;
         // The others have forgotten the old peer, and with it the address.
         self.hosts[host].launch.peers = (0..self.hosts.len()).filter(|other| *other != host).collect();
-        self.hosts[host].become_new(format!("host{host}.{replaced}"), key(host, replaced));
+        self.hosts[host].reinstall(format!("host{host}.{replaced}"), key(host, replaced));
     }
 }
 

@@ -122,7 +122,7 @@ impl Host {
     }
 
     /// Gives the host a new identity, an empty disk and an empty kernel.
-    pub(super) fn become_new(&mut self, nickname: String, key: [u8; 32]) {
+    pub(super) fn reinstall(&mut self, nickname: String, key: [u8; 32]) {
         let new = Self::new(self.launch.clone(), nickname, key, self.clock);
         let Self { starts, has_power, now, verbose, .. } = *self;
         *self = Self { starts, has_power, now, verbose, ..new };
@@ -162,7 +162,7 @@ impl Host {
         let host = (KernelFindings { links, ..KernelFindings::default() }, self.now + self.clock_error);
         self.router = Some(Router::start(launch, (nickname, identity), state, left, host, seed, self.time()));
         self.kernel.learned = self.kernel.actual.learned.keys().map(|mac| (*mac, true)).collect();
-        self.upkeep();
+        self.run_periodic_work();
         self.drain_control();
         Ok(true)
     }
@@ -266,8 +266,8 @@ impl Host {
             Output::Names(..) | Output::Detached { .. } | Output::DnsClients(_) => {} // DNS and events are not simulated
             Output::FindRoute { .. } => {} // a simulated host has one address
             Output::Persist => self.write(),
-            Output::KernelUpdate(update) => self.order(Job::Update(update)),
-            Output::Connect(call, link) => self.order(Job::Connect(call, link)),
+            Output::KernelUpdate(update) => self.enqueue(Job::Update(update)),
+            Output::Connect(call, link) => self.enqueue(Job::Connect(call, link)),
             Output::Probe { mac, size, datapath: ProbeDatapath::Native } => {
                 self.probe_natively(mac, if size == Size::Full { self.launch.mtu() } else { 0 });
             }
@@ -362,7 +362,7 @@ impl Host {
     /// Reports newly learned and expired MAC addresses to the router.
     fn report_learned(&mut self) {
         for (mac, there) in std::mem::take(&mut self.kernel.learned) {
-            self.tell(weft_router::reconcile::KernelReport::Learned {
+            self.send_report(weft_router::reconcile::KernelReport::Learned {
                 macs: [(mac, there)].into(),
                 is_complete: false,
             });

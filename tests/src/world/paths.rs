@@ -104,7 +104,7 @@ impl Paths {
     }
 
     /// Lets a path lose this many of a thousand packets for good.
-    pub(super) fn spoil(&mut self, (from, to): (HostId, HostId), lost: u32) {
+    pub(super) fn set_loss(&mut self, (from, to): (HostId, HostId), lost: u32) {
         let path = self.path(from, to);
         (path.quality.lost, path.usual.lost) = (lost, lost);
     }

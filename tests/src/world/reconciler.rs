@@ -26,12 +26,12 @@ pub(super) enum Job {
 }
 
 impl Host {
-    pub(super) fn tell(&mut self, report: KernelReport) {
+    pub(super) fn send_report(&mut self, report: KernelReport) {
         self.later(QUEUE, |host| host.control(|node, time| node.handle_kernel(report, time)));
     }
 
     /// Queues a job for the reconciler.
-    pub(super) fn order(&mut self, job: Job) {
+    pub(super) fn enqueue(&mut self, job: Job) {
         self.trace(&job);
         if let Some(router) = &mut self.router {
             router.kernel_jobs.push_back(job);
@@ -65,7 +65,7 @@ impl Host {
                 self.later(takes / 2, move |host| drop(host.kernel.make_link(&half)));
                 self.later(takes, move |host| {
                     let made = host.kernel.make_link(&link).map(|()| host.kernel.finish_link(&link.id));
-                    host.tell(KernelReport::Attached(call, made.map_err(ApiError::failed)));
+                    host.send_report(KernelReport::Attached(call, made.map_err(ApiError::failed)));
                     host.links_changed();
                     host.next_job();
                 });
@@ -93,7 +93,7 @@ impl Host {
         if !changed.gone.is_empty() || !changed.down.is_empty() {
             self.links_changed();
         }
-        if changed.links { self.reconcile() } else { self.tell(self.status(None)) }
+        if changed.links { self.reconcile() } else { self.send_report(self.status(None)) }
     }
 
     /// Returns the report about the last kernel update.
@@ -128,17 +128,17 @@ impl Host {
             return self.effects.push_back(Effect::Broken(error));
         }
         self.write_native();
-        self.tell(self.status(Some(self.kernel.attached_links())));
+        self.send_report(self.status(Some(self.kernel.attached_links())));
         self.effects.push_back(Effect::LinksChanged);
     }
 
     /// Periodic work: reconciles, refreshes FDB entries and saves the peer directory.
-    pub(super) fn upkeep(&mut self) {
+    pub(super) fn run_periodic_work(&mut self) {
         self.reconcile();
         let Some(router) = &mut self.router else { return };
         self.kernel.refresh(&router.desired.links(self.launch.has_vxlan), self.now);
         self.disk.directory = router.node.directory();
         let whole = self.launch.has_vxlan || !self.launch.fastpath;
-        self.later(if whole { UPKEEP_INTERVAL } else { RETRY_INTERVAL }, Self::upkeep);
+        self.later(if whole { UPKEEP_INTERVAL } else { RETRY_INTERVAL }, Self::run_periodic_work);
     }
 }

@@ -60,8 +60,8 @@ pub fn detour_appears_late() -> Result<(), String> {
     let (near, far) = (world.start_container(1)?, world.start_container(2)?);
     world.recover(RECOVERY)?;
     world.block((0, 2), Traffic::ALL);
-    world.network.paths.spoil((1, 2), 250);
-    world.network.paths.spoil((2, 1), 250);
+    world.network.paths.set_loss((1, 2), 250);
+    world.network.paths.set_loss((2, 1), 250);
     if world.lost_requests(near, far, Duration::from_secs(60))? == 0 {
         return Err("the link is not lossy".to_owned());
     }

@@ -98,7 +98,7 @@ pub fn run(seed: u64, shape: Shape) -> Result<Outcome, Box<SeedFailure>> {
     world.verbose = shape.verbose;
     world.begin_policies(shape.policies);
     world.hosts.iter_mut().for_each(|host| host.verbose = shape.verbose);
-    match live(&mut world) {
+    match run_phases(&mut world) {
         Ok(recovered) => Ok(Outcome {
             hosts: world.hosts.len(),
             containers: world.containers.len(),
@@ -116,7 +116,7 @@ pub fn run(seed: u64, shape: Shape) -> Result<Outcome, Box<SeedFailure>> {
 }
 
 /// Runs the fault phase and the recovery. Returns the recovery time.
-fn live(world: &mut World) -> Result<Duration, String> {
+fn run_phases(world: &mut World) -> Result<Duration, String> {
     world.run_for(world.faults.until)?;
     world.end_all_faults();
     let recovered = world.recover_until(RECOVERY, World::unreached)?;
@@ -178,7 +178,7 @@ fn draw(seed: u64, shape: Shape) -> (World, String) {
     world.faults.peers_go = true;
     let blocked = block_for_good(&mut world, &launch, &mut rng);
     world.connect_sites();
-    let lossy = world.spoil_link();
+    let lossy = world.draw_lossy_link();
     world.traffic.has_ipv6 = launch.features.container_ipv6;
     world.network.after(Duration::from_secs(1), World::administer);
     world.is_busy = true;

@@ -44,13 +44,13 @@ impl World {
     }
 
     /// In some worlds, makes a link of the second gateway of site 0 lossy for good. Routers must then use the first.
-    pub(super) fn spoil_link(&mut self) -> Option<(HostId, HostId)> {
+    pub(super) fn draw_lossy_link(&mut self) -> Option<(HostId, HostId)> {
         let mut links = self.links(|from, _| from == 0);
         links.retain(|(from, _)| !self.sites.is_first(*from));
         let (one, two) = *links.choose(&mut self.rng).filter(|_| self.rng.random())?;
         let lost = self.rng.random_range(150..350);
         for path in [(one, two), (two, one)] {
-            self.network.paths.spoil(path, lost);
+            self.network.paths.set_loss(path, lost);
         }
         // Without the first gateway, there would be no good link.
         self.faults.peers_go = false;

@@ -170,7 +170,7 @@ impl Netns {
         let rules = self.filters()?;
         let all = [self.ip("-d -o link")?, self.ip("-o addr")?, self.ip("route")?, self.ip("rule")?, rules]
             .concat();
-        Ok(without_what_moves(&all))
+        Ok(without_volatile_values(&all))
     }
 }
 
@@ -194,7 +194,7 @@ fn without_dynamic_elements(rules: &str) -> String {
 }
 
 /// Removes volatile values: bridge timers, rule counters and the IPv6 `tentative` flag.
-fn without_what_moves(text: &str) -> String {
+fn without_volatile_values(text: &str) -> String {
     let mut kept = String::new();
     for line in text.lines() {
         let mut words = line.split_whitespace();

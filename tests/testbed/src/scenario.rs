@@ -19,7 +19,7 @@ static SWEPT: Once = Once::new();
 /// What `body` returns, after the routers' logs have been printed.
 pub fn scenario(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
     let _shared = MACHINE.read().unwrap_or_else(PoisonError::into_inner);
-    play(body)
+    run_with_logs(body)
 }
 
 /// Runs `body` while no other scenario of this test binary runs. For tests that saturate the CPUs, or whose routers
@@ -29,7 +29,7 @@ pub fn scenario(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
 /// What `body` returns, after the routers' logs have been printed.
 pub fn scenario_alone(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
     let _alone = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
-    play(body)
+    run_with_logs(body)
 }
 
 /// Like [`scenario_alone`], for several bodies that need little CPU. They run concurrently, each on its own underlay.
@@ -39,7 +39,7 @@ pub fn scenario_alone(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
 pub fn scenarios_alone(bodies: &[fn(&Fabric) -> Result<()>]) -> Result<()> {
     let _alone = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
     std::thread::scope(|scope| {
-        let threads: Vec<_> = bodies.iter().map(|body| scope.spawn(|| play(*body))).collect();
+        let threads: Vec<_> = bodies.iter().map(|body| scope.spawn(|| run_with_logs(*body))).collect();
         threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })
 }
@@ -48,8 +48,8 @@ pub fn scenarios_alone(bodies: &[fn(&Fabric) -> Result<()>]) -> Result<()> {
 ///
 /// # Errors
 /// What `body` returns.
-pub fn perform(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
-    stand_on_clean_ground()?;
+pub fn run(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
+    set_up()?;
     body(&Fabric::new()?)
 }
 
@@ -74,7 +74,7 @@ pub fn clean_up_when_interrupted(more: impl FnOnce() + Send + 'static) -> Result
     Ok(())
 }
 
-fn stand_on_clean_ground() -> Result<()> {
+fn set_up() -> Result<()> {
     ensure!(
         nix::unistd::geteuid().is_root(),
         "real namespaces need root, or `unshare -Urnm`: see tests/as-root.sh"
@@ -86,12 +86,8 @@ fn stand_on_clean_ground() -> Result<()> {
     Ok(())
 }
 
-fn play(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
-    ensure!(
-        nix::unistd::geteuid().is_root(),
-        "real namespaces need root, or `unshare -Urnm`: use `make test`"
-    );
-    SWEPT.call_once(netns::sweep);
+fn run_with_logs(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
+    set_up()?;
     let fabric = Fabric::new()?;
     let printed = PrintLogs { fabric: &fabric };
     body(&fabric).inspect_err(|_| printed.print())

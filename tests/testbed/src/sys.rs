@@ -58,7 +58,7 @@ pub(crate) fn open_tun(name: &str) -> std::io::Result<std::fs::File> {
 }
 
 /// Raises the scheduling priority of the calling thread, if permitted.
-pub(crate) fn hurry_this_thread() {
+pub(crate) fn raise_thread_priority() {
     // SAFETY: the call takes no pointers. On Linux it concerns only the calling thread.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, -15) };
 }

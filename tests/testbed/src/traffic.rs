@@ -4,6 +4,7 @@
 //! thread that has entered the namespace. Receivers stop on drop.
 
 mod advert;
+mod all_pairs;
 mod copies;
 mod echo;
 mod flow;
@@ -15,12 +16,13 @@ mod tcp_flow;
 mod transfer;
 
 pub use advert::advertise;
+pub use all_pairs::check_all_pairs;
 pub use copies::{Copies, broadcast, multicast};
 pub use echo::{ECHO_PORT, Echo, tcp_round_trip, udp_round_trip, udp_send};
 pub use flow::{Flow, FlowReport};
 pub use packet_log::PacketLog;
 pub use ping::{Pings, ping, reaches, wait_reaches};
-pub use pinger::{Pinger, silent_ones};
+pub use pinger::{Pinger, unanswered_addresses};
 pub use stream::Stream;
 pub use tcp_flow::{TcpFlow, TcpFlowReport};
 pub use transfer::{carry, pattern};

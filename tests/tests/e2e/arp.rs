@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weft_tests::host::{first_address, mesh, wait_all_on};
 use weft_tests::sniff::Sniffer;
-use weft_tests::traffic::{silent_ones, wait_reaches};
+use weft_tests::traffic::{unanswered_addresses, wait_reaches};
 use weft_tests::{Container, deadline, scenario};
 
 const EACH: usize = 10;
@@ -43,7 +43,8 @@ fn requests_stay_local(arguments: &[&str], datapath: &str) -> Result<()> {
             ports.map(|(host, port)| Sniffer::start_at(host.netns(), port)).collect::<Result<Vec<_>>>()?;
         let addresses: Vec<Ipv4Addr> = containers.iter().map(Container::address).collect();
         let silent = std::thread::scope(|scope| {
-            let ask = |from: &'_ Container| silent_ones(from.netns(), &addresses, Duration::from_secs(10));
+            let ask =
+                |from: &'_ Container| unanswered_addresses(from.netns(), &addresses, Duration::from_secs(10));
             let asking: Vec<_> = containers.iter().map(|from| scope.spawn(move || ask(from))).collect();
             let answers =
                 asking.into_iter().map(|one| one.join().unwrap_or_else(|e| std::panic::resume_unwind(e)));

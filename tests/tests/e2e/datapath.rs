@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weft_tests::host::{DATAPATH_LIMIT, attach_each, connection, mesh, settle, wait_all_on};
 use weft_tests::kernel::drop_arriving;
-use weft_tests::traffic::{Echo, TcpFlow, pattern, ping, tcp_round_trip, udp_round_trip, wait_reaches};
+use weft_tests::traffic::{TcpFlow, check_all_pairs, wait_reaches};
 use weft_tests::{Container, Fabric, Host, Netns, deadline, scenario};
 
 const SECRET: &str = "a secret of some length";
@@ -20,34 +20,6 @@ const UNDERLAY: &str = "10.99.0.0/24";
 
 fn soon(from: &Container, to: &Container) -> Result<()> {
     wait_reaches(from.netns(), to.address(), Duration::from_secs(5)).map(drop)
-}
-
-/// Checks traffic between all pairs of containers, with every kind of protocol.
-fn all_speak(containers: &[Container]) -> Result<()> {
-    let _echoes = containers.iter().map(|one| Echo::start(one.netns())).collect::<Result<Vec<_>>>()?;
-    for from in containers {
-        for to in containers.iter().filter(|to| to.address() != from.address()) {
-            let direction = || format!("{} → {}", from.name(), to.name());
-            soon(from, to).with_context(direction)?;
-            let pings = ping(from.netns(), to.address(), 3, 56)?;
-            ensure!(pings.received == 3, "{}: {pings:?}", direction());
-            let large = ping(from.netns(), to.address(), 2, 10_000)?;
-            ensure!(large.received == 2, "{}: 10,000-byte pings: {large:?}", direction());
-            ensure!(udp_round_trip(from.netns(), to.address(), &pattern(1200))?, "{}: no UDP", direction());
-            ensure!(
-                udp_round_trip(from.netns(), to.address(), &pattern(9000))?,
-                "{}: no large UDP",
-                direction()
-            );
-            let sent = pattern(200_000);
-            ensure!(
-                tcp_round_trip(from.netns(), to.address(), &sent)? == sent,
-                "{}: TCP garbled",
-                direction()
-            );
-        }
-    }
-    Ok(())
 }
 
 /// Checks that all peers are on fastpath, and report the reason.
@@ -70,7 +42,7 @@ fn two_hosts_without_a_secret_are_served_by_the_kernel() -> Result<()> {
         let mut hosts = fabric.hosts(2)?;
         mesh(&mut hosts, &[])?;
         all_on_fastpath(&hosts, "no secret")?;
-        all_speak(&attach_each(fabric, &hosts)?)
+        check_all_pairs(&attach_each(fabric, &hosts)?)
     })
 }
 
@@ -81,7 +53,7 @@ fn three_hosts_with_a_secret_that_all_trust_the_underlay_are_served_by_the_kerne
         hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
         mesh(&mut hosts, &["--trusted-subnets", UNDERLAY])?;
         all_on_fastpath(&hosts, "trusted at both ends")?;
-        all_speak(&attach_each(fabric, &hosts)?)
+        check_all_pairs(&attach_each(fabric, &hosts)?)
     })
 }
 
@@ -102,9 +74,9 @@ pub(super) fn gigabytes_by_fastpath(fabric: &Fabric) -> Result<()> {
     // A busy machine needs several rounds for enough bytes.
     let (begin, start, mut bytes) = (used()?, deadline::now(), 0);
     deadline::until_true("100 MiB have passed", 30 * TIME, || {
-        let torrent = TcpFlow::start(&containers[0], &containers[1], Duration::ZERO).expect("TCP connects");
+        let flow = TcpFlow::start(&containers[0], &containers[1], Duration::ZERO).expect("TCP connects");
         deadline::pause(TIME);
-        bytes += torrent.finish().expect("every byte arrives").bytes;
+        bytes += flow.finish().expect("every byte arrives").bytes;
         Ok(bytes > 100 << 20)
     })?;
     let (busy, rounds) = (rise(begin, used()?), start.elapsed().div_duration_f64(TIME));
@@ -126,7 +98,7 @@ fn one_side_without_fastpath_leaves_both_on_sleeve_and_both_say_which_side() -> 
         settle(&mut hosts)?;
         hosts[0].wait_reason(&hosts[1], "sleeve", "disabled here (--no-fastpath)", DATAPATH_LIMIT)?;
         hosts[1].wait_reason(&hosts[0], "sleeve", "disabled at the peer (--no-fastpath)", DATAPATH_LIMIT)?;
-        all_speak(&attach_each(fabric, &hosts)?)
+        check_all_pairs(&attach_each(fabric, &hosts)?)
     })
 }
 
@@ -146,7 +118,7 @@ fn trust_on_one_side_only_leaves_both_on_sleeve_encrypted() -> Result<()> {
             let connection = connection(&status, peer).context("no connection")?;
             ensure!(connection["encrypted"] == true, "{connection:#}");
         }
-        all_speak(&attach_each(fabric, &hosts)?)
+        check_all_pairs(&attach_each(fabric, &hosts)?)
     })
 }
 
@@ -161,7 +133,7 @@ fn a_blocked_vxlan_port_leaves_both_on_sleeve_and_the_reason_names_the_port() ->
         for (host, peer) in [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])] {
             host.wait_reason(peer, "sleeve", "UDP 6784 blocked", DATAPATH_LIMIT)?;
         }
-        all_speak(&attach_each(fabric, &hosts)?)
+        check_all_pairs(&attach_each(fabric, &hosts)?)
     })
 }
 
@@ -173,7 +145,7 @@ fn a_vxlan_port_blocked_at_one_host_only_is_named_where_it_is() -> Result<()> {
         mesh(&mut hosts, &[])?;
         hosts[0].wait_reason(&hosts[1], "sleeve", "UDP 6784 blocked there", DATAPATH_LIMIT)?;
         hosts[1].wait_reason(&hosts[0], "sleeve", "UDP 6784 blocked here", DATAPATH_LIMIT)?;
-        all_speak(&attach_each(fabric, &hosts)?)
+        check_all_pairs(&attach_each(fabric, &hosts)?)
     })
 }
 
@@ -188,7 +160,7 @@ fn an_underlay_that_takes_no_packets_of_full_size_leaves_both_on_sleeve_and_says
             let reason = connection["reason"].as_str().unwrap_or_default();
             ensure!(reason.contains("path"), "{connection:#}");
         }
-        all_speak(&attach_each(fabric, &hosts)?)
+        check_all_pairs(&attach_each(fabric, &hosts)?)
     })
 }
 
@@ -229,7 +201,7 @@ fn hosts_with_an_address_and_ports_of_their_choice_are_served_by_the_kernel_ther
         settle(&mut hosts)?;
         all_on_fastpath(&hosts, "no secret")?;
         let containers = attach_each(fabric, &hosts)?;
-        all_speak(&containers)?;
+        check_all_pairs(&containers)?;
         fabric.block_udp_one_way(&hosts[0], &hosts[1], 7001)?;
         hosts[0].wait_reason(&hosts[1], "sleeve", "UDP 7001 blocked there", DATAPATH_LIMIT)?;
         hosts[1].wait_reason(&hosts[0], "sleeve", "UDP 7001 blocked here", DATAPATH_LIMIT)?;
@@ -260,7 +232,7 @@ fn hosts_that_meet_over_ipv6_are_served_by_the_kernel_too() -> Result<()> {
         all_on_fastpath(&hosts, "no secret")?;
         let links = weft_tests::kernel::links(hosts[0].netns())?;
         ensure!(links.contains_key("weft-v6"), "{links:?}");
-        all_speak(&attach_each(fabric, &hosts)?)
+        check_all_pairs(&attach_each(fabric, &hosts)?)
     })
 }
 
@@ -275,7 +247,7 @@ fn hosts_with_different_vxlan_ports_reach_each_other_all_the_same() -> Result<()
         settle(&mut hosts)?;
         // Long enough for datapath selection to settle before the containers are attached.
         deadline::pause(Duration::from_secs(2));
-        all_speak(&attach_each(fabric, &hosts)?)?;
+        check_all_pairs(&attach_each(fabric, &hosts)?)?;
         for (host, peer) in [(&hosts[0], "host2"), (&hosts[1], "host1")] {
             let status = host.status()?;
             let connection = connection(&status, peer).context("no connection")?;

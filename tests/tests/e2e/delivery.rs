@@ -60,11 +60,11 @@ impl Stage {
         frames::send_frame(self.sender.netns(), "eth0", &frames::datagram(mac, own, from, to, payload))
     }
 
-    /// Checks that no listener receives the secret that `speak` sends.
-    fn in_private(&self, speak: impl FnOnce() -> Result<()>) -> Result<()> {
+    /// Checks that no listener receives the secret that `send` sends.
+    fn in_private(&self, send: impl FnOnce() -> Result<()>) -> Result<()> {
         let sniffers = self.listeners.iter().map(|listener| Sniffer::start(listener.netns(), SECRET));
         let sniffers = sniffers.collect::<Result<Vec<_>>>()?;
-        speak()?;
+        send()?;
         for (listener, sniffer) in self.listeners.iter().zip(sniffers) {
             // A broadcast takes the same path, so the secret would have arrived before it.
             self.deliver(BROADCAST, listener, b"for all hosts")?;

@@ -29,7 +29,7 @@ fn passes_whole(from: &Netns, to: Ipv6Addr, mtu: usize) -> Result<bool> {
 }
 
 /// Checks small, full-size and fragmented packets and a TCP stream over IPv6.
-fn speak(from: &Container, to: &Container, mtu: usize) -> Result<()> {
+fn check_traffic(from: &Container, to: &Container, mtu: usize) -> Result<()> {
     let address = six(to.address());
     wait_reaches(from.netns(), address, SOON)?;
     deadline::until_true("a full packet passes", SOON, || passes_whole(from.netns(), address, mtu))?;
@@ -66,8 +66,8 @@ fn both_addresses(arguments: &[&str], datapath: &str) -> Result<()> {
             let found = container.netns().ip("-6 -o addr show dev eth0 scope global")?;
             ensure!(found.contains(&both[1]) && !found.contains("tentative"), "not usable at once: {found}");
         }
-        speak(&containers[0], &containers[1], 1450)?;
-        speak(&containers[1], &containers[0], 1450)?;
+        check_traffic(&containers[0], &containers[1], 1450)?;
+        check_traffic(&containers[1], &containers[0], 1450)?;
 
         let host = hosts[0].netns();
         let addresses = || host.ip("-6 -o addr show dev weft");
@@ -101,7 +101,7 @@ fn containers_of_two_sites_reach_each_other_over_ipv6() -> Result<()> {
         }
         settle(&mut hosts)?;
         let containers = attach_each(fabric, &hosts)?;
-        speak(&containers[1], &containers[0], 1450)
+        check_traffic(&containers[1], &containers[0], 1450)
     })
 }
 
@@ -191,7 +191,7 @@ fn hosts_without_ipv4_use_fastpath_and_sleeve_with_room_for_the_larger_headers()
             let words = [[&prefix[..], &["[fd99::2]"]].concat(), [&prefix[..], &["[fd99::1]:6783"]].concat()];
             let containers = only_ipv6(&mut hosts, fabric, &[&words[0], &words[1]])?;
             wait_all_on(&hosts, datapath)?;
-            speak(&containers[0], &containers[1], 1430)?;
+            check_traffic(&containers[0], &containers[1], 1430)?;
             let found = containers[0].netns().ip("link show dev eth0")?;
             ensure!(found.contains("mtu 1430"), "{found}");
             let checks = hosts[0].weft(&["doctor"])?;

@@ -24,7 +24,7 @@ const SILENT: &str = "/proc/sys/net/ipv6/conf/weft/accept_ra";
 
 /// All kernel state that the router manages on a host: bridge ports and their flags, its link group, the host's address
 /// on the bridge, FDB entries and the filter.
-fn order(host: &Netns) -> Result<String> {
+fn kernel_snapshot(host: &Netns) -> Result<String> {
     let run = |program: &str, words: &[&str]| -> Result<String> {
         host.execute(Command::new(program).args(words), "", Duration::from_secs(10))?.success(program)
     };
@@ -62,7 +62,7 @@ fn order(host: &Netns) -> Result<String> {
 fn all_as_before(host: &Netns, before: &str, limit: Duration) -> Result<()> {
     let mut last = String::new();
     let same = || {
-        last = order(host)?;
+        last = kernel_snapshot(host)?;
         Ok(last == before)
     };
     let repaired = deadline::until_true("all is as before", limit, same);
@@ -87,7 +87,7 @@ fn repaired(damage: impl Fn(&Netns) -> Result<()>) -> Result<()> {
             wait_reaches(from.netns(), to.address(), Duration::from_secs(5))?;
         }
         hosts[0].expect(&["expose"])?;
-        let before = order(hosts[0].netns())?;
+        let before = kernel_snapshot(hosts[0].netns())?;
         let addresses = |of: &[weft_tests::Container]| {
             of.iter().map(weft_tests::Container::addresses_in_kernel).collect::<Result<Vec<_>>>()
         };
@@ -98,7 +98,7 @@ fn repaired(damage: impl Fn(&Netns) -> Result<()>) -> Result<()> {
             if frozen {
                 hosts[0].freeze()?;
                 damage(hosts[0].netns())?;
-                let damaged = order(hosts[0].netns()).ok();
+                let damaged = kernel_snapshot(hosts[0].netns()).ok();
                 hosts[0].thaw()?;
                 ensure!(
                     damaged.is_none_or(|now| now != before),

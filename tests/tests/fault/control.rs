@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::attack::{ConnectionFlood, Noise, Relay, Slowloris, speak};
+use weft_tests::attack::{ConnectionFlood, Noise, Relay, Slowloris, send_junk};
 use weft_tests::counters::Counters;
 use weft_tests::host::{attach_each, connection, mesh, reachable, wait_all_on};
 use weft_tests::traffic::{Pinger, wait_reaches};
@@ -224,14 +224,14 @@ fn c3_scans_http_tls_and_junk_at_the_mesh_port_cost_nothing_and_leave_nothing() 
         let port = mesh_port(&hosts[0]);
         let from = stranger.netns();
         // Memory that the allocator retains after the first round is not a per-connection cost.
-        speak(from, port, b"GET / HTTP/1.1\r\n\r\n", usize::MAX)?;
+        send_junk(from, port, b"GET / HTTP/1.1\r\n\r\n", usize::MAX)?;
         let (resident, held) = (hosts[0].running()?.resident_bytes()?, descriptors(&hosts[0])?);
         let before = Counters::of(&hosts[0])?;
         let traffic = Pinger::start(containers[0].netns(), containers[1].address(), BEAT)?;
         let (mut said, mut slowest) = (0_u32, Duration::ZERO);
         for (what, words) in nonsense() {
             for chunk in [usize::MAX, 1] {
-                let (heard, took) = speak(from, port, &words, chunk).context(what)?;
+                let (heard, took) = send_junk(from, port, &words, chunk).context(what)?;
                 ensure!(heard.len() < 256, "{what} was answered with {} bytes", heard.len());
                 (said, slowest) = (said + 1, slowest.max(took));
             }
@@ -239,7 +239,7 @@ fn c3_scans_http_tls_and_junk_at_the_mesh_port_cost_nothing_and_leave_nothing() 
         let mut noise = Noise::new(3);
         for _ in 0..300 {
             let words = noise.bytes(2_000).to_vec();
-            let (_, took) = speak(from, port, &words, 1 + noise.below(2_000))?;
+            let (_, took) = send_junk(from, port, &words, 1 + noise.below(2_000))?;
             (said, slowest) = (said + 1, slowest.max(took));
         }
         let traffic = traffic.finish()?;
@@ -288,10 +288,10 @@ fn c4_a_handshake_replayed_reflected_truncated_or_flipped_makes_no_session() -> 
             attacks.push(flipped);
         }
         for words in &attacks {
-            speak(from, port, words, usize::MAX)?;
+            send_junk(from, port, words, usize::MAX)?;
             // Reflect the router's replies back to it.
-            let (answer, _) = speak(from, port, &words[..words.len().min(40)], usize::MAX)?;
-            speak(from, port, &answer, usize::MAX)?;
+            let (answer, _) = send_junk(from, port, &words[..words.len().min(40)], usize::MAX)?;
+            send_junk(from, port, &answer, usize::MAX)?;
         }
         let counted = Counters::of(&hosts[0])?.since(&before);
         println!("C4: {} attacks; {counted:?}", attacks.len());

@@ -61,7 +61,7 @@ fn flooded(fabric: &Fabric, secret: Option<&str>, datapath: &str, ports: &[u16])
     deadline::pause(Duration::from_millis(500));
     let resident = hosts[0].running()?.resident_bytes()?;
     let before = Counters::of(&hosts[0])?;
-    let torrent = TcpFlow::start(&containers[0], &containers[1], BEAT)?;
+    let flow = TcpFlow::start(&containers[0], &containers[1], BEAT)?;
     let begin = deadline::now();
     for port in ports {
         flood(stranger.netns(), (hosts[0].address(), *port).into(), FLOOD, 2)?;
@@ -74,7 +74,7 @@ fn flooded(fabric: &Fabric, secret: Option<&str>, datapath: &str, ports: &[u16])
         counters.sum("weft_sleeve_received_datagrams") - before.sum("weft_sleeve_received_datagrams"),
         counters.sum("weft_sleeve_rejected_datagrams") - before.sum("weft_sleeve_rejected_datagrams"),
     );
-    let carried = torrent.finish()?;
+    let carried = flow.finish()?;
     let gap = carried.longest_gap(begin, deadline::now());
     let reasons: Vec<_> =
         counters.since(&before).into_iter().filter(|(name, _)| name.contains("rejected_datagrams")).collect();

@@ -49,7 +49,7 @@ fn e7_a_router_whose_netlink_calls_fail_now_and_then_converges_and_what_others_d
         let mut hosts = fabric.hosts(2)?;
         let flaky = Flaky::compile(fabric)?;
         let seed = std::env::var("WEFT_SEED").map_or(Ok(7), |text| text.parse())?;
-        flaky.afflict(&mut hosts[0], ONE_IN, seed);
+        flaky.enable(&mut hosts[0], ONE_IN, seed);
         mesh(&mut hosts, &[])?;
         let containers = attach_each(fabric, &hosts)?;
         wait_all_on(&hosts, "fastpath")?;

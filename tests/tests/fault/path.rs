@@ -83,8 +83,8 @@ fn narrowed(stage: &Stage, streams: &[(usize, usize)], narrow: impl FnOnce() -> 
     deadline::pause(LASTING);
     let end = deadline::now();
     let mut gaps = Vec::new();
-    for ((from, to), torrent) in streams.iter().zip(running) {
-        let carried = torrent.finish().with_context(|| format!("from c{} to c{}", from + 1, to + 1))?;
+    for ((from, to), flow) in streams.iter().zip(running) {
+        let carried = flow.finish().with_context(|| format!("from c{} to c{}", from + 1, to + 1))?;
         gaps.push((from + 1, to + 1, carried.longest_gap(begin, end)));
     }
     Ok(Felt { gaps, narrow: mtu()? })

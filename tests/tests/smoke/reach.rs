@@ -12,9 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weft_tests::host::{attach_each, connection, mesh, settle, wait_all_on};
 use weft_tests::sniff::Sniffer;
-use weft_tests::traffic::{
-    self, Copies, Echo, carry, pattern, ping, tcp_round_trip, udp_round_trip, wait_reaches,
-};
+use weft_tests::traffic::{self, Copies, Echo, carry, pattern, tcp_round_trip, udp_round_trip, wait_reaches};
 use weft_tests::{Container, Fabric, deadline, ensure_in_time, scenario};
 
 const MARKER: &[u8] = b"WEFT-PAYLOAD-MARKER-5f2c81";
@@ -72,30 +70,7 @@ fn reaches_everywhere(captures: [&str; 3]) -> Result<()> {
         }
         mesh(&mut hosts, &[])?;
         let containers = attach_each(fabric, &hosts)?;
-        let _echoes = containers.iter().map(|one| Echo::start(one.netns())).collect::<Result<Vec<_>>>()?;
-        for (from, to) in pairs(&containers) {
-            let direction = || format!("{} → {}", from.name(), to.name());
-            wait_reaches(from.netns(), to.address(), Duration::from_secs(5)).with_context(direction)?;
-            let pings = ping(from.netns(), to.address(), 5, 56)?;
-            ensure!(pings.received == 5, "{}: {pings:?}", direction());
-            ensure!(
-                ping(from.netns(), to.address(), 3, 10_000)?.received == 3,
-                "{}: no 10,000-byte ping",
-                direction()
-            );
-            ensure!(udp_round_trip(from.netns(), to.address(), &pattern(1200))?, "{}: no UDP", direction());
-            ensure!(
-                udp_round_trip(from.netns(), to.address(), &pattern(9000))?,
-                "{}: no large UDP",
-                direction()
-            );
-            let sent = pattern(200_000);
-            ensure!(
-                tcp_round_trip(from.netns(), to.address(), &sent)? == sent,
-                "{}: TCP garbled",
-                direction()
-            );
-        }
+        traffic::check_all_pairs(&containers)?;
         let file = pattern(8 << 20);
         ensure!(carry(&containers[0], &containers[2], &file)? == file, "the file arrived garbled");
         for host in &hosts {

@@ -64,7 +64,7 @@ fn open() -> Result<UdpSocket> {
 ///
 /// # Errors
 /// When a socket cannot be opened.
-pub fn silent_ones(from: &Netns, to: &[Ipv4Addr], limit: Duration) -> Result<BTreeSet<Ipv4Addr>> {
+pub fn unanswered_addresses(from: &Netns, to: &[Ipv4Addr], limit: Duration) -> Result<BTreeSet<Ipv4Addr>> {
     const AGAIN: Duration = Duration::from_millis(500);
     let identifier = IDENTIFIER.fetch_add(1, Ordering::Relaxed);
     from.run(|| {

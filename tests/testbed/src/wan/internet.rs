@@ -103,7 +103,7 @@ impl Conditions {
 
 /// Reads packets from a TUN device and writes them back when due, until stopped.
 pub(super) fn carry(mut device: File, conditions: &Mutex<Conditions>, stop: &AtomicBool) -> Result<()> {
-    sys::hurry_this_thread(); // A busy machine must not make the internet slow.
+    sys::raise_thread_priority(); // A busy machine must not make the internet slow.
     let mut random = StdRng::seed_from_u64(1);
     let mut in_flight: BTreeMap<(Instant, u64), Vec<u8>> = BTreeMap::new();
     let (mut buffer, mut number) = (vec![0; 65_536], 0);

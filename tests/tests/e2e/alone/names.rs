@@ -155,7 +155,7 @@ pub(crate) fn apply(fabric: &Fabric, host: &Host, name: &str, rules: &str) -> Re
 
 #[test]
 fn containers_of_a_dead_host_are_omitted_from_answers_that_have_live_ones() -> Result<()> {
-    let play = |fabric: &Fabric, arguments: &[&str]| {
+    let check = |fabric: &Fabric, arguments: &[&str]| {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, arguments)?;
         let (mut living, mut dead) = (fabric.container("c1")?, fabric.container("c2")?);
@@ -169,8 +169,8 @@ fn containers_of_a_dead_host_are_omitted_from_answers_that_have_live_ones() -> R
         fabric.heal()?;
         wait_finds(&living, "web", &both, SOON)
     };
-    scenario_alone(|fabric| play(fabric, &[]))?;
-    scenario_alone(|fabric| play(fabric, &["--no-fastpath"]))
+    scenario_alone(|fabric| check(fabric, &[]))?;
+    scenario_alone(|fabric| check(fabric, &["--no-fastpath"]))
 }
 
 #[test]

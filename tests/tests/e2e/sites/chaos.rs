@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use weft_tests::host::first_address;
-use weft_tests::traffic::{silent_ones, udp_send};
+use weft_tests::traffic::{udp_send, unanswered_addresses};
 use weft_tests::wan::{Edge, Impairment, Scope};
 
 use super::*;
@@ -44,7 +44,7 @@ fn disturb(wan: &Wan, hosts: &[Host], random: &mut StdRng) -> Result<String> {
 fn all_talk(containers: &[Container]) -> Result<bool> {
     let addresses: Vec<Ipv4Addr> = containers.iter().map(Container::address).collect();
     let talks = |from: &Container| {
-        let silent = silent_ones(from.netns(), &addresses, SECOND)?;
+        let silent = unanswered_addresses(from.netns(), &addresses, SECOND)?;
         ensure!(silent.is_empty(), "{} does not reach {silent:?} of {addresses:?}", from.name());
         for to in &addresses {
             ensure!(
