@@ -68,9 +68,11 @@ NIGHTLY := test-timed e2e-internet e2e-chaos fuzz fuzz-tenant bench-instructions
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 
+SCRIPTS = $$(git ls-files '*.sh') .ci/run packages/postinst packages/postrm packages/prerm tests/kernels/init tests/stand-ins/*
 check: setup-check ## format, vocabulary, lints, documentation, licences and bans
 	$(CARGO) fmt --all --check
 	tests/vocabulary.sh
+	shellcheck --severity=warning $(SCRIPTS)
 	$(CARGO) deny --log-level error check bans licenses sources
 	$(CARGO) clippy --quiet --workspace --all-targets -- -D warnings
 	$(CARGO) clippy --quiet --workspace --test upgrade --test podman -- -D warnings

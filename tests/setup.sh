@@ -23,6 +23,7 @@ if [ "$for_all_tests" ]; then
   )
 fi
 case ${1:-} in
+  check) package_of+=([shellcheck]=shellcheck) ;;
   test) package_of+=([iptables]=iptables) ;;
   kernels)
     package_of+=(

@@ -15,6 +15,7 @@ coverage="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 -Cllvm-
 # With --target the flags do not apply to build scripts and proc macros.
 RUSTFLAGS="--cfg fuzzing $(echo $coverage) -Cdebug-assertions" \
   cargo build --quiet --release --target "$host" --target-dir "$target"
+# shellcheck disable=SC2046 # one argument for each name
 [ $# -gt 0 ] || set -- $(sed -n 's/^name = "\(.*\)"/\1/p' Cargo.toml | grep -v weft-fuzz)
 for name in "$@"; do
   mkdir -p "$target/found/$name"

@@ -42,7 +42,7 @@ fail() {
 }
 
 settings() { # prints them, as each distribution's documentation has them. SERVICES: the first three octets of the service CIDR
-  local SERVICES=10.96.0 SERVICE_BITS=12 PODS= CNI_BIN=/opt/cni/bin CNI_CONF=/etc/cni/net.d RUNTIME=/run/containerd/containerd.sock
+  local SERVICES=10.96.0 SERVICE_BITS=12 PODS='' CNI_BIN=/opt/cni/bin CNI_CONF=/etc/cni/net.d RUNTIME=/run/containerd/containerd.sock
   local PROXY=${PROXY:-iptables} API=${API:-} DUAL_STACK=${DUAL_STACK:-}
   case ${LIKE:-kubeadm} in
     kubeadm) ;;

@@ -17,7 +17,9 @@ here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
 K=${WEFT_KUBERNETES:-$HOME/.cache/weft-kubernetes}
 target=${CARGO_TARGET_DIR:-$root/target}
-image_file=${WEFT_IMAGE:-$target/image/weft.tar} programs=$target/debug
+image_file=${WEFT_IMAGE:-$target/image/weft.tar}
+# shellcheck disable=SC2034 # the checks use it
+programs=$target/debug
 namespace=weft
 # The timeout in seconds for steps whose duration is not under test.
 TIMEOUT=180

@@ -1,6 +1,7 @@
 #!/bin/bash
 # archive-guest.sh: runs at both boots of the virtual machine of archive.sh. Prints the result of each check.
 set -uo pipefail
+# shellcheck source=checks.sh
 . /srv/checks.sh
 export HOME=/root
 cd /srv || exit
@@ -17,6 +18,7 @@ host() {
   systemctl list-units --all --no-legend 'weft*'
 }
 image() { tar -C /bin -c busybox | docker import - busybox; }
+# shellcheck disable=SC2211 # as in the README
 init() { tar -xf weft.tar && weft-*/weft init; }
 services() {
   local unit
@@ -38,6 +40,7 @@ upgraded() { # another build is the same programs with other bytes
     not next/weft init --listen 198.51.100.1 && runs weft-*/weft &&
     next/weft init && runs next/weft && runs next/weft-docker && unchanged
 }
+# shellcheck disable=SC2211
 rolled_back() { weft-*/weft init && runs weft-*/weft && runs weft-*/weft-docker && services; }
 web() { docker run --detach --name web --restart always --stop-timeout 1 --network weft busybox /busybox sleep 9999; }
 reached() { docker run --rm --network weft busybox /busybox ping -c 1 -w 20 web; }

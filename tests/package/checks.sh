@@ -27,5 +27,7 @@ summary() {
 
 files() { # [PATH...]: all files, without these and those that Debian itself writes every day
   local own=(/tmp /var/{backups,cache,log,tmp} /var/lib/{apt,dpkg,logrotate,systemd} "$@")
-  find / -xdev \( -false $(printf -- '-o -path %s ' "${own[@]}") \) -prune -o -print | sort
+  local path excluded=(-false)
+  for path in "${own[@]}"; do excluded+=(-o -path "$path"); done
+  find / -xdev \( "${excluded[@]}" \) -prune -o -print | sort
 }

@@ -49,6 +49,7 @@ all_talk() {
   local pods name
   pods=$(web_pods) || return 1
   for name in $(cut -d' ' -f1 <<<"$pods"); do
+    # shellcheck disable=SC2046 # one argument for each pod
     pod "$name" bash -c 'for to; do curl -fsS -m 3 -o /dev/null "http://$to/hostname" || exit 1; done' - web $(sed 's/.* //; s/$/:8080/' <<<"$pods") ||
       return 1
   done
