@@ -19,11 +19,12 @@ THREADS ?= 10
 # The names of the test binaries of the crates in these directories.
 tests_in = $(basename $(notdir $(patsubst %/main.rs,%,$(wildcard $(1:=tests/*.rs) $(1:=tests/*/main.rs)))))
 PRODUCT := $(filter-out tests/%,$(dir $(wildcard */Cargo.toml */*/Cargo.toml)))
+SUITES := $(shell sed -n 's/^  { name = "\([a-z0-9_]*\)", path = "[^"]*" },$$/\1/p' tests/Cargo.toml)
 # The test binaries of `make test`, and those that `make test-all` adds: first the ones that mostly wait, then the CPU-bound ones.
 QUICK_ON_HOSTS := smoke $(call tests_in,$(PRODUCT))
 QUICK_OTHERS := architecture layers policies problems
 SLOW_ON_HOSTS := chaos cni e2e fault
-SLOW_OTHERS := $(filter-out $(QUICK_ON_HOSTS) $(QUICK_OTHERS) $(SLOW_ON_HOSTS),$(call tests_in,tests/))
+SLOW_OTHERS := $(filter-out $(QUICK_ON_HOSTS) $(QUICK_OTHERS) $(SLOW_ON_HOSTS),$(SUITES))
 
 .PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
 

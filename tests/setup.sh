@@ -98,7 +98,7 @@ unpack() { # DIRECTORY FILE PACKAGE...
 }
 
 # Firewalls, network managers and servers would take over this machine if they were installed. So they are only unpacked,
-# and tests run them in namespaces of their own (src/system.rs, src/unpacked.rs).
+# and tests run them in namespaces of their own (support/system.rs, support/unpacked.rs).
 if [ "$for_all_tests" ] && command -v apt-get >/dev/null; then
   unpack /opt/weft-tests/system usr/sbin/firewalld firewalld ufw network-manager systemd udev dbus-daemon
   unpack /opt/weft-tests/lan usr/sbin/keepalived keepalived dnsmasq-base avahi-daemon mdns-scan cyclonedds-tools

@@ -4,7 +4,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-self=':!tests/vocabulary.sh' generated=':!tests/terminal'
+self=':!tests/vocabulary.sh' generated=':!tests/transcripts'
 status=0
 while IFS=: read -r word replacement; do
   # The word starts after a non-letter or at a capital, and ends before anything but a lower-case letter.

@@ -1,6 +1,6 @@
 //! The bodies of the fuzz targets. Each accepts arbitrary bytes and panics only on a bug in Weft.
 //!
-//! libFuzzer (this workspace) and the replay of the corpora (`tests/tests/fuzz_replay.rs`) drive the
+//! libFuzzer (this workspace) and the replay of the corpora (`tests/suites/fuzz_replay.rs`) drive the
 //! same functions. Where a target takes several messages, each has two bytes of length before it.
 
 mod allocator;

@@ -1,4 +1,4 @@
-//! Output that needs several hosts is covered by the golden files in `tests/terminal`.
+//! Output that needs several hosts is covered by the golden files in `tests/transcripts`.
 
 use super::*;
 use crate::status::text::tests::status;

@@ -278,7 +278,7 @@ fn the_operating_system_is_touched_only_in_io_and_the_composition_roots() -> Res
 #[test]
 fn tests_that_need_the_whole_machine_come_first() -> Result<()> {
     let is_elsewhere = |path: &str| {
-        path.starts_with("tests/tests/") && path.matches('/').count() > 2 && !path.contains("/alone")
+        path.starts_with("tests/suites/") && path.matches('/').count() > 2 && !path.contains("/alone")
     };
     let needs_machine =
         |source: &Source| source.text.contains("scenario_alone") || source.text.contains("scenarios_alone");

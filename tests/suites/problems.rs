@@ -37,6 +37,6 @@ fn every_code_is_provoked_and_every_command_is_run() -> Result<()> {
         is_passed(&sources, "follow_remedy", code) || is_provoked && !code.has_commands()
     };
     let untested: Vec<_> = Code::ALL.iter().filter(|code| !is_tested(**code)).collect();
-    ensure!(untested.is_empty(), "these codes lack a test; see tests/src/problems.rs: {untested:?}");
+    ensure!(untested.is_empty(), "these codes lack a test; see tests/support/problems.rs: {untested:?}");
     Ok(())
 }

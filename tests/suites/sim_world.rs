@@ -1,4 +1,4 @@
-//! Whole clusters in virtual time under all kinds of faults (`src/world.rs`).
+//! Whole clusters in virtual time under all kinds of faults (`tests/support/world.rs`).
 //!
 //! | variable | what it does |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! The terminal output that a new user sees, compared with the golden files in `tests/terminal`.
+//! The terminal output that a new user sees, compared with the golden files in `tests/transcripts`.
 
 mod transcript;
 

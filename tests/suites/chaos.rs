@@ -1,4 +1,4 @@
-//! Real routers under random faults (`src/chaos.rs`).
+//! Real routers under random faults (`tests/support/chaos.rs`).
 //!
 //! | variable | what it does |
 //! |---|---|

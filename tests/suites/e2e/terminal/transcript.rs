@@ -1,4 +1,4 @@
-//! Transcripts of commands on terminals of two widths, compared with the golden files in `tests/terminal`.
+//! Transcripts of commands on terminals of two widths, compared with the golden files in `tests/transcripts`.
 //!
 //! `WEFT_GOLDEN=write` regenerates the files. Review the diff afterwards.
 
@@ -92,7 +92,7 @@ impl Terminal {
 }
 
 fn path(name: &str, width: usize) -> String {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("terminal");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("transcripts");
     dir.join(format!("{name}-{width}.txt")).display().to_string()
 }
 
