@@ -64,7 +64,7 @@ test-all: test ## tier 2, before a merge: also every real-host test and the long
 	@$(MAKE) --no-print-directory tested
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
-NIGHTLY := test-timed e2e-internet e2e-chaos fuzz fuzz-tenant bench-instructions check-features e2e-kernel e2e-package \
+NIGHTLY := test-timed e2e-internet e2e-chaos e2e-soak fuzz fuzz-tenant bench-instructions check-features e2e-kernel e2e-package \
   e2e-upgrade e2e-podman e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-conformance
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
@@ -76,7 +76,7 @@ check: setup-check ## format, vocabulary, lints, documentation, licences and ban
 	shellcheck --severity=warning $(SCRIPTS)
 	$(CARGO) deny --log-level error check bans licenses sources
 	$(CARGO) clippy --quiet --workspace --all-targets -- -D warnings
-	$(CARGO) clippy --quiet --workspace --test upgrade --test podman -- -D warnings
+	$(CARGO) clippy --quiet --workspace --test upgrade --test podman --test soak -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --quiet --workspace --document-private-items --no-deps
 	$(call reference_in,$(TARGET)/reference)
 	@diff -ru docs/reference $(TARGET)/reference || { echo 'docs/reference is stale: run `make reference`'; exit 1; }
@@ -151,6 +151,10 @@ e2e-internet: tested ### three sites for an hour on a WAN with random faults
 e2e-chaos: tested ### real routers under random faults, one seed after the other for an hour
 	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SECONDS=60 WEFT_MINUTES=$(or $(MINUTES),60) \
 	  $(RUN_TESTS) --test=chaos -- --nocapture random_faults
+
+# MINUTES=60: how long.
+e2e-soak: build-release setup-test ### five routers for an hour under churn; memory, descriptors, state and kernel objects must stay flat
+	WEFT_BIN=$(TARGET)/release/weft WEFT_MINUTES=$(or $(MINUTES),60) $(RUN_TESTS) --test=soak -- --nocapture
 
 # WEFT_BASELINE=v0.1.0: another commit than that of tests/upgrade/baseline.
 e2e-upgrade: setup-test ### three hosts are upgraded from the baseline and rolled back, under traffic; docs/upgrading.md

@@ -22,6 +22,8 @@ jobs:
         parts:
           - test-timed
           - e2e-internet
+          - e2e-chaos
+          - e2e-soak
           - fuzz
           - fuzz-tenant
           - bench-instructions
