@@ -92,6 +92,9 @@ docs: ## the guides and the reference as a searchable site, in target/site
 	@tests/setup.sh docs
 	docs/build.sh $(TARGET)/site
 
+picture: build-release ### takes the README's screenshot of `weft map` again; needs root and Chromium
+	docs/map.sh $(TARGET)/release/weft $(CURDIR)/docs/map.png
+
 packages: build-release ## the Debian package, in target/packages
 	@packages/build.sh
 
