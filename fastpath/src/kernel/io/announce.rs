@@ -8,11 +8,12 @@ use nix::sys::socket::{self, MsgFlags, SockFlag, SockType};
 use weft_nftables::TableChange;
 
 use super::Fastpath;
+use crate::MacAddr;
+use crate::firewall::host_rules::HostRules;
 use crate::io::sys;
 use crate::link::desired::Desired;
 use crate::policy::{gateway, permits};
 use crate::vip::frames::Message;
-use crate::{HostRules, MacAddr};
 
 /// Sends gratuitous ARP for the bridge's IP addresses after its MAC address has changed. Otherwise containers would use
 /// the old MAC address for half a minute. Link-local addresses are announced only to local containers, because every
