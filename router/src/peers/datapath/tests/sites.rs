@@ -320,7 +320,7 @@ fn gateways_cannot_decrypt_what_they_relay() {
 #[test]
 fn the_gateways_pace_a_storm_of_broadcasts_and_other_frames_pass_it() {
     let mut sites = Sites::settled();
-    GATEWAYS.for_each(|gateway| sites.net.command(gateway, Command::UplinkRate("1mbit".parse().unwrap())));
+    GATEWAYS.for_each(|gateway| sites.net.command(gateway, Command::UplinkRate("10mbit".parse().unwrap())));
     for step in 0..20 {
         let storm: Vec<_> =
             (0..50).map(|mark| frame(mac(0), MacAddr::BROADCAST, 1000, step * 50 + mark)).collect();
@@ -328,7 +328,8 @@ fn the_gateways_pace_a_storm_of_broadcasts_and_other_frames_pass_it() {
         sites.pass(MILLI * 10);
     }
     let arrived = [1, 5].map(|router| sites.net.frames(router).len());
-    assert!(arrived[0] == 1000 && (1..30).contains(&arrived[1]), "{arrived:?}");
+    // In these 200 ms, the uplink carries 250 such frames, or fewer beside the MTU probes of 9,000 bytes.
+    assert!(arrived[0] == 1000 && (1..250).contains(&arrived[1]), "{arrived:?}");
     assert!(sites.net.nodes[1].data.counters().drops.contains_key(&DropReason::SiteLimit));
     let sent = sites.send(1, mac(5), 60);
     sites.pass(MILLI * 30);
