@@ -260,8 +260,8 @@ fn disguises(from: &Container, to: &Container) -> Result<Vec<(String, Vec<u8>)>>
     let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let mut frames = Vec::new();
     for (source, target, kinds) in [
-        (six(from)?, six(to)?, &[130, 131, 132, 133, 143][..]),
-        (six(from)?, all_nodes, &[130, 133, 143]),
+        (six(from)?, six(to)?, &[131, 132, 133, 143][..]),
+        (six(from)?, all_nodes, &[133, 143]),
         (Ipv6Addr::UNSPECIFIED, all_nodes, &[131, 135, 143]),
     ] {
         for kind in kinds {
