@@ -79,6 +79,7 @@ const STEPS: &[(usize, &str, &str)] = &[
     (0, "cni-install", "weft cni install --bin-dir bin --conf-dir conf"),
     (0, "cni-uninstall", "weft cni uninstall --bin-dir bin --conf-dir conf"),
     (0, "detach", "weft detach web"),
+    (1, "route", "text init --routed-subnets 198.51.100.0/24 >&2; weft route"),
     (0, "peer-forget", "weft peer forget 192.0.2.2"),
     (0, "peer-remove", "weft peer remove --force host2"),
     (1, "uninstall", "weft uninstall --force"),
