@@ -367,7 +367,8 @@ fn a_stopped_router_leaves_nothing_that_drops_other_traffic() -> Result<()> {
         // Another network gets the addresses of the gateway bridge.
         site.docker("rm -f web")?;
         site.docker("network rm docker_gwbridge")?;
-        site.docker(&format!("network create --subnet {router}/16 other"))?;
+        let subnet = Ipv4Addr::from_bits(router.to_bits() & 0xffff_0000);
+        site.docker(&format!("network create --subnet {subnet}/16 other"))?;
         let heir = site.run("heir", &format!("--network other --ip {address}"))?;
         gets_out("the heir sends", &heir).map(drop)
     })
@@ -386,7 +387,9 @@ fn no_resolver_forwards_for_an_isolated_or_internal_container() -> Result<()> {
         let is_answered = |client| Ok(ask(client, "public.example.org")?.contains("192.0.2.80"));
         let stays_inside = |client| -> Result<()> {
             deadline::until_true("forwarding ends", SOON, || {
-                Ok(ask(client, "late.example.org")?.contains("REFUSED"))
+                // Docker 26 passes a refusal on as SERVFAIL.
+                let answer = ask(client, "late.example.org")?;
+                Ok(answer.contains("REFUSED") || answer.contains("SERVFAIL"))
             })?;
             ask(client, "secret.example.org")?;
             ensure!(resolver.heard("secret") == 0, "a query of {client} has left");
