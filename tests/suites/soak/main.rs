@@ -25,7 +25,6 @@ const VIP: &str = "10.99.0.200:80";
 const SOON: Duration = Duration::from_secs(10);
 
 #[test]
-#[expect(clippy::print_stdout, reason = "the figures are the result")]
 fn no_resource_grows_under_churn() -> Result<()> {
     let minutes: u64 = std::env::var("WEFT_MINUTES").map_or(Ok(2), |text| text.parse())?;
     scenario(|fabric| {
