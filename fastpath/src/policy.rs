@@ -83,7 +83,7 @@ mod hairpin;
 mod host;
 mod icmp;
 pub(crate) mod io;
-mod marks;
+pub(crate) mod marks;
 mod midstream;
 pub(crate) mod permits;
 pub(crate) mod secondary;

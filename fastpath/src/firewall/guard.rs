@@ -10,6 +10,7 @@
 use weft_nftables::builder::Hook;
 use weft_nftables::{Expression, Rule, Table, TableId};
 
+use crate::policy::marks;
 use crate::problem::Component;
 
 const WHAT: &str = "guard against a flush of the ruleset";
@@ -34,6 +35,9 @@ pub(super) fn table(component: Component, original: &Table) -> Table {
         if let Some(base) = &mut chain.base {
             base.priority += 1;
         }
+    }
+    if component == Component::Policies {
+        marks::distrust_new_connections(&mut guard);
     }
     if component == Component::PortRules {
         let delivery = Hook::Postrouting as u32;
