@@ -57,10 +57,12 @@ fn a_flow_that_damaged_rules_let_in_ends_when_they_are_restored() -> Result<()> 
         ]) {
             let (server, client) = (udp(&web, port)?, udp(&other, 0)?);
             let arrives = || Ok(client.send_to(b"?", (web.address(), port)).map(|_| hears(&server))?);
-            host.freeze()?;
+            // While the router runs, the guard keeps the flow out.
+            host.kill()?;
             shell(&host, &format!("nft {damage}"))?;
             deadline::until_true("the flow gets in", LIMIT, arrives)?;
-            host.thaw()?;
+            host.launch(&[])?;
+            host.wait_ready()?;
             let repaired = || Ok(!host.expect(&["doctor", "--plan"])?.contains("policies"));
             deadline::until_true("the rules are back", LIMIT, repaired)?;
             // A late answer must not make the server look like the client.
