@@ -4,15 +4,10 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, TcpListener};
 
 use anyhow::{Result, ensure};
-use weft_tests::{Netns, scenario, stray};
+use weft_tests::{scenario, stray};
 
 use super::visits::{Greeter, PORT, visit, wait_greeting};
 use super::{SOON, Site, VIP, WITH_IPV6};
-
-fn is_harmless(client: &Netns, to: impl Into<IpAddr>, server: &Netns) -> Result<()> {
-    let listener = server.run(|| Ok(TcpListener::bind("[::]:80")?))?;
-    stray::is_harmless(client, (to.into(), 80).into(), server, &listener)
-}
 
 #[test]
 fn masquerade_and_egress_survive_invalid_segments_and_count_them() -> Result<()> {
@@ -22,8 +17,9 @@ fn masquerade_and_egress_survive_invalid_segments_and_count_them() -> Result<()>
         site.attach_everywhere(fabric, "web")?;
         let (host, outside, server) = (&site.hosts[0], site.outside.netns(), site.outside.address());
         host.netns().run(|| Ok(std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1")?))?;
+        let listener = outside.run(|| Ok(TcpListener::bind("[::]:80")?))?;
         for to in [IpAddr::from(server), "2001:db8:1::3".parse()?] {
-            is_harmless(site.container(0).netns(), to, outside)?;
+            stray::is_harmless(site.container(0).netns(), (to, 80).into(), outside, &listener)?;
         }
         for reason in ["TCP reset for an invalid packet", "invalid packet that NAT cannot translate"] {
             host.wait_status(reason, SOON, |status| status["drops"][reason].as_u64() >= Some(2))?;
@@ -36,7 +32,7 @@ fn masquerade_and_egress_survive_invalid_segments_and_count_them() -> Result<()>
         site.first_owner()?;
         site.containers.iter().try_for_each(|(web, _)| {
             wait_greeting(web.netns(), (server, PORT), |said| said.client == VIP)?;
-            is_harmless(web.netns(), server, outside)
+            stray::is_harmless(web.netns(), (server, 80).into(), outside, &listener)
         })
     })
 }
