@@ -11,7 +11,6 @@
 
 pub(crate) mod conntrack_limits;
 pub mod diagnosis;
-mod guard;
 pub mod host_rules;
 mod invalid;
 pub(crate) mod io;

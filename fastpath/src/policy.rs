@@ -83,7 +83,7 @@ mod hairpin;
 mod host;
 mod icmp;
 pub(crate) mod io;
-pub(crate) mod marks;
+mod marks;
 mod midstream;
 pub(crate) mod permits;
 pub(crate) mod secondary;
@@ -124,8 +124,8 @@ pub struct Enforcement {
     permits: Option<Permits>,
     /// Whether the tables of the router's previous run stay in the kernel.
     is_inherited: bool,
-    /// Whether the filtering tables get copies that a flush of the ruleset leaves in place.
-    has_guards: bool,
+    /// Whether a flush of the ruleset must leave the filtering tables in place.
+    is_protected: bool,
 }
 
 /// A container and its policy chains.
@@ -194,19 +194,19 @@ impl Enforcement {
         Self { permits, ..self }
     }
 
-    /// Sets whether the filtering tables get guards (see [`Firewall::guard`](crate::Firewall::guard)).
+    /// Sets whether the filtering tables are protected (see [`Firewall::protect`](crate::Firewall::protect)).
     #[must_use]
-    pub fn with_guards(self, has_guards: bool) -> Self {
-        Self { has_guards, ..self }
+    pub fn with_protection(self, is_protected: bool) -> Self {
+        Self { is_protected, ..self }
     }
 
-    pub(crate) fn has_guards(&self) -> bool {
-        self.has_guards
+    pub(crate) fn is_protected(&self) -> bool {
+        self.is_protected
     }
 
     /// Returns a desired state that keeps the tables of the router's previous run. New containers get no permit.
     pub fn inherited() -> Self {
-        Self { is_inherited: true, has_guards: true, ..Self::default() }
+        Self { is_inherited: true, is_protected: true, ..Self::default() }
     }
 
     /// Whether this is the state that [`Self::inherited`] returns.

@@ -457,8 +457,8 @@ impl PolicyEngine {
         gaps.extend(docker::resolver_gaps(&workloads.here, &(&restricted_dns & &self.with_host_resolver)));
         let permits = self.had_policy.then(|| self.permits(members, &closed, workloads.has_docker));
         // The policies of other hosts rely on this host's anti-spoofing, even if they isolate no container here.
-        let has_guards = self.had_policy && !(self.is_empty() && closed.is_empty());
-        self.enforcement = Arc::new(enforcement.with_permits(permits).with_guards(has_guards));
+        let is_protected = self.had_policy && !(self.is_empty() && closed.is_empty());
+        self.enforcement = Arc::new(enforcement.with_permits(permits).with_protection(is_protected));
         self.resolved = Resolved::new(policies, gaps, closed, restricted_dns);
         self.changed = false;
     }

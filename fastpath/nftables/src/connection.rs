@@ -30,10 +30,31 @@ const ROUNDS: usize = 4;
 /// Bitmask of the netlink multicast group that reports all nftables changes (`NFNLGRP_NFTABLES`).
 pub const NOTIFICATION_GROUPS: u32 = 1 << 6;
 
-/// Counts the transactions of several [`Connection`]s. Sharing the count keeps one connection from mistaking another's
-/// writes for changes by a foreign process.
-#[derive(Debug, Clone, Default)]
-pub struct OwnTransactions(Arc<AtomicU32>);
+/// `NFT_TABLE_F_PERSIST` (Linux 6.9): an owned table stays when its owner exits, and any process may then change it.
+const FLAG_PERSIST: u32 = 4;
+/// The flags of a protected table.
+const PROTECTED: u32 = Table::FLAG_OWNER | FLAG_PERSIST;
+
+/// A netlink socket that several [`Connection`]s share. It owns their tables, and counts their transactions, so that
+/// one connection does not mistake another's writes for those of a foreign process.
+pub struct Session {
+    socket: io::Result<Socket>,
+    transactions: Arc<AtomicU32>,
+}
+
+impl Session {
+    /// Opens the socket in the calling thread's network namespace. A failure is reported on first use.
+    pub fn open() -> Self {
+        Self { socket: Socket::open(0), transactions: Arc::default() }
+    }
+
+    /// Returns a connection to one table.
+    pub fn connect(&self, table_id: TableId) -> Connection {
+        let socket = self.socket.as_ref().map(|socket| socket.for_family(encode::family(table_id.family)));
+        let socket = socket.map_err(|error| Error::new(&table_id, "", "open netlink for", error));
+        Connection { table_id, socket, seen: None, transactions: self.transactions.clone(), protection: 0 }
+    }
+}
 
 /// Reads and changes one table.
 pub struct Connection {
@@ -42,21 +63,15 @@ pub struct Connection {
     socket: Result<Socket, Error>,
     /// The cached table, and the generation at which it was read.
     seen: Option<(u32, TableState)>,
-    own: OwnTransactions,
+    transactions: Arc<AtomicU32>,
+    /// The flags of [`PROTECTED`] that the table had when it was last read or written. Plans do not see them.
+    protection: u32,
 }
 
 impl Connection {
     /// Opens a netlink socket in the calling thread's network namespace.
     pub fn open(table_id: TableId) -> Self {
-        let opened = Socket::open(encode::family(table_id.family));
-        let socket = opened.map_err(|error| Error::new(&table_id, "", "open netlink for", &error));
-        Self { table_id, socket, seen: None, own: OwnTransactions::default() }
-    }
-
-    /// Shares the transaction counter with connections to other tables.
-    #[must_use]
-    pub fn sharing(self, own: &OwnTransactions) -> Self {
-        Self { own: own.clone(), seen: None, ..self }
+        Session::open().connect(table_id)
     }
 
     /// Returns the identity of the table.
@@ -108,6 +123,35 @@ impl Connection {
         Err(open)
     }
 
+    /// Sets whether only this connection's [`Session`] can change or remove the table, if it exists. `nft flush ruleset`
+    /// skips such a table. It outlives the process, but is then unprotected until this is called again. Needs Linux 6.9.
+    ///
+    /// # Errors
+    /// The kernel rejects the transaction, which then changes nothing.
+    pub fn protect(&mut self, on: bool) -> Result<(), Error> {
+        let wanted = if on { PROTECTED } else { 0 };
+        // A table that ends with its owner is protected already.
+        let table = self.seen.as_ref().and_then(|(_, state)| state.table.as_ref());
+        let Some(table) = table.filter(|table| self.protection != wanted && table.flags == 0) else {
+            return Ok(());
+        };
+        let mut batch = Batch::new(&self.table_id);
+        if on && self.protection == FLAG_PERSIST {
+            batch.add_table(Some(PROTECTED));
+        } else {
+            // The kernel changes these flags in no other case.
+            let why = String::new();
+            batch.change(
+                &TableChange::Replace { what: self.table_id.what, table: table.clone(), why },
+                wanted,
+            );
+        }
+        self.seen = None;
+        self.transact(batch)?;
+        self.transactions.fetch_add(1, Ordering::Relaxed);
+        self.refresh()
+    }
+
     /// Removes the table; returns whether there was one.
     ///
     /// # Errors
@@ -135,7 +179,9 @@ impl Connection {
         let now = self.generation()?;
         if !matches!(&self.seen, Some((then, _)) if *then == now) {
             self.seen = None;
-            self.seen = Some(self.observe()?);
+            let (generation, state, protection) = self.dump()?;
+            self.seen = Some((generation, state));
+            self.protection = protection;
         }
         Ok(())
     }
@@ -150,14 +196,14 @@ impl Connection {
         }
         let seen = self.seen.take();
         let mut batch = Batch::new(&self.table_id);
-        changes.iter().for_each(|change| batch.change(change));
+        changes.iter().for_each(|change| batch.change(change, self.protection));
         self.transact(batch)?;
         // If the generation rose by exactly one, ours was the only write, so update the cache without a dump.
         if let Some((then, mut state)) = seen
             && self.generation()? == then.wrapping_add(1)
         {
             changes.iter().for_each(|change| state.after(change));
-            self.own.0.fetch_add(1, Ordering::Relaxed);
+            self.transactions.fetch_add(1, Ordering::Relaxed);
             self.seen = Some((then, state));
         }
         Ok(())
@@ -176,9 +222,7 @@ impl Connection {
     }
 
     /// Changes several tables, so that all changes that affect traffic take effect in one transaction. The connections
-    /// must be [sharing](Self::sharing) their transaction counter.
-    ///
-    /// The socket of the first connection sends the transaction, so a table that is owned by its socket must be first.
+    /// must belong to one [`Session`].
     ///
     /// # Errors
     /// The kernel rejects a transaction. The error names the first table, whichever was at fault.
@@ -190,11 +234,11 @@ impl Connection {
             let mut batch = Batch::new(&sender.table_id);
             for ((connection, _), steps) in tables.iter().zip(&steps) {
                 batch.switch_to(&connection.table_id);
-                steps[step].iter().for_each(|change| batch.change(change));
+                steps[step].iter().for_each(|change| batch.change(change, connection.protection));
             }
             sender.transact(batch)?;
             let before = sender.generation()?.wrapping_sub(1);
-            sender.own.0.fetch_add(1, Ordering::Relaxed);
+            sender.transactions.fetch_add(1, Ordering::Relaxed);
             for (((connection, _), steps), seen) in tables.iter_mut().zip(&steps).zip(seen) {
                 connection.seen = seen.filter(|(then, _)| *then == before);
                 if let Some((_, state)) = &mut connection.seen {
@@ -222,7 +266,7 @@ impl Connection {
                 Some(libc::EINVAL) => Error::new(&self.table_id, "", "read", &Errno::EOPNOTSUPP.into()),
                 _ => Error::new(&self.table_id, "", "read", &error),
             })?;
-        let own = self.own.0.load(Ordering::Relaxed);
+        let own = self.transactions.load(Ordering::Relaxed);
         decode::generation(&reply).map(|all| all.wrapping_sub(own)).ok_or_else(|| {
             Error::new(&self.table_id, "", "read", &io::Error::other("netlink reply lacks a generation ID"))
         })
@@ -234,10 +278,23 @@ impl Connection {
     /// # Errors
     /// The kernel lacks nf_tables or rejects the request, or concurrent changes interrupt every dump.
     pub fn observe(&self) -> Result<(u32, TableState), Error> {
+        self.dump().map(|(generation, state, _)| (generation, state))
+    }
+
+    /// Like [`Self::observe`], and also returns the table's flags of protection.
+    fn dump(&self) -> Result<(u32, TableState, u32), Error> {
         for _ in 0..ATTEMPTS {
             let before = self.generation()?;
             match self.read() {
-                Ok(state) => return Ok((before, state)),
+                Ok(mut state) => {
+                    let mut protection = 0;
+                    if let Some(table) = state.table.as_mut().filter(|table| table.flags & FLAG_PERSIST != 0)
+                    {
+                        protection = table.flags & PROTECTED;
+                        table.flags &= !PROTECTED;
+                    }
+                    return Ok((before, state, protection));
+                }
                 // The table was deleted or changed mid-dump.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::EINTR | libc::ENOENT)) => {}
                 Err(error) => return Err(Error::new(&self.table_id, "", "read", &error)),
@@ -254,11 +311,6 @@ impl Connection {
     pub fn counts(&self) -> Result<BTreeMap<(String, String), Count>, Error> {
         let counts = self.dump_rules(|_| {});
         counts.map_err(|error| Error::new(&self.table_id, "", "read", &error))
-    }
-
-    /// Returns the table as it was last read or written; `None` if it was absent, or if a request has failed since.
-    pub fn cached(&self) -> Option<&Table> {
-        self.seen.as_ref()?.1.table.as_ref()
     }
 
     /// Whether the table was absent when it was last read or written.
@@ -361,7 +413,8 @@ mod tests {
             table_id,
             socket: Err(missing.clone()),
             seen: None,
-            own: OwnTransactions::default(),
+            transactions: Arc::default(),
+            protection: 0,
         };
         let table = Table::default();
         assert_eq!(connection.converge(|found| Table::plan(None, found, "filter")), Ok(vec![]));

@@ -9,8 +9,7 @@ use crate::change::TableChange;
 use crate::keys::{bytes, key};
 use crate::nat;
 use crate::table::{
-    Base, Bound, Chain, CtKey, Element, Expression, Family, Header, Key, Limit, Meta, Rule, Set, Table,
-    TableId,
+    Base, Bound, Chain, CtKey, Element, Expression, Family, Header, Key, Limit, Meta, Rule, Set, TableId,
 };
 use crate::uapi::*;
 use crate::wire::{Attributes, Head, Writer};
@@ -76,13 +75,13 @@ impl<'a> Batch<'a> {
         self.writer.message(&Head { kind, flags, family, resource: 0 }, fill);
     }
 
-    /// Appends the messages for one change.
-    pub(crate) fn change(&mut self, change: &TableChange) {
+    /// Appends the messages for one change. A table that it writes anew gets `more_flags` besides its own.
+    pub(crate) fn change(&mut self, change: &TableChange, more_flags: u32) {
         match change {
             TableChange::Create { table, .. } | TableChange::Replace { table, .. } => {
-                self.add_table(table);
+                self.add_table(None);
                 self.delete_table();
-                self.add_table(table);
+                self.add_table(Some(table.flags | more_flags));
                 self.contents(&table.chains, &table.sets);
             }
             TableChange::Extend { chains, sets, .. } => self.contents(chains, sets),
@@ -101,11 +100,14 @@ impl<'a> Batch<'a> {
         }
     }
 
-    pub(crate) fn add_table(&mut self, table: &Table) {
+    /// Creates the table if it is missing. Without `flags`, an existing table keeps its own.
+    pub(crate) fn add_table(&mut self, flags: Option<u32>) {
         let TableId { name, what, .. } = self.table_id;
         self.message("table".to_owned(), NFT_MSG_NEWTABLE, CREATE, |message| {
             message.text(NFTA_TABLE_NAME, name);
-            message.number(NFTA_TABLE_FLAGS, table.flags);
+            if let Some(flags) = flags {
+                message.number(NFTA_TABLE_FLAGS, flags);
+            }
             message.put(NFTA_TABLE_USERDATA, &comment(&format!("the {what} of weft")));
         });
     }

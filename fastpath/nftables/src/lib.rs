@@ -66,7 +66,7 @@ mod wire;
 
 pub use chain::{ForeignChain, FoundChain};
 pub use change::TableChange;
-pub use connection::{Connection, NOTIFICATION_GROUPS, OwnTransactions};
+pub use connection::{Connection, NOTIFICATION_GROUPS, Session};
 pub use conntrack::{Conntrack, Flow};
 pub use error::Error;
 pub use list::TableList;

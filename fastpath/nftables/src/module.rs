@@ -6,7 +6,7 @@
 use crate::encode::{self, Batch, CREATE};
 use crate::error::Error;
 use crate::io::socket::Socket;
-use crate::table::{Chain, Family, Table, TableId};
+use crate::table::{Chain, Family, TableId};
 use crate::uapi::*;
 use crate::wire::Attributes;
 
@@ -22,7 +22,7 @@ pub fn request_bridge_netfilter() -> Result<(), Error> {
     let socket = Socket::open(encode::family(table_id.family));
     let socket = socket.map_err(|error| Error::new(&table_id, "", "open netlink for", &error))?;
     let mut batch = Batch::new(&table_id);
-    batch.add_table(&Table::default());
+    batch.add_table(None);
     batch.chain(CHAIN, &Chain::default());
     batch.message("rule".to_owned(), NFT_MSG_NEWRULE, CREATE, |rule| {
         rule.text(NFTA_RULE_TABLE, &table_id.name);

@@ -8,12 +8,9 @@ mod legacy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use weft_nftables::{
-    Connection, Element, Key, OwnTransactions, Table, TableChange, TableId, TableList, TableState,
-};
+use weft_nftables::{Connection, Element, Key, Session, Table, TableChange, TableId, TableList, TableState};
 
 use super::conntrack_limits::ConntrackLimits;
-use super::guard;
 use super::host_rules::HostRules;
 use super::tables::{OwnTable, Stage, tables};
 use crate::drops::{Dropped, io::Reading};
@@ -25,7 +22,6 @@ use crate::nat::Protocol;
 use crate::native;
 use crate::policy::{Enforcement, denied, permits};
 use crate::problem::Component;
-use crate::vip::ingress::IngressTable;
 
 pub use conntrack::ConntrackCleaner;
 pub use diagnosis::OtherFirewalls;
@@ -35,10 +31,8 @@ pub use forward::{ForwardChains, ForwardReport};
 pub struct Firewall {
     bridge: BridgeName,
     connections: Vec<(Component, Connection)>,
-    /// The guards, by the position of their originals in `connections`.
-    guards: BTreeMap<usize, Connection>,
-    /// The positions of the tables that have not changed since their guards were written.
-    guarded: BTreeSet<usize>,
+    /// Whether the kernel can protect a table.
+    can_protect: bool,
     all_tables: TableList,
     /// The last drop counters of each table, by its position in `connections`.
     readings: BTreeMap<usize, Reading>,
@@ -51,23 +45,15 @@ pub struct Firewall {
 
 impl Firewall {
     pub(crate) fn open(bridge: BridgeName) -> Self {
-        let own = OwnTransactions::default();
+        let session = Session::open();
         let connections: Vec<_> = tables(&bridge, None, &HostRules::default(), &Enforcement::default(), None)
             .into_iter()
-            .map(|table| (table.component, Connection::open(table.id).sharing(&own)))
-            .collect();
-        let has_owners = release().is_some_and(Release::has_table_owners);
-        let guards = (connections.iter().enumerate())
-            .filter(|(_, (component, _))| has_owners && guard::is_guarded(*component))
-            .map(|(at, (_, original))| {
-                (at, Connection::open(guard::table_id(original.table_id())).sharing(&own))
-            })
+            .map(|table| (table.component, session.connect(table.id)))
             .collect();
         Self {
             bridge: bridge.clone(),
             connections,
-            guards,
-            guarded: BTreeSet::new(),
+            can_protect: release().is_some_and(Release::has_persistent_tables),
             all_tables: TableList::open(),
             readings: BTreeMap::new(),
             conntrack_limits: None,
@@ -128,44 +114,27 @@ impl Firewall {
         let plan = self.planner(table);
         let (_, connection) = &mut self.connections[position];
         let was_untracked = table.component == Component::Policies && !conntrack::has_entries();
-        let changes = connection.converge(plan);
-        if !changes.as_ref().is_ok_and(Vec::is_empty) {
-            self.guarded.remove(&position);
-        }
-        let changes = changes?;
+        let changes = connection.converge(plan)?;
         self.table_changed(table, &changes, was_untracked);
         Ok(changes)
     }
 
-    /// Brings the guard of a table up to date, after [`Self::converge`] has succeeded for that table. A guard is a copy
-    /// that other processes cannot remove. It exists if `enforcement` asks for it, since Linux 5.12.
+    /// Keeps other processes from changing or removing the filtering tables, if `enforcement` asks for that and the
+    /// kernel is Linux 6.9 or later. Call it after [`Self::converge`].
     ///
     /// # Errors
-    /// Fails like [`Self::converge`]. The guard then keeps its earlier rules.
-    pub fn guard(&mut self, table: &OwnTable<'_>, enforcement: &Enforcement) -> Result<(), Error> {
-        let position = self.position(&table.id)?;
-        let Some(connection) = self.guards.get_mut(&position) else { return Ok(()) };
-        let original = self.connections[position].1.cached();
-        let original =
-            original.filter(|table| enforcement.has_guards() && table.flags & Table::FLAG_OWNER == 0);
-        let Some(original) = original else {
-            // Inherited tables are not restored after a flush, so their guards are all that is left.
-            if !enforcement.is_inherited() && !connection.is_absent() {
-                self.guarded.remove(&position);
-                connection.remove()?;
+    /// Fails if the kernel rejects the transaction for a table, which then stays as it was.
+    pub fn protect(&mut self, enforcement: &Enforcement) -> Result<(), Error> {
+        let mut result = Ok(());
+        for (component, connection) in self.connections.iter_mut().filter(|_| self.can_protect) {
+            if matches!(component, Component::SourceFilter | Component::Policies | Component::PortRules) {
+                result = result.and(connection.protect(enforcement.is_protected()));
             }
-            return Ok(());
-        };
-        if self.guarded.contains(&position) {
-            return Ok(());
         }
-        let wanted = guard::table(table.component, original);
-        let what = connection.table_id().what;
-        match connection.converge(|found| Table::plan_parts(Some((&wanted, table.id.what)), found, what)) {
-            Ok(_) => _ = self.guarded.insert(position),
+        match result {
             // A later version may have left expressions that this one cannot write. It soon replaces those tables.
-            Err(error) if enforcement.is_inherited() => tracing::debug!(%error, "cannot copy a table"),
-            Err(error) => return Err(error.into()),
+            Err(error) if enforcement.is_inherited() => tracing::debug!(%error, "cannot protect a table"),
+            result => result?,
         }
         Ok(())
     }
@@ -181,7 +150,6 @@ impl Firewall {
             let (position, plan) = (self.position(&table.id)?, self.planner(table));
             let changes = self.connections[position].1.prepare(plan)?;
             if !changes.is_empty() {
-                self.guarded.remove(&position);
                 planned.insert(position, (table, changes));
             }
         }
@@ -190,9 +158,6 @@ impl Firewall {
         let mut changing: Vec<_> = connections
             .filter_map(|(position, (_, connection))| Some((connection, planned.get(&position)?.1.clone())))
             .collect();
-        // Only the socket that owns this table may change it.
-        let owned = IngressTable::WithRouter.table_id(&self.bridge);
-        changing.sort_by_key(|(connection, _)| *connection.table_id() != owned);
         Connection::apply_together(&mut changing)?;
         planned.values().for_each(|(table, changes)| self.table_changed(table, changes, was_untracked));
         Ok(())
@@ -205,7 +170,7 @@ impl Firewall {
     pub fn unknown_tables(&self) -> Result<Vec<TableId>, Error> {
         let native = native::table_id(&self.bridge);
         let is_known = |table: &TableId| {
-            let connections = self.connections.iter().map(|(_, one)| one).chain(self.guards.values());
+            let connections = self.connections.iter().map(|(_, one)| one);
             let mut known = connections.map(Connection::table_id).chain([&native]);
             known.any(|one| one.family == table.family && one.name == table.name)
         };
@@ -253,11 +218,10 @@ impl Firewall {
         self.elements_of_permits(permits::ASKED).into_iter().filter_map(request).collect()
     }
 
-    /// Reads a set of the table of permits and of its guard. A kernel without nftables has no such set.
+    /// Reads a set of the table of permits. A kernel without nftables has no such set.
     fn elements_of_permits(&self, (set, key): (&str, Key)) -> BTreeSet<Element> {
         let Ok(at) = self.position(&permits::table_id(&self.bridge)) else { return BTreeSet::new() };
-        let tables = [&self.connections[at].1].into_iter().chain(self.guards.get(&at));
-        tables.filter_map(|table| table.elements(set, key).ok()).flatten().collect()
+        self.connections[at].1.elements(set, key).unwrap_or_default()
     }
 
     /// Returns the planning function for a table. If this host does not need the table, the function plans its removal.
@@ -308,8 +272,7 @@ impl Firewall {
 
     /// Removes all our tables and FORWARD rules, continuing after errors.
     pub(crate) async fn teardown(&mut self, done: &mut Teardown) {
-        self.guarded.clear();
-        for connection in self.guards.values_mut().chain(self.connections.iter_mut().map(|(_, one)| one)) {
+        for (_, connection) in &mut self.connections {
             match connection.remove() {
                 Ok(true) => done.removed.push(connection.table_id().to_string()),
                 Ok(false) => {}

@@ -26,6 +26,11 @@ impl Release {
     pub fn has_table_owners(self) -> bool {
         self >= Self { major: 5, minor: 12 }
     }
+
+    /// Whether such a table can outlive its socket (`NFT_TABLE_F_PERSIST`, Linux 6.9).
+    pub fn has_persistent_tables(self) -> bool {
+        self >= Self { major: 6, minor: 9 }
+    }
 }
 
 /// The version of the running kernel.

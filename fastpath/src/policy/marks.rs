@@ -106,16 +106,6 @@ fn forward(evaluation: &Chain, bridge: &BridgeName, mark: u32) -> Chain {
     Chain { base: evaluation.base.clone(), rules: [before, evaluation.rules.clone(), after].concat() }
 }
 
-/// Makes a copy of the policy table ignore the marks of new connections. While the original is being flushed, it may
-/// evaluate a packet with empty sets, and mark a forbidden connection.
-pub(crate) fn distrust_new_connections(copy: &mut Table) {
-    let any = is_state(state::NEW | state::ESTABLISHED);
-    let cached = copy.chains.get_mut(FORWARD).and_then(|chain| chain.rules.first_mut());
-    if let Some(rule) = cached.filter(|rule| rule.expressions.starts_with(&any)) {
-        rule.expressions.splice(..any.len(), is_state(state::ESTABLISHED));
-    }
-}
-
 /// Returns the bridge name padded to `IFNAMSIZ`, as the kernel compares it.
 fn padded(bridge: &BridgeName) -> Vec<u8> {
     let mut name = bridge.as_str().as_bytes().to_vec();

@@ -57,7 +57,7 @@ fn a_flow_that_damaged_rules_let_in_ends_when_they_are_restored() -> Result<()> 
         ]) {
             let (server, client) = (udp(&web, port)?, udp(&other, 0)?);
             let arrives = || Ok(client.send_to(b"?", (web.address(), port)).map(|_| hears(&server))?);
-            // While the router runs, the guard keeps the flow out.
+            // While the router runs, nothing else can change its rules.
             host.kill()?;
             shell(&host, &format!("nft {damage}"))?;
             deadline::until_true("the flow gets in", LIMIT, arrives)?;
@@ -88,13 +88,12 @@ fn a_flush_of_the_ruleset_opens_nothing_also_after_a_restart() -> Result<()> {
         let [source, target] = [&web, &front].map(|one| SocketAddrV4::new(one.address(), 9));
         let forged =
             datagram(mac_of(front.netns(), "eth0")?, mac_of(other.netns(), "eth0")?, source, target, b"?");
-        let guards = |host: &Host| {
-            Ok::<_, anyhow::Error>(shell(host, "nft list tables")?.matches("weftguard").count())
+        let owned = |host: &Host| {
+            Ok::<_, anyhow::Error>(shell(host, "nft list ruleset")?.matches("flags owner").count())
         };
-        for damage in ["nft flush ruleset", "nft delete table inet weftpolicy-weft"] {
-            // The plan is answered after the reconciler's pass, which includes the guards.
+        for damage in ["nft flush ruleset", "! nft delete table inet weftpolicy-weft"] {
             let is_written =
-                || Ok(guards(&host)? >= 5 && host.expect(&["doctor", "--plan"])?.contains("nothing"));
+                || Ok(owned(&host)? >= 5 && host.expect(&["doctor", "--plan"])?.contains("nothing"));
             deadline::until_true("all tables are written", LIMIT, is_written)?;
             host.freeze()?;
             shell(&host, damage)?;
@@ -108,13 +107,13 @@ fn a_flush_of_the_ruleset_opens_nothing_also_after_a_restart() -> Result<()> {
             let is_repaired = || Ok(host.expect(&["doctor", "--plan"])?.contains("nothing"));
             deadline::until_true("the tables are back", LIMIT, is_repaired)?;
             host.kill()?;
-            deadline::until_true("the guards go with the router", LIMIT, || Ok(guards(&host)? == 0))?;
+            deadline::until_true("the tables have no owner", LIMIT, || Ok(owned(&host)? == 0))?;
             ensure!(!arrives(&at_other, &web, &at_web)?, "without a router");
             host.launch(&[])?;
             host.wait_ready()?;
         }
         apply(fabric, &host, "")?;
-        deadline::until_true("the guards go with the last policy", LIMIT, || Ok(guards(&host)? == 0))?;
+        deadline::until_true("protection ends with the last policy", LIMIT, || Ok(owned(&host)? == 0))?;
         apply(fabric, &host, JAIL)?;
         host.expect(&["reset", "--force"])?;
         ensure!(shell(&host, "nft list tables")?.is_empty(), "a reset leaves tables");

@@ -5,7 +5,7 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nix::errno::Errno;
 use nix::sys::socket::{
@@ -29,14 +29,15 @@ const DUMP: u16 = 0x300;
 const INTERRUPTED: u16 = 0x10;
 
 /// An nfnetlink socket in one network namespace.
+#[derive(Clone)]
 pub(crate) struct Socket {
-    descriptor: OwnedFd,
+    descriptor: Arc<OwnedFd>,
     /// The nfnetlink subsystem of all requests (`NFNL_SUBSYS_*`).
     subsystem: u16,
     /// The address family of all requests.
     family: u8,
     /// The next sequence number. The lock is held from a request until the end of its reply.
-    next_sequence: Mutex<u32>,
+    next_sequence: Arc<Mutex<u32>>,
 }
 
 /// Why the kernel rejected a transaction.
@@ -61,7 +62,12 @@ impl Socket {
         // Some container runtimes forbid SO_SNDBUFFORCE. Ignore the error: the default buffer suffices for all but
         // large transactions.
         let _ = setsockopt(&descriptor, sockopt::SndBufForce, &SEND_BUFFER);
-        Ok(Self { descriptor, subsystem, family, next_sequence: Mutex::new(1) })
+        Ok(Self { descriptor: descriptor.into(), subsystem, family, next_sequence: Mutex::new(1).into() })
+    }
+
+    /// Returns a handle to the same socket, whose requests are about another address family.
+    pub(crate) fn for_family(&self, family: u8) -> Self {
+        Self { family, ..self.clone() }
     }
 
     /// Requests one object and returns the attributes of the reply.

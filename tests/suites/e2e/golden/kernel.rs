@@ -80,19 +80,24 @@ fn a_host_has_the_golden_names_and_marks() -> Result<()> {
     })
 }
 
-/// Adds what a later version might leave: a table in each family, and more chains and sets in each known table.
+/// Adds what a later version might leave: a table in each family, and more chains and sets in each known table
+/// that no router owns.
 fn add_later_objects(host: &Host) -> Result<()> {
     let mut rules = String::new();
-    for table in
-        shell(host, "nft list tables")?.lines().filter(|table| is_ours(table) && !table.contains("weftguard"))
-    {
+    for table in shell(host, "nft list tables")?.lines().filter(|table| is_ours(table)) {
+        if shell(host, &format!("nft list {table}"))?.contains("flags owner") {
+            continue;
+        }
+        // A declaration of the table would try to clear its flags.
+        let table = table.trim_start_matches("table ");
         rules += &format!(
-            "{table} {{
-               set later-set {{ type mark; elements = {{ 1 }}; }}
-               chain later-target {{ meta mark @later-set counter; meta mark {{ 2, 3 }} counter; }}
-               map later-map {{ type mark : verdict; elements = {{ 1 : jump later-target }}; }}
-               chain later-chain {{ meta mark vmap @later-map; }}
-             }}\n"
+            "add set {table} later-set {{ type mark; elements = {{ 1 }}; }}
+             add chain {table} later-target
+             add rule {table} later-target meta mark @later-set counter
+             add rule {table} later-target meta mark {{ 2, 3 }} counter
+             add map {table} later-map {{ type mark : verdict; elements = {{ 1 : jump later-target }}; }}
+             add chain {table} later-chain
+             add rule {table} later-chain meta mark vmap @later-map\n"
         );
     }
     for family in FAMILIES {

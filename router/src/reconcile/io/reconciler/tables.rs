@@ -12,8 +12,7 @@ use crate::reconcile::{DesiredKernel, KernelStatus};
 pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: &mut Problems) {
     let (firewall, enforcement) = (&mut fastpath.firewall, &desired.local.enforcement);
     let permits = permits_tables(&desired.local.links.bridge, enforcement, Grant::Nothing);
-    let revoke = |table| firewall.converge(table).and_then(|_| firewall.guard(table, enforcement)).err();
-    let revoked: Vec<Error> = permits.iter().filter_map(revoke).collect();
+    let revoked: Vec<Error> = permits.iter().filter_map(|table| firewall.converge(table).err()).collect();
     let mut errors = BTreeMap::from([(Component::Policies, revoked)]);
     let filter = desired.filter();
     let tables = desired.tables(&filter, firewall.conntrack_limits());
@@ -22,19 +21,15 @@ pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: 
     {
         tracing::debug!(%error, "cannot change policies and NAT in one transaction; changing policies first");
     }
-    let mut written = Vec::new();
     for table in tables.iter().filter(|table| table.stage != Stage::Permits) {
         // A VIP must not forward to a new backend whose policies the kernel has rejected.
         let lacks_policies = enforcement.has_tables() && !errors[&Component::Policies].is_empty();
         if !(lacks_policies && table.component == Component::VipRules) {
-            let converged = firewall.converge(table);
-            written.extend(converged.is_ok().then_some(table));
-            errors.entry(table.component).or_default().extend(converged.err());
+            errors.entry(table.component).or_default().extend(firewall.converge(table).err());
         }
     }
-    for table in written {
-        errors.entry(table.component).or_default().extend(firewall.guard(table, enforcement).err());
-    }
+    let unprotected = firewall.protect(enforcement).err();
+    errors.entry(Component::PortRules).or_default().extend(unprotected);
     if !enforcement.is_empty() {
         errors.entry(Component::Policies).or_default().extend(check_bridge_netfilter().err());
     }
@@ -61,11 +56,7 @@ pub(super) fn grant_permits(fastpath: &mut Fastpath, desired: &DesiredKernel, st
         let mut problem = problems.of(Component::Policies).or(of_bridge).cloned();
         let grant = if problem.is_none() { Grant::All } else { Grant::Unrestricted };
         let [addresses, ports] = permits_tables(&host.links.bridge, &host.enforcement, grant).map(|table| {
-            let firewall = &mut fastpath.firewall;
-            let granted = firewall.converge(&table);
-            let guarded =
-                granted.and_then(|changes| firewall.guard(&table, &host.enforcement).map(|()| changes));
-            guarded.unwrap_or_else(|error| {
+            fastpath.firewall.converge(&table).unwrap_or_else(|error| {
                 problem.get_or_insert_with(|| error.into());
                 Vec::new()
             })
