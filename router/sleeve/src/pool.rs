@@ -1,9 +1,10 @@
 //! Pools of reusable buffers, which avoid an allocation per frame.
 
-use crate::chunk::MAX_FRAME;
+use crate::{chunk::MAX_FRAME, queue::BATCH_COST};
 
-/// The maximum total capacity of the spare buffers in a [`BufferPool`], in bytes.
-const SPARE: usize = 4 << 20;
+/// The maximum total capacity of the spare buffers in a [`BufferPool`], in bytes. A pool never shrinks, so it keeps only
+/// what a batch needs: each buffer may be twice as large as its contents.
+const SPARE: usize = 2 * BATCH_COST;
 /// The largest capacity in a [`FramePool`]: any frame or GRO run, plus one byte to detect an oversized frame.
 pub(crate) const LARGEST: usize = MAX_FRAME + 1;
 /// The size classes of a [`FramePool`], in bytes: for ACKs, MTU-sized frames, jumbo frames and GSO frames.
