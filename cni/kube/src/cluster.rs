@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use weft_api::{Code, IpamState, Problem, Status};
 
-use crate::node::{Network, Node, Nodes};
+use crate::node::{Node, Nodes};
 
 /// The name of the ConfigMap that records the cluster, in the namespace where `weft-kube` runs.
 pub const CONFIG_MAP: &str = "weft-cluster";
@@ -121,11 +121,7 @@ impl Rules {
         if members(nodes).next().is_some() {
             return id_shared_with(&members(nodes).collect(), status?);
         }
-        // Earlier versions name their router, but leave the condition that a previous network plugin has set.
-        let named = nodes.values().filter(|node| node.network == Network::Unknown);
-        let named = named.filter_map(|node| node.peer.as_deref()).collect();
-        let kept = status.and_then(|status| id_shared_with(&named, status));
-        kept.or_else(|| (!self.has_outside_peers(nodes)).then_some(NewId::Random))
+        (!self.has_outside_peers(nodes)).then_some(NewId::Random)
     }
 
     /// Whether `WEFT_PEERS` names a host that is not a node. That host may have the ring, so no node founds one.

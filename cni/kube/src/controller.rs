@@ -222,8 +222,6 @@ fn patch(here: &Node, status: &Status, affiliation: Affiliation) -> Option<Actio
         (Affiliation::Other, _) => Network::OtherCluster,
         (Affiliation::Ours, _) if status.ready => Network::Available,
         (_, Network::Available) if is_same_peer || !status.attachments.is_empty() => Network::Available,
-        // A router that the Node object names could pass its old cluster ID on to a new cluster.
-        (Affiliation::Unknown, Network::Unknown) => return None,
         (_, Network::Unknown) => Network::Unknown,
         (_, _) => Network::Joining,
     };

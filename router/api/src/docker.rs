@@ -15,7 +15,7 @@ pub struct DockerHeartbeat {
     /// The ids of the attachments whose containers were not given the router's DNS server.
     pub without_dns: BTreeSet<String>,
     /// The ids of the attachments whose containers were given no DNS server, so that Docker may forward their queries
-    /// from the host. If there are any, the response is [`Response::RestrictedDns`](crate::Response::RestrictedDns).
+    /// from the host. The response is [`Response::RestrictedDns`](crate::Response::RestrictedDns).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub with_host_resolver: BTreeSet<String>,
     /// The names that Docker has accepted and DNS cannot serve, by the id of the attachment.
@@ -31,9 +31,6 @@ pub struct DockerHeartbeat {
     /// The subnets from which the Weft networks of this host allocate addresses, such as `10.32.0.0/12`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pools: BTreeSet<String>,
-    /// Whether the plugin keeps the health of containers up to date. Older versions do not.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub follows_health: bool,
 }
 
 /// An option of a Docker container that does not work on a Weft network.

@@ -103,11 +103,6 @@ pub(super) fn keys() -> BTreeMap<String, Arg> {
 
 /// Returns the error message for an unknown key, with the closest known key as a suggestion.
 fn unknown<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
-    if name == "site-flood-limit" {
-        return format!(
-            "'{name}' was replaced: remove it, and set 'uplink-rate' on the gateways, such as \"20mbit\""
-        );
-    }
     let similar = known.map(|known| (strsim::jaro(name, known), known));
     let advice = match similar.max_by(|(one, _), (two, _)| one.total_cmp(two)) {
         Some((similarity, nearest)) if similarity > SIMILAR => format!("did you mean '{nearest}'?"),
@@ -208,13 +203,6 @@ mod tests {
             (found.mtu.unwrap().get(), found.site.as_str(), found.log.as_str()),
             (1400, "west", "weft=debug")
         );
-    }
-
-    #[test]
-    fn a_replaced_setting_names_its_successor() {
-        let (line, error) =
-            ConfigFile::parse("port = 7000\nsite-flood-limit = 20", Reader::Router).unwrap_err();
-        assert!(line == 2 && error.contains("remove it, and set 'uplink-rate'"), "{error}");
     }
 
     #[test]

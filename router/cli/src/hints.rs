@@ -107,7 +107,6 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
         "--password --authkey --auth-key --token",
         "use `weft launch --secret-file FILE`, with a secret from `weft secret generate`",
     ),
-    ("launch", "--site-flood-limit", "use --uplink-rate on the gateways, such as --uplink-rate 20mbit"),
     ("launch", "--subnet", "use --range"),
     ("launch", "--hostname --name", "use --nickname"),
     ("attach", "--ip", "use --address"),

@@ -251,7 +251,7 @@ pub struct Published {
     pub name: String,
     #[prost(uint32, tag = "2")]
     pub port: u32,
-    /// An older router forwards to the backends on all hosts instead, so the service stays up.
+    /// Whether the VIP's owner forwards only to its own backends, which keeps the client's address.
     #[prost(bool, tag = "24")]
     pub is_local: bool,
 }

@@ -47,9 +47,6 @@ impl DockerPlugin {
         if let Some(has_networks) = heartbeat.has_networks {
             containers.edit_host(|host| host.has_docker_networks = has_networks);
         }
-        if !heartbeat.follows_health {
-            containers.forget_docker_health();
-        }
         let lacks_network = heartbeat.has_networks == Some(false) && heartbeat.error.is_none();
         let without_network_since = lacks_network.then(|| self.without_network_since.unwrap_or(now));
         *self = Self { last: Some(heartbeat.clone()), since: now, without_network_since };

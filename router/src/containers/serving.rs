@@ -42,14 +42,6 @@ impl Containers {
         Ok(())
     }
 
-    /// Counts Docker's containers as ready, because no plugin would report that they have recovered.
-    pub(super) fn forget_docker_health(&mut self) {
-        for attachment in self.attachments.values_mut().filter(|one| one.is_docker()) {
-            self.changes.any |= !attachment.registration.health.is_ready();
-            attachment.registration.health = Health::Ready;
-        }
-    }
-
     /// Sets the host veths of the containers that have no permit.
     pub(crate) fn set_closed(&mut self, closed: BTreeSet<String>) {
         self.changes.serving |= self.closed != closed;

@@ -201,10 +201,6 @@ impl Calls<'_> {
         self.local.docker.handle_heartbeat(heartbeat, &mut self.local.containers, self.now);
         let asked = &heartbeat.with_host_resolver;
         self.local.policies.set_host_resolvers(asked);
-        // An older plugin asks about no container, and knows no other response.
-        if asked.is_empty() {
-            return Success::Now(done());
-        }
         Success::Now(Response::RestrictedDns(asked & &self.local.policies.resolved().restricted_dns))
     }
 

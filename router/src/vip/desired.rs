@@ -221,7 +221,7 @@ impl VipController {
             backends: backends.collect(),
             trusted: Vec::new(),
         };
-        // This includes `--local` ports, because an owner that runs an older version forwards them to all hosts.
+        // This includes `--local` ports, which may still have connections from before they became local.
         for ((published, protocol), to) in &self.config.ingress {
             let here: Vec<&Attachment> =
                 context.containers.connected().filter(|one| one.names.contains(&to.name)).collect();

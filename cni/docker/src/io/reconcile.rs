@@ -16,7 +16,7 @@ use ipnet::Ipv4Net;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use weft_api::{
-    ApiError, Attachment, DockerHeartbeat, ErrorCode, Health, Registration, Request, Response, RuntimeNames,
+    ApiError, Attachment, DockerHeartbeat, Health, Registration, Request, Response, RuntimeNames,
 };
 
 use super::docker::{Docker, Event, has_default_dns};
@@ -47,7 +47,6 @@ pub(crate) async fn send_heartbeats(host: &Host, mut findings: watch::Receiver<F
     let mut redirects = Redirects::default();
     loop {
         let Findings { mut heartbeat, resolvers } = findings.borrow_and_update().clone();
-        heartbeat.follows_health = true;
         heartbeat.with_host_resolver = resolvers.iter().map(|one| one.id.clone()).collect();
         match host.call(Request::DockerHeartbeat(heartbeat)).await {
             Ok(Response::RestrictedDns(ids)) => redirects.update(&resolvers, &ids),
@@ -352,14 +351,7 @@ impl Reconciler {
     async fn send_registration(&self, one: &mut Inspected) -> Result<(), ApiError> {
         let registration = one.registration();
         let request = Request::Register { id: one.id.clone(), registration: registration.clone() };
-        match self.host.call(request).await {
-            Ok(_) => {}
-            // An older router does not know the request, and must still get the container's names.
-            Err(error) if error.code == ErrorCode::Usage => {
-                tracing::debug!(id = one.id, %error, "the router takes no aliases and no health");
-            }
-            Err(error) => return Err(error),
-        }
+        self.host.call(request).await?;
         one.sent = Some(registration);
         Ok(())
     }

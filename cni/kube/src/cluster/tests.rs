@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::node::Network;
 
 struct Scene {
     rules: Rules,
@@ -102,14 +103,6 @@ fn a_running_cluster_without_a_record_keeps_the_id_of_most_members() {
     assert_eq!(scene.decide(), (Affiliation::Ours, None));
     scene.know("pb");
     assert_eq!(scene.decide(), (Affiliation::Ours, Some(record("ours"))));
-}
-
-#[test]
-fn an_upgraded_cluster_keeps_its_id_if_its_conditions_are_those_of_another_plugin() {
-    let mut scene = Scene::new("");
-    scene.record = None;
-    scene.know("pb");
-    assert_eq!(scene.decide().1, Some(record("ours")));
 }
 
 #[test]

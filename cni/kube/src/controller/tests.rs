@@ -135,9 +135,6 @@ fn the_node_gets_the_peer_name_and_becomes_available_once_the_router_is_ready() 
     scene.nodes.insert("a".to_owned(), Node::labelled(|_| None)); // recreated under the same name
     let mark_node = |network| Action::PatchNode { peer: peer("a"), network };
     scene.status.ready = false;
-    scene.affiliation = Affiliation::Unknown;
-    assert!(!scene.decide().contains(&mark_node(Network::Unknown)));
-    scene.affiliation = Affiliation::Ours;
     assert_eq!(scene.decide().last(), Some(&mark_node(Network::Unknown)));
     scene.nodes.get_mut("a").unwrap().peer = Some(peer("a"));
     assert!(!scene.decide().contains(&mark_node(Network::Unknown)));
