@@ -59,8 +59,7 @@ impl Schema for ContainerMtu {
 /// This router's MTU, and those of its peers.
 pub(super) struct ClusterMtu {
     own: ContainerMtu,
-    /// The entry of each peer; `None` for a version of Weft that publishes none.
-    peers: BTreeMap<PeerName, Option<ContainerMtu>>,
+    peers: BTreeMap<PeerName, ContainerMtu>,
     is_published: bool,
 }
 
@@ -75,21 +74,20 @@ impl ClusterMtu {
 
     /// Reads a peer's record. Returns whether its entry has changed.
     fn read(&mut self, peer: PeerName, network: &Network) -> bool {
-        let Some(record) = network.mesh.record(peer).filter(|_| !network.is_other_cluster(peer)) else {
+        let record = network.mesh.record(peer).filter(|_| !network.is_other_cluster(peer));
+        let Some(entry) = record.and_then(|record| record.entries.get(&()).readable()) else {
             return self.peers.remove(&peer).is_some();
         };
-        let entry = record.entries.get(&()).readable();
         self.peers.insert(peer, entry) != Some(entry)
     }
 
     /// Returns the MTU that this router should have, which is not below `smallest`.
     fn choose(&self, smallest: u32) -> u32 {
         let own = self.own;
-        // During an upgrade, the neighbours that have yet to publish their MTU may have this one.
-        if own.is_pinned || own.is_agreed && self.peers.values().any(Option::is_none) {
+        if own.is_pinned {
             return own.bytes;
         }
-        let peers = || self.peers.values().flatten().filter(|one| one.bytes >= smallest);
+        let peers = || self.peers.values().filter(|one| one.bytes >= smallest);
         let mut pinned = BTreeMap::<u32, usize>::new();
         for one in peers().filter(|one| one.is_pinned) {
             *pinned.entry(one.bytes).or_default() += 1;
@@ -146,7 +144,7 @@ impl Containers {
         let ours = self.mtu();
         let mut others = BTreeMap::<u32, Vec<PeerName>>::new();
         for (peer, entry) in &self.mtu.peers {
-            if let Some(entry) = entry.filter(|entry| entry.is_pinned && entry.bytes != ours) {
+            if entry.is_pinned && entry.bytes != ours {
                 others.entry(entry.bytes).or_default().push(*peer);
             }
         }
@@ -183,31 +181,30 @@ mod tests {
         ContainerMtu { is_pinned: true, ..agreed(bytes) }
     }
 
-    fn choose(own: ContainerMtu, peers: &[Option<ContainerMtu>]) -> u32 {
+    fn choose(own: ContainerMtu, peers: &[ContainerMtu]) -> u32 {
         let peers = (1..).map(PeerName::from_u64).zip(peers.iter().copied()).collect();
         ClusterMtu { own, peers, is_published: true }.choose(1280)
     }
 
     #[test]
     fn founders_take_the_smallest_mtu_and_later_hosts_inherit_it() {
-        assert_eq!(choose(proposed(8951), &[Some(proposed(1450)), Some(proposed(1430))]), 1430);
-        assert_eq!(choose(proposed(1450), &[Some(agreed(8951))]), 8951);
-        assert_eq!(choose(agreed(8951), &[Some(proposed(1450))]), 8951);
-        assert_eq!(choose(agreed(8951), &[Some(agreed(1450))]), 1450);
+        assert_eq!(choose(proposed(8951), &[proposed(1450), proposed(1430)]), 1430);
+        assert_eq!(choose(proposed(1450), &[agreed(8951)]), 8951);
+        assert_eq!(choose(agreed(8951), &[proposed(1450)]), 8951);
+        assert_eq!(choose(agreed(8951), &[agreed(1450)]), 1450);
     }
 
     #[test]
     fn containers_keep_their_mtu_and_a_host_without_any_follows_them() {
-        assert_eq!(choose(pinned(8951), &[Some(pinned(1450))]), 8951);
-        assert_eq!(choose(agreed(1430), &[Some(pinned(1450))]), 1450);
-        let mixed = [1400, 1450, 1450].map(|bytes| Some(pinned(bytes)));
+        assert_eq!(choose(pinned(8951), &[pinned(1450)]), 8951);
+        assert_eq!(choose(agreed(1430), &[pinned(1450)]), 1450);
+        let mixed = [1400, 1450, 1450].map(pinned);
         assert_eq!(choose(proposed(1400), &mixed), 1450);
         assert_eq!(choose(agreed(1400), &mixed), 1400);
     }
 
     #[test]
-    fn a_member_keeps_its_mtu_beside_older_routers_and_against_one_that_would_end_ipv6() {
-        assert_eq!(choose(agreed(8951), &[None, Some(pinned(1450))]), 8951);
-        assert_eq!(choose(agreed(1450), &[Some(pinned(576))]), 1450);
+    fn a_member_keeps_its_mtu_against_one_that_would_end_ipv6() {
+        assert_eq!(choose(agreed(1450), &[pinned(576)]), 1450);
     }
 }

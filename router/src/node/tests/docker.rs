@@ -77,15 +77,13 @@ fn a_name_of_two_projects_is_reported_only_where_docker_answers_with_the_wrong_o
 }
 
 #[test]
-fn a_failed_replica_that_docker_still_resolves_is_reported_until_an_older_plugin_takes_over() {
+fn a_failed_replica_that_docker_still_resolves_is_reported_while_there_is_a_better_one() {
     let mut bench = Bench::new();
     run(&mut bench, "c1", "web.shop", "shop", Health::Unhealthy);
     run(&mut bench, "c2", "proxy.shop", "shop", Health::Ready);
     assert!(!is_shadowed(&bench), "there is no better answer");
     run(&mut bench, "c3", "web.shop", "shop", Health::Ready);
     assert!(is_shadowed(&bench));
-    heartbeat(&mut bench, Some(true));
-    assert!(!is_shadowed(&bench) && bench.node.status(bench.now).attachments[0].health.is_ready());
 }
 
 #[test]
