@@ -95,6 +95,8 @@ pub(crate) struct Containers {
     duplicates: Duplicates,
     /// The host veths of the containers that have no permit.
     closed: BTreeSet<String>,
+    /// The bridge addresses that have lost against another lease, and when each is given up if that lasts.
+    losing: BTreeMap<Ipv4Addr, Instant>,
     /// The bridge addresses that were given up as duplicates, and until when each stays in our record.
     retired: BTreeMap<Ipv4Addr, (Lease, Instant)>,
     /// The earliest time to look for a new bridge address again, after the range was found to be full.
@@ -138,6 +140,7 @@ impl Containers {
             clock: WallClock { unix_time: Duration::ZERO, read_at: now },
             duplicates: Duplicates::default(),
             closed: BTreeSet::new(),
+            losing: BTreeMap::new(),
             retired: BTreeMap::new(),
             retry_replacement_at: None,
             has_seen_links: false,

@@ -20,6 +20,10 @@ use crate::peers::addresses::Addresses;
 /// The maximum total size, in bytes, of the IDs of external leases in the record. Thousands of typical IDs fit.
 const ID_BUDGET: usize = 256 << 10;
 
+/// How long a bridge address must have lost before it is given up, which cannot be undone. When a partition heals, the
+/// winner's record may be stale for a gossip round.
+const CONFIRMED_AFTER: Duration = Duration::from_secs(2);
+
 /// How long a bridge address stays listed after it was given up, so that the winner learns of the duplicate too.
 const RETIRED_FOR: Duration = Duration::from_secs(10);
 
@@ -56,7 +60,7 @@ impl Containers {
 
     /// Returns when [`Self::update_leases`] next has work to do.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.retired.values().map(|(_, until)| *until).min()
+        self.retired.values().map(|(_, until)| until).chain(self.losing.values()).min().copied()
     }
 
     /// Returns `now` on the clock that dates leases.
@@ -104,6 +108,7 @@ impl Containers {
     /// Marks the leases that have lost, and those that have no rival any more. Returns whether any has changed.
     fn follow_verdicts(&mut self, peers: &mut Peers, now: Instant) -> bool {
         let (network, mut has_changed) = (&peers.network, false);
+        let was_losing = std::mem::take(&mut self.losing);
         for address in network.arbiter().contested() {
             let Some(lease) = self.host.listed.get_mut(&address) else { continue };
             let has_lost = network.arbiter().winner(address) != Some(self.settings.me);
@@ -111,8 +116,14 @@ impl Containers {
             if lease.has_yielded == has_lost || !has_lost && network.is_catching_up() {
                 continue;
             }
+            let is_final = lease.lessee == Lessee::Bridge && has_lost;
+            let confirmed_at = was_losing.get(&address).copied().unwrap_or(now + CONFIRMED_AFTER);
+            if is_final && now < confirmed_at {
+                self.losing.insert(address, confirmed_at);
+                continue;
+            }
             (lease.has_yielded, has_changed) = (has_lost, true);
-            if lease.lessee == Lessee::Bridge && has_lost {
+            if is_final {
                 self.retired.insert(address, (lease.clone(), now + RETIRED_FOR));
                 self.give_up_bridge_address(address, &mut peers.addresses, now);
             }

@@ -342,6 +342,11 @@ impl Network {
         &self.locator.arbiter
     }
 
+    #[cfg(test)]
+    pub(crate) fn arbiter_mut(&mut self) -> &mut Arbiter {
+        &mut self.locator.arbiter
+    }
+
     /// Returns the addresses whose leases have changed since the last call.
     pub(crate) fn take_changed_leases(&mut self) -> BTreeSet<Ipv4Addr> {
         self.locator.arbiter.take_changed()

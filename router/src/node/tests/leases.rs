@@ -1,6 +1,6 @@
 //! Tests of a state file that is older than the kernel, or than the router's last record.
 
-use weft_ipam::arbiter::{Lease, LeaseList, Lessee, Timestamp};
+use weft_ipam::arbiter::{Lease, LeaseList, Lessee, Presence, Timestamp};
 
 use super::*;
 use crate::containers::KernelFindings;
@@ -126,5 +126,23 @@ fn a_cached_lease_is_a_duplicate_only_if_the_saved_lease_has_yielded() {
         let again = restarted_with_cached_lease(state, address);
         assert_eq!(listed(&again)[&address].has_yielded, has_yielded);
         assert_eq!(again.node.status(again.now).ipam.duplicates.len(), usize::from(has_yielded));
+    }
+}
+
+#[test]
+fn a_bridge_address_outlasts_a_stale_record_but_not_a_lasting_duplicate() {
+    let mut bench = Bench::new();
+    bench.call(Request::Expose { cidr: Some("10.32.0.77/24".into()) });
+    bench.quiet();
+    let older = Lease { since: Timestamp(1), lessee: Lessee::Container, has_yielded: false };
+    for (millisecond, is_listed, is_kept) in
+        [(0, true, true), (400, false, true), (5_000, true, true), (6_900, true, true), (7_000, true, false)]
+    {
+        let leases = LeaseList::from_iter(is_listed.then(|| (OTHER, older.clone())));
+        let node = &mut bench.node;
+        node.peers.network.arbiter_mut().set(PeerName::from_u64(9), Presence::Reachable, leases);
+        let now = bench.now + Duration::from_millis(millisecond);
+        node.local.containers.update_leases(false, &mut node.peers, now);
+        assert_eq!(node.status(now).exposed == ["10.32.0.77/24"], is_kept, "after {millisecond} ms");
     }
 }
