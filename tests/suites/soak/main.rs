@@ -33,6 +33,7 @@ fn no_resource_grows_under_churn() -> Result<()> {
         settle(&mut hosts)?;
         let residents = attach_each(fabric, &hosts)?;
         wait_reaches(residents[0].netns(), residents[HOSTS - 1].address(), SOON)?;
+        fill_buffers(&residents)?;
         let flow = TcpFlow::start(&residents[0], &residents[HOSTS - 1], Duration::from_millis(20))?;
         let mut samples = vec![Vec::new(); HOSTS];
         let began = deadline::now();
@@ -73,6 +74,19 @@ fn launch(hosts: &mut [Host], at: usize) -> Result<()> {
     }
     hosts[at].set_secret("a secret of some length");
     hosts[at].launch(&arguments)
+}
+
+/// Saturates each path that the rounds use. A sleeve worker keeps a bounded number of spare buffers, and the short
+/// transfers of the rounds would take most of an hour to reach that bound.
+fn fill_buffers(residents: &[Container]) -> Result<()> {
+    let data = pattern(64 << 20);
+    for (server, client) in residents.iter().zip(residents.iter().cycle().skip(1)) {
+        wait_reaches(client.netns(), server.address(), SOON)?;
+        for _ in 0..4 {
+            ensure!(carry(client, server, &data)? == data, "the data arrived garbled");
+        }
+    }
+    Ok(())
 }
 
 /// Restarts one of the last two routers. Each is stopped and killed in turn.
