@@ -52,13 +52,12 @@ two_hosts() { # SYSTEM
 # Types a command until it succeeds and prints what the page shows. Numbers and spaces may differ, and … stands for anything.
 plain() { sed -E 's/[0-9.]+/0/g; s/ +//g'; }
 typed() { # HOST COMMAND SHOWN
-  local output line from to
-  if [[ $2 = scp\ * ]]; then # no SSH runs between the hosts
-    read -r _ from to <<<"$2"
-    on "${from%%:*}" "cat ${from#*:}" | on "$1" "umask 077; cat >$to"
-    return
+  local command=$2 input='' output line
+  if [[ $command =~ ^ssh\ ([a-z0-9]+)\ (.*)\ \|\ (.*) ]]; then # no SSH runs between the hosts
+    input=$(on "${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}" </dev/null) || return 1
+    command=${BASH_REMATCH[3]}
   fi
-  on "$1" "exec bash -c ${2@Q}" >"$hosts/output" 2>&1 </dev/null || return 1
+  on "$1" "exec bash -c ${command@Q}" >"$hosts/output" 2>&1 <<<"$input" || return 1
   output=$(plain <"$hosts/output")
   while read -r line; do [[ $output = *${line//…/*}* ]] || return 1; done < <(plain <<<"$3")
 }
@@ -77,6 +76,7 @@ first_steps() { # SYSTEM
       sleep 1
     done
   done < <(awk '/^```/ { inside = $0 == "```console"; next }
+    inside && sub(/^each # /, "") { for (n = 1; n <= 3; n++) printf "%shost%d\t%s", (count++ ? "\n" : ""), n, $0; next }
     inside && /^host[0-9] # / { sub(/ # /, "\t"); printf "%s%s", (count++ ? "\n" : ""), $0; next }
     inside { printf "\t%s", $0 }
     END { print "" }' docs/getting-started.md)
