@@ -15,7 +15,7 @@ services:
 
   visitor:
     image: busybox
-    command: sh -c 'while sleep 1; do wget -q -O - http://web; done'
+    command: sh -c 'while sleep 1; do timeout 3 wget -q -O - http://web; done'
     restart: unless-stopped
     dns: 169.254.32.53
 
