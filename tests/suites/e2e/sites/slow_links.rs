@@ -70,7 +70,7 @@ fn a_gateway_that_fills_a_queue_in_the_network_suggests_its_rate() -> Result<()>
                 let start = deadline::now();
                 for number in (0..15_000).take_while(|_| !stop.load(std::sync::atomic::Ordering::Relaxed)) {
                     deadline::pause((number * Duration::from_millis(4)).saturating_sub(start.elapsed()));
-                    socket.send_to(&[0; 1000], (to, 9))?;
+                    socket.send_to(&[0; 950], (to, 9))?;
                 }
                 Ok(())
             })
