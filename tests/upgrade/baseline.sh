@@ -5,7 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-programs=(weft weft-net weft-docker weft-kube)
+programs=(weft weft-net weft-docker weft-kube weft-connectivity)
 
 fail() {
   printf '%s\n' "$@" >&2
