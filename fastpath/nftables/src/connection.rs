@@ -139,7 +139,7 @@ impl Connection {
         if on && self.protection == FLAG_PERSIST {
             batch.add_table(Some(PROTECTED));
         } else {
-            // The kernel changes these flags in no other case.
+            // The kernel only lets a socket adopt a table without an owner. Any other change needs a new table.
             let why = String::new();
             batch.change(
                 &TableChange::Replace { what: self.table_id.what, table: table.clone(), why },

@@ -76,8 +76,8 @@ fn launch(hosts: &mut [Host], at: usize) -> Result<()> {
     hosts[at].launch(&arguments)
 }
 
-/// Saturates each path that the rounds use. A sleeve worker keeps a bounded number of spare buffers, and the short
-/// transfers of the rounds would take most of an hour to reach that bound.
+/// Saturates each path that the rounds use. This fills sleeve's buffer pools, whose bounded growth would otherwise
+/// count as a leak.
 fn fill_buffers(residents: &[Container]) -> Result<()> {
     let data = pattern(64 << 20);
     for (server, client) in residents.iter().zip(residents.iter().cycle().skip(1)) {
