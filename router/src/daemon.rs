@@ -36,7 +36,7 @@ use crate::api::io::server::{Callers, IncomingCall};
 use crate::config::{Config, InterfaceName, KernelConfig};
 use crate::containers::io::detached::Detached;
 use crate::containers::io::snooper::Snooper;
-use crate::io::{capabilities, clock, or_never, signals};
+use crate::io::{capabilities, clock, or_never, signals, trim_heap};
 use crate::node::{Node, Output};
 use crate::peers::datapath::Size;
 use crate::reconcile::io::bridge::BridgeClaim;
@@ -68,8 +68,9 @@ const EVENTS: usize = 1024;
 /// The timeout for each of two shutdown steps: flushing gossip messages and finishing API responses.
 const END_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How often the records of the other peers are written to disk while the members and their addresses stay the same.
-const DIRECTORY_INTERVAL: Duration = Duration::from_secs(30);
+/// How often the heap is trimmed, and how often the records of the other peers are written to disk while the members and
+/// their addresses stay the same.
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs the router until a signal or `weft reset` ends it. SIGHUP reloads the configuration from `source`.
 ///
@@ -149,8 +150,8 @@ struct Daemon {
     snooper: Snooper,
     /// The DNS server for container names; `None` with `--no-dns`.
     name_server: Option<NameServer>,
-    /// The timer for periodically writing the peer records to disk.
-    directory_timer: Interval,
+    /// Ticks every [`HOUSEKEEPING_INTERVAL`].
+    housekeeping: Interval,
     /// The container MTU that the data plane has.
     mtu: u16,
     calls: mpsc::Receiver<IncomingCall>,
@@ -190,8 +191,9 @@ impl Daemon {
         firewalld::keep_trusted(config.bridge.to_string()).context("cannot watch firewalld")?;
         let (jobs, answers) = reconciler::spawn(fastpath, desired, listening, firewalls)
             .context("cannot start the reconciler")?;
-        let mut directory_timer = interval_at((clock::now() + DIRECTORY_INTERVAL).into(), DIRECTORY_INTERVAL);
-        directory_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut housekeeping =
+            interval_at((clock::now() + HOUSEKEEPING_INTERVAL).into(), HOUSEKEEPING_INTERVAL);
+        housekeeping.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (servers, calls) = servers.serve();
         Ok(Self {
             mtu: node.mtu(),
@@ -208,7 +210,7 @@ impl Daemon {
             lan: VipSockets::default(),
             snooper: Snooper::default(),
             name_server,
-            directory_timer,
+            housekeeping,
             calls,
             signals,
             callers: Callers::default(),
@@ -255,7 +257,10 @@ impl Daemon {
                 Some(_) = self.servers.join_next() => return Err(died("a server of the API or the metrics")),
                 () = watchdog.feed() => {}
                 () = &mut port_freed, if !self.leaving => return Ok(StopReason::PortFreed),
-                _ = self.directory_timer.tick() => self.store.write_directory(self.node.directory()),
+                _ = self.housekeeping.tick() => {
+                    self.store.write_directory(self.node.directory());
+                    trim_heap();
+                }
                 () = clock::sleep_until(self.node.poll_timeout()) => {}
             }
         }

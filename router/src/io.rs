@@ -6,12 +6,13 @@ pub(crate) mod capabilities;
 pub mod clock;
 pub(crate) mod directory;
 pub mod signals;
-#[expect(unsafe_code, reason = "a global allocator; nothing else in this crate is unsafe")]
+#[expect(unsafe_code, reason = "the allocator; nothing else in this crate is unsafe")]
 mod sys;
 #[cfg(test)]
 pub(crate) mod testing;
 
 pub use sys::WipedMemory;
+pub(crate) use sys::trim_heap;
 
 /// Awaits an optional future. With `None`, never completes.
 pub(crate) async fn or_never<T>(event: Option<impl Future<Output = T>>) -> T {

@@ -1,4 +1,4 @@
-//! A global allocator that wipes memory when it is freed. All `unsafe` code of this crate is here.
+//! Memory: a global allocator that wipes what is freed, and trimming. All `unsafe` code of this crate is here.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
@@ -26,5 +26,15 @@ unsafe impl GlobalAlloc for WipedMemory {
             libc::explicit_bzero(pointer.cast(), layout.size());
             System.dealloc(pointer, layout);
         }
+    }
+}
+
+/// Returns the heap's free pages to the kernel. By itself, glibc shrinks a heap only from its end, so a router would
+/// keep the memory of its largest burst of traffic.
+pub(crate) fn trim_heap() {
+    // SAFETY: `malloc_trim` has no preconditions, and any thread may call it.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0);
     }
 }
