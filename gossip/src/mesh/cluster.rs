@@ -36,7 +36,8 @@ impl Mesh {
         let needs_all_peers = self.cluster_entries.has_ca() && stage == Stage::Member;
         self.catch_up = self.catch_up.advance(self.anti_entropy.completed > 0, needs_all_peers, now);
         if stage == Stage::New && self.finds_no_cluster() {
-            self.note(Evidence::NoCluster);
+            self.cluster_entries.note(Evidence::NoCluster);
+            self.outputs.push_back(Output::ClusterEntriesChanged(Vec::new()));
         }
         self.set(&(), Some(&self.cluster_entries.stage()), now);
     }
@@ -47,14 +48,6 @@ impl Mesh {
         }
         // A target fails for good only if it is this router itself.
         self.connections().all(|view| !view.target || view.state == ConnectionState::Failed)
-    }
-
-    fn note(&mut self, evidence: Evidence) {
-        let before = self.cluster_entries.stage();
-        self.cluster_entries.note(evidence);
-        if self.cluster_entries.stage() != before {
-            self.outputs.push_back(Output::ClusterEntriesChanged(Vec::new()));
-        }
     }
 
     /// Fetches the cluster entries from a peer whose record shows that it has them.
@@ -88,16 +81,24 @@ impl Mesh {
     pub fn found_cluster(&mut self, now: Instant) -> ClusterId {
         let id = self.cluster_id();
         let id = id.unwrap_or_else(|| ClusterId::from_bytes(self.connections.connector.entropy.bytes()));
-        self.note(Evidence::Founded);
-        self.join_cluster(id, now);
+        self.found(id, now);
         id
     }
 
     /// Founds the cluster `id`, which this router has elected with others. Does nothing if it already belongs to one.
     pub fn found_cluster_as(&mut self, id: ClusterId, now: Instant) {
         if self.cluster_id().is_none() {
-            self.note(Evidence::Founded);
-            self.join_cluster(id, now);
+            self.found(id, now);
+        }
+    }
+
+    /// A peer that learns the ID waits for the cluster entries, so the founder broadcasts them at the same time.
+    fn found(&mut self, id: ClusterId, now: Instant) {
+        let was_member = self.cluster_entries.stage() == Stage::Member;
+        self.cluster_entries.note(Evidence::Founded);
+        self.join_cluster(id, now);
+        if !was_member {
+            self.pass_on_cluster_entries(self.cluster_entries.snapshot(), true, now);
         }
     }
 

@@ -88,7 +88,7 @@ impl Mesh {
     }
 
     /// Applies changed cluster entries, and broadcasts them if this router is a gateway or their origin (`is_first`).
-    fn pass_on_cluster_entries(&mut self, change: EntryBatch, is_first: bool, now: Instant) {
+    pub(super) fn pass_on_cluster_entries(&mut self, change: EntryBatch, is_first: bool, now: Instant) {
         if is_first || self.is_gateway() {
             let gossip = Gossip::ClusterEntries(change);
             self.reachability.relay_to_all(&self.directory, &gossip, &mut self.connections);

@@ -18,6 +18,22 @@ fn the_id_of_a_new_cluster_reaches_routers_without_a_session_to_its_founder() {
 }
 
 #[test]
+fn a_founder_that_dies_at_once_leaves_no_peer_with_its_id_but_without_its_entries() {
+    for seed in 0..200 {
+        let mut sim = sim(seed);
+        sim.set_latency(Duration::from_micros(100)..=50 * MILLISECOND);
+        let [founder, peer] = [1, 0].map(|other| sim.add(unfounded(towards(&[other]))));
+        assert!(sim.run_until(SECOND, |sim| sim.mesh(founder).has_session(sim.name(peer))).is_some());
+        sim.run_for(10 * MILLISECOND);
+        let id = sim.act(founder, Mesh::found_cluster);
+        assert!(sim.run_until(SECOND, |sim| sim.mesh(peer).cluster_id() == Some(id)).is_some());
+        sim.kill(founder);
+        sim.run_for(5 * SECOND);
+        assert!(sim.mesh(peer).startup().stage.has_entries(), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_first_host_that_returns_without_state_is_dialled_within_a_second() {
     for seed in 0..10 {
         let mut sim = sim(seed);
