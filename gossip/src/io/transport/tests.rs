@@ -19,7 +19,8 @@ use crate::identity::{Entropy, Identity, Psk};
 use crate::mesh::MeshConfig;
 use crate::peer::{BootId, Incarnation};
 
-const LIMIT: Duration = Duration::from_secs(20);
+/// Ends a test that hangs. On an emulated ARM64 CPU, the longest test takes 13 s when the machine is idle.
+const LIMIT: Duration = Duration::from_secs(120);
 
 #[expect(clippy::disallowed_methods, reason = "the I/O tests run in real time")]
 fn now() -> Instant {
