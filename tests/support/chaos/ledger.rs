@@ -126,6 +126,12 @@ impl Ledger {
         pairs.filter(|(first, second)| first.clashes(second))
     }
 
+    /// Whether a lease that a machine was asked for since `time` is a duplicate.
+    pub(super) fn has_duplicate_since(&self, machine: usize, time: Duration) -> bool {
+        let mut leases = self.duplicates().flat_map(<[&Lease; 2]>::from);
+        leases.any(|lease| lease.machine == machine && lease.asked >= time)
+    }
+
     /// Whether a lease may have lost its address to an older one.
     pub(super) fn may_have_lost(&self, lease: usize) -> bool {
         let own = &self.leases[lease];

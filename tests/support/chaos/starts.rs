@@ -89,6 +89,7 @@ impl Cluster<'_> {
     /// policies and addresses, so it must attach two again and enforce its policies between them.
     pub(super) fn boot_alone(&self, number: usize) -> Result<()> {
         self.exclusive(number).is_reserved = true;
+        let began = self.ledger().now();
         let is_able = self.attaches_probes(&self.machine(number));
         for other in (0..MACHINES).filter(|other| *other != number) {
             self.block(number, other)?;
@@ -96,7 +97,8 @@ impl Cluster<'_> {
         }
         self.crash(number, true, Disk::Intact)?;
         self.launch(number)?;
-        if is_able {
+        // If a probe's address was a duplicate, the other container still has it.
+        if is_able && !self.ledger().has_duplicate_since(number, began) {
             self.check_alone(&self.machine(number))?;
             self.ledger().boots_alone += 1;
         }
