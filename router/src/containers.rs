@@ -29,6 +29,7 @@ mod serving;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -95,8 +96,8 @@ pub(crate) struct Containers {
     duplicates: Duplicates,
     /// The host veths of the containers that have no permit.
     closed: BTreeSet<String>,
-    /// The bridge addresses that have lost against another lease, and when each is given up if that lasts.
-    losing: BTreeMap<Ipv4Addr, Instant>,
+    /// The bridge addresses that have lost against another lease, each with the wait after which it is given up.
+    losing: BTreeMap<Ipv4Addr, Range<Instant>>,
     /// The bridge addresses that were given up as duplicates, and until when each stays in our record.
     retired: BTreeMap<Ipv4Addr, (Lease, Instant)>,
     /// The earliest time to look for a new bridge address again, after the range was found to be full.

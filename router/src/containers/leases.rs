@@ -24,6 +24,9 @@ const ID_BUDGET: usize = 256 << 10;
 /// winner's record may be stale for a gossip round.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(2);
 
+/// The same, if the ring shows that the winner's record is outdated. It covers several anti-entropy exchanges.
+const CONFIRMED_AFTER_IF_OUTDATED: Duration = Duration::from_secs(30);
+
 /// How long a bridge address stays listed after it was given up, so that the winner learns of the duplicate too.
 const RETIRED_FOR: Duration = Duration::from_secs(10);
 
@@ -60,7 +63,8 @@ impl Containers {
 
     /// Returns when [`Self::update_leases`] next has work to do.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.retired.values().map(|(_, until)| until).chain(self.losing.values()).min().copied()
+        let confirmations = self.losing.values().map(|wait| wait.end);
+        self.retired.values().map(|(_, until)| *until).chain(confirmations).min()
     }
 
     /// Returns `now` on the clock that dates leases.
@@ -111,15 +115,20 @@ impl Containers {
         let was_losing = std::mem::take(&mut self.losing);
         for address in network.arbiter().contested() {
             let Some(lease) = self.host.listed.get_mut(&address) else { continue };
-            let has_lost = network.arbiter().winner(address) != Some(self.settings.me);
+            let winner = network.arbiter().winner(address);
+            let has_lost = winner != Some(self.settings.me);
             // Right after a start, the winner's record may simply be missing.
             if lease.has_yielded == has_lost || !has_lost && network.is_catching_up() {
                 continue;
             }
             let is_final = lease.lessee == Lessee::Bridge && has_lost;
-            let confirmed_at = was_losing.get(&address).copied().unwrap_or(now + CONFIRMED_AFTER);
+            let is_outdated =
+                winner.is_some_and(|winner| peers.addresses.has_outdated_claim(winner, address));
+            let since = was_losing.get(&address).map_or(now, |wait| wait.start);
+            let confirmed_at =
+                since + if is_outdated { CONFIRMED_AFTER_IF_OUTDATED } else { CONFIRMED_AFTER };
             if is_final && now < confirmed_at {
-                self.losing.insert(address, confirmed_at);
+                self.losing.insert(address, since..confirmed_at);
                 continue;
             }
             (lease.has_yielded, has_changed) = (has_lost, true);

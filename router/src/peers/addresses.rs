@@ -86,6 +86,11 @@ impl Addresses {
         self.allocator.iter().flat_map(Allocator::leases)
     }
 
+    /// Whether the record of `peer` claims an address that has since passed to another router.
+    pub(crate) fn has_outdated_claim(&self, peer: PeerName, address: Ipv4Addr) -> bool {
+        self.allocator.as_ref().is_some_and(|allocator| allocator.has_outdated_claim(peer, address))
+    }
+
     /// Passes the start-up state and the changed leases of all routers to the allocator. Unlike membership changes, they
     /// are never delayed.
     pub(crate) fn follow_leases(&mut self, network: &mut Network, now: Instant) {

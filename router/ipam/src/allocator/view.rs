@@ -7,6 +7,7 @@ use ipnet::Ipv4Net;
 use weft_gossip::{ClusterId, PeerName, Startup};
 
 use super::Allocator;
+use crate::address::Span;
 use crate::{IpamState, IpamStatus};
 
 impl Allocator {
@@ -23,6 +24,19 @@ impl Allocator {
     /// The number of addresses that each router owns.
     pub fn owners(&self) -> BTreeMap<PeerName, u64> {
         self.ownership.as_ref().map(|ownership| ownership.ring().owners_in(self.range())).unwrap_or_default()
+    }
+
+    /// Whether the record of `peer` still says that it owns an address that has since passed to another router. Such a
+    /// record is stale, or its router has yet to learn of the change.
+    pub fn has_outdated_claim(&self, peer: PeerName, address: Ipv4Addr) -> bool {
+        let Some((ownership, member)) = self.ownership.as_ref().zip(self.members.get(peer)) else {
+            return false;
+        };
+        let span = Span::single(address.into());
+        let mut claims = member.entries.segments.iter().filter(|segment| segment.assignment.owner == peer);
+        let has_other_owner =
+            ownership.ring().segments_in(span).iter().any(|ours| ours.assignment.owner != peer);
+        member.is_of(ownership.cluster) && has_other_owner && claims.any(|claim| claim.span.covers(span))
     }
 
     /// The addresses leased to an ID, lowest first.

@@ -1,5 +1,6 @@
 //! Tests of a state file that is older than the kernel, or than the router's last record.
 
+use weft_ipam::Member;
 use weft_ipam::arbiter::{Lease, LeaseList, Lessee, Presence, Timestamp};
 
 use super::*;
@@ -144,5 +145,39 @@ fn a_bridge_address_outlasts_a_stale_record_but_not_a_lasting_duplicate() {
         let now = bench.now + Duration::from_millis(millisecond);
         node.local.containers.update_leases(false, &mut node.peers, now);
         assert_eq!(node.status(now).exposed == ["10.32.0.77/24"], is_kept, "after {millisecond} ms");
+    }
+}
+
+#[test]
+fn a_bridge_address_waits_for_a_winner_that_still_claims_to_own_it() {
+    // At each time: whether the winner's record has the old claim, whether it has the lease, and the outcome.
+    let stale_record = [(0, true, true, true), (10_000, true, true, true), (10_100, false, false, true)];
+    let real_duplicate = [(0, true, true, true), (3_000, true, true, true), (3_100, false, true, false)];
+    let never_updated = [(0, true, true, true), (29_900, true, true, true), (30_000, true, true, false)];
+    for steps in [stale_record, real_duplicate, never_updated] {
+        let mut bench = Bench::new();
+        bench.call(Request::Expose { cidr: Some("10.32.0.77/24".into()) });
+        bench.quiet();
+        let (node, winner) = (&mut bench.node, PeerName::from_u64(9));
+        let older = Lease { since: Timestamp(1), lessee: Lessee::Container, has_yielded: false };
+        for (millisecond, has_claim, is_listed, is_kept) in steps {
+            let now = bench.now + Duration::from_millis(millisecond);
+            let allocator = node.peers.addresses.allocator().unwrap();
+            let mut entries = allocator.published();
+            for segment in entries.segments.iter_mut().filter(|_| has_claim) {
+                segment.assignment.owner = winner;
+                segment.assignment.epoch.grant -= 1;
+            }
+            let member = Member { nickname: "there".to_owned(), reachable_since: Some(bench.now), entries };
+            allocator.set_member(winner, Some(member), now);
+            let leases = LeaseList::from_iter(is_listed.then(|| (OTHER, older.clone())));
+            node.peers.network.arbiter_mut().set(winner, Presence::Reachable, leases);
+            node.local.containers.update_leases(false, &mut node.peers, now);
+            assert_eq!(
+                node.status(now).exposed == ["10.32.0.77/24"],
+                is_kept,
+                "{millisecond} ms of {steps:?}"
+            );
+        }
     }
 }
