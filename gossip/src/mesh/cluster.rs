@@ -92,7 +92,7 @@ impl Mesh {
         }
     }
 
-    /// A peer that learns the ID waits for the cluster entries, so the founder broadcasts them at the same time.
+    /// Founds the cluster `id`, and broadcasts the cluster entries, because a peer that learns the ID waits for them.
     fn found(&mut self, id: ClusterId, now: Instant) {
         let was_member = self.cluster_entries.stage() == Stage::Member;
         self.cluster_entries.note(Evidence::Founded);

@@ -24,7 +24,7 @@ const ID_BUDGET: usize = 256 << 10;
 /// winner's record may be stale for a gossip round.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(2);
 
-/// The same, if the ring shows that the winner's record is outdated. It covers several anti-entropy exchanges.
+/// How long to wait instead if the winner's record is outdated. Anti-entropy has several rounds to refresh it.
 const CONFIRMED_AFTER_IF_OUTDATED: Duration = Duration::from_secs(30);
 
 /// How long a bridge address stays listed after it was given up, so that the winner learns of the duplicate too.

@@ -19,7 +19,7 @@ use crate::identity::{Entropy, Identity, Psk};
 use crate::mesh::MeshConfig;
 use crate::peer::{BootId, Incarnation};
 
-/// Ends a test that hangs. On an emulated ARM64 CPU, the longest test takes 13 s when the machine is idle.
+/// The timeout of each wait. The QUIC transfer test takes 13 s on an idle, emulated ARM64 CPU.
 const LIMIT: Duration = Duration::from_secs(120);
 
 #[expect(clippy::disallowed_methods, reason = "the I/O tests run in real time")]
