@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!  start:  refuse or go on → lock and read the state → acquire sockets and bridge → set up the kernel → start the data plane
-//!  loop:   expired timers, then one event (peer, data plane, kernel, call) → Node → execute its outputs in order
+//!  loop:   expired timers, then a batch of events from one source → Node → execute its outputs in order
 //!  stop:   close the sockets; bridge, containers and state stay for the next start
 //! ```
 
@@ -21,13 +21,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use futures_util::FutureExt as _;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 use weft_api::{ApiError, Attachment, Response};
-use weft_fastpath::{BridgeName, Component, ContainerLink, Fastpath, Listener, Prober, RemoteId, VipSockets};
+use weft_fastpath::{
+    BridgeName, Component, ContainerLink, Fastpath, Listener, ProbeEvent, Prober, RemoteId, VipSockets,
+};
 use weft_gossip::Target;
 use weft_gossip::io::{Transport, TransportEvent};
 
@@ -64,6 +67,9 @@ use weft_sleeve::io::dataplane::{self, DataplaneConfig, DataplaneHandle};
 /// The capacity of the data plane's event queue. While it is full, the data plane keeps further events in its own
 /// buffer, which drops the oldest on overflow.
 const EVENTS: usize = 1024;
+
+/// How long the loop takes ready events from one source before it reconciles and turns to timers and other sources.
+const BATCH_TIME: Duration = Duration::from_millis(10);
 
 /// The timeout for each of two shutdown steps: flushing gossip messages and finishing API responses.
 const END_TIMEOUT: Duration = Duration::from_millis(300);
@@ -225,8 +231,8 @@ impl Daemon {
         let mut watchdog = Watchdog::new();
         let mut port_freed = std::pin::pin!(self.taken.freed());
         loop {
-            self.handle_timers();
             self.execute();
+            self.handle_timers();
             if self.must_stop {
                 return Ok(StopReason::Stop);
             }
@@ -236,7 +242,8 @@ impl Daemon {
                 signal = self.signals.next() => return Ok(StopReason::Signal(signal)),
                 Some(()) = hangups.recv(), if !self.leaving => reloader.reload(&mut self.node),
                 event = self.events.recv(), if self.data.is_some() => {
-                    self.node.handle_data(event.ok_or_else(|| died("the data plane"))?, clock::now());
+                    let first = event.ok_or_else(|| died("the data plane"))?;
+                    self.handle_batch(first, |this| this.events.try_recv().ok(), Self::handle_data_event);
                 }
                 saved = self.store.written() => {
                     self.node.handle_persisted(saved.ok_or_else(|| died("the state writer"))?, clock::now());
@@ -246,9 +253,11 @@ impl Daemon {
                     Answer::Inspected(call, result) => self.answer(call, result),
                     Answer::TornDown(call, errors) => return Ok(StopReason::TornDown(call, errors)),
                 },
-                event = self.transport.next() => self.handle_transport_event(event),
+                event = self.transport.next() => {
+                    self.handle_batch(event, |this| this.transport.next().now_or_never(), Self::handle_transport_event);
+                }
                 Some(call) = self.calls.recv() => self.handle_calls(call),
-                probe = self.prober.recv() => self.node.handle_probe(probe, clock::now()),
+                probe = self.prober.recv() => self.handle_batch(probe, |this| this.prober.try_recv(), Self::handle_probe),
                 () = self.lan.readable() => self.node.handle_address_claims(self.lan.read(), clock::now()),
                 groups = self.snooper.changed() => self.node.handle_groups(groups, clock::now()),
                 event = name_server => {
@@ -266,6 +275,25 @@ impl Daemon {
         }
     }
 
+    /// Handles `first`, and the events that are `ready` behind it, for at most [`BATCH_TIME`].
+    fn handle_batch<E>(&mut self, first: E, ready: fn(&mut Self) -> Option<E>, handle: fn(&mut Self, E)) {
+        let end = clock::now() + BATCH_TIME;
+        handle(self, first);
+        while clock::now() < end
+            && let Some(event) = ready(self)
+        {
+            handle(self, event);
+        }
+    }
+
+    fn handle_data_event(&mut self, event: Event) {
+        self.node.handle_data(event, clock::now());
+    }
+
+    fn handle_probe(&mut self, probe: ProbeEvent) {
+        self.node.handle_probe(probe, clock::now());
+    }
+
     /// Handles expired timers. The loop calls this before it takes the next event, so that peer liveness checks run on
     /// time even on a busy router.
     fn handle_timers(&mut self) {
@@ -277,6 +305,7 @@ impl Daemon {
                 self.node.handle_probe(probe, now);
             }
             self.node.handle_timeout(now);
+            self.execute();
         }
     }
 
@@ -324,6 +353,7 @@ impl Daemon {
 
     /// Executes the node's outputs in order.
     fn execute(&mut self) {
+        self.node.reconcile();
         if self.mtu != self.node.mtu() {
             self.mtu = self.node.mtu();
             self.data.iter().for_each(|data| data.set_mtu(self.mtu));

@@ -10,7 +10,8 @@
 //! | `UpdateTracker` | updates for the reconciler, and the calls that wait until an update is applied |
 //! | `Durability` | the outputs that wait until the state is on disk |
 //!
-//! After each event, a *reconcile pass* updates the features in this order, and repeats until nothing changes:
+//! A `handle_*` method only records its input. After a batch of inputs, a *reconcile pass* updates the features in this
+//! order, and repeats until nothing changes:
 //!
 //! ```text
 //!  network ──► removals, IPAM ──► waiting calls ──► containers ──► VIPs ──► our record
@@ -55,7 +56,7 @@ pub use config::NodeConfig;
 use local::LocalHost;
 pub use output::Output;
 
-/// The maximum number of reconcile passes after one event. The limit keeps a bug from blocking the event loop.
+/// The maximum number of reconcile passes after one batch. The limit keeps a bug from blocking the event loop.
 const MAX_PASSES: usize = 16;
 
 /// An output held back until the state is on disk, and the new container (if any) to detach if the write fails.
@@ -71,6 +72,8 @@ pub struct Node {
     durability: Durability<Deferred>,
     observed: Observations,
     outputs: VecDeque<Output>,
+    /// The time of the latest input that no reconcile pass has seen.
+    last_input: Option<Instant>,
     has_converged: bool,
 }
 
@@ -101,13 +104,15 @@ impl Node {
             durability: Durability::new(),
             observed,
             outputs: VecDeque::new(),
+            last_input: None,
             has_converged: true,
         }
     }
 
     /// Runs the first reconcile pass. Returns the initial desired kernel state for this host and for every peer.
     pub fn start(&mut self, now: Instant) -> (DesiredHost, BTreeMap<PeerName, Remote>) {
-        self.reconcile(now);
+        self.last_input = Some(now);
+        self.reconcile();
         self.outputs.retain(|output| !matches!(output, Output::KernelUpdate(_)));
         (self.desired_host(), self.peers.network.remotes())
     }
@@ -115,14 +120,14 @@ impl Node {
     /// Handles an inbound connection. The caller must close it if the result is `None`.
     pub fn accept(&mut self, connected: Connected, now: Instant) -> Option<ConnectionId> {
         let connection = self.peers.network.mesh.accept(connected, now);
-        self.reconcile(now);
+        self.last_input = Some(now);
         connection
     }
 
     /// Handles the result of [`Output::FindRoute`].
     pub fn handle_route(&mut self, peer: PeerName, source: IpAddr, now: Instant) {
         if self.peers.network.handle_route(peer, source, now) {
-            self.reconcile(now);
+            self.last_input = Some(now);
         }
     }
 
@@ -132,7 +137,7 @@ impl Node {
             self.observed.last_contact = Some(now);
         }
         self.peers.network.handle_transport(input, now);
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 
     /// Handles an event from the data plane.
@@ -152,7 +157,7 @@ impl Node {
             }
             Event::Counters(counters) => self.answer_with_counters(*counters, now),
         }
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 
     /// Answers the calls that were waiting for the data plane's counters.
@@ -172,7 +177,7 @@ impl Node {
         self.peers.network.forwarding.datapaths.handle_probe(probe, now);
         let answers = self.peers.pings.handle_probe(probe, &self.peers.network, now);
         self.reply_all(answers);
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 
     /// Handles ARP and NDP packets that claim a VIP, each with the ifindex it arrived on.
@@ -180,14 +185,16 @@ impl Node {
         for (nic, claim) in claims {
             self.local.vips.handle_address_claim(nic, claim, now);
         }
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 
     /// Executes an API call. The reply is emitted as an [`Output::Reply`].
     pub fn handle_call(&mut self, id: CallId, request: Request, now: Instant) {
+        // A call may allocate an address or admit a container, so it needs the effects of all earlier inputs.
+        self.reconcile();
         self.cancel_calls_undone_by(&request);
         self.attempt(Call { id, request, since: now }, now);
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 
     /// Makes one attempt to execute a call, then schedules its reply, queues it for a retry, or rejects it.
@@ -278,7 +285,7 @@ impl Node {
                 self.peers.network.learned(&macs, is_complete, now)
             }
         }
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 
     /// Answers an attach call after the reconciler has created the link, or has failed to.
@@ -351,7 +358,7 @@ impl Node {
             }
             Err(error) => self.reject_unsaved(&error, now),
         }
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 
     /// Rejects the calls whose state change could not be written.
@@ -373,7 +380,7 @@ impl Node {
     /// Gossips this router's tombstone. Call this once [`Output::Leave`] has disconnected every container.
     pub fn leave(&mut self, now: Instant) {
         self.peers.leave(now);
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 
     /// Handles all timers that have expired.
@@ -381,11 +388,13 @@ impl Node {
         self.peers.network.handle_timeout(now);
         let unanswered = self.peers.pings.expired(&self.peers.network, now);
         self.reply_all(unanswered);
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 
     /// Propagates changes between the features, then queues the outputs for the data plane, DNS, kernel and disk.
-    fn reconcile(&mut self, now: Instant) {
+    /// Does nothing without a new input. [`Self::poll_output`] calls it, so only a reader of the state has to.
+    pub fn reconcile(&mut self) {
+        let Some(now) = self.last_input.take() else { return };
         self.has_converged = (0..MAX_PASSES).any(|_| !self.pass(now));
         if !self.has_converged {
             tracing::error!(
@@ -437,7 +446,7 @@ impl Node {
         self.update_names_and_rules()
     }
 
-    /// Whether the reconcile passes converged after the last event. `false` indicates a bug; the simulator checks it.
+    /// Whether the reconcile passes converged after the last batch. `false` indicates a bug; the simulator checks it.
     #[must_use]
     pub fn has_converged(&self) -> bool {
         self.has_converged
@@ -552,7 +561,7 @@ impl Node {
         }
     }
 
-    /// Returns when [`Self::handle_timeout`] must be called.
+    /// Returns when [`Self::handle_timeout`] must be called. Call it once [`Self::poll_output`] has returned `None`.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let parts = [
@@ -571,6 +580,9 @@ impl Node {
 
     /// Returns the next effect for the daemon to execute.
     pub fn poll_output(&mut self) -> Option<Output> {
+        if self.outputs.is_empty() {
+            self.reconcile();
+        }
         self.outputs.pop_front()
     }
 }

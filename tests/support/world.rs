@@ -284,7 +284,7 @@ impl World {
     }
 
     fn transport(&mut self, host: HostId, input: Input) {
-        self.router(host, |host| host.control(|node, time| node.handle_transport(input, time)));
+        self.router(host, |host| host.receive(input));
     }
 
     fn transport_output(&mut self, host: HostId, output: weft_gossip::Output) {

@@ -14,7 +14,7 @@ impl Node {
     pub fn set_psk(&mut self, psk: Psk, plaintext: Plaintext, now: Instant) {
         self.local.containers.set_encrypted(!psk.is_open());
         self.peers.network.set_psk(psk, plaintext, now);
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 
     /// Replaces the configured peers. Targets from `weft peer add` stay; with `resume`, all targets do.
@@ -28,7 +28,7 @@ impl Node {
         network.mesh.add_targets(peers, now);
         self.peers.addresses.peers_changed(&[].into(), &network.mesh, now);
         self.durability.change();
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 
     /// Returns this host, for the commands of remedies.

@@ -188,6 +188,7 @@ impl Bench {
         self.calls += 1;
         let call = CallId(self.calls);
         self.node.handle_call(call, request, self.now);
+        self.node.reconcile();
         call
     }
 

@@ -252,6 +252,7 @@ impl World {
             self.now = self.now.max(due);
             if self.node.poll_timeout().is_some_and(|due| due <= self.now) {
                 self.node.handle_timeout(self.now);
+                self.node.reconcile();
                 let next = self.node.poll_timeout();
                 assert!(next.is_none_or(|next| next > self.now), "a timer of the node does not advance");
             }

@@ -29,6 +29,8 @@ use super::router::{Launch, Router};
 
 /// The queueing delay between the control plane, the data plane, the reconciler and the kernel.
 pub(super) const QUEUE: Duration = Duration::from_micros(20);
+/// How long transport events accumulate.
+const BATCH: Duration = Duration::from_micros(300);
 /// A timer that fires this often at the same instant counts as stuck.
 const DUE_AGAIN: u32 = 40;
 
@@ -202,8 +204,24 @@ impl Host {
         let time = self.time();
         if let Some(router) = &mut self.router {
             input(&mut router.node, time);
+            router.node.reconcile();
             self.drain_control();
         }
+    }
+
+    /// Queues a transport event. The control plane gets those of [`BATCH`] together, as that of a busy router does.
+    pub(super) fn receive(&mut self, input: weft_gossip::Input) {
+        let Some(router) = &mut self.router else { return };
+        router.received.push(input);
+        if router.received.len() == 1 {
+            self.later(BATCH, Self::handle_received);
+        }
+    }
+
+    fn handle_received(&mut self) {
+        let Some(router) = &mut self.router else { return };
+        let batch = std::mem::take(&mut router.received);
+        self.control(|node, time| batch.into_iter().for_each(|input| node.handle_transport(input, time)));
     }
 
     /// Passes an input to the data plane and executes its outputs.

@@ -94,6 +94,8 @@ pub(super) struct Router {
     pub(super) node: Node,
     pub(super) data: Dataplane,
     pub(super) quic: Endpoint,
+    /// The transport events of the next batch.
+    pub(super) received: Vec<weft_gossip::Input>,
     /// The desired kernel state.
     pub(super) desired: DesiredKernel,
     /// The reconciler's queued jobs.
@@ -149,6 +151,7 @@ impl Router {
             node,
             data: Dataplane::new(&setup, now),
             quic: Endpoint::default(),
+            received: Vec::new(),
             desired,
             kernel_jobs: VecDeque::new(),
             applied: 0,

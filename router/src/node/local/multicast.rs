@@ -42,6 +42,6 @@ impl Node {
             _ => {}
         }
         mesh.set(&(), groups.map(MulticastGroups).as_ref(), now);
-        self.reconcile(now);
+        self.last_input = Some(now);
     }
 }
