@@ -237,9 +237,9 @@ pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
 
 /// Returns the MAC addresses from which this table accepts natively routed packets.
 pub(crate) fn neighbours(table: &Table) -> BTreeSet<MacAddr> {
-    let elements = table.sets.get(NEIGHBOURS).into_iter().flat_map(|set| &set.elements);
-    let mac = |element: &Element| {
-        if let Element::Mac(octets) = element { Some(MacAddr::new(*octets)) } else { None }
+    let elements = table.sets.get(NEIGHBOURS).into_iter().flat_map(|set| set.elements.iter());
+    let mac = |element: Element| {
+        if let Element::Mac(octets) = element { Some(MacAddr::new(octets)) } else { None }
     };
     elements.filter_map(mac).collect()
 }

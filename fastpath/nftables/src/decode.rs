@@ -3,10 +3,10 @@
 //! The kernel dumps a rule as it was written, expression by expression. An expression that `encode` would not produce
 //! (for example, with a different register or operator) decodes as `Other`, so the rule differs from any desired rule.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::builder::IpVersion;
+use crate::elements::Elements;
 use crate::encode::{MILLISECONDS, ct_key, known_states, meta_key, payload_base, register};
 use crate::keys::{element, key};
 use crate::nat::{self, NatMap, Translation};
@@ -78,7 +78,7 @@ pub(crate) fn set(message: &[u8], table: &str) -> Option<(String, Set)> {
     let flags = number(message, NFTA_SET_FLAGS).unwrap_or_default();
     let timeout = long(message, NFTA_SET_TIMEOUT).unwrap_or_default() / MILLISECONDS;
     let size = attribute(message, NFTA_SET_DESC).and_then(|desc| number(desc, NFTA_SET_DESC_SIZE));
-    let set = Set { key, flags, timeout, size: size.unwrap_or_default(), elements: BTreeSet::new() };
+    let set = Set { key, flags, timeout, size: size.unwrap_or_default(), elements: Elements::default() };
     Some((text(message, NFTA_SET_NAME)?, set))
 }
 

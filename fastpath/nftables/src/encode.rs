@@ -130,7 +130,7 @@ impl<'a> Batch<'a> {
         }
         self.rules(chains);
         for (name, set) in sets {
-            self.elements(NFT_MSG_NEWSETELEM, CREATE, name, set.elements.iter());
+            self.elements(NFT_MSG_NEWSETELEM, CREATE, name, Vec::from_iter(set.elements.iter()).iter());
         }
     }
 

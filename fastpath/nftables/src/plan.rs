@@ -27,7 +27,7 @@ fn new<T: Clone>(desired: &BTreeMap<String, T>, actual: &BTreeMap<String, T>) ->
 
 /// Whether a set is part of a rule, or may have elements that keep a chain from being deleted.
 fn is_entangled(set: &Set) -> bool {
-    let may_jump = |element: &Element| matches!(element, Element::Chain(..) | Element::Other(_));
+    let may_jump = |element: Element| matches!(element, Element::Chain(..) | Element::Other(_));
     set.flags & NFT_SET_ANONYMOUS != 0 || (set.flags & NFT_SET_MAP != 0 && set.elements.iter().any(may_jump))
 }
 
@@ -132,13 +132,11 @@ impl Table {
         for (name, desired) in &desired.sets {
             let Some(actual) = self.sets.get(name).filter(|actual| !actual.is_dynamic()) else { continue };
             let set = name.clone();
-            let elements: BTreeSet<Element> =
-                actual.elements.difference(&desired.elements).cloned().collect();
+            let elements = actual.elements.difference(&desired.elements);
             if !elements.is_empty() {
                 changes.push(TableChange::Remove { what, set: set.clone(), elements });
             }
-            let elements: BTreeSet<Element> =
-                desired.elements.difference(&actual.elements).cloned().collect();
+            let elements = desired.elements.difference(&actual.elements);
             if !elements.is_empty() {
                 changes.push(TableChange::Add { what, set, elements });
             }
@@ -161,7 +159,7 @@ impl TableState {
             }
             TableChange::Remove { set, elements, .. } => {
                 if let Some(set) = self.set(set) {
-                    set.elements.retain(|element| !elements.contains(element));
+                    elements.iter().for_each(|element| set.elements.remove(element));
                 }
             }
             TableChange::Extend { chains, sets, .. } => {

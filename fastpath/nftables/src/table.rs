@@ -5,11 +5,12 @@
 //! In this module, "the register" is nftables register 1. Loading further fields after it builds a concatenated key, in
 //! which each field is padded to a multiple of 4 bytes and an interface name takes 16 bytes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::builder::IpVersion;
+use crate::elements::Elements;
 use crate::nat::{NatMap, Translation};
 use crate::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL, NFT_SET_MAP, NFT_SET_TIMEOUT, RTN_LOCAL};
 
@@ -365,7 +366,7 @@ pub struct Set {
     /// The maximum number of elements; 0 for no limit.
     pub size: u32,
     /// The elements. For a dynamic set, only the initial ones.
-    pub elements: BTreeSet<Element>,
+    pub elements: Elements,
 }
 
 impl Set {
@@ -379,17 +380,17 @@ impl Set {
     pub const GROWING: u32 = 65_535;
 
     /// Returns a static set, whose elements are written by the caller and not by rules.
-    pub fn new(key: Key, elements: BTreeSet<Element>) -> Self {
+    pub fn new(key: Key, elements: Elements) -> Self {
         Self { key, flags: 0, timeout: 0, size: 0, elements }
     }
 
     /// A verdict map that jumps to chains. Its elements are [`Element::Chain`].
-    pub fn chains(key: Key, elements: BTreeSet<Element>) -> Self {
+    pub fn chains(key: Key, elements: Elements) -> Self {
         Self { flags: NFT_SET_MAP, ..Self::new(key, elements) }
     }
 
     /// A map from an (IPv4 address, MAC) pair to a next-hop MAC. Its elements are [`Element::NextMac`].
-    pub fn next_macs(elements: BTreeSet<Element>) -> Self {
+    pub fn next_macs(elements: Elements) -> Self {
         Self { flags: NFT_SET_MAP, ..Self::new(Key::Ipv4Mac, elements) }
     }
 
@@ -418,7 +419,7 @@ impl Set {
 
     /// A set to which rules add up to `size` elements, each expiring after `timeout` seconds.
     pub fn dynamic(key: Key, timeout: u64, size: u32) -> Self {
-        Self { key, flags: Self::DYNAMIC, timeout, size, elements: BTreeSet::new() }
+        Self { key, flags: Self::DYNAMIC, timeout, size, elements: Elements::default() }
     }
 
     /// A set in which rules count connections. The kernel removes an element when its last connection has ended.

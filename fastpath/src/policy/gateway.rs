@@ -104,7 +104,7 @@ mod tests {
             let wanted = containers.iter().map(own).collect();
             let changes = plan(Some(&wanted), &["5".to_owned()].into(), grant, kernel.table.as_ref());
             changes.iter().for_each(|change| kernel.after(change));
-            kernel.table.as_ref().unwrap().sets["permits-4"].elements.len()
+            kernel.table.as_ref().unwrap().sets["permits-4"].elements.iter().count()
         };
         assert_eq!(write(&[2, 3], Grant::Nothing), 2, "the first policy interrupts no container");
         assert_eq!(write(&[2, 4, 5], Grant::Nothing), 1);

@@ -20,7 +20,6 @@
 //! the new sets, which may allow a packet that both versions would deny. The connection gets the old mark, which is no
 //! longer in `@current`, so the last rule evaluates the packet again.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -79,7 +78,7 @@ impl PartialEq for Marks {
 impl Eq for Marks {}
 
 fn current(mark: u32) -> Set {
-    Set::new(Key::Mark, BTreeSet::from([Element::Mark(mark)]))
+    Set::new(Key::Mark, [Element::Mark(mark)].into())
 }
 
 /// Returns the `forward` chain with the verdict caching rules added around the policy evaluation. Only connections

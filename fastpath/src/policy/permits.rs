@@ -130,14 +130,14 @@ impl Permits {
     fn limited(&self, found: Option<&Table>, may_add: impl Fn(&str) -> bool) -> Self {
         // Without the table every port is open, so creating it opens none.
         let Some(found) = found else { return Self { stamp: None, ..self.clone() } };
-        let elements = |set: &str| found.sets.get(set).into_iter().flat_map(|set| &set.elements);
+        let elements = |set: &str| found.sets.get(set).into_iter().flat_map(|set| set.elements.iter());
         let has = |set: &str, element| found.sets.get(set).is_some_and(|set| set.elements.contains(&element));
         let mut limited = self.clone();
         limited.ports.retain(|port| may_add(port) || has(PERMITS, Element::Interface(port.clone())));
         limited.stamp = self.stamp.filter(|stamp| has(STAMP.0, Element::Mark(*stamp)));
         for element in elements(CLOSED) {
             if let Element::Interface(port) = element {
-                limited.closed_elsewhere.insert(port.clone());
+                limited.closed_elsewhere.insert(port);
             }
         }
         limited
@@ -206,7 +206,7 @@ mod tests {
             let changes = plan(Some(&wanted), &names(&["isolated"]), grant, &bridge, kernel.table.as_ref());
             changes.iter().for_each(|change| kernel.after(change));
             let sets = &kernel.table.as_ref().unwrap().sets;
-            (sets[PERMITS].elements.len(), sets[STAMP.0].elements.len())
+            (sets[PERMITS].elements.iter().count(), sets[STAMP.0].elements.iter().count())
         };
         assert_eq!(write(&["stays", "goes"], Grant::Nothing), (2, 0), "the first policy interrupts no port");
         let next = ["stays", "free", "isolated"];

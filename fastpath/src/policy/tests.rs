@@ -165,9 +165,9 @@ fn a_remote_backend_is_enforced_even_if_local_containers_share_a_chain() {
     let chain_of = |at: u8| {
         let name = table.sets["ingress-4-to"].elements.iter().find_map(|element| {
             let Element::Chain(address, name) = element else { return None };
-            (*address == IpAddr::from([10, 0, 0, at])).then_some(name)
+            (address == IpAddr::from([10, 0, 0, at])).then_some(name)
         });
-        &table.chains[name.unwrap()]
+        &table.chains[&name.unwrap()]
     };
     assert_eq!(chain_of(1), chain_of(2));
     // A shared chain drops only packets to the containers that it was built for.

@@ -56,7 +56,7 @@ fn chain(table: &Table, name: &str, packet: &mut Packet, depth: usize) -> Verdic
                     end => return end,
                 },
                 Expression::VerdictMap(map) => match element(table, map, &taken) {
-                    Some(Element::Chain(_, next)) => match chain(table, next, packet, depth + 1) {
+                    Some(Element::Chain(_, next)) => match chain(table, &next, packet, depth + 1) {
                         Verdict::Returned => continue 'rules,
                         end => return end,
                     },
@@ -154,10 +154,10 @@ fn payload(header: Header, offset: u32, length: u32, packet: &Packet) -> Vec<u8>
 }
 
 /// Looks up the register contents in a set or map.
-fn element<'a>(table: &'a Table, set: &str, taken: &[u8; 64]) -> Option<&'a Element> {
+fn element(table: &Table, set: &str, taken: &[u8; 64]) -> Option<Element> {
     let set = table.sets.get(set).unwrap_or_else(|| panic!("no set {set}"));
     let begins = |address: &IpAddr| taken.starts_with(&octets(*address));
-    let is = |element: &&Element| match element {
+    let is = |element: &Element| match element {
         Element::Address(address) | Element::Chain(address, _) => begins(address),
         Element::Interface(name) => taken.starts_with(&[name.as_bytes(), &[0]].concat()),
         Element::Protocol(number) => taken[0] == *number,
@@ -168,12 +168,12 @@ fn element<'a>(table: &'a Table, set: &str, taken: &[u8; 64]) -> Option<&'a Elem
         other => panic!("policies do not use {other:?}"),
     };
     // In an interval set, the last bound at or below the key decides whether the key is inside.
-    let below = |element: &&Element| match element {
+    let below = |element: &Element| match element {
         Element::Bound(address, _) => *octets(*address) <= taken[..octets(*address).len()],
         Element::PortBound(port, _) => port.to_be_bytes()[..] <= taken[..2],
         _ => false,
     };
-    let bound = set.elements.iter().rfind(below).filter(|bound| {
+    let bound = set.elements.iter().filter(below).last().filter(|bound| {
         matches!(bound, Element::Bound(_, Bound::Begin) | Element::PortBound(_, Bound::Begin))
     });
     set.elements.iter().find(is).or(bound)

@@ -147,7 +147,9 @@ fn sets(filter: &Filter) -> BTreeMap<String, Set> {
         (SOURCES4, Key::Ipv4, sources4),
         (SOURCES6, Key::Ipv6, sources6),
     ];
-    sets.into_iter().map(|(name, key, elements)| (name.to_owned(), Set::new(key, elements))).collect()
+    sets.into_iter()
+        .map(|(name, key, elements)| (name.to_owned(), Set::new(key, elements.into_iter().collect())))
+        .collect()
 }
 
 /// Splits addresses into IPv4 and IPv6 set elements. An IPv4-mapped IPv6 address counts as IPv4.

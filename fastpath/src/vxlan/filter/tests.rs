@@ -135,8 +135,8 @@ fn a_mapped_source_is_an_ipv4_source_and_the_vxlan_port_is_always_a_mesh_port() 
     filter.sources = BTreeSet::from([ip("::ffff:192.0.2.2"), ip("2001:db8::2")]);
     filter.mesh_udp.clear();
     let sets = filter.table().sets;
-    assert_eq!(sets["sources4"].elements, BTreeSet::from([Element::Address(ip("192.0.2.2"))]));
-    assert_eq!(sets["mesh_udp"].elements, BTreeSet::from([Element::Port(6784)]));
+    assert_eq!(sets["sources4"].elements, [Element::Address(ip("192.0.2.2"))].into());
+    assert_eq!(sets["mesh_udp"].elements, [Element::Port(6784)].into());
 }
 
 fn address() -> impl Strategy<Value = IpAddr> {
@@ -166,7 +166,7 @@ fn damage(state: &mut TableState, how: u8) {
         1 => drop(table.chains.pop_first()),
         2 => drop(table.sets.pop_last()),
         3 => table.chains.values_mut().for_each(|chain| chain.rules.reverse()),
-        4 => table.sets.values_mut().for_each(|set| drop(set.elements.pop_first())),
+        4 => table.sets.values_mut().for_each(|set| set.elements = set.elements.iter().skip(1).collect()),
         5 => drop(table.chains.insert("foreign".into(), Chain::default())),
         // The elements of dynamic sets belong to the kernel, and are never read for a plan.
         _ => table
@@ -204,11 +204,11 @@ proptest! {
         for change in plan_filter(Some(&desired_state), &state) {
             match &change {
                 TableChange::Add { set, elements, .. } => {
-                    let found = &state.table.as_ref().unwrap().sets[set].elements;
+                    let found = BTreeSet::from_iter(state.table.as_ref().unwrap().sets[set].elements.iter());
                     prop_assert!(found.is_disjoint(elements) && !elements.is_empty());
                 }
                 TableChange::Remove { set, elements, .. } => {
-                    let found = &state.table.as_ref().unwrap().sets[set].elements;
+                    let found = BTreeSet::from_iter(state.table.as_ref().unwrap().sets[set].elements.iter());
                     prop_assert!(found.is_superset(elements) && !elements.is_empty());
                 }
                 TableChange::Create { .. }
