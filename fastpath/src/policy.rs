@@ -58,6 +58,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, rule, take};
@@ -114,6 +115,7 @@ pub struct Member {
 pub struct Enforcement {
     /// The `inet` table for packets, and the `bridge` table for frames.
     tables: Option<[Table; 2]>,
+    members: Arc<conditions::SetMembers>,
     /// The host veths of the isolated containers.
     isolated: BTreeSet<String>,
     /// The number of policies, for log messages.
@@ -177,15 +179,48 @@ impl Enforcement {
         if isolated.is_empty() {
             return Self::default();
         }
-        let packets = packets_table(bridge, ranges, &isolated, chains.into_table());
+        let (chains, members) = chains.finish();
+        let packets = packets_table(bridge, ranges, &isolated, chains);
         Self {
             tables: Some([packets, frames::table(bridge, &isolated)]),
+            members: Arc::new(members),
             isolated: isolated.iter().filter_map(|one| one.port).map(str::to_owned).collect(),
             policies: policies.policies.len(),
             bridge: bridge.clone(),
             marks: marks.clone(),
             ..Self::default()
         }
+    }
+
+    /// Updates the sets for the address of a remote container, which now belongs to these `endpoints` of the policies
+    /// that [`Self::new`] got. Returns how many sets have changed. If none has, a shared value is not copied.
+    pub fn move_address(self: &mut Arc<Self>, address: IpAddr, endpoints: &[u32]) -> usize {
+        let element = Element::Address(address);
+        let mut changed = 0;
+        for (name, members) in Arc::clone(&self.members).iter() {
+            let belongs = endpoints.iter().any(|endpoint| members.contains(endpoint));
+            let is_outdated = self.tables.as_ref().is_some_and(|[packets, _]| {
+                let set = &packets.sets[name];
+                set.key == IpVersion::of(address).key() && set.elements.contains(&element) != belongs
+            });
+            if is_outdated
+                && let Some([packets, _]) = &mut Arc::make_mut(self).tables
+                && let Some(set) = packets.sets.get_mut(name)
+            {
+                changed += 1;
+                if belongs {
+                    set.elements.insert(element.clone());
+                } else {
+                    set.elements.remove(&element);
+                }
+            }
+        }
+        changed
+    }
+
+    /// Whether both would write the same rules, sets and permits.
+    pub fn has_same_tables(&self, other: &Self) -> bool {
+        self.tables == other.tables && self.permits == other.permits
     }
 
     /// Closes every container port that `permits` does not list.

@@ -13,6 +13,7 @@ pub(crate) mod docker_dns;
 pub(crate) mod duplicates;
 pub mod entries;
 mod host;
+pub(crate) mod index;
 pub mod io;
 mod leases;
 mod links;

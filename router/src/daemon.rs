@@ -372,6 +372,7 @@ impl Daemon {
                 Output::Persist => {
                     self.store.write(self.node.state().encode(), self.node.directory_to_save())
                 }
+                Output::SavePods(write) => self.store.write_pods(write),
                 Output::KernelUpdate(update) => self.send_job(Job::Update(update)),
                 Output::Connect(call, link) => self.send_with_descriptors(call, link),
                 Output::Inspect(call, inspection) => self.inspect(call, inspection),

@@ -404,6 +404,7 @@ impl Node {
         }
         self.send_update();
         self.outputs.extend(self.local.changed_dns_clients().map(Output::DnsClients));
+        self.outputs.extend(self.local.policies.take_journal().into_iter().map(Output::SavePods));
         if self.durability.poll_write(now) {
             self.peers.addresses.begin_saving();
             self.outputs.push_back(Output::Persist);
@@ -415,9 +416,7 @@ impl Node {
         let changed = self.peers.network.distribute(&mut self.updates);
         self.take_peer_outputs();
         self.local.update_names(changed, &self.peers.network, &mut self.outputs);
-        if self.local.update_rules(&self.peers.network) {
-            self.updates.change_host();
-        }
+        self.local.update_rules(&self.peers.network, &mut self.updates);
         self.local.containers.has_serving_changed()
     }
 
@@ -463,6 +462,7 @@ impl Node {
         }
         self.local.containers.follow_mtu(&changes.peers, &mut self.peers.network, now);
         self.local.follow_leases(changes, &mut self.peers, now);
+        self.local.policies.peers_changed(&changes.peers);
         let mesh = &self.peers.network.mesh;
         self.local.vips.peers_changed(changes.peers.iter().copied(), mesh);
         self.local.routes.peers_changed(&changes.peers, &self.peers.network, now);
@@ -520,9 +520,7 @@ impl Node {
 
     /// Sends the reconciler what has changed since the last update: peers, and this host's links and rules.
     fn send_update(&mut self) {
-        if self.local.update_rules(&self.peers.network) {
-            self.updates.change_host();
-        }
+        self.local.update_rules(&self.peers.network, &mut self.updates);
         let host = self.updates.needs_host().then(|| self.desired_host());
         self.outputs.extend(self.updates.finish_next(host).map(Output::KernelUpdate));
     }

@@ -6,8 +6,9 @@
 //!  attachments, names ─► Workloads ──────────────────────┘          └──► Resolved ──► CLI, DNS server, Denials
 //! ```
 //!
-//! A change to any input only sets a flag. `PolicyEngine::update` then recomputes the rules once, before the next
-//! kernel update.
+//! The rules depend on the policies, the local containers and the identities of all other containers. A change of one of
+//! these sets a flag, and `PolicyEngine::update` recomputes them once, before the next kernel update. Any other change
+//! on another host only moves an address into sets or out of them (`PolicyEngine::move_addresses`).
 //!
 //! A router enforces the last policies that it had, however stale, and `lagging` names the hosts on which they are. Only
 //! what it knows nothing about stays closed: a container has no network until `permits` has admitted it.
@@ -17,11 +18,14 @@ mod dns_clients;
 mod docker;
 pub mod entries;
 mod exemptions;
+mod journal;
 mod kubernetes;
 mod lagging;
 mod leases;
 mod others;
 mod permits;
+mod reference;
+mod remote;
 mod report;
 mod resolved;
 mod sets;
@@ -33,26 +37,30 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use weft_api::{ApiError, ContainerLabels, PodName};
+use weft_api::{ApiError, ContainerLabels, PodName, PolicyUpdate};
 use weft_fastpath::{BridgeName, Enforcement, Marks, Member, Permits, SecondaryInterfaces};
 use weft_gossip::{CatchUp, ClusterEntries, Mesh, PeerName};
 use weft_ipam::arbiter::Timestamp;
-use weft_policy::{Node, Policies, fit_into_kernel};
+use weft_policy::{Direction, Node, PodIndex, Policies, fit_into_kernel};
 
 use crate::config::Settings;
 use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
-use crate::containers::names::{Listed, NameIndex};
+use crate::containers::index::{Difference, Listed, NameIndex};
 use crate::peers::network::Network;
 pub(crate) use denials::Denials;
 pub(crate) use dns_clients::DnsClients;
 use entries::{PolicyHash, PolicySet, PolicyState};
 pub(crate) use exemptions::{Exemption, Exemptions};
+pub use journal::JournalWrite;
 use kubernetes::Kubernetes;
 pub(crate) use lagging::Lagging;
-use permits::{Admission, Endpoints, Identity, Wait};
+use permits::{Admission, Endpoints, Identification, Wait};
 use resolved::{Closed, Resolved};
 use sets::{Fallbacks, PolicySets};
+
+/// After this many changes of addresses and of set elements, the rules are recomputed, which checks their size limits.
+const MOVE_LIMIT: usize = 2000;
 
 /// Collects the policies from all sources, and compiles them into rules for the kernel.
 #[derive(Debug, Default)]
@@ -77,6 +85,10 @@ pub(crate) struct PolicyEngine {
     published: PolicyState,
     /// Whether something has changed since the last [`Self::update`].
     changed: bool,
+    /// How many addresses and set elements have changed since then.
+    moves: usize,
+    /// Counts the changes that can affect what a local container may connect to.
+    egress_version: u64,
     /// The results of the last [`Self::update`]: the resolved policies, and the rules for the kernel.
     resolved: Resolved,
     enforcement: Arc<Enforcement>,
@@ -111,8 +123,8 @@ pub struct PolicyStart {
 /// All containers that policies can select.
 pub(crate) struct Workloads<'a> {
     here: Vec<LocalContainer>,
-    /// The containers on other hosts, except Kubernetes pods, which `weft-kube` reports with the policies.
-    elsewhere: Vec<&'a Listed>,
+    /// The containers on all hosts, except Kubernetes pods, which `weft-kube` reports with the policies.
+    names: &'a NameIndex,
     /// The networks from which containers get their addresses.
     ranges: Vec<IpNet>,
     /// Whether a Docker container is attached, or is being attached.
@@ -132,15 +144,15 @@ impl<'a> Workloads<'a> {
             since: attachment.since,
             is_docker: attachment.is_docker(),
             identity: match attachment {
-                one if one.is_adopted() => Identity::Lost { has_all_addresses: one.spoof_check },
-                one if one.awaits_docker() => Identity::Pending,
-                _ => Identity::Final,
+                one if one.is_adopted() => Identification::Lost { has_all_addresses: one.spoof_check },
+                one if one.awaits_docker() => Identification::Pending,
+                _ => Identification::Final,
             },
         };
         Self {
             has_docker: containers.iter().any(Attachment::is_docker),
             here: containers.connected().map(local).collect(),
-            elsewhere: names.elsewhere().map(|(_, one)| one).collect(),
+            names,
             ranges: settings.with_ipv6(settings.range.as_slice()).into_iter().collect(),
         }
     }
@@ -159,7 +171,7 @@ struct LocalContainer {
     addresses: BTreeSet<IpAddr>,
     /// The container's autoconfigured IPv6 link-local address.
     link_local: IpAddr,
-    identity: Identity,
+    identity: Identification,
     is_docker: bool,
     /// When the container was attached.
     since: Timestamp,
@@ -334,47 +346,45 @@ impl PolicyEngine {
         &self.others
     }
 
-    /// Notes that container names have changed. Policy sets can select by name.
-    pub(crate) fn names_changed(&mut self) {
-        if !self.sets.is_empty() {
-            self.containers_changed();
-        }
+    /// Follows a change of the containers on another host.
+    pub(crate) fn remote_containers_changed(&mut self, difference: &Difference) {
+        self.sets.remote.update(difference);
+        self.changed |= self.sets.remote.identities.is_changed();
     }
 
-    /// Reads the addresses of pods and bridges from the records of the `changed` routers.
-    pub(crate) fn peers_changed(
-        &mut self,
-        changed: &BTreeSet<PeerName>,
-        network: &Network,
-        settings: &Settings,
-    ) {
-        if self.kubernetes.is_in_use() && self.kubernetes.leases.update(changed, network, settings) {
-            self.changed |= !self.kubernetes.is_empty();
-        }
+    /// Notes that the records of these peers, or their reachability, have changed.
+    pub(crate) fn peers_changed(&mut self, changed: &BTreeSet<PeerName>) {
+        self.kubernetes.peers_changed(changed);
     }
 
-    /// Sets what `weft-kube` has sent. Returns whether the state file must be rewritten.
-    pub(crate) fn set_cluster(
+    /// Applies an update from `weft-kube`, whose `policies` are readable. Returns whether the state file must be
+    /// rewritten.
+    pub(crate) fn update_cluster(
         &mut self,
-        policies: &Policies,
-        nodes: &[Node],
-        confirmed: &BTreeSet<String>,
+        policies: Option<&Policies>,
+        update: &PolicyUpdate,
     ) -> Result<bool, ApiError> {
-        if !policies.is_sound() {
-            return Err(ApiError::usage("the policies refer to undefined groups"));
-        }
-        if let Some(before) = &mut self.kubernetes.confirmed {
-            before.clone_from(confirmed);
-        }
-        self.kubernetes.unreadable = None;
-        let is_new = self.kubernetes.policies.as_ref() != Some(policies) || self.kubernetes.nodes != nodes;
+        let is_new = self.kubernetes.update(policies, update)?;
         if is_new {
-            self.kubernetes.policies = Some(policies.clone());
-            self.kubernetes.nodes = nodes.to_vec();
             self.encoded = OnceCell::new();
             self.policies_changed();
         }
         Ok(is_new)
+    }
+
+    /// Returns the pods of all nodes.
+    pub(crate) fn pods(&self) -> &PodIndex {
+        &self.kubernetes.pods
+    }
+
+    /// Restores the pods of other nodes from the records of their journal.
+    pub(crate) fn restore_pods(&mut self, records: &[Vec<u8>]) {
+        journal::replay(records, &mut self.kubernetes.pods);
+    }
+
+    /// Returns the pending writes to that journal.
+    pub(crate) fn take_journal(&mut self) -> Vec<JournalWrite> {
+        std::mem::take(&mut self.kubernetes.journal.writes)
     }
 
     /// Notes that `weft-kube` has sent this JSON, which is unreadable. Returns whether the state file must be rewritten.
@@ -430,12 +440,64 @@ impl PolicyEngine {
         self.changed
     }
 
+    /// Brings the addresses of remote containers up to date, unless that needs an [`Self::update`]. Returns whether a
+    /// set in the kernel has changed.
+    pub(crate) fn move_addresses(&mut self, network: &Network, settings: &Settings) -> bool {
+        self.changed |= self.kubernetes.follow_leases(network, settings);
+        let sources = [&mut self.kubernetes.pods.addresses, &mut self.sets.remote.addresses];
+        let moved: Vec<IpAddr> =
+            sources.iter().flat_map(|source| source.changes()).take(MOVE_LIMIT).collect();
+        if moved.is_empty() {
+            return false;
+        }
+        self.moves += moved.len();
+        self.changed |=
+            self.moves >= MOVE_LIMIT || moved.iter().any(|address| self.resolved.has_rules_for(*address));
+        if self.changed {
+            return false;
+        }
+        let policies = Arc::make_mut(&mut self.resolved.policies);
+        sources.into_iter().for_each(|source| source.apply_changes(policies));
+        let mut elements = 0;
+        for address in moved {
+            elements += self.enforcement.move_address(address, &policies.at(address));
+        }
+        self.moves += elements;
+        self.changed = self.moves >= MOVE_LIMIT;
+        if elements > 0 && self.resolved.restricts_egress {
+            self.egress_version += 1;
+        }
+        elements > 0
+    }
+
     /// Recomputes the rules for these containers.
     pub(crate) fn update(&mut self, bridge: &BridgeName, workloads: &Workloads<'_>) {
-        // Collect all policies, and the containers for which this host enforces them.
         let (mut policies, pods) = self.kubernetes.with_containers(&workloads.here);
-        let first = (!self.sets.is_empty())
-            .then(|| self.sets.add_to(&mut policies, workloads, self.kubernetes.is_in_use()));
+        let first = self.sets.add_to(&mut policies, workloads, self.kubernetes.is_in_use());
+        tracing::debug!(
+            policies = policies.policies.len(),
+            endpoints = policies.endpoints.len(),
+            "compiling the policies"
+        );
+        let (enforcement, resolved) = self.compile(policies, pods, first, bridge, workloads);
+        self.enforcement = Arc::new(enforcement);
+        self.resolved = resolved;
+        self.egress_version += 1;
+        self.moves = 0;
+        self.changed = false;
+    }
+
+    /// Builds the rules for the kernel. `pods` has the endpoint of each local container in the policies of Kubernetes,
+    /// and `first` is that of the first one in the policy sets.
+    fn compile(
+        &self,
+        mut policies: Policies,
+        pods: Vec<Option<u32>>,
+        first: Option<u32>,
+        bridge: &BridgeName,
+        workloads: &Workloads<'_>,
+    ) -> (Enforcement, Resolved) {
+        // Collect the containers for which this host enforces policies.
         let endpoints = (0..).zip(pods).map(|(at, kubernetes)| Endpoints {
             kubernetes,
             sets: first.map(|first: u32| first.saturating_add(at)),
@@ -451,16 +513,26 @@ impl PolicyEngine {
         let enforcement =
             Enforcement::new(bridge, &workloads.ranges, &open, &members, &backends, &self.marks);
 
-        // Store the results that the CLI and `weft doctor` report.
+        // Collect the results that the CLI and `weft doctor` report.
         let restricted_dns = docker::restricted_dns(&workloads.here, &policies, &members);
         let mut gaps = others::gaps(&workloads.here, &enforcement, &self.others);
         gaps.extend(docker::resolver_gaps(&workloads.here, &(&restricted_dns & &self.with_host_resolver)));
+        let restricts_egress =
+            members.values().any(|member| !policies.about(&member.endpoints, Direction::Egress).is_empty());
+        let local = workloads.here.iter().flat_map(|container| &container.addresses);
+        let enforced = local.chain(&self.exemptions.backends).copied().collect();
         let permits = self.had_policy.then(|| self.permits(members, &closed, workloads.has_docker));
         // The policies of other hosts rely on this host's anti-spoofing, even if they isolate no container here.
         let is_protected = self.had_policy && !(self.is_empty() && closed.is_empty());
-        self.enforcement = Arc::new(enforcement.with_permits(permits).with_protection(is_protected));
-        self.resolved = Resolved::new(policies, gaps, closed, restricted_dns);
-        self.changed = false;
+        let resolved = Resolved {
+            policies: Arc::new(policies),
+            enforced,
+            restricts_egress,
+            gaps,
+            closed,
+            restricted_dns,
+        };
+        (enforcement.with_permits(permits).with_protection(is_protected), resolved)
     }
 
     /// Sorts the local containers into those with a permit, by host veth, and those without.

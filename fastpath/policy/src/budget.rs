@@ -8,6 +8,10 @@ use serde_json::Value;
 const POLICY_LIMIT: usize = 12_000_000;
 const NAMESPACE_LIMIT: usize = 32_000_000;
 
+/// What each pod or identity and each namespace of the cluster adds to the budget of a policy. That pays for two
+/// selectors that match them all. A namespace gets twice as much.
+const PER_OBJECT: usize = 2 * (MEMBER + 8);
+
 /// The work charged per policy, per JSON value, per byte of text, and per pod that a selector matches.
 const POLICY: usize = 8192;
 pub(crate) const VALUE: usize = 512;
@@ -27,26 +31,40 @@ pub(crate) fn charge_for(value: &Value) -> usize {
     VALUE + inside
 }
 
-/// The remaining work budget.
+/// Whether this much of a limit calls for a warning: more than 80 %.
+pub(crate) fn is_near(used: usize, limit: usize) -> bool {
+    used > limit / 5 * 4
+}
+
+/// The work done for the current policy and for its namespace, and their limits.
+#[derive(Default)]
 pub(crate) struct Budget {
-    for_namespace: usize,
-    for_policy: usize,
+    policy_limit: usize,
+    namespace_limit: usize,
+    policy: usize,
+    namespace: usize,
     /// Whether the current policy ran out of budget, and so is incomplete.
     pub(crate) exceeded: bool,
 }
 
 impl Budget {
     pub(crate) fn unlimited() -> Self {
-        Self { for_namespace: usize::MAX, for_policy: usize::MAX, exceeded: false }
+        Self { policy_limit: usize::MAX, namespace_limit: usize::MAX, ..Self::default() }
     }
 
-    pub(crate) fn for_namespace() -> Self {
-        Self { for_namespace: NAMESPACE_LIMIT, for_policy: 0, exceeded: false }
+    /// Returns the budget of one namespace, in a cluster with this many pods and namespaces together.
+    pub(crate) fn for_namespace(objects: usize) -> Self {
+        let growth = PER_OBJECT * objects;
+        Self {
+            policy_limit: POLICY_LIMIT + growth,
+            namespace_limit: NAMESPACE_LIMIT + 2 * growth,
+            ..Self::default()
+        }
     }
 
     /// Resets the per-policy budget and charges it for parsing `spec`. Returns `false` if that exceeds the budget.
     pub(crate) fn begin_policy(&mut self, spec: &Value) -> bool {
-        self.for_policy = self.for_namespace.min(POLICY_LIMIT);
+        self.policy = 0;
         self.exceeded = false;
         self.spend(POLICY + charge_for(spec))
     }
@@ -54,11 +72,16 @@ impl Budget {
     /// Deducts `more` from the budget, and returns `false` if too little is left. After one failure, all calls fail
     /// until the next policy starts.
     pub(crate) fn spend(&mut self, more: usize) -> bool {
-        self.exceeded |= more > self.for_policy;
+        self.exceeded |=
+            more > self.policy_limit - self.policy || more > self.namespace_limit - self.namespace;
         if !self.exceeded {
-            self.for_policy -= more;
-            self.for_namespace -= more;
+            self.policy += more;
+            self.namespace += more;
         }
         !self.exceeded
+    }
+
+    pub(crate) fn is_near_limit(&self) -> bool {
+        is_near(self.policy, self.policy_limit) || is_near(self.namespace, self.namespace_limit)
     }
 }

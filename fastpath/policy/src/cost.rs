@@ -1,17 +1,51 @@
 //! Limits the size of the nftables ruleset that policies create on a host. Policies within the limits are unchanged.
 //!
 //! Cost is measured in set elements. A policy costs nothing on hosts where it selects no container.
+//!
+//! The limits grow with the cluster, and the set of all pods is free, because a host has it only once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::{Peers, Policies, Policy, Tier};
+use crate::budget::is_near;
+use crate::model::{Endpoint, Group, Peers, Policies, Policy, Tier};
+use crate::selector::ALL_PODS;
 
-/// The maximum cost per policy, per namespace and per host, in set elements.
-const POLICY_LIMIT: usize = 40_000;
-const NAMESPACE_LIMIT: usize = 60_000;
-const HOST_LIMIT: usize = 200_000;
+/// A limit on the cost, in set elements.
+struct Limit {
+    base: usize,
+    /// What each pod of the cluster adds.
+    per_pod: usize,
+    /// What the limit applies to, for messages.
+    subject: &'static str,
+}
+
+const POLICY_LIMIT: Limit = Limit { base: 40_000, per_pod: 2, subject: "its rules" };
+const NAMESPACE_LIMIT: Limit = Limit { base: 60_000, per_pod: 4, subject: "the policies of its namespace" };
+const HOST_LIMIT: Limit = Limit { base: 200_000, per_pod: 8, subject: "the policies on this host" };
 /// The cost of one nftables rule, in set elements. Each rule is written for both IP versions and both directions.
 const RULE: usize = 50;
+
+/// The number of pods in the cluster, and in each group.
+struct Sizes {
+    pods: usize,
+    groups: Vec<usize>,
+}
+
+impl Sizes {
+    fn of(policies: &Policies) -> Self {
+        // A pod with two IP versions counts once.
+        let pods = |endpoint: &Endpoint| {
+            endpoint.addresses.iter().take_while(|address| address.is_ipv4()).count().max(1)
+        };
+        let endpoints: Vec<usize> = policies.endpoints.iter().map(pods).collect();
+        let size = |group: &Group| group.members.iter().filter_map(|at| endpoints.get(*at as usize)).sum();
+        Self { pods: endpoints.iter().sum(), groups: policies.groups.iter().map(size).collect() }
+    }
+
+    fn allow(&self, limit: &Limit) -> usize {
+        limit.base + limit.per_pod * self.pods
+    }
+}
 
 /// The cost of one or more policies. An address set counts once, however many rules share it.
 #[derive(Default)]
@@ -23,7 +57,7 @@ struct Cost {
 impl Cost {
     /// Computes the cost of a policy that selects `selected` local containers. Once the cost exceeds the per-policy
     /// limit, further address sets are not counted.
-    fn of(policy: &Policy, selected: usize, policies: &Policies) -> Self {
+    fn of(policy: &Policy, selected: usize, policies: &Policies, sizes: &Sizes) -> Self {
         let mut cost = Self::default();
         for (at, rule) in policy.ingress.iter().chain(&policy.egress).flatten().enumerate() {
             let (no_peers, ports) = (Peers::default(), rule.port_sets().unwrap_or_default());
@@ -34,13 +68,13 @@ impl Cost {
             cost.total +=
                 RULE * rule.lookups() + 2 * (blocks + ranges) + if at == 0 { 2 * selected } else { 0 };
             for set in groups.into_iter().chain(ports.iter().filter_map(|ports| Some(vec![ports.at?]))) {
-                if cost.total <= POLICY_LIMIT && !cost.sets.contains_key(&set) {
+                let is_all = |at: &usize| {
+                    policies.groups.get(*at).is_some_and(|group| ALL_PODS.contains(&&*group.name))
+                };
+                let is_free = set.iter().all(is_all);
+                if !is_free && cost.total <= sizes.allow(&POLICY_LIMIT) && !cost.sets.contains_key(&set) {
                     // Count a pod again for each group that contains it, because building the set iterates every group.
-                    let size = set
-                        .iter()
-                        .filter_map(|at| policies.groups.get(*at))
-                        .map(|group| group.members.len())
-                        .sum();
+                    let size = set.iter().filter_map(|at| sizes.groups.get(*at)).sum();
                     cost.total += size;
                     cost.sets.insert(set, size);
                 }
@@ -62,11 +96,13 @@ impl Cost {
 }
 
 /// Strips the rules from each `NetworkPolicy` that exceeds a cost limit, and reports it in [`Policies::too_large`].
+/// [`Policies::near_limit`] names the largest policy of each namespace that is close to that.
 ///
 /// `here` holds the indices of this host's endpoints. Namespaces are processed in order of increasing cost, and so are
 /// the policies within each namespace.
 pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item = &'a u32>) {
     let here: BTreeSet<u32> = here.into_iter().copied().collect();
+    let sizes = Sizes::of(policies);
     let mut namespaces = BTreeMap::<&str, Vec<(usize, Cost)>>::new();
     for (at, policy) in
         policies.policies.iter().enumerate().filter(|(_, policy)| policy.tier == Tier::Network)
@@ -77,7 +113,7 @@ pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item
             namespaces
                 .entry(policy.namespace())
                 .or_default()
-                .push((at, Cost::of(policy, selected, policies)));
+                .push((at, Cost::of(policy, selected, policies, &sizes)));
         }
     }
     let mut namespaces: Vec<_> = namespaces.into_values().collect();
@@ -86,21 +122,32 @@ pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item
     for mut costs in namespaces {
         costs.sort_by_key(|(_, cost)| cost.total);
         let mut namespace = Cost::default();
+        let mut warning = None;
         for (at, cost) in costs {
-            let reason = if cost.total > POLICY_LIMIT {
-                "its rules exceed the per-policy size limit"
-            } else if namespace.with(&cost) > NAMESPACE_LIMIT {
-                "the policies of its namespace exceed their total size limit"
-            } else if host.with(&cost) > HOST_LIMIT {
-                "the policies on this host exceed their total size limit"
-            } else {
-                namespace.add(&cost);
-                host.add(&cost);
-                continue;
-            };
             let policy = &mut policies.policies[at];
-            policy.allow_nothing();
-            policies.too_large.push(format!("policy {} allows nothing: {reason}", policy.name));
+            let totals = [
+                (cost.total, POLICY_LIMIT),
+                (namespace.with(&cost), NAMESPACE_LIMIT),
+                (host.with(&cost), HOST_LIMIT),
+            ];
+            if let Some((_, limit)) = totals.iter().find(|(total, limit)| *total > sizes.allow(limit)) {
+                policy.allow_nothing();
+                policies.too_large.push(format!(
+                    "policy {} allows nothing: {} exceed their size limit",
+                    policy.name, limit.subject
+                ));
+                continue;
+            }
+            if let Some((_, limit)) = totals.iter().find(|(total, limit)| is_near(*total, sizes.allow(limit)))
+            {
+                warning = Some(format!(
+                    "policy {}: {} are above 80 % of their size limit",
+                    policy.name, limit.subject
+                ));
+            }
+            namespace.add(&cost);
+            host.add(&cost);
         }
+        policies.near_limit.extend(warning);
     }
 }

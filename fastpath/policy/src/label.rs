@@ -22,6 +22,29 @@ const PORT_NAME_LIMIT: usize = 15;
 /// The labels of a container.
 pub type ContainerLabels = BTreeMap<String, String>;
 
+/// Labels in one allocation, for the indexes that hold those of the whole cluster. A map would take ten times as much.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PackedLabels(Box<str>);
+
+impl PackedLabels {
+    /// Packs the [selectable](selectable_labels) part of these labels.
+    pub fn new(labels: &ContainerLabels) -> Self {
+        let pairs =
+            labels.iter().filter_map(|(key, value)| Some([key, "=", selectable_value(key, value)?, ","]));
+        Self(pairs.flatten().collect::<Vec<&str>>().concat().into())
+    }
+
+    /// Returns the keys and values.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.split_terminator(',').filter_map(|pair| pair.split_once('='))
+    }
+
+    /// Returns the ports that the labels of a container name.
+    pub fn ports(&self) -> impl Iterator<Item = NamedPort> {
+        self.iter().filter_map(|(key, value)| named_port(key, value))
+    }
+}
+
 /// Why a label is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
@@ -60,12 +83,17 @@ pub fn check_label(key: &str, value: &str) -> Result<(), LabelError> {
 /// `Exists` matches its key, so the value is replaced by `*`. Every valid selector therefore matches the result if and
 /// only if it matches `labels`.
 pub fn selectable_labels(labels: &ContainerLabels) -> ContainerLabels {
-    let reduce = |(key, value): (&String, &String)| match check_label(key, value) {
-        Err(LabelError::Key(_)) => None,
-        Err(_) if check_value(value).is_err() => Some((key.clone(), OTHER_VALUE.to_owned())),
-        _ => Some((key.clone(), value.clone())),
-    };
+    let reduce =
+        |(key, value): (&String, &String)| Some((key.clone(), selectable_value(key, value)?.to_owned()));
     labels.iter().filter_map(reduce).collect()
+}
+
+fn selectable_value<'a>(key: &str, value: &'a str) -> Option<&'a str> {
+    match check_label(key, value) {
+        Err(LabelError::Key(_)) => None,
+        Err(_) if check_value(value).is_err() => Some(OTHER_VALUE),
+        _ => Some(value),
+    }
 }
 
 /// Returns the port that a label names, if any.

@@ -12,27 +12,62 @@
 //! An address in a pod's status counts until a reachable router contradicts it. That covers the pods that have no lease
 //! because another network plugin has connected them, as during a migration.
 
+mod bridges;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::blocks::Block;
-use crate::model::{Endpoint, Group, Peers, Policies};
+use crate::addresses::{AddressMap, Owner};
+use crate::identity::Identity;
+use crate::model::Policies;
 
-/// The name of the group of the pods that the API server does not list. [`Policies::add_leases`] fills it.
+/// The name of the group of the pods that the API server does not list. [`PodIndex::fill`] gives it an endpoint.
 pub(crate) const UNKNOWN_PODS: &str = "unknown pods";
 
 /// A Kubernetes node that runs a router.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
-    /// The name of the node's [`Endpoint`].
+    /// The name of the node's [`Endpoint`](crate::Endpoint).
     pub name: String,
     /// The peer name of its router.
     pub peer: String,
-    /// The pods that are scheduled on it, as `NAMESPACE/NAME`.
+    /// The pods that are scheduled on it and have an endpoint of their own, as `NAMESPACE/NAME`.
     pub pods: BTreeSet<String>,
+}
+
+/// A pod on another node. It shares the endpoint of its identity.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemotePod {
+    /// `NAMESPACE/NAME`.
+    pub name: Arc<str>,
+    /// Its identity.
+    pub identity: Identity,
+    /// The peer name of the router on its node; `None` if the node has none.
+    pub peer: Option<Box<str>>,
+    /// The addresses in its status.
+    pub addresses: Box<[IpAddr]>,
+}
+
+/// Changes to the pods on other nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PodChanges {
+    /// The new and the changed pods.
+    pub updated: Vec<RemotePod>,
+    /// The pods that are gone, as `NAMESPACE/NAME`.
+    pub deleted: Vec<Arc<str>>,
+}
+
+impl PodChanges {
+    /// Returns the number of pods that change.
+    pub fn count(&self) -> usize {
+        self.updated.len() + self.deleted.len()
+    }
 }
 
 /// The addresses in use behind one router, according to its record.
@@ -55,111 +90,217 @@ pub enum Lessee {
     Unnamed,
 }
 
-/// The addresses of a node.
-struct NodeAddresses {
-    /// Those in its Node object.
-    own: BTreeSet<IpAddr>,
-    /// Its bridge addresses, each with the index of an endpoint that has no other address.
-    bridge: Vec<(IpAddr, u32)>,
+/// What the API server says about a pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct KnownPod {
+    owner: Owner,
+    peer: Option<Box<str>>,
+    addresses: Box<[IpAddr]>,
 }
 
-impl Policies {
-    /// Gives pods and nodes the addresses in `leases`, which is keyed by peer name. Endpoints and groups keep their
-    /// indices.
-    pub fn add_leases(&mut self, nodes: &[Node], leases: &BTreeMap<String, Leases>) {
-        let of_nodes = nodes.iter().flat_map(|node| node.pods.iter().map(move |pod| (pod, node)));
-        let peers: BTreeMap<&str, &str> =
-            of_nodes.map(|(pod, node)| (pod.as_str(), node.peer.as_str())).collect();
-        let nodes: BTreeMap<&str, &Node> = nodes.iter().map(|node| (node.name.as_str(), node)).collect();
-        let unknown = self.add_pod_addresses(&peers, &nodes, leases);
-        let addresses = self.add_bridge_addresses(&nodes, leases);
-        self.extend_blocks(&addresses);
-        if let Some(at) = self.groups.iter().position(|group| group.name == UNKNOWN_PODS) {
-            for address in unknown {
-                let member = self.add_endpoint(address.to_string(), [address].into());
-                self.groups[at].members.insert(member);
-            }
-        }
+/// The names of pods or of peers, by address.
+#[derive(Debug, Default)]
+struct NamesByAddress(BTreeSet<(IpAddr, Arc<str>)>);
+
+impl NamesByAddress {
+    fn get(&self, address: IpAddr) -> impl Iterator<Item = &str> {
+        let following = self.0.range((address, Arc::default())..);
+        following.take_while(move |(other, _)| *other == address).map(|(_, name)| &**name)
     }
 
-    /// Corrects the addresses of the pods, whose routers `peers` names. Returns the addresses of unknown pods.
-    fn add_pod_addresses(
-        &mut self,
-        peers: &BTreeMap<&str, &str>,
-        nodes: &BTreeMap<&str, &Node>,
-        leases: &BTreeMap<String, Leases>,
-    ) -> BTreeSet<IpAddr> {
-        let all = leases.iter().flat_map(|(peer, of_peer)| {
-            let addresses = of_peer.addresses.iter();
-            addresses.map(move |(address, lessee)| (*address, peer.as_str(), lessee, of_peer.is_current))
-        });
-        let current = all.clone().filter(|(.., is_current)| *is_current);
-        let current: BTreeMap<_, _> = current.map(|(at, peer, lessee, _)| (at, (peer, lessee))).collect();
-        let mut pods = BTreeMap::new();
-        let mut reported = BTreeSet::new();
-        for Endpoint { name, addresses } in &mut self.endpoints {
-            if nodes.contains_key(name.as_str()) {
+    fn set(&mut self, address: IpAddr, name: &Arc<str>, is_present: bool) {
+        let key = (address, Arc::clone(name));
+        if is_present {
+            self.0.insert(key);
+        } else {
+            self.0.remove(&key);
+        }
+    }
+}
+
+/// The pods and leases of a cluster, and the owner of each address. A change revisits only the addresses that it names.
+#[derive(Debug, Default)]
+pub struct PodIndex {
+    pods: BTreeMap<Arc<str>, KnownPod>,
+    /// The pods that have an endpoint of their own.
+    listed: BTreeSet<Arc<str>>,
+    /// The pods that have an address in their status.
+    reporters: NamesByAddress,
+    /// The leases by peer name.
+    leases: BTreeMap<Arc<str>, Leases>,
+    /// The peers that have a lease for an address.
+    lessors: NamesByAddress,
+    /// The bridge addresses by peer name.
+    bridges: BTreeMap<String, Vec<IpAddr>>,
+    /// The result.
+    pub addresses: AddressMap,
+}
+
+impl PodIndex {
+    /// Replaces the pods that have an endpoint of their own in `policies`.
+    pub fn set_endpoints(&mut self, policies: &Policies, nodes: &[Node]) {
+        let scheduled = nodes.iter().flat_map(|node| node.pods.iter().map(|pod| (pod, node.peer.as_str())));
+        let peers: BTreeMap<&String, &str> = scheduled.collect();
+        let nodes: BTreeSet<&String> = nodes.iter().map(|node| &node.name).collect();
+        let mut gone = std::mem::take(&mut self.listed);
+        for (endpoint, index) in policies.endpoints.iter().zip(0..) {
+            if nodes.contains(&endpoint.name) || Identity::of(endpoint).is_some() {
                 continue;
             }
-            let own_peer = peers.get(name.as_str());
-            let agrees = |(peer, lessee): &(&str, &Lessee)| {
-                own_peer.is_none_or(|own| own == peer) && lessee.may_be_pod(name)
-            };
-            addresses.retain(|address| current.get(address).is_none_or(agrees));
-            reported.extend(addresses.iter().copied());
-            pods.insert(name.as_str(), addresses);
+            let name = Arc::from(endpoint.name.as_str());
+            let peer = peers.get(&endpoint.name).copied().map(Box::from);
+            let addresses = endpoint.addresses.iter().copied().collect();
+            self.set_pod(&name, Some(KnownPod { owner: Owner::Endpoint(index), peer, addresses }));
+            gone.remove(&name);
+            self.listed.insert(name);
         }
-        let mut unknown = BTreeSet::new();
-        for (address, peer, lessee, _) in all.filter(|(address, ..)| !reported.contains(address)) {
-            let Lessee::Pod(name) = lessee else { continue };
-            let is_scheduled_there = peers.get(name.as_str()) == Some(&peer);
-            match pods.get_mut(name.as_str()).filter(|_| is_scheduled_there) {
-                Some(addresses) => addresses.insert(address),
-                None => unknown.insert(address),
-            };
+        for name in gone {
+            self.set_pod(&name, None);
         }
-        unknown
     }
 
-    /// Adds each node's bridge addresses to its endpoint, so that `nodes` peers match them.
-    fn add_bridge_addresses(
-        &mut self,
-        nodes: &BTreeMap<&str, &Node>,
-        leases: &BTreeMap<String, Leases>,
-    ) -> Vec<NodeAddresses> {
-        let mut all = Vec::new();
-        for at in 0..self.endpoints.len() {
-            let Some(node) = nodes.get(self.endpoints[at].name.as_str()) else { continue };
-            let leased = leases.get(&node.peer).into_iter().flat_map(|leases| &leases.addresses);
-            let mut found = NodeAddresses { own: self.endpoints[at].addresses.clone(), bridge: Vec::new() };
-            for (address, _) in leased.filter(|(_, lessee)| **lessee == Lessee::Bridge) {
-                self.endpoints[at].addresses.insert(*address);
-                found.bridge.push((*address, self.add_endpoint(node.name.clone(), [*address].into())));
+    /// Changes the pods on other nodes. Returns the changes that had an effect.
+    pub fn update(&mut self, changes: &PodChanges) -> PodChanges {
+        let mut effective = PodChanges::default();
+        for name in &changes.deleted {
+            if !self.listed.contains(name) && self.set_pod(name, None) {
+                effective.deleted.push(Arc::clone(name));
             }
-            all.push(found);
         }
-        all
+        for pod in &changes.updated {
+            let RemotePod { name, identity, peer, addresses } = pod.clone();
+            let known = KnownPod { owner: Owner::Identity(identity), peer, addresses };
+            if !self.listed.contains(&name) && self.set_pod(&name, Some(known)) {
+                effective.updated.push(pod.clone());
+            }
+        }
+        effective
     }
 
-    /// Makes every IP block treat the bridge addresses of a node as it treats the node. Those that it gains form a
-    /// group, so that the kernel has them once, however many rules name that block.
-    fn extend_blocks(&mut self, nodes: &[NodeAddresses]) {
-        let mut extended = BTreeMap::new();
-        let policies = self.policies.iter_mut();
-        let rules = policies.flat_map(|policy| policy.ingress.iter_mut().chain(&mut policy.egress).flatten());
-        for peers in rules.filter_map(|rule| rule.peers.as_mut()) {
-            let blocks = std::mem::take(&mut peers.blocks);
-            let more = extended.entry(blocks);
-            let more = more.or_insert_with_key(|blocks| with_bridges(blocks, nodes, &mut self.groups));
-            peers.blocks.clone_from(&more.blocks);
-            peers.groups.extend(&more.groups);
-        }
+    /// Replaces all pods on other nodes. Returns the difference.
+    pub fn replace(&mut self, pods: &[RemotePod]) -> PodChanges {
+        let kept: BTreeSet<&Arc<str>> = pods.iter().map(|pod| &pod.name).collect();
+        let deleted = self.pods.keys().filter(|name| !kept.contains(name)).cloned().collect();
+        self.update(&PodChanges { updated: pods.to_vec(), deleted })
     }
 
-    fn add_endpoint(&mut self, name: String, addresses: BTreeSet<IpAddr>) -> u32 {
-        let at = u32::try_from(self.endpoints.len()).unwrap_or(u32::MAX);
-        self.endpoints.push(Endpoint { name, addresses });
-        at
+    /// Returns the pods on other nodes.
+    pub fn remote_pods(&self) -> impl Iterator<Item = RemotePod> {
+        self.pods.iter().filter_map(|(name, pod)| {
+            let KnownPod { owner: Owner::Identity(identity), peer, addresses } = pod.clone() else {
+                return None;
+            };
+            Some(RemotePod { name: Arc::clone(name), identity, peer, addresses })
+        })
+    }
+
+    /// Returns whether the pod has changed.
+    fn set_pod(&mut self, name: &Arc<str>, pod: Option<KnownPod>) -> bool {
+        if self.pods.get(name) == pod.as_ref() {
+            return false;
+        }
+        let mut affected = self.candidates(name);
+        if let Some(old) = self.pods.remove(name) {
+            old.addresses.iter().for_each(|address| self.reporters.set(*address, name, false));
+        }
+        if let Some(new) = pod {
+            new.addresses.iter().for_each(|address| self.reporters.set(*address, name, true));
+            self.pods.insert(Arc::clone(name), new);
+        }
+        affected.extend(self.candidates(name));
+        affected.into_iter().for_each(|address| self.assign(address));
+        true
+    }
+
+    /// Replaces the leases of a peer. Returns whether its bridge addresses have changed, which needs a new
+    /// [`Self::fill`].
+    pub fn set_leases(&mut self, peer: &str, leases: Leases) -> bool {
+        let (name, old) = self.leases.remove_entry(peer).unwrap_or_else(|| (peer.into(), Leases::default()));
+        let differs = |address: &&IpAddr| {
+            old.is_current != leases.is_current || old.addresses.get(address) != leases.addresses.get(address)
+        };
+        let affected: BTreeSet<IpAddr> =
+            old.addresses.keys().chain(leases.addresses.keys()).filter(differs).copied().collect();
+        for address in &affected {
+            self.lessors.set(*address, &name, leases.addresses.contains_key(address));
+        }
+        let bridges = leases.addresses.iter().filter(|(_, lessee)| **lessee == Lessee::Bridge);
+        let bridges: Vec<IpAddr> = bridges.map(|(address, _)| *address).collect();
+        let has_other_bridges = self.bridges.remove(peer).unwrap_or_default() != bridges;
+        if !leases.addresses.is_empty() {
+            self.bridges.insert(peer.to_owned(), bridges);
+            self.leases.insert(name, leases);
+        }
+        affected.into_iter().for_each(|address| self.assign(address));
+        has_other_bridges
+    }
+
+    /// Returns the addresses that a pod's status or its router gives it.
+    fn candidates(&self, name: &str) -> BTreeSet<IpAddr> {
+        let Some(pod) = self.pods.get(name) else { return BTreeSet::new() };
+        let leases = pod.peer.iter().filter_map(|peer| self.leases.get(&**peer));
+        let leases = leases.flat_map(|leases| &leases.addresses);
+        let leased = leases.filter(|(_, lessee)| matches!(lessee, Lessee::Pod(own) if own == name));
+        leased.map(|(address, _)| address).chain(&pod.addresses).copied().collect()
+    }
+
+    /// Returns the pods that have an address, by the table at the top of this module. `None` is an unknown pod.
+    fn users(&self, address: IpAddr) -> Vec<Option<&str>> {
+        let lease = |peer| (peer, &self.leases[peer].addresses[&address]);
+        let leases: Vec<(&str, &Lessee)> = self.lessors.get(address).map(lease).collect();
+        let current = leases.iter().rfind(|(peer, _)| self.leases[*peer].is_current);
+        let peer_of = |pod: &str| self.pods.get(pod)?.peer.as_deref();
+        let is_undisputed = |pod: &&str| {
+            current.is_none_or(|(peer, lessee)| {
+                peer_of(pod).is_none_or(|own| own == *peer) && lessee.may_be_pod(pod)
+            })
+        };
+        let mut users: Vec<_> = self.reporters.get(address).filter(is_undisputed).map(Some).collect();
+        if users.is_empty() {
+            for (peer, lessee) in leases {
+                let Lessee::Pod(pod) = lessee else { continue };
+                users.push((peer_of(pod) == Some(peer)).then_some(pod));
+            }
+        }
+        users
+    }
+
+    /// Updates the owners of an address.
+    fn assign(&mut self, address: IpAddr) {
+        let owner = |user: Option<&str>| user.map_or(Owner::Unknown, |pod| self.pods[pod].owner);
+        let new: BTreeSet<Owner> = self.users(address).into_iter().map(owner).collect();
+        let old: BTreeSet<Owner> = self.addresses.owners(address).collect();
+        old.difference(&new).for_each(|owner| self.addresses.remove(address, *owner));
+        new.difference(&old).for_each(|owner| self.addresses.insert(address, *owner));
+    }
+
+    /// Returns the `NAMESPACE/NAME` of the pod that has an address.
+    pub fn name_of(&self, address: IpAddr) -> Option<&str> {
+        self.users(address).into_iter().flatten().next()
+    }
+
+    /// Returns the addresses of the pod on another node that has this `NAMESPACE/NAME`.
+    pub fn addresses_of(&self, name: &str) -> BTreeSet<IpAddr> {
+        let mut addresses = self.candidates(name);
+        addresses.retain(|address| !self.listed.contains(name) && self.users(*address).contains(&Some(name)));
+        addresses
+    }
+
+    /// Gives pods and nodes their addresses. The arguments are those of the last [`Self::set_endpoints`]. Endpoints and
+    /// groups keep their indices.
+    pub fn fill(&mut self, policies: &mut Policies, nodes: &[Node]) {
+        for endpoint in &mut policies.endpoints {
+            if self.listed.contains(endpoint.name.as_str()) {
+                endpoint.addresses.clear();
+            }
+        }
+        let unknown = policies.groups.iter().position(|group| group.name == UNKNOWN_PODS).map(|group| {
+            let endpoint = policies.add_endpoint(UNKNOWN_PODS.to_owned(), BTreeSet::new());
+            policies.groups[group].members.insert(endpoint);
+            endpoint
+        });
+        self.addresses.fill(policies, 0, unknown);
+        bridges::add(policies, nodes, &self.bridges);
     }
 }
 
@@ -171,41 +312,6 @@ impl Lessee {
             Self::Unnamed => true,
         }
     }
-}
-
-/// Returns the peers that replace these blocks, and appends the group that they need to `groups`.
-///
-/// An exception for one address of a node outweighs a match of another. Otherwise `0.0.0.0/0` except the private ranges
-/// would open the bridge address of every node that has a public address.
-fn with_bridges(blocks: &BTreeSet<Block>, nodes: &[NodeAddresses], groups: &mut Vec<Group>) -> Peers {
-    let mut peers = Peers::default();
-    let mut members = BTreeSet::new();
-    for block in blocks {
-        let mut narrowed = block.clone();
-        for node in nodes {
-            let mut inside = node.own.iter().filter(|own| block.net.contains(*own)).peekable();
-            if inside.peek().is_none() {
-                continue;
-            }
-            let is_match = inside.all(|own| block.contains(*own));
-            let same_version =
-                |(address, _): &&(IpAddr, u32)| address.is_ipv4() == block.net.addr().is_ipv4();
-            for (address, endpoint) in node.bridge.iter().filter(same_version) {
-                match (is_match, block.contains(*address)) {
-                    (true, false) => _ = members.insert(*endpoint),
-                    (false, true) => narrowed.except.push((*address).into()),
-                    (true, true) | (false, false) => {}
-                }
-            }
-        }
-        peers.blocks.insert(narrowed);
-    }
-    if !members.is_empty() {
-        let blocks: Vec<String> = blocks.iter().map(ToString::to_string).collect();
-        peers.groups.insert(groups.len());
-        groups.push(Group { name: format!("bridges of the nodes in {}", blocks.join(" or ")), members });
-    }
-    peers
 }
 
 #[cfg(test)]

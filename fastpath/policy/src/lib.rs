@@ -47,7 +47,9 @@
 //! manifest   policy files → objects, validated as by the Kubernetes API
 //! unmatched  selectors that have no effect
 //! resolve    objects → model
-//! leases     adds the addresses that routers gossip to the model
+//! identity   the classes of pods that no policy can tell apart
+//! addresses  the addresses of the endpoints, and their changes
+//! leases     which pod has an address, by the API server and by gossip
 //! budget     limits on the CPU time and memory spent on resolving
 //! cost       limits on the size of the nftables ruleset
 //! describe   human-readable rules
@@ -57,12 +59,14 @@
 
 #![forbid(unsafe_code)]
 
+mod addresses;
 mod blocks;
 mod budget;
 mod container;
 mod cost;
 mod describe;
 mod evaluate;
+mod identity;
 mod label;
 mod leases;
 mod manifest;
@@ -72,13 +76,15 @@ mod resolve;
 mod selector;
 mod unmatched;
 
+pub use addresses::{AddressMap, Owner};
 pub use blocks::{Block, ranges};
 pub use container::{is_namespace, namespace_of};
 pub use cost::fit_into_kernel;
 pub use describe::describe;
 pub use evaluate::{Connection, Denial};
-pub use label::{ContainerLabels, LabelError, check_label, selectable_labels};
-pub use leases::{Leases, Lessee, Node};
+pub use identity::{Attributes, Identities, Identity};
+pub use label::{ContainerLabels, LabelError, PackedLabels, check_label, selectable_labels};
+pub use leases::{Leases, Lessee, Node, PodChanges, PodIndex, RemotePod};
 pub use manifest::{Manifest, ManifestError};
 pub use model::{
     Action, Direction, Endpoint, Group, Peers, Policies, Policy, PortSet, Ports, Protocol, Rule, Tier,

@@ -17,6 +17,8 @@ use rangemap::RangeInclusiveSet;
 use serde::{Deserialize, Serialize};
 
 use crate::blocks::Block;
+use crate::identity::Identity;
+use crate::leases::UNKNOWN_PODS;
 
 /// A rule with at most this many groups uses one address set per group, and shares those sets with other rules. A rule
 /// with more groups gets one merged set. Sharing saves space, because a group may contain every pod of the cluster.
@@ -42,9 +44,12 @@ pub struct Policies {
     /// nothing.
     #[serde(default)]
     pub too_large: Vec<String>,
+    /// Messages about policies that use more than 80 % of a size limit.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub near_limit: Vec<String>,
 }
 
-/// A container or pod.
+/// A container, a pod or a node, or all pods of an [`Identity`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Endpoint {
@@ -52,6 +57,13 @@ pub struct Endpoint {
     pub name: String,
     /// The endpoint's known IP addresses.
     pub addresses: BTreeSet<IpAddr>,
+}
+
+impl Endpoint {
+    /// Whether the endpoint stands for many pods, so that its name is not that of its addresses.
+    pub fn is_shared(&self) -> bool {
+        self.name == UNKNOWN_PODS || Identity::of(self).is_some()
+    }
 }
 
 /// The endpoints that a selector matches.
@@ -289,6 +301,18 @@ impl Policies {
         all.filter(|(_, endpoint)| endpoint.addresses.contains(&address)).map(|(at, _)| at).collect()
     }
 
+    /// Appends an endpoint, and returns its index.
+    pub(crate) fn add_endpoint(&mut self, name: String, addresses: BTreeSet<IpAddr>) -> u32 {
+        let at = u32::try_from(self.endpoints.len()).unwrap_or(u32::MAX);
+        self.endpoints.push(Endpoint { name, addresses });
+        at
+    }
+
+    /// Whether any endpoint has an IPv6 address.
+    pub fn has_ipv6(&self) -> bool {
+        self.endpoints.iter().any(|endpoint| endpoint.addresses.last().is_some_and(IpAddr::is_ipv6))
+    }
+
     /// Whether all group and endpoint indices are in range. Check this on policies received from another process.
     pub fn is_sound(&self) -> bool {
         let endpoint = |at: &u32| usize::try_from(*at).is_ok_and(|at| at < self.endpoints.len());
@@ -330,6 +354,7 @@ impl Policies {
         self.policies.sort_by_key(|policy| policy.tier); // stable, so each source keeps its order
         self.problems.append(&mut other.problems);
         self.too_large.append(&mut other.too_large);
+        self.near_limit.append(&mut other.near_limit);
         self
     }
 }

@@ -32,7 +32,10 @@ impl Objects {
         for object in self.policies.iter().filter(|object| object.kind == Kind::NetworkPolicy) {
             namespaces.entry(&object.namespace).or_default().push(object);
         }
-        namespaces.into_values().for_each(|objects| resolver.namespace(objects));
+        for objects in namespaces.into_values() {
+            resolver.groups.budget = Budget::for_namespace(self.pods.len() + self.namespaces.len());
+            resolver.namespace(objects);
+        }
         let Resolver { groups, mut read } = resolver;
         read.policies.sort_by(|one, other| one.name.cmp(&other.name));
         read.policies.extend(of_cluster);
@@ -54,11 +57,16 @@ impl Resolver<'_> {
     /// Resolves the policies of one namespace, smallest first, until its budget runs out.
     fn namespace(&mut self, mut objects: Vec<&Object>) {
         objects.sort_by_cached_key(|object| budget::charge_for(&object.spec));
-        self.groups.budget = Budget::for_namespace();
+        let mut near_limit = None;
         for (at, object) in objects.iter().enumerate() {
-            if !self.read(object) && !self.read_without_rules(object) {
+            if self.read(object) {
+                near_limit = self.groups.budget.is_near_limit().then_some(object).or(near_limit);
+            } else if !self.read_without_rules(object) {
                 return self.isolate_namespace(object, objects.len() - at - 1);
             }
+        }
+        if let Some(name) = near_limit.map(|object| object.full_name()) {
+            self.read.near_limit.push(format!("policy {name} is above 80 % of the size limit, alone or together with the other policies of its namespace"));
         }
     }
 

@@ -110,6 +110,9 @@ impl fmt::Display for Requirement {
     }
 }
 
+/// The names that [`Groups::pods`] gives to `namespaceSelector: {}`, in Kubernetes and outside it.
+pub(crate) const ALL_PODS: [&str; 2] = ["pods all of namespaces all", "containers all of namespaces all"];
+
 /// The namespaces in which pods are selected.
 pub(crate) enum Within<'a> {
     /// One namespace, by name.

@@ -230,3 +230,44 @@ fn named_ports_of_another_namespace_cost_a_policy_nothing() {
     fit_into_kernel(&mut policies, &[0, 3]);
     assert_eq!(verdict(&policies, 3, 1, 8001), "yes");
 }
+
+/// Fits one policy of `x` into the kernel, while `y/b` stands for this many replicas.
+fn among_replicas(replicas: u32, peers: &[Value]) -> Policies {
+    let rules: Vec<Value> = peers.iter().map(|peer| json!({"from": [peer]})).collect();
+    let mut objects = objects(&[(Kind::NetworkPolicy, "dns", json!({"ingress": rules}))]);
+    let address = |at: u32| std::net::IpAddr::from((0x0b00_0000 + at).to_be_bytes());
+    objects.pods[3].addresses.extend((0..replicas).map(address));
+    let mut policies = objects.resolve();
+    fit_into_kernel(&mut policies, &[0]);
+    policies
+}
+
+/// A selector that matches every pod, and differs for each key.
+fn all_without(key: &str) -> Value {
+    json!({"namespaceSelector": {"matchExpressions": [{"key": key, "operator": "DoesNotExist"}]}})
+}
+
+#[test]
+fn a_selector_that_matches_all_pods_fits_at_any_size() {
+    let policies = among_replicas(300_000, &[json!({"namespaceSelector": {}}), all_without("a")]);
+    assert_eq!(verdict(&policies, 4, 1, 53), "yes");
+    assert!(policies.near_limit.is_empty());
+}
+
+#[test]
+fn a_growing_cluster_brings_a_warning_before_a_policy_is_cut() {
+    let peers = ["a", "b", "c", "d"].map(all_without);
+    let messages = |replicas| {
+        let policies = among_replicas(replicas, &peers);
+        [policies.near_limit.len(), policies.too_large.len()]
+    };
+    assert_eq!([10_000, 15_000, 25_000].map(messages), [[0, 0], [1, 0], [0, 1]]);
+}
+
+#[test]
+fn a_policy_near_the_size_limit_works_and_is_reported() {
+    let policies =
+        objects(&[(Kind::NetworkPolicy, "big", json!({"egress": vec![json!({}); 20_000]}))]).resolve();
+    assert_eq!(verdict(&policies, 1, 3, 80), "yes");
+    assert!(policies.near_limit[0].contains("x/big"));
+}

@@ -62,7 +62,7 @@ pub fn tables<'a>(
         table(Component::SourceFilter, filter::table_id(bridge), move |found| {
             filter::plan_table(filter, found)
         }),
-        table(Component::Policies, policy::packets_table_id(bridge), |found| enforcement.plan_packets(found)),
+        policy_table(bridge, enforcement),
         table(Component::Policies, policy::frames_table_id(bridge), |found| enforcement.plan_frames(found)),
     ];
     all.extend(tables_of_host_rules(bridge, filter, rules, conntrack_limits));
@@ -72,6 +72,11 @@ pub fn tables<'a>(
     }));
     all.extend(permits_tables(bridge, enforcement, Grant::All));
     all
+}
+
+/// Returns the table that evaluates packets. No other policy table has the addresses of remote containers.
+pub fn policy_table<'a>(bridge: &BridgeName, enforcement: &'a Enforcement) -> OwnTable<'a> {
+    table(Component::Policies, policy::packets_table_id(bridge), |found| enforcement.plan_packets(found))
 }
 
 /// Returns the tables of permits, with those that `grant` allows: by address on Docker's gateway bridge, and by port.

@@ -26,7 +26,7 @@ use weft_nftables::builder::{IpVersion, goto, rule};
 use weft_nftables::{Expression, Rule, Table};
 use weft_policy::{Action, Direction, Policies, Policy, Tier};
 
-use super::conditions::{Encoder, add_addresses, hash};
+use super::conditions::{Encoder, SetMembers, add_addresses, hash};
 use super::{End, Isolated, Member, PacketKind, add_chain, denied};
 use crate::drops;
 use crate::drops::reason::{DENIED_BY, ISOLATED_BY};
@@ -65,9 +65,9 @@ impl<'a> Chains<'a> {
         Self { policies, conditions: Encoder::new(policies), known: BTreeMap::new(), table: Table::default() }
     }
 
-    /// Returns all chains, with the sets that their rules need.
-    pub(super) fn into_table(self) -> Table {
-        Table { sets: self.conditions.sets, ..self.table }
+    /// Returns all chains, with the sets that their rules need, and the members of those sets.
+    pub(super) fn finish(self) -> (Table, SetMembers) {
+        (Table { sets: self.conditions.sets, ..self.table }, self.conditions.members)
     }
 
     /// Assigns each container its chain for one direction. A container that no policy restricts gets no chain.

@@ -28,6 +28,9 @@ const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0
 /// Matches that must all be true for a packet.
 type Conditions = Vec<Expression>;
 
+/// The sets that hold the addresses of groups, by name, each with the indices of its endpoints.
+pub(super) type SetMembers = BTreeMap<String, BTreeSet<u32>>;
+
 /// Encodes the peers and ports of policy rules as nftables matches, and creates the sets that the matches use.
 pub(super) struct Encoder<'a> {
     policies: &'a Policies,
@@ -35,12 +38,12 @@ pub(super) struct Encoder<'a> {
     ipv6: bool,
     /// The nftables sets created so far, by name.
     pub(super) sets: BTreeMap<String, Set>,
+    pub(super) members: SetMembers,
 }
 
 impl<'a> Encoder<'a> {
     pub(super) fn new(policies: &'a Policies) -> Self {
-        let ipv6 = policies.endpoints.iter().any(|endpoint| endpoint.addresses.iter().any(IpAddr::is_ipv6));
-        Self { policies, ipv6, sets: BTreeMap::new() }
+        Self { policies, ipv6: policies.has_ipv6(), sets: BTreeMap::new(), members: SetMembers::new() }
     }
 
     /// Encodes `rule` as a list of alternatives: a packet matches the rule if and only if it matches any one of them.
@@ -78,10 +81,11 @@ impl<'a> Encoder<'a> {
         let policies = self.policies;
         let groups = groups.iter().filter_map(|at| policies.groups.get(*at));
         let names: BTreeSet<&str> = groups.clone().map(|group| group.name.as_str()).collect();
-        let members =
-            groups.flat_map(|group| &group.members).filter_map(|at| policies.endpoints.get(*at as usize));
-        let addresses = members.flat_map(|endpoint| &endpoint.addresses);
-        Some(add_addresses(&mut self.sets, &format!("group-{}", hash(&names)), ip, addresses))
+        let stem = format!("group-{}", hash(&names));
+        let members = self.members.entry(ip.name(&stem));
+        let members = members.or_insert_with(|| groups.flat_map(|group| &group.members).copied().collect());
+        let endpoints = members.iter().filter_map(|at| policies.endpoints.get(*at as usize));
+        Some(add_addresses(&mut self.sets, &stem, ip, endpoints.flat_map(|endpoint| &endpoint.addresses)))
     }
 
     /// Adds an interval set for `blocks` and returns its name, or `None` if they contain no address of this IP version.

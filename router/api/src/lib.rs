@@ -68,7 +68,7 @@ pub use names::{
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
 pub use policy::{
-    DEFAULT_POLICY_SET, DeniedConnection, PolicyStatus, PolicyVerdict, PolicyView, SentPolicies,
+    DEFAULT_POLICY_SET, DeniedConnection, PolicyStatus, PolicyUpdate, PolicyVerdict, PolicyView, SentPolicies,
 };
 pub use reach::{Endpoint, Pong};
 pub use report::{CallTimes, Counter, Metrics, Report};

@@ -1,7 +1,9 @@
 //! The output of `weft policy`.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
-use weft_policy::Policies;
+use weft_policy::{Node, PodChanges, Policies};
 
 /// The name of the policy set that is used when the user does not specify one.
 pub const DEFAULT_POLICY_SET: &str = "default";
@@ -20,6 +22,27 @@ impl From<Policies> for SentPolicies {
     fn from(policies: Policies) -> Self {
         Self::Readable(Box::new(policies))
     }
+}
+
+/// A change of the Kubernetes network policies, or of the pods that they select.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PolicyUpdate {
+    /// The revision that the update builds on. A router that has another one refuses it with
+    /// [`NotNow`](crate::ErrorCode::NotNow). `None` if the update replaces everything.
+    pub since: Option<u64>,
+    /// The revision after the update.
+    pub revision: u64,
+    /// The policies; `None` if they are unchanged. Their endpoints are the local pods, the nodes and the
+    /// [identities](weft_policy::Identity) of all other pods.
+    pub policies: Option<SentPolicies>,
+    /// The nodes that belong to `policies`. Only the router of a node can announce the addresses of its pods.
+    pub nodes: Vec<Node>,
+    /// The changes to the pods on other nodes.
+    pub pods: PodChanges,
+    /// The UIDs of all local pods that may start. A pod is listed once the router has every policy that was created
+    /// before the pod.
+    pub confirmed: BTreeSet<String>,
 }
 
 /// A network policy.

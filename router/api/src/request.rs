@@ -11,7 +11,7 @@ use weft_policy::ContainerLabels;
 
 use crate::{
     ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerHeartbeat, Namespace, PodAddresses,
-    Problem, Registration, SentPolicies, ServiceAddress,
+    PolicyUpdate, Problem, Registration, SentPolicies, ServiceAddress,
 };
 
 /// Longest timeout of any request, in milliseconds: one hour.
@@ -224,7 +224,10 @@ pub enum Request {
         /// Whether to also check that the router can allocate an address for the pod.
         addresses: bool,
     },
-    /// Replace all Kubernetes network policies. Answered with `Response::Done` once they are enforced.
+    /// Change the Kubernetes network policies or their pods. Answered with `Response::Done`: once new policies are
+    /// enforced, and otherwise at once.
+    UpdatePolicies(Box<PolicyUpdate>),
+    /// The same for an update that replaces everything, and in which every pod has an endpoint of its own.
     SetPolicies {
         /// The policies, with all pods of the cluster. The router adds the addresses that gossip has.
         policies: SentPolicies,

@@ -102,7 +102,7 @@ impl NameServer {
     }
 
     /// Replaces the named containers of a peer, which may be this host.
-    pub fn update(&self, peer: PeerName, containers: Vec<Named>) {
+    pub fn update(&self, peer: PeerName, containers: Vec<Arc<Named>>) {
         self.shared.zone.write().unwrap_or_else(PoisonError::into_inner).replace(peer, containers);
     }
 

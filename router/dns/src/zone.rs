@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use weft_api::{DNS_DOMAIN, Registration, best_name_first, dns_name, full_name, split_name};
@@ -19,12 +20,12 @@ const PROTECTED_DOMAINS: [&str; 15] = [
 /// A container that has DNS names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Named {
-    /// The container's full names (`NAME.GROUP` or `NAME`), in lowercase.
-    pub names: BTreeSet<String>,
+    /// The container's full names (`NAME.GROUP` or `NAME`), in lowercase and sorted.
+    pub names: Box<[String]>,
     /// The container's aliases, network and health.
     pub registration: Registration,
-    /// The container's IP addresses.
-    pub addresses: BTreeSet<IpAddr>,
+    /// The container's IP addresses, sorted.
+    pub addresses: Box<[IpAddr]>,
     /// Whether the data plane currently cannot reach the container's host.
     pub unreachable: bool,
 }
@@ -49,13 +50,9 @@ impl Named {
     }
 
     fn keys(&self) -> Vec<Key> {
-        let realms =
-            [Some(Realm::group(self.group())), self.registration.network.clone().map(Realm::Network)];
-        let mut keys = Vec::from_iter(self.address_name().map(|name| (Realm::Ungrouped, name)));
-        for realm in realms.into_iter().flatten() {
-            keys.extend(self.short_names().into_iter().map(|name| (realm.clone(), name.to_owned())));
-        }
-        keys
+        let network = self.registration.network.as_deref().map(Realm::Network);
+        let realms = [Realm::group(self.group())].into_iter().chain(network);
+        realms.flat_map(|realm| self.short_names().into_iter().map(move |name| realm.key(name))).collect()
     }
 }
 
@@ -69,30 +66,39 @@ pub struct Scope<'a> {
 }
 
 /// A set of containers within which a name is shared.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Realm {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Realm<'a> {
     Ungrouped,
-    Group(String),
-    Network(String),
+    Group(&'a str),
+    Network(&'a str),
 }
 
-impl Realm {
-    fn group(group: Option<&str>) -> Self {
-        group.map_or(Self::Ungrouped, |group| Self::Group(group.to_owned()))
+impl<'a> Realm<'a> {
+    fn group(group: Option<&'a str>) -> Self {
+        group.map_or(Self::Ungrouped, Self::Group)
+    }
+
+    fn key(self, name: &str) -> Key {
+        let parts = match self {
+            Self::Ungrouped => ["u", "", " ", name],
+            Self::Group(group) => ["g", group, " ", name],
+            Self::Network(network) => ["n", network, " ", name],
+        };
+        parts.concat().into()
     }
 }
 
-/// A name without its group, and where it applies.
-type Key = (Realm, String);
-/// Containers, each by its peer and its position in that peer's list.
-type Holders = BTreeSet<(PeerName, usize)>;
+/// A realm and a name without its group, in one allocation.
+type Key = Box<str>;
+/// The containers that have a name or an address.
+type Holders = Vec<Arc<Named>>;
 
 /// The DNS data of all named containers in the cluster.
 #[derive(Debug, Default)]
 pub struct Zone {
     /// The ranges of the containers' addresses.
     ranges: Vec<IpNet>,
-    of_peer: BTreeMap<PeerName, Vec<Named>>,
+    of_peer: BTreeMap<PeerName, Vec<Arc<Named>>>,
     by_name: BTreeMap<Key, Holders>,
     /// Two hosts announce the same address while it moves.
     by_address: BTreeMap<IpAddr, Holders>,
@@ -118,31 +124,39 @@ impl Zone {
         Self { ranges, ..Self::default() }
     }
 
-    /// Replaces all containers of a peer.
-    pub fn replace(&mut self, peer: PeerName, containers: Vec<Named>) {
-        for (at, old) in self.of_peer.remove(&peer).iter().flatten().enumerate() {
-            old.keys().iter().for_each(|key| remove(&mut self.by_name, key, &(peer, at)));
-            old.addresses.iter().for_each(|address| remove(&mut self.by_address, address, &(peer, at)));
+    /// Replaces all containers of a peer. Those that the zone already shares with the caller are not indexed again.
+    pub fn replace(&mut self, peer: PeerName, containers: Vec<impl Into<Arc<Named>>>) {
+        let containers: Vec<Arc<Named>> = containers.into_iter().map(Into::into).collect();
+        let before = self.of_peer.remove(&peer).into_iter().flatten();
+        let mut gone: BTreeMap<_, _> = before.map(|old| (Arc::as_ptr(&old), old)).collect();
+        for new in &containers {
+            if gone.remove(&Arc::as_ptr(new)).is_none() {
+                new.keys().into_iter().for_each(|key| insert(&mut self.by_name, key, new));
+                new.addresses.iter().for_each(|address| insert(&mut self.by_address, *address, new));
+            }
         }
-        for (at, new) in containers.iter().enumerate() {
-            for key in new.keys() {
-                self.by_name.entry(key).or_default().insert((peer, at));
-            }
-            for address in &new.addresses {
-                self.by_address.entry(*address).or_default().insert((peer, at));
-            }
+        for old in gone.values() {
+            old.keys().iter().for_each(|key| remove(&mut self.by_name, key, old));
+            old.addresses.iter().for_each(|address| remove(&mut self.by_address, address, old));
         }
         if !containers.is_empty() {
             self.of_peer.insert(peer, containers);
         }
     }
 
-    fn containers(&self, holders: &Holders) -> Vec<&Named> {
-        holders.iter().filter_map(|(peer, at)| self.of_peer.get(peer)?.get(*at)).collect()
+    fn at(&self, address: IpAddr) -> impl Iterator<Item = &Named> {
+        self.by_address.get(&address).into_iter().flatten().map(Arc::as_ref)
     }
 
-    fn named(&self, realm: Realm, name: &str) -> Option<Vec<&Named>> {
-        self.by_name.get(&(realm, name.to_owned())).map(|holders| self.containers(holders))
+    fn named(&self, realm: Realm<'_>, name: &str) -> Option<Vec<&Named>> {
+        let holders = self.by_name.get(&realm.key(name)).into_iter().flatten();
+        let mut found: Vec<&Named> = holders.map(Arc::as_ref).collect();
+        if let Some(address) = address_in(name).filter(|_| realm == Realm::Ungrouped) {
+            found.extend(
+                self.at(address).filter(|container| container.address_name().as_deref() == Some(name)),
+            );
+        }
+        (!found.is_empty()).then_some(found)
     }
 
     /// Looks up `NAME.GROUP`.
@@ -166,7 +180,7 @@ impl Zone {
     fn without_domain(&self, name: &str, scope: Scope<'_>) -> Option<Vec<&Named>> {
         let on_network = || {
             let network = scope.network?;
-            let find = |name| self.named(Realm::Network(network.to_owned()), name);
+            let find = |name| self.named(Realm::Network(network), name);
             find(name).or_else(|| find(name.strip_suffix(network)?.strip_suffix('.')?))
         };
         let qualified = || self.qualified(name).filter(|_| is_short_name(name, scope.group));
@@ -198,9 +212,8 @@ impl Zone {
             return Some(Found { zone: name, exists: true, addresses, name: None });
         };
         let whole = network.prefix_len() == network.max_prefix_len();
-        let holders = self.by_address.get(&network.addr()).filter(|_| whole);
-        let containers = holders.map(|holders| self.containers(holders)).unwrap_or_default();
-        let target = containers.into_iter().find_map(|container| self.reverse_name(container, scope));
+        let mut containers = self.at(network.addr()).filter(|_| whole);
+        let target = containers.find_map(|container| self.reverse_name(container, scope));
         let zone = match self.ranges.iter().find(|range| range.contains(&network)) {
             Some(range) => reverse::zone(name, *range),
             None if target.is_none() => return None,
@@ -232,10 +245,20 @@ fn is_short_name(name: &str, group: Option<&str>) -> bool {
     group == Some(suffix) || !(is_country || PROTECTED_DOMAINS.contains(&suffix))
 }
 
-fn remove<K: Ord + Clone, V: Ord>(index: &mut BTreeMap<K, BTreeSet<V>>, key: &K, value: &V) {
-    if let Some(values) = index.get_mut(key) {
-        values.remove(value);
-        if values.is_empty() {
+/// The inverse of [`Named::address_name`].
+fn address_in(name: &str) -> Option<IpAddr> {
+    let digits = name.strip_prefix("ip-")?;
+    [".", ":"].into_iter().find_map(|separator| digits.replace('-', separator).parse().ok())
+}
+
+fn insert<K: Ord>(index: &mut BTreeMap<K, Holders>, key: K, container: &Arc<Named>) {
+    index.entry(key).or_insert_with(|| Vec::with_capacity(1)).push(Arc::clone(container));
+}
+
+fn remove<K: Ord>(index: &mut BTreeMap<K, Holders>, key: &K, container: &Arc<Named>) {
+    if let Some(holders) = index.get_mut(key) {
+        holders.retain(|holder| !Arc::ptr_eq(holder, container));
+        if holders.is_empty() {
             index.remove(key);
         }
     }
@@ -328,7 +351,7 @@ mod tests {
         );
         zone.replace(ONE, vec![container(&["a"], "10.32.0.1")]);
         assert_eq!(addresses(&zone, "web.weft.internal"), ["10.40.0.1"]);
-        zone.replace(TWO, Vec::new());
+        zone.replace(TWO, Vec::<Named>::new());
         assert!(!zone.find("web.weft.internal", within(None)).unwrap().exists);
         assert!(!zone.find("1.0.40.10.in-addr.arpa", within(None)).unwrap().exists);
     }
@@ -338,7 +361,7 @@ mod tests {
         let mut zone = Zone::default();
         zone.replace(ONE, vec![container(&["web"], "10.32.0.1")]);
         zone.replace(TWO, vec![container(&["web"], "10.32.0.1")]);
-        zone.replace(ONE, Vec::new());
+        zone.replace(ONE, Vec::<Named>::new());
         assert_eq!(addresses(&zone, "web.weft.internal"), ["10.32.0.1"]);
         assert_eq!(zone.find("1.0.32.10.in-addr.arpa", within(None)).unwrap().zone, "1.0.32.10.in-addr.arpa");
     }
@@ -361,7 +384,7 @@ mod tests {
     fn a_name_with_its_group_resolves_without_the_domain() {
         let mut zone = Zone::default();
         let names = ["web.shop", "docker.io", "vault.internal"];
-        zone.replace(ONE, names.map(|name| container(&[name], "10.32.0.1")).into());
+        zone.replace(ONE, names.map(|name| container(&[name], "10.32.0.1")).to_vec());
         let finds =
             |name, group| zone.find(name, within(group)).is_some_and(|found| found.addresses.len() == 1);
         assert!([None, Some("shop"), Some("blog")].into_iter().all(|group| finds("web.shop", group)));

@@ -162,6 +162,8 @@ codes! {
     PolicyUnreadable = "policy-unreadable" [],
     /// A policy has a rule that Weft does not understand, or exceeds a size limit. That part allows no traffic.
     PolicyInvalid = "policy-invalid" [],
+    /// A policy is close to a size limit, beyond which it would allow no traffic.
+    PolicyNearLimit = "policy-near-limit" [],
     /// The kernel has rejected the rules for the network policies.
     PoliciesRejected = "policies-rejected" [],
     /// A host may not enforce the current network policies, because it is cut off or cannot apply them.

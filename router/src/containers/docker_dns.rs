@@ -9,7 +9,7 @@ use weft_api::{Code, Health, Problem, full_name};
 use weft_dns::Named;
 use weft_gossip::PeerName;
 
-use super::names::NameIndex;
+use super::index::NameIndex;
 
 /// The most problems that are reported.
 const REPORT_LIMIT: usize = 10;
@@ -17,21 +17,17 @@ const REPORT_LIMIT: usize = 10;
 /// Reports the names for which Docker sends a container of this host, `me`, to a container that we would not choose.
 pub(crate) fn problems(index: &NameIndex, me: PeerName) -> Vec<Problem> {
     let mut networks: BTreeMap<&str, Vec<&Named>> = BTreeMap::new();
-    for (_, one) in index.all().filter(|(peer, _)| *peer == me) {
+    for one in index.on(me) {
         if let Some(network) = &one.named.registration.network {
             networks.entry(network).or_default().push(&one.named);
         }
     }
     let mut problems = Vec::new();
     for (network, local) in networks.into_iter().filter(|(_, local)| local.len() > 1) {
-        let mut holders: BTreeMap<&str, Vec<&Named>> =
-            local.iter().flat_map(|one| one.short_names()).map(|name| (name, Vec::new())).collect();
-        for (_, one) in index.all().filter(|(_, one)| one.can_serve) {
-            for name in one.named.short_names() {
-                holders.entry(name).and_modify(|all| all.push(&one.named));
-            }
-        }
-        for (name, all) in holders {
+        let names: BTreeSet<&str> = local.iter().flat_map(|container| container.short_names()).collect();
+        for name in names {
+            let serving = index.with_short_name(name).filter(|container| container.can_serve);
+            let all = serving.map(|container| &*container.named).collect();
             let (answer, clients) = local.iter().copied().partition(|one| one.short_names().contains(name));
             let query = Query { name, network, answer, clients, all };
             problems.extend(query.other_project().or_else(|| query.failed_replica()));

@@ -1,28 +1,18 @@
-//! Container names and labels: gossiped to all routers, and passed to the DNS server and the policies.
-//!
-//! ```text
-//!  attach, `SetNames` ──► entries in our record
-//!  records, endpoints ──► containers with their names and addresses ──► DNS server
-//! ```
+//! Validates the names and labels of the local containers, and publishes them. `index.rs` reads those of all hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::{
-    ApiError, Code, ContainerLabels, NAMES_LIMIT, Problem, Registration, best_name_first, dns_name,
-    full_name, parse_full_name, selectable_labels, split_name,
+    ApiError, Code, NAMES_LIMIT, Problem, Registration, best_name_first, dns_name, full_name,
+    parse_full_name, split_name,
 };
-use weft_dns::Named;
 use weft_fastpath::MacAddr;
-use weft_gossip::schema::Read;
 use weft_gossip::{Mesh, PeerName, RecordEntries};
 
 use super::Containers;
 use super::attachments::Attachment;
 use super::entries::{ContainerDetails, ContainerNames, Naming, NotServing, Registered};
-use crate::config::Settings;
-use crate::peers::network::Network;
 
 /// The most host ports that a record lists, which take up to 100 kB. A host with more lists none.
 const LISTED_PORTS: usize = 4096;
@@ -38,30 +28,6 @@ const CONTAINER_LIMIT: usize = 48 << 10;
 /// An upper bound on the bytes that encode the length of a string.
 const LENGTH_PREFIX: usize = 3;
 
-/// The names of the containers on all hosts.
-#[derive(Debug)]
-pub(crate) struct NameIndex {
-    settings: Arc<Settings>,
-    known: BTreeMap<PeerName, Vec<Listed>>,
-}
-
-/// A container of any host that has a name or an id.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Listed {
-    pub(crate) id: Option<String>,
-    pub(crate) labels: ContainerLabels,
-    pub(crate) named: Named,
-    /// See [`Containers::can_serve`].
-    pub(crate) can_serve: bool,
-}
-
-impl Listed {
-    /// Whether VIPs may send new clients to the container.
-    pub(crate) fn is_backend(&self) -> bool {
-        self.can_serve && self.named.registration.health.is_ready()
-    }
-}
-
 /// Returns a registration without the names that are malformed or exceed the limit.
 pub(super) fn usable(mut registration: Registration) -> Registration {
     let is_valid = |name: &String| dns_name(name).as_ref() == Some(name);
@@ -71,7 +37,7 @@ pub(super) fn usable(mut registration: Registration) -> Registration {
     registration
 }
 
-fn registration(entries: &RecordEntries, mac: MacAddr) -> Registration {
+pub(super) fn registration(entries: &RecordEntries, mac: MacAddr) -> Registration {
     entries.get(&mac).readable().map(|Registered(registration)| usable(registration)).unwrap_or_default()
 }
 
@@ -179,96 +145,6 @@ fn split_at_limits(containers: &Containers) -> (Vec<&Attachment>, Vec<&Attachmen
         total += size(one);
         size(one) <= CONTAINER_LIMIT && total <= HOST_LIMIT
     })
-}
-
-impl NameIndex {
-    pub(crate) fn new(settings: Arc<Settings>) -> Self {
-        Self { settings, known: BTreeMap::new() }
-    }
-
-    /// Reloads the container lists of the routers in `changed`. For each router whose list has changed, returns the
-    /// containers that belong in DNS.
-    pub(crate) fn update(
-        &mut self,
-        changed: BTreeSet<PeerName>,
-        network: &Network,
-    ) -> Vec<(PeerName, Vec<Named>)> {
-        let mut updates = Vec::new();
-        for peer in changed {
-            let listed = listed(peer, network);
-            if self.known.remove(&peer).unwrap_or_default() != listed {
-                let named = listed.iter().filter(|one| one.can_serve && !one.named.names.is_empty());
-                updates.push((peer, named.map(|one| one.named.clone()).collect()));
-            }
-            if !listed.is_empty() {
-                self.known.insert(peer, listed);
-            }
-        }
-        updates
-    }
-
-    /// Returns the containers on other hosts.
-    pub(crate) fn elsewhere(&self) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
-        let others = self.known.iter().filter(|(peer, _)| **peer != self.settings.me);
-        others.flat_map(|(peer, listed)| listed.iter().map(|one| (*peer, one)))
-    }
-
-    /// Returns the containers on all hosts.
-    pub(super) fn all(&self) -> impl Iterator<Item = (PeerName, &Listed)> {
-        self.known.iter().flat_map(|(peer, listed)| listed.iter().map(|one| (*peer, one)))
-    }
-
-    fn names(&self) -> impl Iterator<Item = &String> {
-        self.known.values().flatten().flat_map(|one| &one.named.names)
-    }
-
-    /// Whether any container has this full name.
-    pub(crate) fn has(&self, name: &str) -> bool {
-        self.names().any(|known| known == name)
-    }
-
-    /// Looks up a container name without its group, and returns the first matching full name.
-    pub(crate) fn in_a_group(&self, name: &str) -> Option<&String> {
-        self.names().find(|known| split_name(known).0 == name)
-    }
-}
-
-/// Lists the containers on the host of `peer` (possibly this host) that have a name or an id.
-fn listed(peer: PeerName, network: &Network) -> Vec<Listed> {
-    let Some(entries) = network.mesh.record_entries(peer).filter(|_| !network.is_other_cluster(peer)) else {
-        return Vec::new();
-    };
-    // Reachability depends on the datapath, not on the gossip session, because a host's kernel keeps forwarding while
-    // its router is stopped.
-    let unreachable =
-        network.forwarding.datapaths.peer(peer).is_some_and(|peer| peer.choice().datapath.is_none());
-    // The entries of another router are untrusted input.
-    let mut all: BTreeMap<MacAddr, (Option<ContainerDetails>, Names)> = BTreeMap::new();
-    for (mac, details) in entries.readable::<ContainerDetails>() {
-        all.entry(mac).or_default().0 = Some(details);
-    }
-    for (mac, ContainerNames(names)) in entries.readable() {
-        all.entry(mac).or_default().1 =
-            names.iter().take(NAMES_LIMIT).filter_map(|name| parse_full_name(name)).collect();
-    }
-    let container = |(mac, (details, names)): (MacAddr, (Option<ContainerDetails>, Names))| {
-        // Policies could select a container by the absence of labels or names that are only unreadable.
-        if details.is_none() && entries.contains::<ContainerDetails>(&mac) {
-            return None;
-        }
-        if names.is_empty() && matches!(entries.get::<ContainerNames>(&mac), Read::Unreadable) {
-            return None;
-        }
-        let addresses = network.endpoint(peer, mac)?.addresses;
-        let (id, labels) = details.map(|one| (one.id, selectable_labels(&one.labels))).unzip();
-        Some(Listed {
-            id,
-            labels: labels.unwrap_or_default(),
-            named: Named { names, registration: registration(entries, mac), addresses, unreachable },
-            can_serve: !entries.contains::<NotServing>(&mac),
-        })
-    };
-    all.into_iter().filter_map(container).collect()
 }
 
 #[cfg(test)]

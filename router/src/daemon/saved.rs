@@ -45,6 +45,7 @@ pub(super) async fn restore(
         PolicyStart { awaits_kubernetes: config.managed, stamp: resources.fastpath.firewall.stamp() };
     let mut node = Node::new(node_config, state, clock::now());
     node.set_clock(clock::unix_time(), clock::now());
+    node.restore_pods(&store.pods());
     node.adopt_kernel(&found, clock::now());
     node.find_own_addresses(|peer| host::address_towards(peer, resources.listen.ip()), clock::now());
     if !is_saved {

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use weft_api::{
-    ApiError, CniLease, CniName, ContainerLabels, DockerHeartbeat, PodAddresses, Problem, Request, Response,
-    SentPolicies, ServiceAddress, Vips, selectable_labels,
+    ApiError, CniLease, CniName, ContainerLabels, DockerHeartbeat, PodAddresses, PolicyUpdate, Problem,
+    Request, Response, SentPolicies, ServiceAddress, Vips, selectable_labels,
 };
 use weft_sleeve::dataplane::Command;
 
@@ -110,9 +110,13 @@ impl Calls<'_> {
             Request::IpamLookup { id, cidr } => self.look_up(id, optional(cidr.as_deref())?),
             Request::Found { force } => self.found(*force),
             Request::Prime { .. } => self.prime(),
-            Request::SetPolicies { policies, confirmed, nodes } => {
-                self.set_policies(policies, nodes, confirmed)
-            }
+            Request::UpdatePolicies(update) => self.update_policies(update),
+            Request::SetPolicies { policies, confirmed, nodes } => self.update_policies(&PolicyUpdate {
+                policies: Some(policies.clone()),
+                nodes: nodes.clone(),
+                confirmed: confirmed.clone(),
+                ..PolicyUpdate::default()
+            }),
             Request::SetProblems { problems } => Ok(self.set_problems(problems)),
             Request::SetServices { services } => Ok(self.set_services(services)),
             Request::SetPodAddresses(pods) => Ok(self.set_pod_addresses(pods)),
@@ -334,15 +338,11 @@ impl Calls<'_> {
 
     // Calls from `weft-kube`, and policy queries.
 
-    fn set_policies(
-        &mut self,
-        policies: &SentPolicies,
-        nodes: &[weft_policy::Node],
-        confirmed: &BTreeSet<String>,
-    ) -> Attempt {
-        let policies = match policies {
-            SentPolicies::Readable(policies) => policies,
-            SentPolicies::Unreadable(json) => {
+    fn update_policies(&mut self, update: &PolicyUpdate) -> Attempt {
+        let policies = match &update.policies {
+            None => None,
+            Some(SentPolicies::Readable(policies)) => Some(&**policies),
+            Some(SentPolicies::Unreadable(json)) => {
                 if self.local.policies.set_unreadable(json.to_string().into_bytes()) {
                     self.durability.change();
                 }
@@ -351,10 +351,14 @@ impl Calls<'_> {
                 );
             }
         };
-        if self.local.policies.set_cluster(policies, nodes, confirmed)? {
+        if self.local.policies.update_cluster(policies, update)? {
             self.durability.change();
         }
-        Ok(Success::Applied(Pending::Policies(Vec::new())))
+        Ok(if policies.is_some() {
+            Success::Applied(Pending::Policies(Vec::new()))
+        } else {
+            Success::Now(done())
+        })
     }
 
     fn set_problems(&mut self, problems: &[Problem]) -> Success {
@@ -399,7 +403,8 @@ impl Calls<'_> {
 
     fn test_policies(&self, from: &str, to: &str, port: &str) -> Attempt {
         let (policies, network) = (&self.local.policies, &self.peers.network);
-        let (verdict, ends) = policies.resolved().evaluate((from, to, port), &self.local.workloads())?;
+        let (verdict, ends) =
+            policies.resolved().evaluate((from, to, port), &self.local.workloads(), policies.pods())?;
         let lagging = self.wait_for(policies.lagging(network).hosting(&ends, network))?;
         Ok(Success::Now(Response::PolicyVerdict(lagging.qualify(verdict))))
     }

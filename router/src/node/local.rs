@@ -19,6 +19,7 @@ use crate::api::{Call, Failure};
 use crate::config::Settings;
 use crate::containers::attachments::{Attachment, LinkKey};
 use crate::containers::docker::DockerPlugin;
+use crate::containers::index::NameIndex;
 use crate::containers::reservations::Reservations;
 use crate::containers::{AttachRequest, Containers, names};
 use crate::peers::Peers;
@@ -45,7 +46,7 @@ pub(super) struct LocalHost {
     /// The static IPs of pods.
     pub(super) reservations: Reservations,
     /// The names of all containers, for the DNS server.
-    pub(super) names: names::NameIndex,
+    pub(super) names: NameIndex,
     /// The network policies.
     pub(super) policies: PolicyEngine,
     /// Tracks whether the DNS server has the current local containers and their policies.
@@ -89,7 +90,7 @@ impl LocalHost {
                 addresses,
                 now,
             ),
-            names: names::NameIndex::new(shared()),
+            names: NameIndex::new(settings.me),
             settings,
         }
     }
@@ -319,10 +320,13 @@ impl LocalHost {
             self.dns_clients.containers_changed();
         }
         self.update_receivers(&changed, network, outputs);
-        self.policies.peers_changed(&changed, network, &self.settings);
-        for (peer, named) in self.names.update(changed, network) {
-            outputs.push_back(Output::Names(peer, named));
-            self.policies.names_changed();
+        self.policies.peers_changed(&changed);
+        for peer in changed {
+            let Some(difference) = self.names.update(peer, network) else { continue };
+            outputs.push_back(Output::Names(peer, self.names.for_dns(peer)));
+            if peer != self.settings.me {
+                self.policies.remote_containers_changed(&difference);
+            }
         }
         if !network.is_catching_up() {
             self.policies.end_inheritance();
@@ -334,9 +338,8 @@ impl LocalHost {
         self.settings.kernel.dns.then(|| self.dns_clients.poll_update(&self.containers, &self.policies))?
     }
 
-    /// Recomputes the VIP plan and the policies if their inputs have changed. Returns whether the kernel needs an
-    /// update.
-    pub(super) fn update_rules(&mut self, network: &Network) -> bool {
+    /// Recomputes the VIP plan and the policies if their inputs have changed.
+    pub(super) fn update_rules(&mut self, network: &Network, updates: &mut UpdateTracker) {
         let (containers, names, others) = (&self.containers, &self.names, self.policies.other_interfaces());
         let context = PlanContext { network, containers, names, others };
         let routes_have_changed = self.routes.update_plan(&context);
@@ -344,13 +347,18 @@ impl LocalHost {
         if vips_have_changed {
             self.policies.set_exemptions(&self.vips.plan().exemptions);
         }
+        if self.policies.move_addresses(network, &self.settings) {
+            updates.change_address_sets(self.policies.enforcement());
+        }
         let policies_have_changed = self.policies.is_changed();
         if policies_have_changed {
             self.policies
                 .update(&self.settings.kernel.bridge, &Workloads::new(containers, names, &self.settings));
             self.containers.set_closed(self.policies.resolved().closed_ports());
         }
-        routes_have_changed || vips_have_changed || policies_have_changed
+        if routes_have_changed || vips_have_changed || policies_have_changed {
+            updates.change_host();
+        }
     }
 
     /// Returns the desired links and firewall of this host.

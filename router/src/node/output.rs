@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use weft_api::{ApiError, Response};
 use weft_fastpath::{ContainerLink, Listener, MacAddr, ProbeDatapath};
@@ -10,6 +11,7 @@ use weft_gossip::PeerName;
 use crate::api::CallId;
 use crate::containers::receivers::Receivers;
 use crate::peers::datapath::Size;
+use crate::policy::JournalWrite;
 use crate::reconcile::{Inspection, KernelUpdate};
 use crate::{peers, vip};
 use weft_dns::{Clients, Named};
@@ -24,6 +26,8 @@ pub enum Output {
     Data(Command),
     /// Write the state to disk and report with [`super::Node::handle_persisted`].
     Persist,
+    /// Write to the journal of pods. [`super::Node::restore_pods`] gets its records at the next start.
+    SavePods(JournalWrite),
     /// Pass this update to the reconciler, which reports [`Applied`](crate::reconcile::KernelReport::Applied).
     KernelUpdate(KernelUpdate),
     /// Connect a container, using the namespace descriptors that came with the call, and report
@@ -62,7 +66,7 @@ pub enum Output {
     /// Reattach a container to give it a default route, provided that its namespace can be entered.
     AttachAgain(Box<weft_api::Attachment>),
     /// Give the DNS server all named containers of one router, which may be this one.
-    Names(PeerName, Vec<Named>),
+    Names(PeerName, Vec<Arc<Named>>),
     /// Give the DNS server the local containers and their policies.
     DnsClients(Clients),
     /// Pass a diagnostic call to the reconciler, which adds its host checks and sends the reply.

@@ -32,6 +32,11 @@ impl Node {
         self.local.containers.adopt_kernel(found, &mut self.peers.addresses, now);
     }
 
+    /// Restores the pods of other nodes from the records of [`super::Output::SavePods`]. Call it before [`Self::start`].
+    pub fn restore_pods(&mut self, records: &[Vec<u8>]) {
+        self.local.policies.restore_pods(records);
+    }
+
     /// Notes that the state of this start is not on disk. The write is retried, and reported while it fails.
     pub fn handle_unsaved_start(&mut self) {
         self.durability.change();

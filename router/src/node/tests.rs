@@ -44,6 +44,7 @@ fn words(outputs: &[Output]) -> Vec<&'static str> {
         | Output::Names(..)
         | Output::Detached { .. }
         | Output::DnsClients(_)
+        | Output::SavePods(_)
         | Output::Inspect(..) => None,
     };
     outputs.iter().filter_map(word).collect()
@@ -446,6 +447,7 @@ mod docker;
 mod host;
 mod leases;
 mod names;
+mod pod_updates;
 mod pods;
 mod policies;
 mod serving;

@@ -7,6 +7,7 @@ use weft_gossip::Target;
 use weft_ipam::Allocator;
 
 use super::Node;
+use crate::containers::index::NameIndex;
 use crate::status::Overview;
 use crate::store::State;
 
@@ -41,6 +42,24 @@ impl Node {
     #[must_use]
     pub fn status(&self, now: Instant) -> Status {
         self.overview(now).status()
+    }
+
+    /// Computes names and policies from all records, and names the part in which the incremental result differs. That
+    /// indicates a bug. This is slow, and meant for the simulator.
+    #[must_use]
+    pub fn find_divergence(&self) -> Option<&'static str> {
+        let network = &self.peers.network;
+        let settings = &self.local.settings;
+        let mut names = NameIndex::new(settings.me);
+        for peer in network.mesh.records().map(|record| record.name).chain([settings.me]) {
+            names.update(peer, network);
+        }
+        if names != self.local.names {
+            return Some("names");
+        }
+        let is_equal =
+            self.local.policies.matches_full_computation(&settings.kernel.bridge, &self.local.workloads());
+        (!is_equal).then_some("policies")
     }
 
     pub(super) fn overview(&self, now: Instant) -> Overview<'_> {

@@ -118,8 +118,9 @@ fn explain(
     let connection =
         Connection { client: ends[0], server: ends[1], port: known.map(|known| (known, server.port())) };
     let denial = connection.evaluate(engine.resolved().policies()).err()?;
-    let [from, to] =
-        ends.map(|end| engine.resolved().name_of(end, workloads).chars().take(TEXT_LIMIT).collect());
+    let [from, to] = ends.map(|end| {
+        engine.resolved().name_of(end, workloads, engine.pods()).chars().take(TEXT_LIMIT).collect()
+    });
     let port = match known {
         Some(Protocol::Tcp) => server.port().to_string(),
         Some(known) => format!("{}/{}", server.port(), known.as_str().to_lowercase()),

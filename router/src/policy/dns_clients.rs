@@ -1,10 +1,9 @@
 //! Tells the DNS server about the local containers, so that it can apply their egress policies to the queries that it
 //! forwards.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use weft_dns::{Client, Clients};
-use weft_policy::Policies;
 
 use super::PolicyEngine;
 use crate::containers::Containers;
@@ -14,23 +13,22 @@ use crate::containers::names::group;
 /// Tracks whether the DNS server's list of clients is current.
 #[derive(Debug, Default)]
 pub(crate) struct DnsClients {
-    /// The policies that were sent with the last client list. Reset to an empty `Weak` when the containers change.
-    sent_policies: Weak<Policies>,
+    /// The version of the policies in the last client list; `None` if the containers have changed since.
+    sent: Option<u64>,
 }
 
 impl DnsClients {
     /// Marks the DNS server's client list as outdated.
     pub(crate) fn containers_changed(&mut self) {
-        self.sent_policies = Weak::new();
+        self.sent = None;
     }
 
     /// Returns the DNS server's list of clients, if the local containers or their policies have changed.
     pub(crate) fn poll_update(&mut self, containers: &Containers, engine: &PolicyEngine) -> Option<Clients> {
         let policies = engine.resolved().policies();
-        if self.sent_policies.as_ptr() == Arc::as_ptr(policies) {
+        if self.sent.replace(engine.egress_version) == Some(engine.egress_version) {
             return None;
         }
-        self.sent_policies = Arc::downgrade(policies);
         let client = |attachment: &Attachment| {
             let (names, pod) = (&attachment.names, attachment.pod_name());
             // Until Docker describes a container, only a port on the gateway bridge shows that it is not internal.

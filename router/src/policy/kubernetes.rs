@@ -1,7 +1,7 @@
 //! The input from `weft-kube`: the Kubernetes policies, and the new pods that may start.
 //!
 //! `weft-kube` knows a pod's labels before the kubelet asks for its network, but not its address. The routers know the
-//! address first, because they allocate it. So the policies refer to pods by name, and the router fills in the addresses
+//! address first, because they allocate it. So `weft-kube` lists the pods by name, and the router fills in the addresses
 //! from its attachments and from the leases of its peers. A new pod waits until its policies are known
 //! (`node/local.rs`). If that times out, the kubelet retries.
 //!
@@ -11,11 +11,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_api::{Code, PodName, Problem};
-use weft_policy::{Node, Policies, Policy};
+use weft_api::{ApiError, Code, PodName, PolicyUpdate, Problem};
+use weft_gossip::PeerName;
+use weft_policy::{Node, PodIndex, Policies, Policy};
 
-use super::LocalContainer;
-use super::leases::LeaseIndex;
+use super::journal::Journal;
+use super::{LocalContainer, leases};
+use crate::config::Settings;
+use crate::peers::network::Network;
 
 /// The policies and confirmed pods from the latest `weft-kube` call.
 #[derive(Debug, Default)]
@@ -24,8 +27,13 @@ pub(super) struct Kubernetes {
     pub(super) policies: Option<Policies>,
     /// The router and the pods of each node.
     pub(super) nodes: Vec<Node>,
-    /// The addresses that the routers use.
-    pub(super) leases: LeaseIndex,
+    /// The revision of the last update in this run.
+    revision: Option<u64>,
+    /// The pods of all nodes, and their addresses.
+    pub(super) pods: PodIndex,
+    pub(super) journal: Journal,
+    /// The peers whose leases in `pods` may be outdated; `None` while it has no leases, because there is no policy.
+    outdated: Option<BTreeSet<PeerName>>,
     /// The UIDs of the pods that may start; `None` if pods start without waiting. The UIDs are not persisted, because
     /// policies may change while the host is off.
     pub(super) confirmed: Option<BTreeSet<String>>,
@@ -38,7 +46,70 @@ impl Kubernetes {
     pub(super) fn restore(json: Option<Vec<u8>>, nodes: Vec<Node>) -> Self {
         let policies =
             json.as_ref().and_then(|json| serde_json::from_slice(json).ok()).filter(Policies::is_sound);
-        Self { unreadable: json.filter(|_| policies.is_none()), policies, nodes, ..Self::default() }
+        let mut pods = PodIndex::default();
+        if let Some(policies) = &policies {
+            pods.set_endpoints(policies, &nodes);
+        }
+        Self { unreadable: json.filter(|_| policies.is_none()), policies, nodes, pods, ..Self::default() }
+    }
+
+    /// Applies an update, whose `policies` are readable. Returns whether the policies or the nodes have changed.
+    pub(super) fn update(
+        &mut self,
+        policies: Option<&Policies>,
+        update: &PolicyUpdate,
+    ) -> Result<bool, ApiError> {
+        if update.since.is_some() && update.since != self.revision {
+            return Err(ApiError::not_now("the router lacks an earlier update: send all policies and pods"));
+        }
+        if policies.is_none() && (update.since.is_none() || !update.nodes.is_empty()) {
+            return Err(ApiError::usage("a first update, and one with nodes, must have the policies"));
+        }
+        if !policies.is_none_or(Policies::is_sound) {
+            return Err(ApiError::usage("the policies refer to undefined groups"));
+        }
+        self.revision = Some(update.revision);
+        if let Some(confirmed) = &mut self.confirmed {
+            confirmed.clone_from(&update.confirmed);
+        }
+        if policies.is_some() {
+            self.unreadable = None;
+        }
+        let new = policies.filter(|new| self.policies.as_ref() != Some(new) || self.nodes != update.nodes);
+        if let Some(new) = new {
+            self.policies = Some(new.clone());
+            self.nodes.clone_from(&update.nodes);
+            self.pods.set_endpoints(new, &update.nodes);
+        }
+        let changes = match update.since {
+            Some(_) => self.pods.update(&update.pods),
+            None => self.pods.replace(&update.pods.updated),
+        };
+        self.journal.record(changes, &self.pods);
+        Ok(new.is_some())
+    }
+
+    /// Notes that the records of these peers, or their reachability, have changed.
+    pub(super) fn peers_changed(&mut self, peers: &BTreeSet<PeerName>) {
+        if let Some(outdated) = &mut self.outdated {
+            outdated.extend(peers);
+        }
+    }
+
+    /// Reads the outdated leases. Returns whether a bridge address has changed.
+    pub(super) fn follow_leases(&mut self, network: &Network, settings: &Settings) -> bool {
+        if self.policies.as_ref().is_none_or(|all| all.policies.is_empty()) {
+            self.outdated = None;
+            self.pods = PodIndex::default();
+            return false;
+        }
+        let all = || network.mesh.records().map(|record| record.name).chain([settings.me]).collect();
+        let mut has_other_bridges = false;
+        for peer in self.outdated.replace(BTreeSet::new()).unwrap_or_else(all) {
+            let leases = leases::read(peer, network, settings).unwrap_or_default();
+            has_other_bridges |= self.pods.set_leases(&peer.to_string(), leases);
+        }
+        has_other_bridges
     }
 
     /// Whether there are policies, and no version of them is readable.
@@ -98,16 +169,19 @@ impl Kubernetes {
     }
 
     /// Returns the policies with the addresses that the routers know, and each local container's endpoint in them.
-    pub(super) fn with_containers(&self, here: &[LocalContainer]) -> (Policies, Vec<Option<u32>>) {
+    pub(super) fn with_containers(&mut self, here: &[LocalContainer]) -> (Policies, Vec<Option<u32>>) {
         let mut policies = self.policies.clone().unwrap_or_default();
         if policies.policies.is_empty() {
             return (policies, vec![None; here.len()]);
         }
         let endpoints = find_endpoints(&policies, here);
-        policies.add_leases(&self.nodes, &self.leases.by_peer);
+        self.pods.fill(&mut policies, &self.nodes);
         // A deleted pod may still list an address that is now in use here.
-        let ours: BTreeSet<&IpAddr> = here.iter().flat_map(|one| &one.addresses).collect();
-        policies.endpoints.iter_mut().for_each(|one| one.addresses.retain(|address| !ours.contains(address)));
+        for address in here.iter().flat_map(|container| &container.addresses) {
+            for at in self.pods.addresses.endpoints(*address) {
+                policies.endpoints[at].addresses.remove(address);
+            }
+        }
         for (container, at) in here.iter().zip(&endpoints) {
             if let Some(at) = *at {
                 policies.endpoints[at as usize].addresses.extend(&container.addresses);
@@ -134,7 +208,7 @@ fn find_endpoints(policies: &Policies, here: &[LocalContainer]) -> Vec<Option<u3
 
 #[cfg(test)]
 mod tests {
-    use weft_policy::{Endpoint, Policy, Tier};
+    use weft_policy::{Endpoint, Group, Policy, Tier};
 
     use super::*;
 
@@ -145,7 +219,12 @@ mod tests {
         let endpoints = vec![pod("a/gone"), pod("a/new"), pod("a/gone-too")];
         let policy =
             Policy { name: "a/any".to_owned(), tier: Tier::Network, selects: 0, ingress: None, egress: None };
-        let policies = Policies { endpoints, policies: vec![policy], ..Policies::default() };
+        let policies = Policies {
+            endpoints,
+            groups: vec![Group::default()],
+            policies: vec![policy],
+            ..Policies::default()
+        };
         let new = LocalContainer {
             id: "new".to_owned(),
             names: Vec::new(),
@@ -155,10 +234,11 @@ mod tests {
             addresses: [address].into(),
             link_local: address,
             is_docker: false,
-            identity: crate::policy::permits::Identity::Final,
+            identity: crate::policy::permits::Identification::Final,
             since: weft_ipam::arbiter::Timestamp::default(),
         };
-        let kubernetes = Kubernetes { policies: Some(policies), ..Kubernetes::default() };
+        let mut kubernetes = Kubernetes::default();
+        kubernetes.update(Some(&policies), &PolicyUpdate::default()).unwrap();
         let (policies, endpoints) = kubernetes.with_containers(&[new]);
         assert_eq!(endpoints, [Some(1)]);
         let counts: Vec<usize> = policies.endpoints.iter().map(|one| one.addresses.len()).collect();

@@ -45,6 +45,9 @@ impl Lagging {
 
     /// Keeps only the hosts that have one of these addresses.
     pub(crate) fn hosting(mut self, addresses: &[IpAddr], network: &Network) -> Self {
+        if self.0.is_empty() {
+            return self;
+        }
         let endpoints = network.all_endpoints();
         let owners = endpoints.filter(|(.., one)| addresses.iter().any(|own| one.addresses.contains(own)));
         let owners: Vec<PeerName> = owners.map(|(peer, ..)| peer).collect();

@@ -17,7 +17,7 @@ const NAMED: usize = 3;
 
 /// How much of a container's identity (its names, group and labels) the router has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Identity {
+pub(super) enum Identification {
     Final,
     /// Docker has started the container, and `weft-docker` has not sent its names yet.
     Pending,
@@ -129,7 +129,7 @@ impl Admission<'_> {
     /// Returns a container's permit, or what it waits for.
     pub(super) fn admit(&self, container: &LocalContainer, endpoints: Endpoints) -> Result<Member, Wait> {
         // Kubernetes identifies a pod by its address if the router has lost the pod's name.
-        let is_found = container.identity == Identity::Lost { has_all_addresses: true }
+        let is_found = container.identity == Identification::Lost { has_all_addresses: true }
             && endpoints.kubernetes.is_some();
         let is_pod = is_found || container.pod.is_some() && self.kubernetes.is_in_use();
         let policies = self.policies(container, is_pod, endpoints)?;
@@ -138,9 +138,11 @@ impl Admission<'_> {
 
     fn identify<'a>(&self, container: &'a LocalContainer, is_pod: bool) -> Result<Identified<'a>, Wait> {
         match container.identity {
-            Identity::Pending if self.has_policies => Err(Wait::Docker),
-            Identity::Lost { .. } if self.has_policies && !is_pod => Err(Wait::Attach),
-            Identity::Final | Identity::Pending | Identity::Lost { .. } => Ok(Identified(container)),
+            Identification::Pending if self.has_policies => Err(Wait::Docker),
+            Identification::Lost { .. } if self.has_policies && !is_pod => Err(Wait::Attach),
+            Identification::Final | Identification::Pending | Identification::Lost { .. } => {
+                Ok(Identified(container))
+            }
         }
     }
 
@@ -150,7 +152,7 @@ impl Admission<'_> {
         is_pod: bool,
         endpoints: Endpoints,
     ) -> Result<KnownPolicies, Wait> {
-        let is_lost = matches!(container.identity, Identity::Lost { .. });
+        let is_lost = matches!(container.identity, Identification::Lost { .. });
         let lacks_all = self.had_policy && self.kubernetes.is_awaited() && (is_pod || is_lost);
         let lacks_pod = endpoints.kubernetes.is_none()
             && container.pod.as_ref().is_some_and(|pod| !self.kubernetes.knows(pod));

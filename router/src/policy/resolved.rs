@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use weft_api::{ApiError, Code, PodName, PolicyVerdict, PolicyView, Problem};
 use weft_ipam::arbiter::Timestamp;
-use weft_policy::{Connection, Direction, Policies, Protocol, describe};
+use weft_policy::{Connection, Direction, Endpoint, Group, PodIndex, Policies, Protocol, describe};
 
 use super::others::{Gap, GapKind};
 use super::permits::Wait;
@@ -22,9 +22,13 @@ const NAMING_TIME: u64 = 3_000;
 /// The policies from which the kernel's rules were built, and the gaps in their enforcement.
 #[derive(Debug, Default)]
 pub(crate) struct Resolved {
-    policies: Arc<Policies>,
+    pub(super) policies: Arc<Policies>,
+    /// The addresses whose policies this host enforces: those of its containers, and of the backends of VIPs.
+    pub(super) enforced: BTreeSet<IpAddr>,
+    /// Whether a container of this host has an egress policy.
+    pub(super) restricts_egress: bool,
     /// The interfaces of isolated containers on which policies are not enforced.
-    gaps: Vec<Gap>,
+    pub(super) gaps: Vec<Gap>,
     /// The containers of this host that have no permit.
     pub(super) closed: Vec<Closed>,
     /// The ids of the Docker containers of this host that may not query every resolver.
@@ -43,13 +47,10 @@ pub(super) struct Closed {
 }
 
 impl Resolved {
-    pub(super) fn new(
-        policies: Policies,
-        gaps: Vec<Gap>,
-        closed: Vec<Closed>,
-        restricted_dns: BTreeSet<String>,
-    ) -> Self {
-        Self { policies: Arc::new(policies), gaps, closed, restricted_dns }
+    /// Whether the owner of an address decides about rules, and not only about the elements of sets. The rules for IPv6
+    /// come with the first such address.
+    pub(super) fn has_rules_for(&self, address: IpAddr) -> bool {
+        self.enforced.contains(&address) || address.is_ipv6() && !self.policies.has_ipv6()
     }
 
     pub(crate) fn policies(&self) -> &Arc<Policies> {
@@ -64,32 +65,24 @@ impl Resolved {
     /// Returns all policies for `weft policy show`.
     pub(crate) fn views(&self, workloads: &Workloads<'_>) -> Vec<PolicyView> {
         let policies = &self.policies;
-        let endpoints = |addresses: &BTreeSet<IpAddr>| {
-            addresses.first().map(|address| policies.at(*address)).unwrap_or_default()
-        };
-        let here: Vec<_> =
-            workloads.here.iter().map(|one| (endpoints(&one.addresses), one.shown())).collect();
-        let elsewhere: Vec<_> =
-            workloads.elsewhere.iter().map(|one| (endpoints(&one.named.addresses), one.shown())).collect();
+        let here = workloads.here.iter().map(|container| (container.addresses.first(), container.shown()));
+        let here = Listing::new(here, policies);
+        let elsewhere = workloads
+            .names
+            .elsewhere()
+            .map(|container| (container.named.addresses.first(), container.shown()));
+        let elsewhere = Listing::new(elsewhere, policies);
         let view = |policy: &weft_policy::Policy| {
             let rules = |direction| {
                 let rules = policy.rules(direction)?;
                 Some(rules.iter().map(|rule| describe(policies, rule)).collect())
             };
-            let selected = |all: &[(Vec<u32>, String)]| {
-                let selected =
-                    all.iter().filter(|(endpoints, _)| policies.is_member(endpoints, policy.selects));
-                selected.map(|(_, name)| name.clone()).collect()
-            };
+            let group = &policies.groups[policy.selects];
             PolicyView {
                 name: policy.name.clone(),
-                selects: policies
-                    .groups
-                    .get(policy.selects)
-                    .map(|group| group.name.clone())
-                    .unwrap_or_default(),
-                here: selected(&here),
-                elsewhere: selected(&elsewhere),
+                selects: group.name.clone(),
+                here: here.names_in(group),
+                elsewhere: elsewhere.names_in(group),
                 ingress: rules(Direction::Ingress),
                 egress: rules(Direction::Egress),
             }
@@ -97,9 +90,10 @@ impl Resolved {
         policies.policies.iter().map(view).collect()
     }
 
-    /// Describes where policies are not enforced as written.
+    /// Describes where policies are not enforced as written, or soon may not be.
     pub(crate) fn caveats(&self) -> Vec<String> {
-        self.policies.too_large.iter().cloned().chain(self.gaps.iter().map(ToString::to_string)).collect()
+        let sizes = self.policies.too_large.iter().chain(&self.policies.near_limit);
+        sizes.cloned().chain(self.gaps.iter().map(ToString::to_string)).collect()
     }
 
     /// Reports the policies that are not enforced as written, and the closed containers.
@@ -111,10 +105,13 @@ impl Resolved {
                 "correct the policy, or upgrade Weft; a rule that Weft does not understand allows no traffic";
             Problem::warning(Code::PolicyInvalid, "policies", text, advice)
         }));
-        problems.extend(policies.too_large.iter().map(|text| {
-            let advice = "use fewer rules, selectors and ports; docs/network-policy.md has the limits";
-            Problem::warning(Code::PolicyInvalid, "policies", text, advice)
-        }));
+        let advice = "use fewer rules, selectors and ports; docs/network-policy.md has the limits";
+        for text in &policies.too_large {
+            problems.push(Problem::error(Code::PolicyInvalid, "policies", text, advice));
+        }
+        for text in &policies.near_limit {
+            problems.push(Problem::warning(Code::PolicyNearLimit, "policies", text, advice));
+        }
         problems.extend(gaps.iter().map(|gap| {
             Problem::warning(Code::PolicyBypassed, &gap.container, gap.to_string(), gap.advice())
         }));
@@ -135,10 +132,11 @@ impl Resolved {
         &self,
         (from, to, port): (&str, &str, &str),
         workloads: &Workloads<'_>,
+        pods: &PodIndex,
     ) -> Result<(PolicyVerdict, Vec<IpAddr>), ApiError> {
         let port = parse(port)?;
-        let (clients, servers) =
-            (self.addresses_called(from, workloads)?, self.addresses_called(to, workloads)?);
+        let clients = self.addresses_called(from, workloads, pods)?;
+        let servers = self.addresses_called(to, workloads, pods)?;
         if clients.len() * servers.len() > PAIR_LIMIT {
             return Err(ApiError::usage(format!(
                 "{from} and {to} are too many containers; specify an IP address"
@@ -198,21 +196,22 @@ impl Resolved {
         &self,
         word: &str,
         workloads: &Workloads<'_>,
+        pods: &PodIndex,
     ) -> Result<BTreeSet<BTreeSet<IpAddr>>, ApiError> {
         if let Ok(address) = word.parse() {
             return Ok([[address].into()].into());
         }
         let here =
             workloads.here.iter().filter(|one| one.id == word || one.names.iter().any(|name| name == word));
-        let elsewhere = workloads
-            .elsewhere
-            .iter()
-            .filter(|one| one.id.as_deref() == Some(word) || one.named.names.contains(word));
-        let pods = self.policies.endpoints.iter().filter(|endpoint| endpoint.name == word);
+        let is_meant =
+            |container: &&Listed| container.id.iter().chain(&container.named.names).any(|name| name == word);
+        let elsewhere = workloads.names.elsewhere().filter(is_meant);
+        let endpoints = self.policies.endpoints.iter().filter(|endpoint| endpoint.name == word);
         let found: BTreeSet<BTreeSet<IpAddr>> = here
-            .map(|one| one.addresses.clone())
-            .chain(elsewhere.map(|one| one.named.addresses.clone()))
-            .chain(pods.map(|endpoint| endpoint.addresses.clone()))
+            .map(|container| container.addresses.clone())
+            .chain(elsewhere.map(|container| container.named.addresses.iter().copied().collect()))
+            .chain(endpoints.map(|endpoint| endpoint.addresses.clone()))
+            .chain([pods.addresses_of(word)])
             .filter(|addresses| !addresses.is_empty())
             .collect();
         if found.is_empty() {
@@ -222,14 +221,38 @@ impl Resolved {
     }
 
     /// Returns the display name of the container with this address, or else the address itself.
-    pub(super) fn name_of(&self, address: IpAddr, workloads: &Workloads<'_>) -> String {
+    pub(super) fn name_of(&self, address: IpAddr, workloads: &Workloads<'_>, pods: &PodIndex) -> String {
         let here = workloads.here.iter().find(|one| one.addresses.contains(&address)).map(|one| one.shown());
-        let elsewhere =
-            || Some(workloads.elsewhere.iter().find(|one| one.named.addresses.contains(&address))?.shown());
-        let pod = || {
-            Some(self.policies.endpoints.iter().find(|one| one.addresses.contains(&address))?.name.clone())
+        let elsewhere = || workloads.names.at(address).map(Listed::shown);
+        let pod = || pods.name_of(address).map(str::to_owned);
+        let has_it = |endpoint: &&Endpoint| endpoint.addresses.contains(&address) && !endpoint.is_shared();
+        let node = || Some(self.policies.endpoints.iter().find(has_it)?.name.clone());
+        here.or_else(elsewhere).or_else(pod).or_else(node).unwrap_or_else(|| address.to_string())
+    }
+}
+
+/// The names of some containers, by endpoint.
+struct Listing {
+    names: Vec<String>,
+    /// The positions in `names`, for each endpoint.
+    by_endpoint: Vec<Vec<usize>>,
+}
+
+impl Listing {
+    /// Takes the first address and the name of each container.
+    fn new<'a>(containers: impl Iterator<Item = (Option<&'a IpAddr>, String)>, policies: &Policies) -> Self {
+        let (addresses, names): (Vec<_>, Vec<_>) = containers.unzip();
+        let positions: BTreeMap<Option<&IpAddr>, usize> = addresses.into_iter().zip(0..).collect();
+        let of_endpoint = |endpoint: &Endpoint| {
+            endpoint.addresses.iter().filter_map(|address| positions.get(&Some(address)).copied()).collect()
         };
-        here.or_else(elsewhere).or_else(pod).unwrap_or_else(|| address.to_string())
+        Self { names, by_endpoint: policies.endpoints.iter().map(of_endpoint).collect() }
+    }
+
+    fn names_in(&self, group: &Group) -> Vec<String> {
+        let positions: BTreeSet<&usize> =
+            group.members.iter().flat_map(|at| &self.by_endpoint[*at as usize]).collect();
+        positions.into_iter().map(|at| self.names[*at].clone()).collect()
     }
 }
 

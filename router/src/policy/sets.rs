@@ -7,17 +7,17 @@
 //! removed or selects fewer, until every entry that could select them is readable.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use blake2::{Blake2s256, Digest as _};
-use weft_api::{ApiError, Code, ContainerLabels, DEFAULT_POLICY_SET, Problem, container_name, split_name};
+use weft_api::{ApiError, Code, DEFAULT_POLICY_SET, Problem, container_name};
 use weft_gossip::schema::Read;
 use weft_gossip::{ClusterEntries, ClusterEntry, RecordEntry as _};
 use weft_policy::{Kind, Object, Objects, Pod, Policies, is_namespace, namespace_of};
 
-use super::Workloads;
 use super::entries::{PolicyHash, PolicySet};
-use crate::containers::names;
+use super::remote::{RemoteContainers, built_in_labels};
+use super::{LocalContainer, Workloads};
+use crate::containers::names::group;
 
 /// The last readable version of each entry that is now unreadable, by ID. It is part of the saved state.
 pub(crate) type Fallbacks = BTreeMap<String, PolicySet>;
@@ -32,6 +32,8 @@ pub(crate) struct PolicySets {
     /// Former policies without their rules, whose containers an unreadable entry could select.
     isolation: Vec<Object>,
     hash: PolicyHash,
+    /// The containers on other hosts, as these policies see them.
+    pub(super) remote: RemoteContainers,
 }
 
 impl PolicySets {
@@ -163,25 +165,36 @@ impl PolicySets {
         })
     }
 
+    /// Returns all policies to enforce.
+    pub(super) fn enforced(&self) -> Vec<Object> {
+        let mut all = self.objects(|_| true);
+        all.extend_from_slice(&self.isolation);
+        all
+    }
+
     /// Appends the policies of all sets to the Kubernetes policies. Each local container gets a separate endpoint for
-    /// the sets' policies to select. Returns the index of the first of these endpoints.
+    /// the sets' policies to select. Returns the index of the first of these endpoints; `None` if there are no sets.
     pub(super) fn add_to(
-        &self,
+        &mut self,
         policies: &mut Policies,
         workloads: &Workloads<'_>,
         has_kubernetes: bool,
-    ) -> u32 {
-        let mut objects =
-            with_containers([self.objects(|_| true), self.isolation.clone()].concat(), workloads);
+    ) -> Option<u32> {
+        if self.is_empty() {
+            self.remote = RemoteContainers::default();
+            return None;
+        }
+        let mut objects = with_containers(self.enforced(), workloads, &mut self.remote);
         for (pod, container) in objects.pods.iter_mut().zip(&workloads.here) {
             // Any host can apply a policy set, so sets must not override Kubernetes policies.
             if has_kubernetes && container.pod.is_some() {
                 *pod = Pod::unselectable(container.id.clone(), container.addresses.clone());
             }
         }
-        let first = u32::try_from(policies.endpoints.len()).unwrap_or(u32::MAX);
+        let first = policies.endpoints.len();
         *policies = std::mem::take(policies).join(objects.resolve());
-        first
+        self.remote.addresses.fill(policies, first + workloads.here.len(), None);
+        Some(u32::try_from(first).unwrap_or(u32::MAX))
     }
 
     /// Returns the policies in force, from the entries whose ID is wanted.
@@ -216,8 +229,10 @@ impl PolicySets {
         let old = self.objects(|id| change.contains_key(id));
         let deleted = old.iter().map(Object::full_name).filter(|one| !kept.contains(one));
         let others = self.objects(|id| !change.contains_key(id));
-        let alone = with_containers(new.clone(), workloads);
-        let together = with_containers([others, new].concat(), workloads).resolve();
+        let all =
+            with_containers([others, new.clone()].concat(), workloads, &mut RemoteContainers::default());
+        let together = all.resolve();
+        let alone = Objects { policies: new, ..all };
         if let Some(problem) = alone.resolve().problems.first().or(together.too_large.first()) {
             return Err(ApiError::failed(problem.clone()));
         }
@@ -262,32 +277,19 @@ fn isolation(object: &Object) -> Object {
     Object { name: format!("removed:{}", object.name), ..object.without_rules() }
 }
 
-/// Combines `policies` with all containers of the cluster. The local containers come first, in their original order.
-fn with_containers(policies: Vec<Object>, workloads: &Workloads<'_>) -> Objects {
-    let ours = workloads
-        .here
-        .iter()
-        .map(|one| pod(one.id.clone(), Some(&one.id), &one.names, &one.labels, &one.addresses));
-    let others = workloads
-        .elsewhere
-        .iter()
-        .map(|one| pod(one.shown(), one.id.as_ref(), &one.named.names, &one.labels, &one.named.addresses));
-    Objects::of_containers(ours.chain(others).collect(), policies)
+/// Combines `policies` with the local containers, in their original order, and then the identities of all others.
+fn with_containers(
+    policies: Vec<Object>,
+    workloads: &Workloads<'_>,
+    remote: &mut RemoteContainers,
+) -> Objects {
+    remote.set_policies(&policies, workloads.names);
+    let pods = workloads.here.iter().map(pod).chain(remote.identities.take_pods());
+    Objects::of_containers(pods.collect(), policies)
 }
 
-/// Converts a container to a pod. Besides its own labels, it has `id`, and `name` for each of its names, both with and
-/// without the group.
-fn pod<'a>(
-    name: String,
-    id: Option<&'a String>,
-    names: impl IntoIterator<Item = &'a String> + Copy,
-    labels: &'a ContainerLabels,
-    addresses: &BTreeSet<IpAddr>,
-) -> Pod {
-    let both_forms =
-        names.into_iter().flat_map(|full| [("name", split_name(full).0), ("name", full.as_str())]);
-    let built_in = both_forms.chain(id.map(|id| ("id", id.as_str())));
-    Pod::container(name, names::group(names), built_in, labels, addresses.clone())
+pub(super) fn pod(LocalContainer { id, names, labels, addresses, .. }: &LocalContainer) -> Pod {
+    Pod::container(id.clone(), group(names), built_in_labels(Some(id), names), labels, addresses.clone())
 }
 
 /// Parses the policies of an entry, and checks that this version knows all their fields.

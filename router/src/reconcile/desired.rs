@@ -6,6 +6,7 @@
 //! | change | mark | what is written |
 //! |---|---|---|
 //! | rules or policies of containers | `tables` | [`DesiredKernel::tables`] |
+//! | a remote container that a policy names | `address_sets` | its elements in the policy table |
 //! | a peer's address, or whether it may use fastpath | `tables` | the tables, including [`DesiredKernel::filter`] |
 //! | anything about a peer | `peers` | the FDB entries of this peer |
 //! | the bridge, such as netfilter for the first policy | `links` | the tables, and [`DesiredKernel::links`] |
@@ -121,6 +122,8 @@ pub struct Changed {
     pub old_local_neighbours: Option<BTreeMap<IpAddr, MacAddr>>,
     /// Whether our nftables tables may differ.
     pub tables: bool,
+    /// Whether the address sets of the policy table may differ.
+    pub address_sets: bool,
     /// Whether the firewall rules of other software may have changed.
     pub other_firewalls: bool,
     /// Whether all interfaces, addresses and FDB entries must be compared with the kernel.
@@ -167,6 +170,9 @@ impl DesiredKernel {
         changed.neighbours.extend(update.neighbours);
         if let Some(host) = update.host {
             self.replace_host(*host, changed);
+        } else if let Some(enforcement) = update.enforcement {
+            self.local.enforcement = enforcement;
+            changed.address_sets = true;
         }
         for (peer, remote) in update.remotes {
             self.replace_remote(peer, remote, changed);

@@ -10,10 +10,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use weft_api::{ApiError, Finding, Problem, Response};
 use weft_fastpath::vip::Nics;
-use weft_fastpath::{AttachedLink, Component, MacAddr, Nic, PortId, Problems, Remote, SecondaryInterfaces};
+use weft_fastpath::{
+    AttachedLink, Component, Enforcement, MacAddr, Nic, PortId, Problems, Remote, SecondaryInterfaces,
+};
 use weft_gossip::PeerName;
 
 use super::DesiredHost;
@@ -26,6 +29,8 @@ pub struct KernelUpdate {
     pub generation: u64,
     /// The links and the firewall of this host; `None` if they are unchanged.
     pub host: Option<Box<DesiredHost>>,
+    /// The policy rules, if only the addresses in their sets have changed. `host` takes precedence.
+    pub enforcement: Option<Arc<Enforcement>>,
     /// The peers that have changed; `None` for one that is gone.
     pub remotes: BTreeMap<PeerName, Option<Remote>>,
     /// Container links to remove. Unknown links are never removed implicitly, because the state may have been lost
@@ -126,6 +131,11 @@ impl UpdateTracker {
         self.host_changed = true;
     }
 
+    /// Notes that the address sets of the policy rules have changed, and nothing else about them.
+    pub(crate) fn change_address_sets(&mut self, enforcement: Arc<Enforcement>) {
+        self.next.enforcement = Some(enforcement);
+    }
+
     /// Notes that a peer has changed or is gone.
     pub(crate) fn change_remote(&mut self, peer: PeerName, remote: Option<Remote>) {
         self.next.remotes.insert(peer, remote);
@@ -166,7 +176,7 @@ impl UpdateTracker {
 
     /// Finishes and returns the next update; `None` if nothing has changed.
     pub(crate) fn finish_next(&mut self, host: Option<DesiredHost>) -> Option<KernelUpdate> {
-        if host.is_none() && self.next.remotes.is_empty() {
+        if host.is_none() && self.next.enforcement.is_none() && self.next.remotes.is_empty() {
             return None;
         }
         self.sent += 1;

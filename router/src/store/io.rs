@@ -7,6 +7,7 @@
 //! state.previous  the state before it
 //! state.new       a write that was not finished; never read
 //! directory       the records of the other peers, with the same header; written when the members change
+//! pods            the Kubernetes pods of other nodes, while there are policies (`io/journal.rs`)
 //! *.damaged       a generation that was found damaged, kept for inspection
 //! needs-*         the router has run with a secret or a CA (see `io/protection.rs`)
 //! ```
@@ -16,6 +17,7 @@
 //! `state.previous` and `state.new` to `state`, and syncs the directory. One complete generation always exists.
 //! Opening and reading need no write, so a router starts on a read-only or full disk.
 
+mod journal;
 pub mod protection;
 mod seal;
 
@@ -32,6 +34,7 @@ use tokio::sync::oneshot;
 use super::State;
 use crate::io::directory::CreatedDirectories;
 use crate::io::or_never;
+use crate::policy::JournalWrite;
 pub use seal::Corruption;
 use seal::{WRITER, seal, unseal, writer};
 
@@ -46,9 +49,21 @@ const NEW: &str = "state.new";
 const DAMAGED: &str = "state.damaged";
 const PREVIOUS_DAMAGED: &str = "state.previous.damaged";
 const DIRECTORY: &str = "directory";
+const PODS: &str = "pods";
 /// All files that may be in the directory, except the lock and the marks of `protection.rs`.
-pub(super) const FILES: [&str; 9] =
-    [IDENTITY, "identity.new", CURRENT, PREVIOUS, NEW, DAMAGED, PREVIOUS_DAMAGED, DIRECTORY, "directory.new"];
+pub(super) const FILES: [&str; 11] = [
+    IDENTITY,
+    "identity.new",
+    CURRENT,
+    PREVIOUS,
+    NEW,
+    DAMAGED,
+    PREVIOUS_DAMAGED,
+    DIRECTORY,
+    "directory.new",
+    PODS,
+    "pods.new",
+];
 
 /// Why the state directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -214,6 +229,11 @@ impl Store {
         records.bytes
     }
 
+    /// Returns the records in the journal of pods, up to the first damaged one.
+    pub fn pods(&self) -> Vec<Vec<u8>> {
+        journal::records(&self.dir.join(PODS))
+    }
+
     /// Writes the identity key, mode 0600.
     ///
     /// # Errors
@@ -326,6 +346,8 @@ enum WriteRequest {
     State(Vec<u8>, Option<Vec<u8>>, oneshot::Sender<Result<(), StoreError>>),
     /// Write the peer records. Errors are ignored.
     Directory(Vec<u8>),
+    /// Only flush the journal of pods, as every request does.
+    Pods,
 }
 
 /// Writes to a [`Store`] on a thread of its own, because an fsync takes milliseconds and would block the control loop.
@@ -338,6 +360,7 @@ pub struct Writer {
     requests: Option<SyncSender<WriteRequest>>,
     /// The result of the write in progress.
     result: Option<oneshot::Receiver<Result<(), StoreError>>>,
+    pods: journal::Queue,
     thread: Option<JoinHandle<Store>>,
     /// Closes when the thread ends.
     running: oneshot::Receiver<()>,
@@ -350,13 +373,15 @@ impl Writer {
     /// Fails if the operating system cannot create the thread.
     pub fn spawn(store: Store) -> io::Result<Self> {
         // A small queue suffices, because only one state write is pending at a time.
-        let (requests, inbox) = sync_channel::<WriteRequest>(4);
+        let (requests, inbox) = sync_channel::<WriteRequest>(8);
+        let pods = journal::Queue::default();
+        let queued = pods.clone();
         let (alive, running) = oneshot::channel();
         let thread = thread::Builder::new().name("weft-store".to_owned()).spawn(move || {
             let _alive = alive;
-            run_writer(inbox, store)
+            run_writer(inbox, &queued, store)
         })?;
-        Ok(Self { requests: Some(requests), result: None, thread: Some(thread), running })
+        Ok(Self { requests: Some(requests), result: None, pods, thread: Some(thread), running })
     }
 
     /// Starts to write the state, and the peer records if they are given. [`Self::written`] returns the result.
@@ -373,6 +398,14 @@ impl Writer {
     pub fn write_directory(&self, records: Vec<u8>) {
         if let Some(requests) = &self.requests {
             let _ = requests.try_send(WriteRequest::Directory(records));
+        }
+    }
+
+    /// Queues a write to the journal of pods.
+    pub fn write_pods(&self, write: JournalWrite) {
+        let was_empty = self.pods.push(write);
+        if was_empty && let Some(requests) = &self.requests {
+            let _ = requests.try_send(WriteRequest::Pods);
         }
     }
 
@@ -414,9 +447,14 @@ impl Drop for Writer {
 }
 
 /// Runs the thread of a [`Writer`]. Returns the store when the channel closes.
-fn run_writer(requests: Receiver<WriteRequest>, store: Store) -> Store {
+fn run_writer(requests: Receiver<WriteRequest>, pods: &journal::Queue, store: Store) -> Store {
+    let mut appender = journal::Appender::default();
     for request in requests {
+        if let Err(error) = appender.flush(pods, &store.dir.join(PODS)) {
+            tracing::debug!(%error, "cannot save the pods of other nodes; the next write tries again");
+        }
         match request {
+            WriteRequest::Pods => {}
             WriteRequest::State(state, records, reply) => {
                 let saved = records.map_or(Ok(()), |records| store.replace(DIRECTORY, &records));
                 drop(reply.send(saved.and_then(|()| store.save(&state))));

@@ -13,7 +13,7 @@ use super::election::Candidate;
 use super::entries::Published;
 use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
-use crate::containers::names::NameIndex;
+use crate::containers::index::NameIndex;
 use crate::peers::network::Network;
 use crate::policy::{Exemption, Exemptions};
 
@@ -158,14 +158,11 @@ impl VipController {
         if to.is_local {
             return backends;
         }
-        let elsewhere = context
-            .names
-            .elsewhere()
-            .filter(|(_, one)| one.is_backend() && one.named.names.contains(&to.name));
+        let elsewhere = context.names.called_elsewhere(&to.name).filter(|(_, one)| one.is_backend());
         let has_reachable = !backends.is_empty() || elsewhere.clone().any(|(_, one)| !one.named.unreachable);
         for (peer, one) in elsewhere.filter(|(_, one)| !has_reachable || !one.named.unreachable) {
             let needs_router = !context.network.is_reached_by_kernel(peer);
-            backends.extend(at(one.named.addresses.clone()).map(|address| Backend {
+            backends.extend(at(one.named.addresses.iter().copied().collect()).map(|address| Backend {
                 address,
                 sees_client: false,
                 needs_router,

@@ -11,7 +11,7 @@ use super::election::CandidateState;
 use super::entries;
 use super::{PlanContext, VipController};
 use crate::api::Failure;
-use crate::containers::names::Listed;
+use crate::containers::index::Listed;
 use crate::peers::network::Network;
 
 /// The maximum number of VIPs. Each causes about a dozen small frames a second on the LAN.
@@ -169,7 +169,7 @@ impl VipController {
         let has_backend = if owner == self.settings.me {
             context.containers.serving(name).next().is_some()
         } else {
-            context.named_elsewhere(name).any(|(peer, one)| peer == owner && one.is_backend())
+            context.names.called_elsewhere(name).any(|(peer, one)| peer == owner && one.is_backend())
         };
         if !has_backend && context.count_backends(vip, name) > 0 {
             let owner = context.network.nickname(owner);
@@ -232,16 +232,13 @@ impl VipController {
 impl PlanContext<'_> {
     /// Counts the containers of this name that can serve, on reachable hosts and in the IP version of `vip`.
     fn count_backends(&self, vip: IpAddr, name: &str) -> usize {
-        let fits = |addresses: &BTreeSet<IpAddr>| addresses.iter().any(|one| one.is_ipv4() == vip.is_ipv4());
-        let here = self.containers.serving(name).filter(|one| fits(&self.containers.all_addresses(one)));
-        let elsewhere = self.named_elsewhere(name).filter(|(peer, one)| {
-            one.is_backend() && fits(&one.named.addresses) && !self.is_lost(*peer, one)
+        let fits = |address: &IpAddr| address.is_ipv4() == vip.is_ipv4();
+        let here =
+            self.containers.serving(name).filter(|one| self.containers.all_addresses(one).iter().any(fits));
+        let elsewhere = self.names.called_elsewhere(name).filter(|(peer, one)| {
+            one.is_backend() && one.named.addresses.iter().any(fits) && !self.is_lost(*peer, one)
         });
         here.count() + elsewhere.count()
-    }
-
-    fn named_elsewhere(&self, name: &str) -> impl Iterator<Item = (PeerName, &Listed)> {
-        self.names.elsewhere().filter(move |(_, one)| one.named.names.contains(name))
     }
 
     /// Whether neither frames nor gossip reach the host of a container.
@@ -254,7 +251,7 @@ impl PlanContext<'_> {
         if self.count_backends(vip, name) > 0 {
             return None;
         }
-        let lost = self.named_elsewhere(name).filter(|(peer, one)| self.is_lost(*peer, one));
+        let lost = self.names.called_elsewhere(name).filter(|(peer, one)| self.is_lost(*peer, one));
         let lost = Vec::from_iter(lost.map(|(peer, _)| self.network.nickname(peer)).collect::<BTreeSet<_>>());
         let (reason, remedy) = if !lost.is_empty() {
             (

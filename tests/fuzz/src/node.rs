@@ -190,6 +190,7 @@ impl World {
             | Output::Names(..)
             | Output::Detached { .. }
             | Output::DnsClients(_)
+            | Output::SavePods(_)
             | Output::Probe { .. }
             | Output::FindRoute { .. }
             | Output::Listen(_)

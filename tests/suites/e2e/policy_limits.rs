@@ -65,8 +65,11 @@ fn many_peers_and_ports_are_one_rule_and_too_many_rules_allow_nothing() -> Resul
         let rules: Vec<Value> = (7000..8000).map(|port| json!({"ports": [udp(port)]})).collect();
         let said = apply(fabric, &host, &file(&rules))?;
         ensure!(said.contains("policy big allows nothing"), "{said}");
-        wait_problem(&host, Code::PolicyInvalid)?;
+        ensure!(wait_problem(&host, Code::PolicyInvalid)?.severity == weft_api::Severity::Error);
         ensure!(!asks(&front)? && host.weft(&["policy", "test", "front", "web", "7007/udp"])?.code == 1);
+        apply(fabric, &host, &file(&rules[..700]))?;
+        wait_problem(&host, Code::PolicyNearLimit)?;
+        ensure!(asks(&front)?, "with fewer rules, the policy works again");
         Ok(())
     })
 }

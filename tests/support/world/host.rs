@@ -243,7 +243,9 @@ impl Host {
         if self.router.as_ref().is_some_and(|router| !router.node.has_converged()) {
             self.effects.push_back(Effect::Broken("the control plane did not settle".to_owned()));
         }
+        let mut has_changed = false;
         while let Some(output) = self.router.as_mut().and_then(|router| router.node.poll_output()) {
+            has_changed |= matches!(output, Output::Names(..) | Output::KernelUpdate(_));
             if let Some(left) = &mut self.dies_after {
                 *left = left.saturating_sub(1);
                 if *left == 0 {
@@ -252,6 +254,9 @@ impl Host {
             }
             self.carry_out(output);
         }
+        if has_changed {
+            self.compare_with_full_computation();
+        }
         self.report_learned();
         let (now, clock) = (self.now, self.clock);
         let Some(router) = &mut self.router else { return };
@@ -259,6 +264,14 @@ impl Host {
         if let Some(due) = due.filter(|due| router.control_due.is_none_or(|planned| *due < planned)) {
             router.control_due = Some(due);
             self.later(due - now, Self::control_due);
+        }
+    }
+
+    /// Checks what the router has derived incrementally, in a cluster that has had a policy.
+    fn compare_with_full_computation(&mut self) {
+        let router = self.router.as_ref().filter(|router| router.desired.local.enforcement.has_tables());
+        if let Some(part) = router.and_then(|router| router.node.find_divergence()) {
+            self.effects.push_back(Effect::Broken(format!("the {part} differ from a full computation")));
         }
     }
 
@@ -306,7 +319,7 @@ impl Host {
             // The simulated containers only broadcast, so they have joined no group.
             Output::Snoop(_) => self.control(|node, time| node.handle_groups(Some([].into()), time)),
             Output::AttachAgain(_) => {} // the routes inside containers are not simulated
-            Output::Inspect(..) | Output::Listen(_) | Output::Frame(..) => self
+            Output::Inspect(..) | Output::SavePods(_) | Output::Listen(_) | Output::Frame(..) => self
                 .effects
                 .push_back(Effect::Broken("an output that the simulation never requests".to_owned())),
         }

@@ -228,16 +228,21 @@ impl World {
     }
 }
 
-/// Returns a set that denies all connections to these containers.
+/// Returns a set that isolates these containers. It opens only ports that no traffic uses, so that the rules have
+/// address sets: one with all containers, and one with the selected ones.
 fn isolate(containers: &BTreeSet<usize>) -> PolicySet {
     let names: Vec<String> = containers.iter().copied().map(id).collect();
     let selector =
         serde_json::json!({"matchExpressions": [{"key": "name", "operator": "In", "values": names}]});
+    let ingress = serde_json::json!([
+        {"from": [{"namespaceSelector": {}}], "ports": [{"port": 81}]},
+        {"from": [{"podSelector": selector}], "ports": [{"port": 82}]},
+    ]);
     let policy = Object {
         kind: Kind::NetworkPolicy,
         namespace: String::new(),
         name: "isolate".to_owned(),
-        spec: serde_json::json!({"podSelector": selector}),
+        spec: serde_json::json!({"podSelector": selector, "ingress": ingress}),
     };
     PolicySet(serde_json::to_string(&[policy]).expect("a policy is JSON"))
 }

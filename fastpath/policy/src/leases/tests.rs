@@ -83,7 +83,12 @@ impl Cluster {
 
     fn policies(&self) -> Policies {
         let mut policies = self.objects.resolve();
-        policies.add_leases(&self.nodes, &self.leases);
+        let mut index = PodIndex::default();
+        index.set_endpoints(&policies, &self.nodes);
+        for (peer, leases) in &self.leases {
+            index.set_leases(peer, leases.clone());
+        }
+        index.fill(&mut policies, &self.nodes);
         assert!(policies.is_sound() && policies.problems.is_empty(), "{policies:?}");
         policies
     }

@@ -8,7 +8,7 @@ use crate::containers::names::unpublished;
 
 /// Returns the containers last sent to the DNS server, each as its names and addresses.
 fn sent_to_dns(outputs: Vec<Output>) -> Option<Vec<String>> {
-    let words = |container: Named| {
+    let words = |container: Arc<Named>| {
         let addresses = container.addresses.iter().map(ToString::to_string);
         container.names.iter().cloned().chain(addresses).collect::<Vec<_>>().join(" ")
     };

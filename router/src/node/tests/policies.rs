@@ -61,12 +61,12 @@ impl Bench {
     }
 
     /// Returns the reason why this connection is allowed or denied.
-    fn evaluate(&self, from: &str, to: &str, port: &str) -> Result<String, ApiError> {
+    pub(super) fn evaluate(&self, from: &str, to: &str, port: &str) -> Result<String, ApiError> {
         self.node
             .local
             .policies
             .resolved()
-            .evaluate((from, to, port), &self.node.local.workloads())
+            .evaluate((from, to, port), &self.node.local.workloads(), self.node.local.policies.pods())
             .map(|(found, _)| found.reason)
     }
 }

@@ -9,7 +9,6 @@ use weft_gossip::ClusterEntry;
 
 use super::policies::apply;
 use super::*;
-use crate::containers::names::NameIndex;
 use crate::vip::entries::Published;
 
 const VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 50);
@@ -56,8 +55,7 @@ fn without_policies(mut state: State) -> State {
 
 /// Returns how many containers a router would give to its DNS server for `peer`.
 fn in_dns(bench: &Bench, peer: PeerName) -> usize {
-    let mut index = NameIndex::new(Arc::clone(&bench.node.local.settings));
-    index.update([peer].into(), &bench.node.peers.network).iter().map(|(_, named)| named.len()).sum()
+    bench.node.local.names.for_dns(peer).len()
 }
 
 #[test]
@@ -90,7 +88,7 @@ fn other_hosts_send_no_client_to_a_closed_container_but_their_policies_still_sel
             Bench::launched(state, None, None, |mesh| MeshConfig { identity, directory, ..mesh });
         assert_eq!(backends_as_owner(&mut second), Some(serving));
         assert_eq!(in_dns(&second, first.node.local.settings.me), serving);
-        assert!(second.node.local.names.elsewhere().any(|(_, one)| one.named.names.contains("web")));
+        assert!(second.node.local.names.called_elsewhere("web").next().is_some());
     }
 }
 

@@ -324,7 +324,11 @@ pub async fn apply(
         write_vips(fastpath, desired, status).await;
     }
     let mut is_unguarded = false;
-    let writes_tables = shares_have_changed(fastpath, changed) || changed.tables || changed.links;
+    let mut writes_tables = shares_have_changed(fastpath, changed) || changed.tables || changed.links;
+    if changed.address_sets && !writes_tables {
+        // The full write reports the error.
+        writes_tables = tables::write_address_sets(fastpath, desired).is_err();
+    }
     if writes_tables {
         tables::write(fastpath, desired, &mut status.problems);
         delete_stale_flows(fastpath, desired).await;

@@ -292,3 +292,44 @@ async fn the_end_of_the_writer_thread_is_reported_without_a_write() {
     writer.requests = None;
     assert!(writer.written().await.is_none());
 }
+
+fn journal_write(is_snapshot: bool, record: &[u8]) -> JournalWrite {
+    JournalWrite { is_snapshot, record: record.to_vec() }
+}
+
+#[test]
+fn a_journal_is_read_from_its_last_snapshot_up_to_any_damage() {
+    let dir = Directory::new();
+    let writer = Writer::spawn(open(&dir).0).unwrap();
+    for (is_snapshot, record) in [(true, b"a"), (false, b"b"), (true, b"c"), (false, b"d"), (false, b"e")] {
+        writer.write_pods(journal_write(is_snapshot, record));
+    }
+    drop(writer);
+    let (store, _) = open(&dir);
+    let all = store.pods();
+    assert_eq!(all, [b"c", b"d", b"e"]);
+    let path = dir.path().join(PODS);
+    let file = fs::read(&path).unwrap();
+    for at in 0..file.len() {
+        let mut flipped = file.clone();
+        flipped[at] ^= 1;
+        for damaged in [&file[..at], &flipped] {
+            fs::write(&path, damaged).unwrap();
+            assert_eq!(store.pods(), all[..3 * at / file.len()]);
+        }
+    }
+}
+
+#[test]
+fn a_failed_write_leaves_no_gap_in_a_journal() {
+    let dir = Directory::new();
+    let path = dir.path().join(PODS);
+    let queue = journal::Queue::default();
+    let mut appender = journal::Appender::default();
+    for (is_snapshot, record) in [(true, b"a"), (false, b"b"), (false, b"c")] {
+        queue.push(journal_write(is_snapshot, record));
+        appender.flush(&queue, &dir.path().join("missing/pods")).unwrap_err();
+        appender.flush(&queue, &path).unwrap();
+    }
+    assert_eq!(journal::records(&path), [b"a", b"b", b"c"]);
+}

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use weft_gossip::{BootId, Entropy, EntryBatch, Identity, Incarnation, Mesh, MeshConfig, Psk};
-use weft_policy::Policies;
+use weft_policy::{PodIndex, Policies};
 use weft_testbed::Directory;
 
 use super::{POLICY, assert_filled};
@@ -69,6 +69,13 @@ fn every_golden_state_directory_is_loaded_with_its_meaning() {
             kubernetes.policies[0].ingress.as_ref().unwrap()[0].port_sets().unwrap()[0].ranges,
             [(80, 81)]
         );
+
+        let mut pods = PodIndex::default();
+        for record in store.pods() {
+            pods.update(&serde_json::from_slice(&record).unwrap());
+        }
+        assert_eq!(pods.remote_pods().count(), 1);
+        assert_eq!(pods.name_of([10, 32, 0, 9].into()), Some("shop/web"));
 
         let key = io::identity(dir.path()).unwrap().unwrap();
         assert_eq!(key, [1; 32]);

@@ -67,6 +67,8 @@ fn an_unknown_field_anywhere_in_a_request_is_refused_unless_it_is_only_displayed
             match from_value::<Request>(later.clone()) {
                 // The router refuses these itself, so that it can report them.
                 Ok(Request::SetPolicies { policies: SentPolicies::Unreadable(_), .. }) => {}
+                Ok(Request::UpdatePolicies(update))
+                    if matches!(update.policies, Some(SentPolicies::Unreadable(_))) => {}
                 Ok(_) => ensure!(is_displayed, "the field is ignored: {later}"),
                 Err(error) => {
                     ensure!(!is_displayed && error.to_string().contains("`later`"), "{later}: {error}")

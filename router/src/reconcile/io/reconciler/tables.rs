@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use weft_fastpath::{
     Component, Error, Fastpath, Grant, Problems, Stage, Teardown, check_bridge_netfilter, permits_tables,
+    policy_table,
 };
 
 use crate::reconcile::{DesiredKernel, KernelStatus};
@@ -45,6 +46,12 @@ pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: 
     for (part, errors) in errors {
         problems.set(part, errors);
     }
+}
+
+/// Updates only the table that has the addresses of remote containers.
+pub(super) fn write_address_sets(fastpath: &mut Fastpath, desired: &DesiredKernel) -> Result<(), Error> {
+    let table = policy_table(&desired.local.links.bridge, &desired.local.enforcement);
+    fastpath.firewall.converge(&table).map(drop)
 }
 
 /// Opens the ports whose rules are in effect, and records which policy sets the kernel enforces.

@@ -1,0 +1,115 @@
+//! The addresses of the endpoints, kept apart from the resolved policies because they change far more often.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crate::identity::Identity;
+use crate::model::Policies;
+
+/// The endpoint to which an address belongs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Owner {
+    /// A pod that the API server does not list.
+    Unknown,
+    /// The endpoint with this index.
+    Endpoint(u32),
+    /// The endpoint of this identity.
+    Identity(Identity),
+}
+
+/// The owners of all addresses. [`Self::fill`] writes them into newly resolved policies, and [`Self::apply_changes`]
+/// keeps those up to date.
+#[derive(Debug, Default)]
+pub struct AddressMap {
+    /// How many pods of each owner have each address. That exceeds one only while an address moves.
+    counts: BTreeMap<(IpAddr, Owner), u32>,
+    /// The keys that `counts` has gained or lost since the policies were last written.
+    changed: BTreeSet<(IpAddr, Owner)>,
+    /// The indices of the endpoints in those policies.
+    identities: BTreeMap<Identity, u32>,
+    unknown: Option<u32>,
+}
+
+impl AddressMap {
+    /// Adds the address of one pod.
+    pub fn insert(&mut self, address: IpAddr, owner: Owner) {
+        let count = self.counts.entry((address, owner)).or_default();
+        *count += 1;
+        if *count == 1 {
+            self.toggle_change((address, owner));
+        }
+    }
+
+    /// Removes the address of one pod.
+    pub fn remove(&mut self, address: IpAddr, owner: Owner) {
+        let Entry::Occupied(mut count) = self.counts.entry((address, owner)) else { return };
+        *count.get_mut() -= 1;
+        if *count.get() == 0 {
+            count.remove();
+            self.toggle_change((address, owner));
+        }
+    }
+
+    fn toggle_change(&mut self, key: (IpAddr, Owner)) {
+        if !self.changed.remove(&key) {
+            self.changed.insert(key);
+        }
+    }
+
+    pub(crate) fn owners(&self, address: IpAddr) -> impl Iterator<Item = Owner> {
+        let keys = self.counts.range((address, Owner::Unknown)..).map(|(key, _)| *key);
+        keys.take_while(move |(other, _)| *other == address).map(|(_, owner)| owner)
+    }
+
+    /// Returns the indices of the endpoints that have an address.
+    pub fn endpoints(&self, address: IpAddr) -> impl Iterator<Item = usize> {
+        self.owners(address).filter_map(|owner| self.endpoint(owner))
+    }
+
+    fn endpoint(&self, owner: Owner) -> Option<usize> {
+        let index = match owner {
+            Owner::Unknown => self.unknown,
+            Owner::Endpoint(index) => Some(index),
+            Owner::Identity(identity) => self.identities.get(&identity).copied().or(self.unknown),
+        };
+        index.map(|index| index as usize)
+    }
+
+    /// Gives the endpoints their addresses. The identities are among the endpoints from index `first` on, and
+    /// `unknown` is the endpoint of [`Owner::Unknown`], if a rule needs one.
+    pub fn fill(&mut self, policies: &mut Policies, first: usize, unknown: Option<u32>) {
+        let endpoints = policies.endpoints.iter().zip(0..).skip(first);
+        self.identities =
+            endpoints.filter_map(|(endpoint, index)| Some((Identity::of(endpoint)?, index))).collect();
+        self.unknown = unknown;
+        self.changed.clear();
+        let mut lists = vec![Vec::new(); policies.endpoints.len()];
+        for (address, owner) in self.counts.keys() {
+            if let Some(list) = self.endpoint(*owner).and_then(|index| lists.get_mut(index)) {
+                list.push(*address);
+            }
+        }
+        for (endpoint, list) in policies.endpoints.iter_mut().zip(lists) {
+            endpoint.addresses.append(&mut BTreeSet::from_iter(list));
+        }
+    }
+
+    /// Returns the addresses that [`Self::apply_changes`] would move. An address may occur twice.
+    pub fn changes(&self) -> impl Iterator<Item = IpAddr> {
+        self.changed.iter().map(|(address, _)| *address)
+    }
+
+    /// Updates the policies that were last passed to [`Self::fill`].
+    pub fn apply_changes(&mut self, policies: &mut Policies) {
+        for (address, owner) in std::mem::take(&mut self.changed) {
+            let Some(index) = self.endpoint(owner) else { continue };
+            let Some(endpoint) = policies.endpoints.get_mut(index) else { continue };
+            if self.endpoints(address).any(|other| other == index) {
+                endpoint.addresses.insert(address);
+            } else {
+                endpoint.addresses.remove(&address);
+            }
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! The containers of all hosts, as their records describe them, indexed by name and by address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weft_api::{NAMES_LIMIT, parse_full_name, split_name};
+use weft_dns::Named;
+use weft_fastpath::MacAddr;
+use weft_gossip::PeerName;
+use weft_gossip::schema::Read;
+use weft_policy::PackedLabels;
+
+use super::entries::{ContainerDetails, ContainerNames, NotServing};
+use super::names::{Names, registration};
+use crate::peers::network::Network;
+
+/// A container of any host that has a name or an id.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Listed {
+    mac: MacAddr,
+    pub(crate) id: Option<String>,
+    pub(crate) labels: PackedLabels,
+    /// Shared with the DNS server.
+    pub(crate) named: Arc<Named>,
+    /// See [`Containers::can_serve`](super::Containers::can_serve).
+    pub(crate) can_serve: bool,
+}
+
+impl Listed {
+    /// Whether VIPs may send new clients to the container.
+    pub(crate) fn is_backend(&self) -> bool {
+        self.can_serve && self.named.registration.health.is_ready()
+    }
+
+    fn keys(&self) -> impl Iterator<Item = u64> {
+        self.named.short_names().into_iter().map(key).chain(self.named.addresses.iter().map(key))
+    }
+}
+
+/// The difference between two versions of a host's containers. A container that has changed is in both lists.
+#[derive(Debug, Default)]
+pub(crate) struct Difference {
+    pub(crate) added: Vec<Arc<Listed>>,
+    pub(crate) removed: Vec<Arc<Listed>>,
+}
+
+/// The names of the containers on all hosts.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct NameIndex {
+    me: PeerName,
+    /// The containers of each host, sorted by MAC address.
+    known: BTreeMap<PeerName, Vec<Arc<Listed>>>,
+    /// The containers by the hash of each short name and address. Copies of the names would double their memory.
+    by_key: BTreeSet<(u64, PeerName, MacAddr)>,
+}
+
+impl NameIndex {
+    pub(crate) fn new(me: PeerName) -> Self {
+        Self { me, known: BTreeMap::new(), by_key: BTreeSet::new() }
+    }
+
+    /// Reloads the containers of one host. Returns `None` if they are unchanged.
+    pub(crate) fn update(&mut self, peer: PeerName, network: &Network) -> Option<Difference> {
+        let before = self.known.remove(&peer).into_iter().flatten();
+        let mut before: BTreeMap<MacAddr, Arc<Listed>> = before.map(|old| (old.mac, old)).collect();
+        let mut difference = Difference::default();
+        let mut after = Vec::new();
+        for new in listed(peer, network) {
+            match before.remove(&new.mac) {
+                Some(old) if *old == new => after.push(old),
+                old => {
+                    let new = Arc::new(new);
+                    difference.removed.extend(old);
+                    difference.added.push(Arc::clone(&new));
+                    after.push(new);
+                }
+            }
+        }
+        difference.removed.extend(before.into_values());
+        if !after.is_empty() {
+            self.known.insert(peer, after);
+        }
+        for old in &difference.removed {
+            old.keys().for_each(|key| _ = self.by_key.remove(&(key, peer, old.mac)));
+        }
+        for new in &difference.added {
+            self.by_key.extend(new.keys().map(|key| (key, peer, new.mac)));
+        }
+        (difference.added.len() + difference.removed.len() > 0).then_some(difference)
+    }
+
+    /// Returns the containers of one host.
+    pub(crate) fn on(&self, peer: PeerName) -> impl Iterator<Item = &Listed> {
+        self.known.get(&peer).into_iter().flatten().map(Arc::as_ref)
+    }
+
+    /// Returns the containers of one host that belong in DNS.
+    pub(crate) fn for_dns(&self, peer: PeerName) -> Vec<Arc<Named>> {
+        let serving =
+            self.on(peer).filter(|container| container.can_serve && !container.named.names.is_empty());
+        serving.map(|container| Arc::clone(&container.named)).collect()
+    }
+
+    /// Returns all containers on other hosts.
+    pub(crate) fn elsewhere(&self) -> impl Iterator<Item = &Listed> {
+        self.known.keys().filter(|peer| **peer != self.me).flat_map(|peer| self.on(*peer))
+    }
+
+    /// Returns the containers that have a name or an address with this hash.
+    fn candidates(&self, key: u64) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
+        let following = self.by_key.range((key, PeerName::from_u64(0), MacAddr::ZERO)..);
+        following.take_while(move |(other, ..)| *other == key).filter_map(|(_, peer, mac)| {
+            let containers = self.known.get(peer)?;
+            let at = containers.binary_search_by_key(mac, |container| container.mac).ok()?;
+            Some((*peer, &*containers[at]))
+        })
+    }
+
+    /// Returns the containers of any group that have this name or alias.
+    pub(crate) fn with_short_name(&self, name: &str) -> impl Iterator<Item = &Listed> {
+        let candidates = self.candidates(key(name)).map(|(_, container)| container);
+        candidates.filter(move |container| container.named.short_names().contains(name))
+    }
+
+    fn called(&self, name: &str) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
+        let candidates = self.candidates(key(split_name(name).0));
+        candidates.filter(move |(_, container)| container.named.names.iter().any(|own| own == name))
+    }
+
+    /// Returns the containers on other hosts that have this full name.
+    pub(crate) fn called_elsewhere(&self, name: &str) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
+        self.called(name).filter(|(peer, _)| *peer != self.me)
+    }
+
+    /// Returns a container that has this address.
+    pub(crate) fn at(&self, address: IpAddr) -> Option<&Listed> {
+        let mut candidates = self.candidates(key(address)).map(|(_, container)| container);
+        candidates.find(|container| container.named.addresses.contains(&address))
+    }
+
+    /// Whether any container has this full name.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.called(name).next().is_some()
+    }
+
+    /// Looks up a container name without its group, and returns the first matching full name.
+    pub(crate) fn in_a_group(&self, name: &str) -> Option<&String> {
+        let mut names = self.with_short_name(name).flat_map(|container| &container.named.names);
+        names.find(|known| split_name(known).0 == name)
+    }
+}
+
+fn key(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
+}
+
+/// Lists the containers on the host of `peer` (possibly this host) that have a name or an id.
+fn listed(peer: PeerName, network: &Network) -> Vec<Listed> {
+    let Some(entries) = network.mesh.record_entries(peer).filter(|_| !network.is_other_cluster(peer)) else {
+        return Vec::new();
+    };
+    // Reachability depends on the datapath, not on the gossip session, because a host's kernel keeps forwarding while
+    // its router is stopped.
+    let unreachable =
+        network.forwarding.datapaths.peer(peer).is_some_and(|peer| peer.choice().datapath.is_none());
+    // The entries of another router are untrusted input.
+    let mut all: BTreeMap<MacAddr, (Option<ContainerDetails>, Names)> = BTreeMap::new();
+    for (mac, details) in entries.readable::<ContainerDetails>() {
+        all.entry(mac).or_default().0 = Some(details);
+    }
+    for (mac, ContainerNames(names)) in entries.readable() {
+        all.entry(mac).or_default().1 =
+            names.iter().take(NAMES_LIMIT).filter_map(|name| parse_full_name(name)).collect();
+    }
+    let container = |(mac, (details, names)): (MacAddr, (Option<ContainerDetails>, Names))| {
+        // Policies could select a container by the absence of labels or names that are only unreadable.
+        if details.is_none() && entries.contains::<ContainerDetails>(&mac) {
+            return None;
+        }
+        if names.is_empty() && matches!(entries.get::<ContainerNames>(&mac), Read::Unreadable) {
+            return None;
+        }
+        let addresses = network.endpoint(peer, mac)?.addresses.into_iter().collect();
+        let names = names.into_iter().collect();
+        let (id, labels) = details.map(|details| (details.id, PackedLabels::new(&details.labels))).unzip();
+        Some(Listed {
+            mac,
+            id,
+            labels: labels.unwrap_or_default(),
+            named: Arc::new(Named {
+                names,
+                registration: registration(entries, mac),
+                addresses,
+                unreachable,
+            }),
+            can_serve: !entries.contains::<NotServing>(&mac),
+        })
+    };
+    all.into_iter().filter_map(container).collect()
+}

@@ -1,0 +1,68 @@
+//! The identities and addresses of the containers on other hosts, for the policies of `weft policy apply`.
+
+use weft_api::split_name;
+use weft_policy::{AddressMap, Attributes, Identities, Object, Owner, namespace_of};
+
+use crate::containers::index::{Difference, Listed, NameIndex};
+
+/// The containers on other hosts, as the policies see them.
+#[derive(Debug, Default)]
+pub(super) struct RemoteContainers {
+    pub(super) identities: Identities,
+    pub(super) addresses: AddressMap,
+    /// Whether there is a policy. Without one, no container is tracked.
+    is_active: bool,
+}
+
+impl RemoteContainers {
+    /// Sets the policies. This reads all containers if the policies name other labels than before.
+    pub(super) fn set_policies(&mut self, policies: &[Object], names: &NameIndex) {
+        if policies.is_empty() {
+            *self = Self::default();
+            return;
+        }
+        let has_other_strings = self.identities.set_policies(policies);
+        if has_other_strings || !self.is_active {
+            self.is_active = true;
+            self.addresses = AddressMap::default();
+            names.elsewhere().for_each(|container| self.add(container));
+        }
+    }
+
+    /// Follows a change on another host.
+    pub(super) fn update(&mut self, difference: &Difference) {
+        if self.is_active {
+            difference.added.iter().for_each(|container| self.add(container));
+            difference.removed.iter().for_each(|container| self.remove(container));
+        }
+    }
+
+    fn add(&mut self, container: &Listed) {
+        let identity = self.identities.add(self.attributes(container));
+        for address in &container.named.addresses {
+            self.addresses.insert(*address, Owner::Identity(identity));
+        }
+    }
+
+    fn remove(&mut self, container: &Listed) {
+        let Some(identity) = self.identities.find(&self.attributes(container)) else { return };
+        self.identities.remove(identity);
+        for address in &container.named.addresses {
+            self.addresses.remove(*address, Owner::Identity(identity));
+        }
+    }
+
+    fn attributes(&self, Listed { id, labels, named, .. }: &Listed) -> Attributes {
+        let all = labels.iter().chain(built_in_labels(id.as_deref(), &named.names));
+        self.identities.attributes(namespace_of(named.group()), all, labels.ports())
+    }
+}
+
+/// Returns the labels that every container has: `id`, and `name` for each of its names, with and without the group.
+pub(super) fn built_in_labels<'a>(
+    id: Option<&'a str>,
+    names: &'a [String],
+) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let names = names.iter().flat_map(|full| [("name", split_name(full).0), ("name", full.as_str())]);
+    names.chain(id.map(|id| ("id", id)))
+}
