@@ -4,6 +4,7 @@ pub(crate) mod api_server;
 pub(crate) mod cluster;
 pub(crate) mod error_log;
 pub(crate) mod files;
+mod pod_object;
 pub(crate) mod policies;
 pub(crate) mod range;
 pub(crate) mod router;

@@ -22,5 +22,6 @@ pub mod controller;
 pub mod egress;
 pub mod node;
 pub mod pods;
+pub mod policies;
 pub mod range;
 pub mod services;

@@ -270,7 +270,7 @@ impl Shell {
             tokio::select! {
                 _ = terminated.recv() => return Ok(()),
                 changed = watched.changed() => match changed {
-                    Ok(()) => next = next.min(Instant::now() + DEBOUNCE),
+                    Ok(_) => next = next.min(Instant::now() + DEBOUNCE),
                     Err(error) => self.error_log.log(format!("nodes: watch failed: {error}")),
                 },
                 () = sleep_until(next) => {

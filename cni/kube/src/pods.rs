@@ -1,10 +1,11 @@
 //! The fields of Pod objects that network policies and fixed addresses need.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use serde::Deserialize;
 use weft_api::FixedAddress;
-use weft_policy::{NamedPort, Pod, Protocol, labels};
+use weft_policy::{NamedPort, PackedLabels, Pod, Protocol, labels};
 
 /// The annotation with which a pod requests a fixed address.
 pub const FIXED_ANNOTATION: &str = "weft.dev/fixed-address";
@@ -14,7 +15,7 @@ pub const FIXED_ANNOTATION: &str = "weft.dev/fixed-address";
 #[serde(default, rename_all = "camelCase")]
 pub struct PodSpec {
     /// The node that the pod runs on; empty until the pod is scheduled.
-    pub node_name: String,
+    node_name: String,
     host_network: bool,
     containers: Vec<Container>,
     init_containers: Vec<Container>,
@@ -51,45 +52,77 @@ struct PodIp {
     ip: String,
 }
 
-/// Converts a pod to a policy endpoint. `None` for a host-network pod, and for a terminated pod, whose address may
-/// have been reused.
-pub fn pod(
-    namespace: &str,
-    name: &str,
-    its_labels: &BTreeMap<String, String>,
-    spec: &PodSpec,
-    status: &PodStatus,
-) -> Option<Pod> {
-    if spec.host_network || ["Succeeded", "Failed"].contains(&status.phase.as_str()) {
-        return None;
+/// What `weft-kube` keeps of a pod, besides its name. Every node has one for each pod of the cluster, so it is small.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct CachedPod {
+    /// The pod's labels.
+    pub labels: PackedLabels,
+    /// The addresses in its status.
+    pub addresses: Box<[IpAddr]>,
+    /// Its named container ports.
+    pub ports: Box<[NamedPort]>,
+    /// The node that it is scheduled on; empty if there is none yet.
+    pub node: Box<str>,
+    /// Its UID; `None` unless it is scheduled on this node.
+    pub local_uid: Option<String>,
+    /// Its reservation, if it wants a static IP.
+    pub fixed: Option<FixedAddress>,
+}
+
+impl CachedPod {
+    /// Returns a pod without UID and reservation. `None` for a host-network pod, and for a terminated pod, whose address
+    /// may have been reused.
+    pub fn new(labels: &BTreeMap<String, String>, spec: &PodSpec, status: &PodStatus) -> Option<Self> {
+        if spec.host_network || ["Succeeded", "Failed"].contains(&status.phase.as_str()) {
+            return None;
+        }
+        let ports =
+            spec.containers.iter().chain(&spec.init_containers).flat_map(|container| &container.ports);
+        let named = ports.filter(|port| !port.name.is_empty()).filter_map(|port| {
+            let protocol = port.protocol.as_deref().unwrap_or("TCP");
+            let protocol = Protocol::ALL.into_iter().find(|known| known.as_str() == protocol)?;
+            Some(NamedPort { name: port.name.clone(), protocol, port: port.container_port })
+        });
+        // Addresses are parsed leniently, so that one malformed pod does not fail the whole list.
+        let addresses = status.pod_ips.iter().map(|one| &one.ip).chain(&status.pod_ip);
+        let addresses: BTreeSet<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
+        Some(Self {
+            labels: PackedLabels::new(labels),
+            addresses: addresses.into_iter().collect(),
+            ports: named.collect(),
+            node: spec.node_name.as_str().into(),
+            ..Self::default()
+        })
     }
-    let ports = spec.containers.iter().chain(&spec.init_containers).flat_map(|container| &container.ports);
-    let named = ports.filter(|port| !port.name.is_empty()).filter_map(|port| {
-        let protocol = port.protocol.as_deref().unwrap_or("TCP");
-        let protocol = Protocol::ALL.into_iter().find(|known| known.as_str() == protocol)?;
-        Some(NamedPort { name: port.name.clone(), protocol, port: port.container_port })
-    });
-    // Addresses are parsed leniently, so that one malformed pod does not fail the whole list.
-    let addresses = status.pod_ips.iter().map(|one| &one.ip).chain(&status.pod_ip);
-    Some(Pod {
-        namespace: namespace.to_owned(),
-        name: name.to_owned(),
-        labels: labels(its_labels.clone()),
-        addresses: addresses.filter_map(|address| address.parse().ok()).collect(),
-        ports: named.collect(),
-    })
+
+    /// Returns the pod as selectors see it, given its `NAMESPACE/NAME`.
+    pub fn expand(&self, full_name: &str) -> Pod {
+        let (namespace, name) = full_name.split_once('/').unwrap_or(("", full_name));
+        Pod {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            labels: labels(self.labels.iter()),
+            addresses: self.addresses.iter().copied().collect(),
+            ports: self.ports.to_vec(),
+        }
+    }
 }
 
 /// Returns the fixed address reservation of a pod, if it has one. `annotation` is `true`, `false`, or a name that the
 /// pod shares with its replacements. Without the annotation, only `StatefulSet` pods keep their address.
-pub fn fixed_address(pod: &Pod, annotation: Option<&str>, is_of_stateful_set: bool) -> Option<FixedAddress> {
+pub fn fixed_address(
+    namespace: &str,
+    pod: &str,
+    annotation: Option<&str>,
+    is_of_stateful_set: bool,
+) -> Option<FixedAddress> {
     let name = match annotation {
         Some("false") => return None,
         None if !is_of_stateful_set => return None,
-        None | Some("true" | "") => &pod.name,
+        None | Some("true" | "") => pod,
         Some(name) => name,
     };
-    Some(FixedAddress { name: format!("{}/{name:.253}", pod.namespace), strict: annotation.is_some() })
+    Some(FixedAddress { name: format!("{namespace}/{name:.253}"), strict: annotation.is_some() })
 }
 
 #[cfg(test)]
@@ -100,7 +133,7 @@ mod tests {
 
     fn read(spec: Value, status: Value) -> Option<Pod> {
         let (spec, status) = (serde_json::from_value(spec).unwrap(), serde_json::from_value(status).unwrap());
-        pod("default", "web", &BTreeMap::from([("app".to_owned(), "web".to_owned())]), &spec, &status)
+        Some(CachedPod::new(&BTreeMap::new(), &spec, &status)?.expand("default/web"))
     }
 
     #[test]
@@ -117,9 +150,9 @@ mod tests {
 
     #[test]
     fn a_pod_keeps_its_address_if_it_says_so_or_belongs_to_a_stateful_set() {
-        let pod = read(json!({}), json!({})).unwrap();
-        let fixed =
-            |annotation, stateful| fixed_address(&pod, annotation, stateful).map(|it| (it.name, it.strict));
+        let fixed = |annotation, stateful| {
+            fixed_address("default", "web", annotation, stateful).map(|it| (it.name, it.strict))
+        };
         assert_eq!((fixed(None, false), fixed(Some("false"), true)), (None, None));
         assert_eq!(fixed(None, true), Some(("default/web".into(), false)));
         assert_eq!(fixed(Some("true"), false), Some(("default/web".into(), true)));

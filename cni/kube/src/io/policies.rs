@@ -1,15 +1,15 @@
 //! Watches network policies and the pods, namespaces and nodes that they select, and pushes them to the router.
 //!
-//! Every change pushes the full state, so no update can be missed and the last push wins. A push is two requests: the
-//! fixed and egress addresses of pods, then the policies with the pods that may start ([`weft_kube::confirmation`]).
+//! A push is up to two requests: the fixed and egress addresses of pods, then an update of the policies
+//! ([`weft_kube::policies`]) with the pods that may start ([`weft_kube::confirmation`]).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::Result;
-use futures_util::future::{TryFutureExt as _, try_join3};
-use k8s_openapi::api::core::v1::{self, Node, Pod};
+use futures_util::future::try_join3;
+use k8s_openapi::api::core::v1::{self, Node};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{ApiResource, GroupVersionKind, ListParams, Object as ApiObject};
 use kube::runtime::watcher;
@@ -19,54 +19,35 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use weft_api::{FixedAddress, PodAddresses, Request};
+use weft_api::{ApiError, ErrorCode, PodAddresses, Request};
 use weft_kube::confirmation::{Confirmations, LocalPod, Namespace, Snapshot};
 use weft_kube::egress;
 use weft_kube::node::PEER_ANNOTATION;
-use weft_kube::pods::{self, PodSpec, PodStatus};
-use weft_policy::{Kind, Object, Objects, Policies, labels};
+use weft_kube::pods::CachedPod;
+use weft_kube::policies::{CachedNode, Cluster, Updates};
+use weft_policy::{Kind, Object, labels};
 
 use super::api_server::{self, NodeObject, with_timeout};
 use super::error_log::ErrorLog;
+use super::pod_object::PodObject;
 use super::router::Router;
 use super::watch_cache::{WatchCache, is_missing};
 
 /// Changes within this time are coalesced into one push.
-const DEBOUNCE: Duration = Duration::from_millis(30);
-/// After a push, the next one waits this many times as long as the push took, up to [`MAX_COOLDOWN`]. This keeps a
-/// large, busy cluster from saturating a CPU on every node.
-const COOLDOWN_FACTOR: u32 = 10;
-const MAX_COOLDOWN: Duration = Duration::from_secs(1);
+const DEBOUNCE: Duration = Duration::from_millis(20);
 /// Retry interval after a failed request.
 const RETRY: Duration = Duration::from_secs(2);
-/// Interval for pushing unchanged state again, in case the router has lost it.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval of empty updates. A router that has restarted refuses one, and then gets everything.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the router gets the fixed addresses of the pods on other nodes, which keep reservations from expiring.
+const RESERVATION_INTERVAL: Duration = Duration::from_secs(50);
 
-type PodObject = ApiObject<PodSpec, PodStatus>;
 type NamespaceObject = ApiObject<IgnoredAny, IgnoredAny>;
 type PolicyObject = ApiObject<Value, IgnoredAny>;
 
-/// A pod that is not on the host network.
-#[derive(Debug, PartialEq)]
-struct CachedPod {
-    pod: weft_policy::Pod,
-    /// The node that the pod is scheduled on; empty if there is none yet.
-    node: String,
-    /// The pod's UID; `None` unless the pod is scheduled on this node.
-    local_uid: Option<String>,
-    fixed: Option<FixedAddress>,
-}
-
-/// A node, and the name of the peer that runs on it.
-#[derive(Debug, PartialEq)]
-struct CachedNode {
-    endpoint: weft_policy::Pod,
-    peer: Option<String>,
-}
-
 /// The watch caches of all resource kinds that policies depend on.
 struct Caches {
-    pods: WatchCache<PodObject, Option<CachedPod>>,
+    pods: WatchCache<PodObject, Option<Box<CachedPod>>>,
     namespaces: WatchCache<NamespaceObject, Namespace>,
     nodes: WatchCache<NodeObject, CachedNode>,
     policies: WatchCache<PolicyObject, Object>,
@@ -86,93 +67,120 @@ pub(crate) async fn serve(
     let mut pusher = Pusher::new(router);
     loop {
         tokio::select! {
-            changed = known.changed() => match changed {
-                Ok(()) => pusher.push_within(DEBOUNCE),
+            changed = known.changed(&mut pusher.updates) => match changed {
+                Ok(true) => pusher.push_within(DEBOUNCE),
+                Ok(false) => {}
                 Err(error) => pusher.error_log.log(format!("network policies: watch failed: {error:#}")),
             },
-            Ok(()) = is_ours.changed() => {
-                pusher.last_push = None; // the router may have been reset
-                pusher.push_within(DEBOUNCE);
-            }
+            Ok(()) = is_ours.changed() => pusher.push_within(Duration::ZERO),
             Some(Ok((namespace, read))) = reads.join_next() => {
                 let read = read.map_err(|error| pusher.error_log.log(format!("cannot read network policies, so new pods cannot start yet: {error:#}")));
                 let confirmed = confirmations.handle_read(&namespace, read.ok().as_ref(), &known.snapshot(&namespace));
-                pusher.push_within(if confirmed { DEBOUNCE } else { RETRY });
+                pusher.push_within(if confirmed { Duration::ZERO } else { RETRY });
             }
-            begin = pusher.wait() => {
-                let Some(policies) = known.policies() else { continue };
-                let pods = if *is_ours.borrow() { known.local_pods() } else { Vec::new() };
+            () = sleep_until(pusher.next) => {
+                pusher.next = Instant::now() + HEARTBEAT_INTERVAL;
+                let Some(cluster) = known.cluster() else { continue };
+                let pods = if *is_ours.borrow() { local_pods(&pusher.updates, &cluster) } else { Vec::new() };
                 for namespace in confirmations.handle_pods(&pods) {
                     let client = client.clone();
                     reads.spawn(async move { (namespace.clone(), read_snapshot(client, &namespace).await) });
                 }
-                let nodes = if policies.policies.is_empty() { Vec::new() } else { known.nodes() };
-                let policies = Request::SetPolicies { policies: policies.into(), confirmed: confirmations.confirmed().clone(), nodes };
-                pusher.push([Request::SetPodAddresses(known.addresses()), policies], begin).await;
+                pusher.push(&cluster, confirmations.confirmed()).await;
             }
         }
     }
 }
 
-/// Schedules, rate-limits and sends pushes to the router.
+/// Schedules and sends pushes to the router.
 struct Pusher {
     router: Router,
     error_log: ErrorLog,
-    /// The time and contents of the last successful push.
-    last_push: Option<(Instant, [Request; 2])>,
+    updates: Updates,
+    /// When the router last got addresses, and those of the local pods among them.
+    addresses: Option<(Instant, PodAddresses)>,
     next: Instant,
-    /// The earliest time for the next push.
-    cooldown_end: Instant,
 }
 
 impl Pusher {
     fn new(router: Router) -> Self {
-        let now = Instant::now();
-        Self {
-            router,
-            error_log: ErrorLog::default(),
-            last_push: None,
-            next: now + RESYNC_INTERVAL,
-            cooldown_end: now,
-        }
+        let updates = Updates::new(rand::random());
+        Self { router, error_log: ErrorLog::default(), updates, addresses: None, next: Instant::now() }
     }
 
-    /// Schedules a push within `time`, but not before the cooldown of the previous push has ended.
     fn push_within(&mut self, time: Duration) {
-        self.next = self.next.min(self.cooldown_end.max(Instant::now() + time));
+        self.next = self.next.min(Instant::now() + time);
     }
 
-    /// Waits until a push is due, and returns the current time.
-    async fn wait(&mut self) -> Instant {
-        sleep_until(self.next).await;
-        let now = Instant::now();
-        self.next = now + RESYNC_INTERVAL;
-        now
+    /// Sends what has changed. After a failure, the next push sends everything.
+    async fn push(&mut self, cluster: &Cluster<'_>, confirmed: &BTreeSet<String>) {
+        let has_failed_before = self.addresses.is_none();
+        let Err(error) = self.send(cluster, confirmed).await else { return self.error_log.clear() };
+        self.updates.start_over();
+        self.addresses = None;
+        if error.code == ErrorCode::NotNow && !has_failed_before {
+            // The router has restarted, and a new pod may be waiting.
+            self.push_within(Duration::ZERO);
+        } else {
+            self.push_within(RETRY);
+            self.error_log.log(format!("network policies: {error}"));
+        }
     }
 
-    /// Sends two requests to the router in order, unless identical ones were sent within [`RESYNC_INTERVAL`]. `begin`
-    /// is the start time of this push.
-    async fn push(&mut self, calls: [Request; 2], begin: Instant) {
-        if self
-            .last_push
-            .as_ref()
-            .is_some_and(|(at, before)| *before == calls && begin < *at + RESYNC_INTERVAL)
-        {
-            return;
-        }
-        let [first, second] = calls.clone();
-        match self.router.call(first).and_then(|_| self.router.call(second)).await {
-            Ok(_) => {
-                self.last_push = Some((begin, calls));
-                self.error_log.clear();
-            }
-            Err(error) => {
-                self.next = begin + RETRY;
-                self.error_log.log(format!("network policies: {error}"));
-            }
-        }
-        self.cooldown_end = Instant::now() + (begin.elapsed() * COOLDOWN_FACTOR).min(MAX_COOLDOWN);
+    async fn send(&mut self, cluster: &Cluster<'_>, confirmed: &BTreeSet<String>) -> Result<(), ApiError> {
+        self.send_addresses(cluster).await?;
+        let update = self.updates.poll(cluster, confirmed.clone());
+        self.router.call(Request::UpdatePolicies(Box::new(update))).await.map(drop)
     }
+
+    /// Sends the fixed and egress addresses, if they are due or those of the local pods have changed.
+    async fn send_addresses(&mut self, cluster: &Cluster<'_>) -> Result<(), ApiError> {
+        let recent = self.addresses.as_ref().filter(|(at, _)| at.elapsed() < RESERVATION_INTERVAL);
+        if recent.is_some() && self.updates.are_only_remote() {
+            return Ok(());
+        }
+        let local = local_addresses(&self.updates, cluster);
+        if recent.is_some_and(|(_, sent)| *sent == local) {
+            return Ok(());
+        }
+        let fixed = cluster.pods.iter().filter_map(|(name, pod)| Some((name, pod.as_ref()?.fixed.clone()?)));
+        let fixed = fixed.map(|(name, fixed)| (name.clone(), fixed)).collect();
+        self.router.call(Request::SetPodAddresses(PodAddresses { fixed, ..local.clone() })).await?;
+        self.addresses = Some((Instant::now(), local));
+        Ok(())
+    }
+}
+
+/// Returns the fixed and egress addresses of the pods on our node.
+fn local_addresses(updates: &Updates, cluster: &Cluster<'_>) -> PodAddresses {
+    let fixed =
+        updates.local_pods(cluster).filter_map(|(name, pod)| Some((name.to_owned(), pod.fixed.clone()?)));
+    let mut addresses = PodAddresses { fixed: fixed.collect(), ..PodAddresses::default() };
+    let pods: Vec<_> = updates.local_pods(cluster).map(|(name, pod)| pod.expand(name)).collect();
+    let pods: Vec<_> = pods.iter().collect();
+    for (name, namespace) in cluster.namespaces {
+        // The UID of `kube-system` serves as the cluster id: it is created with the cluster and cannot be deleted.
+        if name == "kube-system" {
+            addresses.cluster.clone_from(&namespace.uid);
+        }
+        match egress::of_namespace(name, namespace.egress.as_deref().unwrap_or_default(), &pods) {
+            Ok(egress) => addresses.egress.extend(egress),
+            Err(problem) => addresses.problems.push(*problem),
+        }
+    }
+    addresses
+}
+
+fn local_pods(updates: &Updates, cluster: &Cluster<'_>) -> Vec<LocalPod> {
+    let local = |(name, pod): (&str, &CachedPod)| {
+        let (namespace, _) = name.split_once('/')?;
+        Some(LocalPod {
+            uid: pod.local_uid.clone()?,
+            namespace: namespace.to_owned(),
+            started: !pod.addresses.is_empty(),
+        })
+    };
+    updates.local_pods(cluster).filter_map(local).collect()
 }
 
 /// The API for one resource kind across all namespaces.
@@ -189,11 +197,10 @@ fn cluster_network_policy() -> ApiResource {
 impl Caches {
     /// Starts the five watches. `node` is the name of our node.
     fn watch(client: &Client, node: String) -> Self {
-        let pods = all(client, &ApiResource::erase::<Pod>(&()));
         let policies = all(client, &ApiResource::erase::<NetworkPolicy>(&()));
         let cluster = all(client, &cluster_network_policy());
         Self {
-            pods: WatchCache::new(pods, move |pod| read_pod(pod, &node)),
+            pods: WatchCache::new(Api::all(client.clone()), move |pod: &PodObject| pod.read(&node)),
             namespaces: WatchCache::new(
                 all(client, &ApiResource::erase::<v1::Namespace>(&())),
                 read_namespace,
@@ -205,77 +212,37 @@ impl Caches {
         }
     }
 
-    /// Waits until any of the caches changes.
-    async fn changed(&mut self) -> Result<(), watcher::Error> {
+    /// Waits until any of the caches changes, and notes that in `updates`. Returns whether the router needs a push.
+    async fn changed(&mut self, updates: &mut Updates) -> Result<bool, watcher::Error> {
+        let had_pods = self.pods.all.is_some();
         tokio::select! {
-            changed = self.pods.changed() => changed,
-            changed = self.namespaces.changed() => changed,
-            changed = self.nodes.changed() => changed,
-            changed = self.policies.changed() => changed,
-            changed = self.cluster_policies.changed() => changed,
-        }
-    }
-
-    /// Resolves the policies for the router; `None` until every initial list is complete.
-    fn policies(&self) -> Option<Policies> {
-        let (policies, cluster) = (self.policies.all.as_ref()?, self.cluster_policies.all.as_ref()?);
-        let namespaces = self.namespaces.all.as_ref()?;
-        let objects = Objects {
-            pods: self.pods.all.as_ref()?.values().flatten().map(|known| known.pod.clone()).collect(),
-            nodes: self.nodes.all.as_ref()?.values().map(|known| known.endpoint.clone()).collect(),
-            namespaces: namespaces.iter().map(|(name, one)| (name.clone(), one.labels.clone())).collect(),
-            policies: policies.values().chain(cluster.values()).cloned().collect(),
-        };
-        // If there are no policies, the router does not need the list of pods.
-        Some(if objects.policies.is_empty() { Policies::default() } else { objects.resolve() })
-    }
-
-    /// The nodes that name their router, each with the pods that are scheduled on it.
-    fn nodes(&self) -> Vec<weft_policy::Node> {
-        let mut pods = BTreeMap::<&str, BTreeSet<String>>::new();
-        for known in self.pods.values().flatten() {
-            pods.entry(&known.node).or_default().insert(known.pod.full_name());
-        }
-        let node = |(name, known): (&String, &CachedNode)| {
-            Some(weft_policy::Node {
-                name: known.endpoint.full_name(),
-                peer: known.peer.clone()?,
-                pods: pods.remove(name.as_str()).unwrap_or_default(),
-            })
-        };
-        self.nodes.all.iter().flatten().filter_map(node).collect()
-    }
-
-    /// The fixed addresses of all pods, and the egress addresses of the pods on our node.
-    fn addresses(&self) -> PodAddresses {
-        let pods = || self.pods.values().flatten();
-        let fixed = pods().filter_map(|known| Some((known.pod.full_name(), known.fixed.clone()?))).collect();
-        let local: Vec<_> =
-            pods().filter(|known| known.local_uid.is_some()).map(|known| &known.pod).collect();
-        let mut addresses = PodAddresses { fixed, ..PodAddresses::default() };
-        for (name, namespace) in self.namespaces.all.iter().flatten() {
-            // The UID of `kube-system` serves as the cluster id: it is created with the cluster and cannot be deleted.
-            if name == "kube-system" {
-                addresses.cluster.clone_from(&namespace.uid);
+            changed = self.pods.changed() => {
+                let mut needs_push = !had_pods;
+                for name in changed? {
+                    let pod = self.pods.all.as_ref().and_then(|all| all.get(&name)?.as_deref());
+                    needs_push |= updates.pod_changed(name, pod);
+                }
+                return Ok(needs_push);
             }
-            match egress::of_namespace(name, namespace.egress.as_deref().unwrap_or_default(), &local) {
-                Ok(egress) => addresses.egress.extend(egress),
-                Err(problem) => addresses.problems.push(*problem),
-            }
-        }
-        addresses
+            changed = self.namespaces.changed() => changed?,
+            changed = self.nodes.changed() => changed?,
+            changed = self.policies.changed() => changed?,
+            changed = self.cluster_policies.changed() => changed?,
+        };
+        updates.objects_changed();
+        Ok(true)
     }
 
-    /// The pods on our node.
-    fn local_pods(&self) -> Vec<LocalPod> {
-        let local = |CachedPod { pod, local_uid, .. }: &CachedPod| {
-            Some(LocalPod {
-                uid: local_uid.clone()?,
-                namespace: pod.namespace.clone(),
-                started: !pod.addresses.is_empty(),
-            })
-        };
-        self.pods.values().flatten().filter_map(local).collect()
+    /// Returns all objects; `None` until every initial list is complete.
+    fn cluster(&self) -> Option<Cluster<'_>> {
+        let policies =
+            self.policies.all.as_ref()?.values().chain(self.cluster_policies.all.as_ref()?.values());
+        Some(Cluster {
+            pods: self.pods.all.as_ref()?,
+            namespaces: self.namespaces.all.as_ref()?,
+            nodes: self.nodes.all.as_ref()?,
+            policies: policies.collect(),
+        })
     }
 
     /// The snapshot of a namespace according to the watch caches.
@@ -307,18 +274,6 @@ async fn read_snapshot(client: Client, namespace: &str) -> Result<Snapshot> {
     let own = own.iter().map(|object| policy(Kind::NetworkPolicy, object));
     let cluster = cluster.iter().map(|object| policy(Kind::ClusterNetworkPolicy, object));
     Ok(Snapshot::new(namespaces.items.first().map(read_namespace), own.chain(cluster)))
-}
-
-/// Converts a Pod object for the cache; `None` for a host-network or terminated pod. `node` is the name of this node.
-fn read_pod(object: &PodObject, node: &str) -> Option<CachedPod> {
-    let namespace = object.namespace().unwrap_or_default();
-    let status = object.status.clone().unwrap_or_default();
-    let pod = pods::pod(&namespace, &object.name_any(), object.labels(), &object.spec, &status)?;
-    let annotation = object.annotations().get(pods::FIXED_ANNOTATION).map(String::as_str);
-    let is_stateful = object.owner_references().iter().any(|owner| owner.kind == "StatefulSet");
-    let fixed = pods::fixed_address(&pod, annotation, is_stateful);
-    let local_uid = object.uid().filter(|_| object.spec.node_name == node);
-    Some(CachedPod { pod, node: object.spec.node_name.clone(), local_uid, fixed })
 }
 
 fn read_node(object: &NodeObject) -> CachedNode {

@@ -78,7 +78,7 @@ pub(crate) async fn serve(client: Client, node: String, assigner: Assigner, rout
             }
         };
         match changed {
-            Ok(()) => {
+            Ok(_) => {
                 push_at = Instant::now();
                 write_at = write_at.min(Instant::now() + WRITE_SPREAD.mul_f64(rand::random()));
             }

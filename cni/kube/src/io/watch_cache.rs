@@ -21,8 +21,9 @@ const UNKNOWN_KIND_RETRY: Duration = Duration::from_secs(20);
 pub(crate) struct WatchCache<K, T> {
     /// All objects by name, or by `NAMESPACE/NAME` if namespaced. `None` until the initial list is complete.
     pub(crate) all: Option<BTreeMap<String, T>>,
-    /// The objects received so far from a list request that is still in progress.
-    listed: BTreeMap<String, T>,
+    /// The objects received so far from a list request that is still in progress. One that `all` has in the same
+    /// form is `None`, so that a new list does not double the memory.
+    listed: BTreeMap<String, Option<T>>,
     events: BoxStream<'static, Result<Event<K>, Error>>,
     read: Box<dyn Fn(&K) -> T>,
     is_optional: bool,
@@ -52,49 +53,74 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
         self.all.iter().flat_map(BTreeMap::values)
     }
 
-    /// Waits until [`Self::all`] has changed. Cancel-safe. After an error, the next call resumes the watch.
-    pub(crate) async fn changed(&mut self) -> Result<(), Error> {
+    /// Waits until [`Self::all`] has changed, and returns the names of the objects that differ. Cancel-safe. After an
+    /// error, the next call resumes the watch.
+    pub(crate) async fn changed(&mut self) -> Result<Vec<String>, Error> {
         loop {
             sleep_until(self.paused_until).await;
-            let has_changed = match self.events.next().await {
+            let was_listed = self.all.is_some();
+            let changed = match self.events.next().await {
                 Some(Ok(event)) => self.handle_event(event),
                 Some(Err(error)) => self.handle_error(error)?,
                 None => std::future::pending().await,
             };
-            if has_changed {
-                return Ok(());
+            if !changed.is_empty() || was_listed != self.all.is_some() {
+                return Ok(changed);
             }
         }
     }
 
-    /// Applies a watch event to the cache. Returns whether [`Self::all`] has changed.
-    fn handle_event(&mut self, event: Event<K>) -> bool {
+    /// Applies a watch event to the cache. Returns the names of the objects that have changed.
+    fn handle_event(&mut self, event: Event<K>) -> Vec<String> {
         match event {
             Event::Init => self.listed.clear(),
-            Event::InitApply(object) => drop(self.listed.insert(full_name(&object), (self.read)(&object))),
-            Event::InitDone => {
-                let listed = Some(std::mem::take(&mut self.listed));
-                return std::mem::replace(&mut self.all, listed) != self.all;
+            Event::InitApply(object) => {
+                let (name, new) = self.compare(&object);
+                self.listed.insert(name, new);
             }
+            Event::InitDone => return self.finish_list(),
             Event::Apply(object) => {
-                let (name, new) = (full_name(&object), (self.read)(&object));
-                let all = self.all.get_or_insert_default();
-                return all.insert(name.clone(), new).as_ref() != all.get(&name);
+                if let (name, Some(new)) = self.compare(&object) {
+                    self.all.get_or_insert_default().insert(name.clone(), new);
+                    return vec![name];
+                }
             }
             Event::Delete(object) => {
-                return self.all.as_mut().is_some_and(|all| all.remove(&full_name(&object)).is_some());
+                let removed = self.all.as_mut().and_then(|all| all.remove_entry(&full_name(&object)));
+                return Vec::from_iter(removed.map(|(name, _)| name));
             }
         }
-        false
+        Vec::new()
+    }
+
+    /// Returns the name of an object, and its value unless the cache has that.
+    fn compare(&self, object: &K) -> (String, Option<T>) {
+        let name = full_name(object);
+        let old = self.all.as_ref().and_then(|all| all.get(&name));
+        (name, Some((self.read)(object)).filter(|new| Some(new) != old))
+    }
+
+    /// Replaces the cache by the listed objects. Returns the names of those that have changed.
+    fn finish_list(&mut self) -> Vec<String> {
+        let listed = std::mem::take(&mut self.listed);
+        let all = self.all.get_or_insert_default();
+        let gone = all.extract_if(.., |name, _| !listed.contains_key(name));
+        let mut changed: Vec<String> = gone.map(|(name, _)| name).collect();
+        for (name, new) in listed {
+            let Some(new) = new else { continue };
+            all.insert(name.clone(), new);
+            changed.push(name);
+        }
+        changed
     }
 
     /// Pauses the watch and returns the error. If the kind is optional and the API server does not know it, empties the
-    /// cache instead and returns whether the cache changed.
-    fn handle_error(&mut self, error: Error) -> Result<bool, Error> {
+    /// cache instead and returns the names that it had.
+    fn handle_error(&mut self, error: Error) -> Result<Vec<String>, Error> {
         let is_unknown = matches!(&error, Error::InitialListFailed(error) if is_missing(error));
         self.paused_until = Instant::now() + if is_unknown { UNKNOWN_KIND_RETRY } else { RETRY };
         if is_unknown && self.is_optional {
-            return Ok(self.all.replace(BTreeMap::new()).is_none_or(|before| !before.is_empty()));
+            return Ok(self.all.replace(BTreeMap::new()).unwrap_or_default().into_keys().collect());
         }
         Err(error)
     }
@@ -126,7 +152,7 @@ mod tests {
         object
     }
 
-    /// Replays these events, and returns the cached UIDs after each reported change.
+    /// Replays these events, and returns the changed names and the cached UIDs after each reported change.
     fn changes(events: Vec<Event<Namespace>>) -> Vec<String> {
         let mut watched = WatchCache {
             all: None,
@@ -138,8 +164,7 @@ mod tests {
         };
         let mut changes = Vec::new();
         while let Some(changed) = watched.changed().now_or_never() {
-            changed.unwrap();
-            changes.push(watched.values().cloned().collect());
+            changes.push(changed.unwrap().iter().chain(watched.values()).cloned().collect());
         }
         changes
     }
@@ -162,6 +187,6 @@ mod tests {
             Event::InitDone,
             Event::Delete(object("a", "3")),
         ];
-        assert_eq!(changes(events), ["12", "32", "3", ""]);
+        assert_eq!(changes(events), ["ab12", "a32", "b3", "a"]);
     }
 }

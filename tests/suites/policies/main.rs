@@ -1,6 +1,8 @@
 //! Checks on thousands of generated situations that Weft's policy model and its nftables rules agree with the reference
 //! implementation. `WEFT_SEED=7` runs one situation, and `WEFT_SEEDS=100000` that many.
 
+mod updates;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
