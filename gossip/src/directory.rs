@@ -245,7 +245,7 @@ impl Directory {
         let base = Stamp::of_record(update.incarnation, update.base);
         let mut record =
             self.record(update.owner).filter(|_| self.stamp(update.owner) == Some(base))?.clone();
-        update.changes.iter().for_each(|(key, value)| record.entries.change(key.clone(), value.clone()));
+        record.entries.apply(&update.changes);
         record.version = update.version;
         Some(Signed { record, signature: update.signature })
     }

@@ -162,7 +162,7 @@ pub(crate) mod tests {
             let changes = new.changes_since(&old);
             prop_assert_eq!(changes.is_empty(), old == new);
             let mut changed = old;
-            changes.into_iter().for_each(|(key, value)| changed.change(key, value));
+            changed.apply(&changes);
             prop_assert_eq!(changed, new);
         }
     }

@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_bytes::Bytes;
 
 use crate::codec::{self, Blob};
 use crate::schema::{self, Message, Read, Schema, Unreadable};
@@ -54,39 +55,90 @@ impl EntryKey {
 pub(crate) type Changes = BTreeMap<EntryKey, Option<Blob>>;
 
 /// All record entries of one router.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct RecordEntries(BTreeMap<EntryKey, Blob>);
+///
+/// A router holds five entries for every container in the cluster, so they are packed into two allocations. They are
+/// encoded like a map from key to value.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RecordEntries {
+    /// The entries in the order of their keys.
+    slots: Vec<Slot>,
+    /// The ID and the value of each entry, in the same order.
+    bytes: Vec<u8>,
+}
+
+/// The kind of an entry, and the offsets of its ID, its value and its end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Slot {
+    kind: u16,
+    id: usize,
+    value: usize,
+    end: usize,
+}
 
 impl RecordEntries {
+    /// Packs entries whose keys are in ascending order.
+    fn pack(entries: &[RawEntry<'_>]) -> Self {
+        let mut slots = Vec::with_capacity(entries.len());
+        let mut bytes =
+            Vec::with_capacity(entries.iter().map(|entry| entry.id.len() + entry.value.len()).sum());
+        for entry in entries {
+            let id = bytes.len();
+            bytes.extend_from_slice(entry.id);
+            bytes.extend_from_slice(entry.value);
+            slots.push(Slot { kind: entry.kind, id, value: id + entry.id.len(), end: bytes.len() });
+        }
+        Self { slots, bytes }
+    }
+
+    fn unpack(&self, slot: &Slot) -> RawEntry<'_> {
+        RawEntry {
+            kind: slot.kind,
+            id: &self.bytes[slot.id..slot.value],
+            value: &self.bytes[slot.value..slot.end],
+        }
+    }
+
+    fn value(&self, kind: u16, id: &[u8]) -> Option<&[u8]> {
+        let at = self.slots.binary_search_by_key(&(kind, id), |slot| self.unpack(slot).key()).ok()?;
+        Some(self.unpack(&self.slots[at]).value)
+    }
+
     /// Reads one entry.
     pub fn get<F: RecordEntry>(&self, id: &F::Id) -> Read<F> {
-        read(self.0.get(&EntryKey::new::<F>(id)))
+        self.value(F::KIND, &codec::encode(id)).map_or(Read::Absent, read_value)
     }
 
     /// Whether there is an entry, readable or not.
     pub fn contains<F: RecordEntry>(&self, id: &F::Id) -> bool {
-        self.0.contains_key(&EntryKey::new::<F>(id))
+        self.value(F::KIND, &codec::encode(id)).is_some()
     }
 
     /// Returns the entries of one kind with their IDs, and skips the unreadable ones.
     pub fn readable<F: RecordEntry>(&self) -> impl Iterator<Item = (F::Id, F)> {
-        self.of_kind(F::KIND).filter_map(|(key, value)| Some((key.id::<F>()?, decode(&value.0).ok()?)))
+        self.of_kind(F::KIND).filter_map(|entry| {
+            Some((codec::decode::<_, VALUE_LIMIT>(entry.id).ok()?, decode(entry.value).ok()?))
+        })
     }
 
     /// Returns the entries of all kinds, without decoding them.
     pub fn iter(&self) -> impl Iterator<Item = RawEntry<'_>> {
-        self.0.iter().map(|(key, value)| RawEntry::new(key, value))
+        self.slots.iter().map(|slot| self.unpack(slot))
     }
 
-    fn of_kind(&self, kind: u16) -> impl Iterator<Item = (&EntryKey, &Blob)> {
-        self.0.range(EntryKey::first(kind)..).take_while(move |(key, _)| key.kind == kind)
+    fn of_kind(&self, kind: u16) -> impl Iterator<Item = RawEntry<'_>> {
+        let first = self.slots.partition_point(|slot| slot.kind < kind);
+        self.slots[first..].iter().take_while(move |slot| slot.kind == kind).map(|slot| self.unpack(slot))
     }
 
-    /// Adds or replaces an entry; `None` removes it. Returns whether anything changed.
+    /// Adds or replaces an entry; `None` removes it. Returns whether anything changed. A change copies all entries, so
+    /// use [`Self::set_all`] for many.
     pub fn set<F: RecordEntry>(&mut self, id: &F::Id, entry: Option<&F>) -> bool {
-        let (key, value) = (EntryKey::new::<F>(id), entry.map(encode));
-        let changed = self.0.get(&key) != value.as_ref();
-        self.change(key, value);
+        let key = EntryKey::new::<F>(id);
+        let value = entry.map(encode);
+        let changed = self.value(key.kind, &key.id.0) != value.as_ref().map(|value| &value.0[..]);
+        if changed {
+            self.apply(&[(key, value)].into());
+        }
         changed
     }
 
@@ -94,38 +146,63 @@ impl RecordEntries {
     pub fn set_all<F: RecordEntry>(&mut self, entries: impl IntoIterator<Item = (F::Id, F)>) -> bool {
         let new: BTreeMap<EntryKey, Blob> =
             entries.into_iter().map(|(id, entry)| (EntryKey::new::<F>(&id), encode(&entry))).collect();
-        let changed = self.of_kind(F::KIND).ne(&new);
+        let new = new.iter().map(|(key, value)| RawEntry::new(key, value));
+        let changed = self.of_kind(F::KIND).ne(new.clone());
         if changed {
-            self.0.retain(|key, _| key.kind != F::KIND);
-            self.0.extend(new);
+            let lower = self.iter().take_while(|entry| entry.kind < F::KIND);
+            let higher = self.iter().skip_while(|entry| entry.kind <= F::KIND);
+            *self = Self::pack(&Vec::from_iter(lower.chain(new).chain(higher)));
         }
         changed
     }
 
-    pub(crate) fn change(&mut self, key: EntryKey, value: Option<Blob>) {
-        match value {
-            Some(value) => self.0.insert(key, value),
-            None => self.0.remove(&key),
-        };
+    /// Applies a delta.
+    pub(crate) fn apply(&mut self, changes: &Changes) {
+        let mut merged = Vec::with_capacity(self.slots.len() + changes.len());
+        let mut old = self.iter().peekable();
+        for (key, value) in changes {
+            let changed = (key.kind, &key.id.0[..]);
+            merged.extend(std::iter::from_fn(|| old.next_if(|entry| entry.key() < changed)));
+            old.next_if(|entry| entry.key() == changed);
+            merged.extend(value.as_ref().map(|value| RawEntry::new(key, value)));
+        }
+        merged.extend(old);
+        *self = Self::pack(&merged);
     }
 
     /// Returns the delta from `old` to `self`.
     pub(crate) fn changes_since(&self, old: &Self) -> Changes {
+        let key = |entry: RawEntry<'_>| EntryKey { kind: entry.kind, id: Blob(entry.id.to_vec()) };
         let mut changes = Changes::new();
-        for (key, value) in &self.0 {
-            if old.0.get(key) != Some(value) {
-                changes.insert(key.clone(), Some(value.clone()));
-            }
+        for entry in self.iter().filter(|entry| old.value(entry.kind, entry.id) != Some(entry.value)) {
+            changes.insert(key(entry), Some(Blob(entry.value.to_vec())));
         }
-        for key in old.0.keys().filter(|key| !self.0.contains_key(key)) {
-            changes.insert(key.clone(), None);
+        for entry in old.iter().filter(|entry| self.value(entry.kind, entry.id).is_none()) {
+            changes.insert(key(entry), None);
         }
         changes
     }
 
     /// Estimated size in bytes.
     pub(crate) fn size(&self) -> usize {
-        self.0.iter().map(|(key, value)| OVERHEAD + key.id.0.len() + value.0.len()).sum()
+        OVERHEAD * self.slots.len() + self.bytes.len()
+    }
+}
+
+impl Serialize for RecordEntries {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(self.iter().map(|entry| (entry.kind, Bytes::new(entry.id), Bytes::new(entry.value))))
+    }
+}
+
+impl<'de> Deserialize<'de> for RecordEntries {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let pairs = Vec::<(EntryKey, Blob)>::deserialize(from)?;
+        // The sender may use any order. As in a map, the last value of a key counts.
+        let mut entries = Vec::from_iter(pairs.iter().rev().map(|(key, value)| RawEntry::new(key, value)));
+        entries.sort_by_key(|entry| entry.key());
+        entries.dedup_by_key(|entry| entry.key());
+        Ok(Self::pack(&entries))
     }
 }
 
@@ -145,6 +222,10 @@ impl<'a> RawEntry<'a> {
         Self { kind: key.kind, id: &key.id.0, value: &value.0 }
     }
 
+    fn key(self) -> (u16, &'a [u8]) {
+        (self.kind, self.id)
+    }
+
     /// Decodes the entry as the kind `F`, and encodes its value again. The result lacks the unknown fields.
     ///
     /// # Errors
@@ -160,9 +241,48 @@ pub(crate) fn encode<F: RecordEntry>(entry: &F) -> Blob {
 }
 
 pub(crate) fn read<F: RecordEntry>(value: Option<&Blob>) -> Read<F> {
-    value.map_or(Read::Absent, |value| decode(&value.0).map_or(Read::Unreadable, Read::Present))
+    value.map_or(Read::Absent, |value| read_value(&value.0))
+}
+
+fn read_value<F: RecordEntry>(value: &[u8]) -> Read<F> {
+    decode(value).map_or(Read::Unreadable, Read::Present)
 }
 
 fn decode<F: RecordEntry>(value: &[u8]) -> Result<F, Unreadable> {
     schema::decode(value, if F::LARGE { LARGE_LIMIT } else { VALUE_LIMIT })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::{btree_map, vec};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn blob() -> impl Strategy<Value = Blob> {
+        vec(0..2u8, 0..3).prop_map(Blob)
+    }
+
+    fn key() -> impl Strategy<Value = EntryKey> {
+        (250..253u16, blob()).prop_map(|(kind, id)| EntryKey { kind, id })
+    }
+
+    proptest! {
+        #[test]
+        fn packed_entries_are_decoded_changed_and_encoded_like_a_map(
+            pairs in vec((key(), blob()), 0..20),
+            changes in btree_map(key(), proptest::option::of(blob()), 0..8),
+        ) {
+            let bytes = codec::encode(&pairs);
+            let mut map = codec::decode::<BTreeMap<EntryKey, Blob>, 4096>(&bytes).unwrap();
+            let mut packed = codec::decode::<RecordEntries, 4096>(&bytes).unwrap();
+            packed.apply(&changes);
+            for (key, value) in changes {
+                prop_assert_eq!(packed.value(key.kind, &key.id.0), value.as_ref().map(|value| &value.0[..]));
+                map.remove(&key);
+                map.extend(value.map(|value| (key, value)));
+            }
+            prop_assert_eq!(codec::encode(&packed), codec::encode(&map));
+        }
+    }
 }
