@@ -25,6 +25,8 @@ const LATE: Duration = Duration::from_millis(100);
 pub(crate) const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Idle time after which the peer is declared dead.
 const SILENCE_LIMIT: Duration = Duration::from_secs(15);
+/// Idle time after which the peer is declared dead even if all timers of this router fire late.
+const OVERLOADED_SILENCE_LIMIT: Duration = Duration::from_secs(60);
 
 /// The result of checking a session's liveness timers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +51,8 @@ struct Ping {
 pub(crate) struct Liveness {
     shortest_timeout: Duration,
     heard: Instant,
+    /// Silence does not end the session before this time, because this router has been late.
+    grace_until: Instant,
     nonce: u64,
     ping: Option<Ping>,
     rtt: Option<Duration>,
@@ -56,7 +60,14 @@ pub(crate) struct Liveness {
 
 impl Liveness {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { shortest_timeout: VERIFY_TIMEOUT, heard: now, nonce: 0, ping: None, rtt: None }
+        Self {
+            shortest_timeout: VERIFY_TIMEOUT,
+            heard: now,
+            grace_until: now,
+            nonce: 0,
+            ping: None,
+            rtt: None,
+        }
     }
 
     pub(crate) fn between_sites(now: Instant) -> Self {
@@ -117,9 +128,9 @@ impl Liveness {
 
     /// When `handle_timeout` must be called next.
     pub(crate) fn due(&self) -> Instant {
-        let silence = if self.ping.is_some() { SILENCE_LIMIT } else { IDLE_INTERVAL };
-        let deadline = self.ping.and_then(|ping| ping.deadline);
-        deadline.map_or(self.heard + silence, |deadline| deadline.min(self.heard + silence))
+        let Some(ping) = self.ping else { return self.heard + IDLE_INTERVAL };
+        let silent_at = self.grace_until.max(self.heard + SILENCE_LIMIT);
+        ping.deadline.map_or(silent_at, |deadline| deadline.min(silent_at))
     }
 
     /// The timeout for the ping of a suspect session.
@@ -136,16 +147,17 @@ impl Liveness {
         if now < self.due() {
             return Verdict::Fine;
         }
-        let Some(ping) = &mut self.ping else { return Verdict::Ping(self.ask(now, None)) };
-        if let Some(deadline) = &mut ping.deadline {
-            let late = now > *deadline + LATE && now < self.heard + SILENCE_LIMIT;
-            let busy = self.heard > ping.sent && now < ping.sent + BUSY_TIMEOUT;
-            if late || busy {
-                *deadline = now + VERIFY_TIMEOUT;
-                return Verdict::Fine;
-            }
+        let is_late = now > self.due() + LATE && now < self.heard + OVERLOADED_SILENCE_LIMIT;
+        if is_late {
+            self.grace_until = now + SILENCE_LIMIT.saturating_sub(IDLE_INTERVAL);
         }
-        Verdict::Silent
+        let Some(ping) = &mut self.ping else { return Verdict::Ping(self.ask(now, None)) };
+        let is_busy = self.heard > ping.sent && now < ping.sent + BUSY_TIMEOUT;
+        if !is_late && !is_busy {
+            return Verdict::Silent;
+        }
+        ping.deadline = ping.deadline.map(|deadline| deadline.max(now + VERIFY_TIMEOUT));
+        Verdict::Fine
     }
 
     fn ask(&mut self, now: Instant, deadline: Option<Instant>) -> u64 {
@@ -241,5 +253,15 @@ mod tests {
         assert!(liveness.pong(new, start + SECOND / 10));
         assert_eq!(liveness.rtt(), Some(SECOND / 10));
         assert_eq!(liveness.handle_timeout(start + SECOND), Verdict::Fine);
+    }
+
+    #[test]
+    fn a_stalled_router_gives_its_peer_time_to_answer_but_not_for_ever() {
+        let start = origin();
+        let mut liveness = Liveness::new(start);
+        assert_eq!(liveness.handle_timeout(start + 16 * SECOND), Verdict::Ping(1));
+        assert_eq!(liveness.due(), start + 21 * SECOND);
+        assert_eq!(liveness.handle_timeout(start + 30 * SECOND), Verdict::Fine, "the answer may wait unread");
+        assert_eq!(liveness.handle_timeout(start + OVERLOADED_SILENCE_LIMIT), Verdict::Silent);
     }
 }
