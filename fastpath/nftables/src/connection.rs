@@ -1,25 +1,21 @@
 //! Reconciles one nftables table: read it, apply the plan, verify.
 //!
-//! Every transaction increments the kernel's ruleset generation. An unchanged generation means that the table has not
-//! changed. If the generation rose by exactly one across our own transaction, no other process wrote in between. So
-//! checking an up-to-date table costs one small request, and the table is dumped again only after a foreign change.
+//! The table is cached. Checking it costs one small request, and it is dumped again only after another process has
+//! changed it (see `io::revisions`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-
-use nix::errno::Errno;
 
 use crate::change::{TableChange, transactions};
 use crate::decode;
 use crate::encode::{self, Batch};
 use crate::error::Error;
+use crate::io::revisions::SharedRevisions;
 use crate::io::socket::{Rejection, Socket};
 use crate::table::{Count, Element, Key, Table, TableId, TableState};
 use crate::uapi::{
-    NFT_MSG_GETCHAIN, NFT_MSG_GETGEN, NFT_MSG_GETRULE, NFT_MSG_GETSET, NFT_MSG_GETSETELEM, NFT_MSG_GETTABLE,
-    NFTA_RULE_TABLE, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_TABLE, NFTA_TABLE_NAME,
+    NFT_MSG_GETCHAIN, NFT_MSG_GETRULE, NFT_MSG_GETSET, NFT_MSG_GETSETELEM, NFT_MSG_GETTABLE, NFTA_RULE_TABLE,
+    NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_TABLE, NFTA_TABLE_NAME,
 };
 use crate::wire::Attributes;
 
@@ -27,9 +23,6 @@ use crate::wire::Attributes;
 const ATTEMPTS: usize = 16;
 /// Maximum number of read-and-apply rounds before [`Connection::converge`] gives up.
 const ROUNDS: usize = 4;
-/// Bitmask of the netlink multicast group that reports all nftables changes (`NFNLGRP_NFTABLES`).
-pub const NOTIFICATION_GROUPS: u32 = 1 << 6;
-
 /// `NFT_TABLE_F_PERSIST` (Linux 6.9): an owned table stays when its owner exits, and any process may then change it.
 const FLAG_PERSIST: u32 = 4;
 /// The flags of a protected table.
@@ -39,20 +32,28 @@ const PROTECTED: u32 = Table::FLAG_OWNER | FLAG_PERSIST;
 /// one connection does not mistake another's writes for those of a foreign process.
 pub struct Session {
     socket: io::Result<Socket>,
-    transactions: Arc<AtomicU32>,
+    revisions: SharedRevisions,
 }
 
 impl Session {
     /// Opens the socket in the calling thread's network namespace. A failure is reported on first use.
     pub fn open() -> Self {
-        Self { socket: Socket::open(0), transactions: Arc::default() }
+        Self { socket: Socket::open(0), revisions: SharedRevisions::open() }
+    }
+
+    /// Returns a number that changes whenever another process has changed any table; `None` if the kernel cannot be
+    /// asked.
+    pub fn foreign_revision(&self) -> Option<u32> {
+        let mut revisions = self.revisions.lock();
+        revisions.update(self.socket.as_ref().ok()?, 0).ok()?;
+        Some(revisions.ruleset)
     }
 
     /// Returns a connection to one table.
     pub fn connect(&self, table_id: TableId) -> Connection {
         let socket = self.socket.as_ref().map(|socket| socket.for_family(encode::family(table_id.family)));
         let socket = socket.map_err(|error| Error::new(&table_id, "", "open netlink for", error));
-        Connection { table_id, socket, seen: None, transactions: self.transactions.clone(), protection: 0 }
+        Connection { table_id, socket, seen: None, revisions: self.revisions.clone(), protection: 0 }
     }
 }
 
@@ -61,9 +62,9 @@ pub struct Connection {
     table_id: TableId,
     /// The netlink socket, or the error from opening it (the kernel lacks nfnetlink), which is reported on first use.
     socket: Result<Socket, Error>,
-    /// The cached table, and the generation at which it was read.
+    /// The cached table, and the revision at which it was read.
     seen: Option<(u32, TableState)>,
-    transactions: Arc<AtomicU32>,
+    revisions: SharedRevisions,
     /// The flags of [`PROTECTED`] that the table had when it was last read or written. Plans do not see them.
     protection: u32,
 }
@@ -148,7 +149,6 @@ impl Connection {
         }
         self.seen = None;
         self.transact(batch)?;
-        self.transactions.fetch_add(1, Ordering::Relaxed);
         self.refresh()
     }
 
@@ -175,12 +175,25 @@ impl Connection {
         self.refresh_once()
     }
 
+    /// Whether the table is as this connection has last read or written it.
+    ///
+    /// # Errors
+    /// The kernel lacks nf_tables or rejects the request.
+    pub fn is_unchanged(&self) -> Result<bool, Error> {
+        let now = self.revision(0)?;
+        Ok(matches!(&self.seen, Some((then, _)) if *then == now))
+    }
+
+    /// Discards the cached table. The kernel may remove a chain with its interface, which is no transaction.
+    pub fn forget(&mut self) {
+        self.seen = None;
+    }
+
     fn refresh_once(&mut self) -> Result<(), Error> {
-        let now = self.generation()?;
-        if !matches!(&self.seen, Some((then, _)) if *then == now) {
+        if !self.is_unchanged()? {
             self.seen = None;
-            let (generation, state, protection) = self.dump()?;
-            self.seen = Some((generation, state));
+            let (revision, state, protection) = self.dump()?;
+            self.seen = Some((revision, state));
             self.protection = protection;
         }
         Ok(())
@@ -198,15 +211,16 @@ impl Connection {
         let mut batch = Batch::new(&self.table_id);
         changes.iter().for_each(|change| batch.change(change, self.protection));
         self.transact(batch)?;
-        // If the generation rose by exactly one, ours was the only write, so update the cache without a dump.
-        if let Some((then, mut state)) = seen
-            && self.generation()? == then.wrapping_add(1)
-        {
-            changes.iter().for_each(|change| state.after(change));
-            self.transactions.fetch_add(1, Ordering::Relaxed);
-            self.seen = Some((then, state));
-        }
+        self.remember(seen, changes);
         Ok(())
+    }
+
+    /// Caches the result of a transaction. If another process has written too, the old revision causes a dump.
+    fn remember(&mut self, before: Option<(u32, TableState)>, changes: &[TableChange]) {
+        self.seen = before;
+        if let Some((_, state)) = &mut self.seen {
+            changes.iter().for_each(|change| state.after(change));
+        }
     }
 
     /// Returns the changes that `plan` makes of the table in the kernel, for [`Self::apply_together`].
@@ -237,13 +251,8 @@ impl Connection {
                 steps[step].iter().for_each(|change| batch.change(change, connection.protection));
             }
             sender.transact(batch)?;
-            let before = sender.generation()?.wrapping_sub(1);
-            sender.transactions.fetch_add(1, Ordering::Relaxed);
             for (((connection, _), steps), seen) in tables.iter_mut().zip(&steps).zip(seen) {
-                connection.seen = seen.filter(|(then, _)| *then == before);
-                if let Some((_, state)) = &mut connection.seen {
-                    steps[step].iter().for_each(|change| state.after(change));
-                }
+                connection.remember(seen, &steps[step]);
             }
         }
         for change in tables.iter().flat_map(|(_, changes)| changes) {
@@ -255,36 +264,34 @@ impl Connection {
     fn transact(&self, batch: Batch<'_>) -> Result<(), Error> {
         let rejected =
             |rejection: Rejection| Error::new(&self.table_id, &rejection.label, "write", &rejection.error);
-        self.socket()?.transact(batch).map_err(rejected)
+        // Earlier transactions of others must not be mixed up with this one.
+        self.revision(0)?;
+        self.socket()?.transact(batch).map_err(rejected)?;
+        self.revision(1).map(drop)
     }
 
-    /// Returns the ruleset generation minus our own transaction count, so that only foreign writes change the result.
-    fn generation(&self) -> Result<u32, Error> {
-        let reply =
-            self.socket()?.get(NFT_MSG_GETGEN, |_| {}).map_err(|error| match error.raw_os_error() {
-                // The request has no attributes, so EINVAL means that the kernel does not know nf_tables.
-                Some(libc::EINVAL) => Error::new(&self.table_id, "", "read", &Errno::EOPNOTSUPP.into()),
-                _ => Error::new(&self.table_id, "", "read", &error),
-            })?;
-        let own = self.transactions.load(Ordering::Relaxed);
-        decode::generation(&reply).map(|all| all.wrapping_sub(own)).ok_or_else(|| {
-            Error::new(&self.table_id, "", "read", &io::Error::other("netlink reply lacks a generation ID"))
-        })
+    /// Returns the revision of the table, after `own` transactions since the last call.
+    fn revision(&self, own: u32) -> Result<u32, Error> {
+        let mut revisions = self.revisions.lock();
+        revisions
+            .update(self.socket()?, own)
+            .map_err(|error| Error::new(&self.table_id, "", "read", &error))?;
+        Ok(revisions.of(&self.table_id.name))
     }
 
-    /// Dumps the table and returns it with the ruleset generation. The generation is read before the dump, so that a
-    /// change during the dump is detected at the next check.
+    /// Dumps the table and returns it with its revision. The revision is read before the dump, so that a change during
+    /// the dump is detected at the next check.
     ///
     /// # Errors
     /// The kernel lacks nf_tables or rejects the request, or concurrent changes interrupt every dump.
     pub fn observe(&self) -> Result<(u32, TableState), Error> {
-        self.dump().map(|(generation, state, _)| (generation, state))
+        self.dump().map(|(revision, state, _)| (revision, state))
     }
 
     /// Like [`Self::observe`], and also returns the table's flags of protection.
     fn dump(&self) -> Result<(u32, TableState, u32), Error> {
         for _ in 0..ATTEMPTS {
-            let before = self.generation()?;
+            let before = self.revision(0)?;
             match self.read() {
                 Ok(mut state) => {
                     let mut protection = 0;
@@ -402,6 +409,8 @@ impl Connection {
 
 #[cfg(test)]
 mod tests {
+    use nix::errno::Errno;
+
     use super::*;
     use crate::table::Family;
 
@@ -413,7 +422,7 @@ mod tests {
             table_id,
             socket: Err(missing.clone()),
             seen: None,
-            transactions: Arc::default(),
+            revisions: Session::open().revisions,
             protection: 0,
         };
         let table = Table::default();

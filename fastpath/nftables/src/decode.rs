@@ -21,6 +21,11 @@ pub(crate) fn generation(message: &[u8]) -> Option<u32> {
     number(message, NFTA_GEN_ID)
 }
 
+/// Decodes the name of the table that a notification is about. Every kind of object has it in the same attribute.
+pub(crate) fn table_name(message: &[u8]) -> Option<String> {
+    text(message, NFTA_TABLE_NAME)
+}
+
 /// Decodes the flags of a table.
 pub(crate) fn table(message: &[u8]) -> u32 {
     number(message, NFTA_TABLE_FLAGS).unwrap_or_default()

@@ -1,3 +1,4 @@
-//! The netlink socket: the only place where this crate talks to the kernel.
+//! The netlink sockets: the only place where this crate talks to the kernel.
 
+pub(crate) mod revisions;
 pub(crate) mod socket;

@@ -22,6 +22,7 @@
 //! builder nat         helpers that build rules and NAT maps
 //! conntrack           lists and deletes conntrack entries
 //! connection          reconciles one table that the caller owns
+//! io/revisions        which tables other processes have changed
 //! list                lists and deletes the tables of all families
 //! chain               edits individual rules in a chain that other software owns
 //! trace               predicts whether foreign chains drop a packet
@@ -67,10 +68,11 @@ mod wire;
 
 pub use chain::{ForeignChain, FoundChain};
 pub use change::TableChange;
-pub use connection::{Connection, NOTIFICATION_GROUPS, Session};
+pub use connection::{Connection, Session};
 pub use conntrack::{Conntrack, Flow};
 pub use elements::Elements;
 pub use error::Error;
+pub use io::revisions::NOTIFICATION_GROUPS;
 pub use list::TableList;
 pub use module::request_bridge_netfilter;
 pub use nat::{NatMap, Translation};

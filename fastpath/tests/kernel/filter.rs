@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use weft_fastpath::vxlan::filter::plan_table;
 use weft_fastpath::{BridgeName, Fastpath, Filter, Monitor};
-use weft_nftables::TableChange;
+use weft_nftables::{Connection, Family, TableChange, TableId};
 
 use crate::firewall::{FilterState, plan_removal, read_filter, write_filter};
 use crate::world::{Namespace, assert_in_time, fastpath};
@@ -287,8 +287,7 @@ fn a_failed_transaction_changes_nothing_and_names_the_failed_change() {
             set: set.to_owned(),
             elements: BTreeSet::from([weft_nftables::Element::Address(ip("192.0.2.9"))]),
         };
-        let mut table =
-            weft_nftables::Connection::open(weft_fastpath::vxlan::filter::table_id(&BridgeName::default()));
+        let mut table = Connection::open(weft_fastpath::vxlan::filter::table_id(&BridgeName::default()));
         let error =
             weft_fastpath::Error::from(table.apply(&[element("sources4"), element("nothing")]).unwrap_err());
         assert_eq!(error.errno(), Some(libc::ENOENT));
@@ -365,6 +364,39 @@ fn the_monitor_reports_a_flush_without_waiting_for_more_changes() {
         nft("flush ruleset");
         // The notification is already queued, and a result that is ready beats the timeout, however busy the machine is.
         timeout(Duration::from_millis(50), monitor.changed()).await.expect("no delay").unwrap();
+    });
+}
+
+#[test]
+fn a_table_is_read_again_only_if_another_process_may_have_changed_it() {
+    Namespace::new().run(|| {
+        let mut ours =
+            Connection::open(TableId { family: Family::Inet, name: "ours".to_owned(), what: "filter" });
+        let mut is_unchanged_after = |commands: &[&str]| {
+            ours.converge(|found| plan_table(Some(&filter()), found)).unwrap();
+            for command in commands {
+                nft(command);
+            }
+            ours.is_unchanged().unwrap()
+        };
+        let noise = "add table ip noise ; add chain ip noise c ; add rule ip noise c accept";
+        assert!(is_unchanged_after(&[noise, "delete table ip noise"]));
+        for change in [
+            "delete element inet ours sources4 { 192.0.2.2 }",
+            "flush set inet ours sources4",
+            "add chain inet ours more",
+            "add table inet ours { flags dormant ; }",
+            "flush table inet ours",
+            "flush ruleset",
+        ] {
+            assert!(!is_unchanged_after(&[noise, change, noise]), "{change}");
+        }
+        // The notifications of these elements overrun the socket.
+        let ports = Vec::from_iter((1..=4000).map(|port| port.to_string())).join(", ");
+        let fill = format!("add element ip noise s {{ {ports} }}");
+        nft("add set ip noise s { type inet_service ; }");
+        assert!(!is_unchanged_after(&[&fill, "flush set ip noise s"].repeat(12)));
+        assert!(is_unchanged_after(&[noise]));
     });
 }
 

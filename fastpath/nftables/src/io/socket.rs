@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nix::errno::Errno;
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, connect, recv, send, setsockopt,
-    socket, sockopt,
+    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, connect, getsockname, recv,
+    send, setsockopt, socket, sockopt,
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
@@ -24,6 +24,10 @@ const REPLY_TIMEOUT: i64 = 5;
 const DATAGRAM: usize = 1 << 16;
 /// The maximum transaction size in bytes. A set of 1,000 addresses takes 40 KiB, and policies can need many large sets.
 const SEND_BUFFER: usize = 64 << 20;
+/// The room for unread notifications, in bytes.
+const NOTIFICATION_BUFFER: usize = 2 << 20;
+/// The most datagrams of notifications that are read at once, which is more than that room holds.
+const NOTIFICATION_LIMIT: usize = 16_384;
 /// `NLM_F_DUMP` and `NLM_F_DUMP_INTR`.
 const DUMP: u16 = 0x300;
 const INTERRUPTED: u16 = 0x10;
@@ -63,6 +67,35 @@ impl Socket {
         // large transactions.
         let _ = setsockopt(&descriptor, sockopt::SndBufForce, &SEND_BUFFER);
         Ok(Self { descriptor: descriptor.into(), subsystem, family, next_sequence: Mutex::new(1).into() })
+    }
+
+    /// Opens a socket that receives the notifications of the multicast groups in this bitmask.
+    pub(crate) fn subscribe(groups: u32) -> io::Result<Self> {
+        let socket = Self::open(0)?;
+        let own: NetlinkAddr = getsockname(socket.descriptor.as_raw_fd())?;
+        bind(socket.descriptor.as_raw_fd(), &NetlinkAddr::new(own.pid(), groups))?;
+        // With the default buffer, notifications are merely lost sooner.
+        let _ = setsockopt(&*socket.descriptor, sockopt::RcvBufForce, &NOTIFICATION_BUFFER);
+        Ok(socket)
+    }
+
+    /// Calls `each` with the type and the attributes of every queued notification. Fails if some were lost.
+    pub(crate) fn drain(&self, mut each: impl FnMut(u16, &[u8])) -> io::Result<()> {
+        let mut buffer = [0; DATAGRAM / 4];
+        let mut result = Ok(());
+        for _ in 0..NOTIFICATION_LIMIT {
+            let received =
+                recv(self.descriptor.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_TRUNC);
+            match received.and_then(|length| buffer.get(..length).ok_or(Errno::EMSGSIZE)) {
+                Ok(datagram) => {
+                    messages(datagram).for_each(|message| each(message.kind & 0xff, message.attributes()))
+                }
+                Err(Errno::EAGAIN) => return result,
+                // After an overrun, the kernel drops notifications silently until the queue is empty.
+                Err(errno) => result = Err(errno.into()),
+            }
+        }
+        Err(Errno::ENOBUFS.into())
     }
 
     /// Returns a handle to the same socket, whose requests are about another address family.
