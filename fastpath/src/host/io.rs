@@ -28,7 +28,7 @@ pub use inspector::Inspector;
 /// Checks and maintains the host prerequisites of one bridge.
 pub struct Prerequisites {
     bridge: BridgeName,
-    kernel: Kernel,
+    pub(crate) kernel: Kernel,
     /// The host's NICs, as of the last dump of addresses and routes.
     nics: Nics,
     neighbours: NeighbourTable,

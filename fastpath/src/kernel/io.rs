@@ -109,7 +109,10 @@ impl Fastpath {
     /// # Errors
     /// Fails if a netlink socket cannot be opened. The existing connection then stays in use.
     pub fn move_to_this_runtime(&mut self) -> Result<(), Error> {
+        self.discovery.kernel = Kernel::strict()?;
         self.kernel = Kernel::open()?;
+        self.native.kernel = self.kernel.clone();
+        self.prerequisites.kernel = self.kernel.clone();
         self.vips.kernel = self.kernel.clone();
         self.subnets.kernel = self.kernel.clone();
         self.entries.kernel = self.kernel.clone();

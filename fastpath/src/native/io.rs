@@ -18,7 +18,7 @@ use crate::native;
 /// Reads and writes the nftables rules for native routing.
 pub struct NativePath {
     bridge: BridgeName,
-    kernel: Kernel,
+    pub(crate) kernel: Kernel,
     rules: Connection,
 }
 

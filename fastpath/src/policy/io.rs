@@ -33,7 +33,7 @@ type Addresses = BTreeMap<u32, Vec<IpNet>>;
 /// Discovers the secondary interfaces of containers.
 pub struct InterfaceDiscovery {
     bridge: BridgeName,
-    kernel: Kernel,
+    pub(crate) kernel: Kernel,
     /// The namespace IDs (nsids) of attached containers. An ID is removed once no veth links that namespace to the
     /// host.
     namespaces: BTreeSet<i32>,
