@@ -53,7 +53,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
 use weft_nftables::builder::{is, network, take};
-use weft_nftables::{Base, Chain, Element, Expression, Family, Header, Key, Rule, Set, Table, TableId};
+use weft_nftables::{
+    Base, Chain, Element, Expression, Family, Header, Key, Rule, Set, Table, TableChange, TableId,
+};
 
 use crate::MacAddr;
 use crate::link::fdb::{Remote, RemoteId};
@@ -106,7 +108,7 @@ pub struct Nic {
 }
 
 /// The interfaces to which the rules forward packets.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Redirects {
     /// The ifindex and the MAC address of the NIC.
     pub(crate) nic: (u32, MacAddr),
@@ -142,8 +144,7 @@ impl NativeRouting {
         }
     }
 
-    /// Builds the nftables table.
-    pub(crate) fn table(&self, bridge: &BridgeName, redirects: Redirects) -> Table {
+    fn sets(&self) -> BTreeMap<String, Set> {
         let next = self
             .next
             .iter()
@@ -151,6 +152,17 @@ impl NativeRouting {
         let neighbours = self.neighbours.iter().map(|mac| Element::Mac(mac.octets()));
         let sets =
             [(NEXT, Set::next_macs(next.collect())), (NEIGHBOURS, Set::new(Key::Mac, neighbours.collect()))];
+        sets.map(|(name, set)| (name.to_owned(), set)).into()
+    }
+
+    /// Returns the changes to set elements that lead from this state to `after`.
+    pub(crate) fn changes_to(&self, after: &Self) -> Vec<TableChange> {
+        let [before, after] = [self, after].map(|state| Table { sets: state.sets(), ..Table::default() });
+        Table::plan(Some((&after, "")), Some(&before), WHAT)
+    }
+
+    /// Builds the nftables table.
+    pub(crate) fn table(&self, bridge: &BridgeName, redirects: Redirects) -> Table {
         let chain = |hook, device, rules| {
             let base =
                 Base { kind: "filter".to_owned(), hook, device: Some(device), priority: 0, accepts: true };
@@ -163,7 +175,7 @@ impl NativeRouting {
         Table {
             flags: 0,
             chains: chains.map(|(name, chain)| (name.to_owned(), chain)).into(),
-            sets: sets.map(|(name, set)| (name.to_owned(), set)).into(),
+            sets: self.sets(),
         }
     }
 

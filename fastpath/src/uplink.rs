@@ -42,14 +42,6 @@ pub enum UplinkPort {
 impl UplinkPort {
     /// All uplink ports.
     pub const ALL: [Self; 3] = [Self::Vxlan(Underlay::V4), Self::Vxlan(Underlay::V6), Self::Sleeve];
-
-    /// Returns the underlay if this port is a VXLAN device, and `None` for the sleeve port.
-    pub(crate) fn underlay(self) -> Option<Underlay> {
-        match self {
-            Self::Vxlan(underlay) => Some(underlay),
-            Self::Sleeve => None,
-        }
-    }
 }
 
 impl fmt::Display for UplinkPort {

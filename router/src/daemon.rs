@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 use weft_api::{ApiError, Attachment, Response};
 use weft_fastpath::{
-    BridgeName, Component, ContainerLink, Fastpath, Listener, ProbeEvent, Prober, RemoteId, VipSockets,
+    BridgeName, Component, ContainerLink, Fastpath, Listener, ProbeEvent, Prober, VipSockets,
 };
 use weft_gossip::Target;
 use weft_gossip::io::{Transport, TransportEvent};
@@ -48,7 +48,7 @@ use crate::reconcile::io::firewalld;
 use crate::reconcile::io::host::{self, Listening};
 use crate::reconcile::io::reconciler::{self, Answer, Job};
 use crate::reconcile::io::taken_ports::TakenPorts;
-use crate::reconcile::{Changed, DesiredKernel, Inspection, KernelReport, KernelStatus};
+use crate::reconcile::{DesiredKernel, Inspection, KernelReport, KernelStatus, Remotes};
 use crate::status::io::journal;
 use crate::store::io as store;
 use crate::store::io::{Loaded, Store, Writer, protection};
@@ -549,25 +549,25 @@ impl Parts {
             routed_subnets: config.routed_subnets.clone(),
             host_boot: host::boot_id(),
         };
+        // In a large cluster, the dump and the saved records take most of the time of a start, so they overlap.
+        let mut dump = resources.fastpath.entries.dump().await?;
         let (mut node, identity) = saved::restore(config, kernel, resources, store, loaded).await?;
         let (me, noise_key) = (identity.name(), *identity.noise_key());
         let (local, remotes) = node.start(clock::now());
-        let mut desired = DesiredKernel {
+        let remotes = Remotes::new(remotes, local.links.mac);
+        let found = dump.finish().await?;
+        let desired = DesiredKernel {
             me,
             ports: config.ports,
             listen: config.listen,
             vni: config.fastpath.then_some(config.vni.get()),
             routed_subnets: config.routed_subnets.clone(),
             local,
+            inherited: found.without(remotes.entries()),
             remotes,
-            inherited: resources.fastpath.observe().await?.fdb,
             native: native(config, me, resources.fastpath.native.neighbours()),
         };
-        for (peer, remote) in &desired.remotes {
-            desired.inherited.forget(RemoteId(peer.as_u64()), remote);
-        }
-        let mut status = KernelStatus::default();
-        reconciler::apply(&mut resources.fastpath, &desired, &Changed::everything(), &mut status).await;
+        let status = reconciler::apply_first(&mut resources.fastpath, &desired, found).await?;
         if !resources.has_containers {
             status.check(Component::Bridge).map_err(anyhow::Error::msg)?;
         }

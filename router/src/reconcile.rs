@@ -5,10 +5,12 @@
 
 mod desired;
 pub mod io;
+mod remotes;
 mod report;
 mod updates;
 
 pub use desired::{Changed, DesiredHost, DesiredKernel};
+pub use remotes::Remotes;
 pub use report::{Inspection, KernelReport};
 pub use updates::{KernelStatus, KernelUpdate};
 pub(crate) use updates::{Pending, UpdateTracker};

@@ -30,6 +30,7 @@ pub use forward::{ForwardChains, ForwardReport};
 /// Reads and writes the firewall state of one bridge.
 pub struct Firewall {
     bridge: BridgeName,
+    pub(crate) session: Session,
     connections: Vec<(Component, Connection)>,
     /// Whether the kernel can protect a table.
     can_protect: bool,
@@ -52,6 +53,7 @@ impl Firewall {
             .collect();
         Self {
             bridge: bridge.clone(),
+            session,
             connections,
             can_protect: release().is_some_and(Release::has_persistent_tables),
             all_tables: TableList::open(),
@@ -60,6 +62,11 @@ impl Firewall {
             conntrack: ConntrackCleaner::open(),
             forward: ForwardChains::open(bridge),
         }
+    }
+
+    /// Returns a number that changes whenever another process has changed an nftables table; `None` if it is unknown.
+    pub fn foreign_revision(&self) -> Option<u32> {
+        self.session.foreign_revision()
     }
 
     /// Returns the conntrack limits in effect, as last computed by [`Self::update_conntrack_limits`].

@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Mutex, PoisonError};
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NetlinkPayload, Parseable,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NetlinkPayload, Parseable,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::Socket;
@@ -24,6 +24,9 @@ use crate::error::Error;
 const BATCH_SIZE: usize = 100;
 /// The maximum size of a reply in bytes. An error reply echoes the request.
 const REPLY: usize = 4096;
+/// The size of a part of a dump in bytes, which is the most that the kernel sends. It walks an FDB from the start for
+/// every part, and makes the parts as large as the reads.
+const DUMP_PART: usize = 32 << 10;
 
 /// A request and its netlink flags, without `NLM_F_REQUEST` and `NLM_F_ACK`.
 pub(crate) type Request = (RouteNetlinkMessage, u16);
@@ -79,6 +82,15 @@ impl Batches {
 
     /// Sends all requests in order, even if some fail. Returns the index and the error of each failed request.
     pub(crate) async fn send(&self, requests: Vec<Request>) -> io::Result<Vec<(usize, io::Error)>> {
+        self.ask(requests, drop).await
+    }
+
+    /// Like [`Self::send`], and calls `each` with every reply.
+    pub(crate) async fn ask(
+        &self,
+        requests: Vec<Request>,
+        mut each: impl FnMut(RouteNetlinkMessage),
+    ) -> io::Result<Vec<(usize, io::Error)>> {
         let mut refused = Vec::new();
         let mut requests = requests.into_iter();
         let mut sent = 0;
@@ -88,14 +100,18 @@ impl Batches {
                 return Ok(refused);
             }
             let count = some.len();
-            let found = self.send_some(some)?;
+            let found = self.send_some(some, &mut each)?;
             refused.extend(found.into_iter().map(|(at, error)| (sent + at, error)));
             sent += count;
             tokio::task::yield_now().await;
         }
     }
 
-    fn send_some(&self, requests: Vec<Request>) -> io::Result<Vec<(usize, io::Error)>> {
+    fn send_some(
+        &self,
+        requests: Vec<Request>,
+        each: &mut dyn FnMut(RouteNetlinkMessage),
+    ) -> io::Result<Vec<(usize, io::Error)>> {
         let mut guard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (socket, number) = &mut *guard;
         let first = number.wrapping_add(1);
@@ -103,40 +119,77 @@ impl Batches {
         let mut bytes = Vec::new();
         for (at, (request, flags)) in requests.into_iter().enumerate() {
             *number = number.wrapping_add(1);
-            let mut message = NetlinkMessage::from(request);
-            message.header.flags = NLM_F_REQUEST | flags | if at == last { NLM_F_ACK } else { 0 };
-            message.header.sequence_number = *number;
-            message.finalize();
-            let start = bytes.len();
-            bytes.resize(start + message.buffer_len().next_multiple_of(4), 0);
-            message.serialize(&mut bytes[start..]);
+            append(&mut bytes, (request, flags | if at == last { NLM_F_ACK } else { 0 }), *number);
         }
         again(|| socket.send(&bytes, 0))?;
         let mut refused = Vec::new();
+        let mut datagram = Vec::with_capacity(REPLY);
         loop {
-            let mut reply = Vec::with_capacity(REPLY);
-            again(|| socket.recv(&mut reply, 0))?;
-            let (sequence, error) = read(&reply)?;
+            datagram.clear();
+            again(|| socket.recv(&mut datagram, 0))?;
+            let reply = read(&datagram)?;
             // Skip replies to earlier batches, which are left in the socket after a failed read.
-            let Ok(at) = usize::try_from(sequence.wrapping_sub(first)) else { continue };
-            if at <= last {
-                refused.extend(error.map(|error| (at, error)));
-                if at == last {
-                    return Ok(refused);
+            let at = usize::try_from(reply.header.sequence_number.wrapping_sub(first));
+            let Some(at) = at.ok().filter(|at| *at <= last) else { continue };
+            match reply.payload {
+                NetlinkPayload::InnerMessage(message) => {
+                    each(message);
+                    continue;
                 }
+                NetlinkPayload::Error(error) if error.code.is_some() => refused.push((at, error.to_io())),
+                _ => {}
+            }
+            if at == last {
+                return Ok(refused);
             }
         }
     }
 }
 
-/// Parses a reply into its sequence number and its error, if any.
-fn read(reply: &[u8]) -> io::Result<(u32, Option<io::Error>)> {
+/// Dumps a large table in the namespace of the calling thread, and calls `each` with every row. The call is
+/// synchronous.
+pub(crate) fn dump(
+    request: RouteNetlinkMessage,
+    mut each: impl FnMut(RouteNetlinkMessage),
+) -> io::Result<()> {
+    let socket = Socket::new(NETLINK_ROUTE)?;
+    let mut bytes = Vec::with_capacity(DUMP_PART);
+    append(&mut bytes, (request, NLM_F_DUMP), 1);
+    again(|| socket.send(&bytes, 0))?;
+    loop {
+        bytes.clear();
+        // The kernel queues the next part during a read, so there is nothing to wait for.
+        again(|| socket.recv(&mut bytes, libc::MSG_DONTWAIT))?;
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let reply = read(rest)?;
+            rest = rest.get((reply.header.length as usize).next_multiple_of(4)..).unwrap_or_default();
+            match reply.payload {
+                NetlinkPayload::InnerMessage(row) => each(row),
+                NetlinkPayload::Done(done) if done.code >= 0 => return Ok(()),
+                NetlinkPayload::Done(done) => {
+                    return Err(io::Error::from_raw_os_error(done.code.saturating_neg()));
+                }
+                NetlinkPayload::Error(error) => return Err(error.to_io()),
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Encodes a request at the end of `bytes`.
+fn append(bytes: &mut Vec<u8>, (request, flags): Request, sequence_number: u32) {
+    let mut message = NetlinkMessage::from(request);
+    message.header.flags = NLM_F_REQUEST | flags;
+    message.header.sequence_number = sequence_number;
+    message.finalize();
+    let start = bytes.len();
+    bytes.resize(start + message.buffer_len().next_multiple_of(4), 0);
+    message.serialize(&mut bytes[start..]);
+}
+
+/// Parses the first message of a datagram.
+fn read(reply: &[u8]) -> io::Result<NetlinkMessage<RouteNetlinkMessage>> {
     let broken = |error| io::Error::other(format!("unreadable netlink reply: {error}"));
-    let buffer = NetlinkBuffer::new_checked(&reply).map_err(broken)?;
-    let reply = NetlinkMessage::<RouteNetlinkMessage>::parse(&buffer).map_err(broken)?;
-    let error = match reply.payload {
-        NetlinkPayload::Error(error) if error.code.is_some() => Some(error.to_io()),
-        _ => None,
-    };
-    Ok((reply.header.sequence_number, error))
+    NetlinkMessage::parse(&NetlinkBuffer::new_checked(&reply).map_err(broken)?).map_err(broken)
 }

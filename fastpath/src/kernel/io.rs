@@ -23,7 +23,7 @@ use crate::link::actual::Actual;
 use crate::link::change::Change;
 use crate::link::container::{AttachedLink, ContainerLink};
 use crate::link::desired::Desired;
-use crate::link::fdb::{Entry, EntryChanges};
+use crate::link::fdb::{Entry, EntryChanges, Fdb};
 use crate::link::io::fdb::KernelEntries;
 use crate::link::io::{apply, attach, observe};
 use crate::link::plan::{self, Plan, plan};
@@ -89,12 +89,13 @@ impl Fastpath {
     /// Fails if a netlink socket cannot be opened.
     pub fn new(bridge: BridgeName) -> Result<Self, Error> {
         let kernel = Kernel::open()?;
+        let firewall = Firewall::open(bridge.clone());
         Ok(Self {
             entries: KernelEntries::open(bridge.clone(), kernel.clone())?,
             discovery: InterfaceDiscovery::open(bridge.clone())?,
             batches: Batches::open().map_err(|error| Error::kernel("netlink socket", "open", &error))?,
-            firewall: Firewall::open(bridge.clone()),
-            native: NativePath::open(bridge.clone(), kernel.clone()),
+            native: NativePath::open(bridge.clone(), kernel.clone(), &firewall.session),
+            firewall,
             vips: VipKeeper::new(bridge.clone(), kernel.clone()),
             subnets: RouteKeeper::new(bridge.clone(), kernel.clone()),
             prerequisites: Prerequisites::new(bridge.clone(), kernel.clone()),
@@ -137,9 +138,12 @@ impl Fastpath {
         Ok(observe::observe(&self.kernel, &self.bridge, None).await?.actual)
     }
 
-    /// Reads the parts of the actual state that are needed to plan the changes for `desired`.
-    async fn observe_for(&self, desired: &Desired) -> Result<Actual, Error> {
-        Ok(observe::observe(&self.kernel, &self.bridge, Some(&desired.fdb())).await?.actual)
+    /// Reads the actual state without the FDB and neighbour entries, whose number grows with the cluster.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out.
+    pub async fn observe_links(&self) -> Result<Actual, Error> {
+        Ok(observe::links(&self.kernel, &self.bridge).await?.actual)
     }
 
     /// Returns the changes that converging to `desired` would make, without applying them.
@@ -148,10 +152,24 @@ impl Fastpath {
     /// Fails under the same conditions as [`plan::plan`], and if a netlink request fails or times out.
     pub async fn plan(&self, desired: &Desired) -> Result<Plan, Error> {
         self.same_bridge(desired)?;
-        plan(desired, &self.observe_for(desired).await?)
+        plan(desired, &observe::observe(&self.kernel, &self.bridge, Some(&desired.fdb())).await?.actual)
     }
 
-    /// Brings the kernel to the desired state: observes, plans and applies until the plan is empty.
+    /// Brings the interfaces and then their entries to the desired state.
+    ///
+    /// # Errors
+    /// Fails like [`Self::converge_links`], and if the entries cannot be read.
+    pub async fn converge(&mut self, desired: &Desired) -> Result<Converged, Error> {
+        let mut report = self.converge_links(desired).await?;
+        let found = self.entries.dump().await?.finish().await?;
+        match self.converge_entries(desired, found).await {
+            Ok(changes) => report.changes.entries = changes,
+            Err(error) => report.entries_error = Some(error),
+        }
+        Ok(report)
+    }
+
+    /// Brings the interfaces to the desired state: observes, plans and applies until the plan is empty.
     ///
     /// If a VXLAN device cannot be created because its name or UDP port is taken, everything else still converges: see
     /// [`Converged::no_vxlan`].
@@ -160,19 +178,17 @@ impl Fastpath {
     /// Returns [`Error::Conflict`], before changing anything, if a foreign interface has a name that Weft needs. If the
     /// kernel rejects a change, returns that error; earlier changes stay in effect, and the next call continues from
     /// there. Returns [`Error::NotConverged`] if the changes keep being reverted.
-    pub async fn converge(&mut self, desired: &Desired) -> Result<Converged, Error> {
+    pub async fn converge_links(&mut self, desired: &Desired) -> Result<Converged, Error> {
         self.same_bridge(desired)?;
         let mut report = Converged::default();
         let mut refused: Vec<Change> = Vec::new();
         let mut changes = Vec::new();
         for _ in 0..ROUNDS {
-            let actual = self.observe_for(desired).await?;
+            let actual = self.observe_links().await?;
             report.no_vxlan.extend(plan::obstacles(desired, &actual));
-            let Plan { links, entries } = plan(desired, &actual)?;
-            changes = links;
+            (changes, _) = plan::link_changes(desired, actual)?;
             changes.retain(|change| !refused.contains(change) && !self.left_out(change, &report));
             if changes.is_empty() {
-                self.write_entries(entries, &mut report).await;
                 if report.changes.links.iter().any(|change| matches!(change, Change::SetMac { .. })) {
                     announce::announce_bridge(desired);
                 }
@@ -221,22 +237,37 @@ impl Fastpath {
         Ok(())
     }
 
-    /// Applies the FDB and neighbour changes. The kernel reports every failed write, so the entries are not read back.
-    async fn write_entries(&self, mut entries: EntryChanges, report: &mut Converged) {
-        entries.retain(|entry| !report.lacks(entry.port().and_then(UplinkPort::underlay)));
-        let count = entries.writes.len() + entries.removals.len();
-        if count == 0 {
-            return;
-        }
-        let ports: BTreeSet<UplinkPort> =
-            entries.writes.iter().chain(&entries.removals).filter_map(Entry::port).collect();
+    /// Corrects the differences between the desired entries and those that a [`Dump`](crate::Dump) has `found`, and
+    /// returns them. An outdated dump does no harm: it only repeats changes that were made since.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out, or if the kernel rejects an entry. The others are still written.
+    pub async fn converge_entries(&self, desired: &Desired, found: Fdb) -> Result<EntryChanges, Error> {
+        let mut actual = Actual { fdb: found, ..self.observe_links().await? };
+        // A VXLAN device whose UDP port is taken stays down, and takes no entries.
+        actual.links.retain(|_, link| link.flags.get(&Flag::Up) == Some(&true));
+        let mut changes = plan::entry_changes(desired, &actual);
+        self.entries.spare_learned(&mut changes.writes).await?;
+        self.write_entries(&changes).await?;
+        tracing::debug!(
+            writes = changes.writes.len(),
+            removals = changes.removals.len(),
+            "compared FDB entries"
+        );
+        Ok(changes)
+    }
+
+    /// Applies FDB and neighbour changes once their uplinks forward, which a new one does only after a moment.
+    ///
+    /// # Errors
+    /// Fails like [`KernelEntries::write`].
+    pub async fn write_entries(&self, entries: &EntryChanges) -> Result<(), Error> {
+        let ports: BTreeSet<UplinkPort> = entries.writes.iter().filter_map(Entry::port).collect();
         for port in ports {
             // A failure can be ignored here, because writing the port's FDB entries reports it again.
             let _ = attach::wait_until_forwarding(&self.kernel, &self.bridge.uplink(port)).await;
         }
-        report.entries_error = self.entries.write(&entries).await.err();
-        tracing::debug!(entries = count, "changed FDB entries");
-        report.changes.entries = entries;
+        self.entries.write(entries).await
     }
 
     /// Whether a change is for a VXLAN device that could not be set up.
@@ -338,7 +369,7 @@ impl Fastpath {
             Ok(false) => {}
             Err(error) => done.errors.push(error),
         }
-        let ours = self.observe().await.map(|actual| actual.ours(&self.bridge));
+        let ours = self.observe_links().await.map(|actual| actual.ours(&self.bridge));
         for link in ours.unwrap_or_else(|error| {
             done.errors.push(error);
             Vec::new()

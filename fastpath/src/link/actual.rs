@@ -111,11 +111,8 @@ impl Actual {
             if let Entry::Port { mac, .. } = entry {
                 self.learned.remove(mac);
             }
-            self.fdb.insert(*entry);
         }
-        for entry in &changes.removals {
-            self.fdb.remove(entry);
-        }
+        self.fdb.apply(changes);
     }
 
     /// Removes an interface. Deleting a veth also deletes its peer, and deleting a bridge releases its ports.

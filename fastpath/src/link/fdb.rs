@@ -70,7 +70,7 @@ pub struct Remote {
     pub native: Option<Hop>,
     /// The peer's endpoints, as a map from MAC address to IP addresses. The caller must not list the same address under
     /// two peers. An endpoint that may change its addresses has none here, and answers ARP requests itself.
-    pub endpoints: BTreeMap<MacAddr, BTreeSet<IpAddr>>,
+    pub endpoints: BTreeMap<MacAddr, Vec<IpAddr>>,
 }
 
 impl Remote {
@@ -295,10 +295,23 @@ impl Fdb {
         }
     }
 
-    /// Removes the inherited entries that are superseded by the entries for `remote`.
-    pub fn forget(&mut self, id: RemoteId, remote: &Remote) {
-        let known = Self::of([(id, remote)], None);
-        self.retain(|entry| !known.has_key_of(entry));
+    /// Removes the entries with a key that `newer` has too.
+    pub fn forget(&mut self, newer: &Self) {
+        newer.entries().for_each(|entry| self.remove_key_of(&entry));
+    }
+
+    /// Returns the entries with a key that `newer` lacks.
+    #[must_use]
+    pub fn without(&self, newer: &Self) -> Self {
+        let mut rest = Self::default();
+        self.entries().filter(|entry| !newer.has_key_of(entry)).for_each(|entry| rest.insert(entry));
+        rest
+    }
+
+    /// Applies writes and removals as the kernel does.
+    pub fn apply(&mut self, changes: &EntryChanges) {
+        changes.writes.iter().for_each(|entry| self.insert(*entry));
+        changes.removals.iter().for_each(|entry| self.remove(entry));
     }
 
     /// Whether there is an entry with the same key, whatever its value.
@@ -324,13 +337,17 @@ impl Fdb {
     /// Removes an entry if both its key and its value match.
     pub(crate) fn remove(&mut self, entry: &Entry) {
         if self.contains(entry) {
-            match entry {
-                Entry::Host { underlay, mac, .. } => self.hosts.remove(&(*underlay, *mac)).is_some(),
-                Entry::Flood { to } => self.floods.remove(to),
-                Entry::Port { mac, .. } => self.ports.remove(mac).is_some(),
-                Entry::Neighbour { address, .. } => self.neighbours.remove(address).is_some(),
-            };
+            self.remove_key_of(entry);
         }
+    }
+
+    fn remove_key_of(&mut self, entry: &Entry) {
+        match entry {
+            Entry::Host { underlay, mac, .. } => self.hosts.remove(&(*underlay, *mac)).is_some(),
+            Entry::Flood { to } => self.floods.remove(to),
+            Entry::Port { mac, .. } => self.ports.remove(mac).is_some(),
+            Entry::Neighbour { address, .. } => self.neighbours.remove(address).is_some(),
+        };
     }
 
     /// Keeps only the entries that satisfy `keep`.

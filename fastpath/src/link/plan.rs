@@ -44,13 +44,19 @@ impl Plan {
 /// # Errors
 /// Returns [`Error::Conflict`] if a foreign interface has the name of the bridge or of an end of the sleeve pair.
 pub fn plan(desired: &Desired, actual: &Actual) -> Result<Plan, Error> {
+    let (links, after) = link_changes(desired, actual.clone())?;
+    Ok(Plan { links, entries: entry_changes(desired, &after) })
+}
+
+/// Returns the changes to interfaces of a [`plan`], and the state after them.
+pub(crate) fn link_changes(desired: &Desired, actual: Actual) -> Result<(Vec<Change>, Actual), Error> {
     let bridge = &desired.bridge;
     let fixed = [bridge.to_string(), bridge.sleeve_port(), bridge.capture()];
     for (name, link) in desired.links().iter().filter(|(name, _)| fixed.contains(name)) {
-        check(name, link, actual)?;
+        check(name, link, &actual)?;
     }
 
-    let mut planner = Planner { model: actual.clone(), changes: Vec::new() };
+    let mut planner = Planner { model: actual, changes: Vec::new() };
     planner.clear_sleeve(desired);
     planner.clear_vxlan(desired);
     planner.clear_unfinished(desired);
@@ -79,11 +85,11 @@ pub fn plan(desired: &Desired, actual: &Actual) -> Result<Plan, Error> {
             planner.refine(&name, &wanted);
         }
     }
-    Ok(Plan { entries: entry_changes(desired, &planner.model), links: planner.changes })
+    Ok((planner.changes, planner.model))
 }
 
 /// Returns the FDB and neighbour entries to write and to remove, skipping those whose interface does not exist.
-fn entry_changes(desired: &Desired, actual: &Actual) -> EntryChanges {
+pub(crate) fn entry_changes(desired: &Desired, actual: &Actual) -> EntryChanges {
     let bridge = &desired.bridge;
     let ours = |name: String| {
         actual.links.get(&name).is_some_and(|link| link.owner.is_of(bridge) && link.bridge.is_some())

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use ipnet::{IpNet, Ipv4Net};
 use netlink_packet_route::link::LinkLayerType;
-use weft_nftables::{Connection, Table, TableChange, TableId};
+use weft_nftables::{Connection, Session, Table, TableChange, TableId};
 
 use super::{NativeRouting, Nic, Redirects};
 use crate::MacAddr;
@@ -20,11 +20,13 @@ pub struct NativePath {
     bridge: BridgeName,
     pub(crate) kernel: Kernel,
     rules: Connection,
+    /// The interfaces in the rules, while these are known to be in the desired state.
+    written: Option<Redirects>,
 }
 
 impl NativePath {
-    pub(crate) fn open(bridge: BridgeName, kernel: Kernel) -> Self {
-        Self { rules: Connection::open(native::table_id(&bridge)), kernel, bridge }
+    pub(crate) fn open(bridge: BridgeName, kernel: Kernel, session: &Session) -> Self {
+        Self { rules: session.connect(native::table_id(&bridge)), written: None, kernel, bridge }
     }
 
     pub(crate) fn table_id(&self) -> &TableId {
@@ -38,6 +40,7 @@ impl NativePath {
     /// Fails if the NIC does not exist, is not Ethernet or has no IPv4 address. The rules are then removed, and VXLAN
     /// carries all traffic. Also fails if the kernel rejects the rules.
     pub async fn converge(&mut self, desired: &NativeRouting) -> Result<Nic, Error> {
+        self.written = None;
         let (index, nic) = match self.nic(&desired.interface).await {
             Ok(found) => found,
             Err(error) => {
@@ -46,10 +49,34 @@ impl NativePath {
                 return Err(error);
             }
         };
-        let table = desired.table(&self.bridge, self.redirects(index, &nic)?);
+        let redirects = self.redirects(index, &nic)?;
+        let table = desired.table(&self.bridge, redirects);
         let summary = desired.to_string();
         self.rules.converge(|found| Table::plan(Some((&table, summary.as_str())), found, native::WHAT))?;
+        self.written = Some(redirects);
         Ok(nic)
+    }
+
+    /// Writes the difference between two states, which need to have only the peers that have changed since the rules
+    /// were last written. Returns the NIC, or `None` if it takes [`Self::converge`] to reach the desired state.
+    pub async fn update(&mut self, before: &NativeRouting, after: &NativeRouting) -> Option<Nic> {
+        let written = self.written.take()?;
+        let (index, nic) = self.nic(&after.interface).await.ok()?;
+        if self.redirects(index, &nic).ok()? != written {
+            self.rules.forget();
+        }
+        // A peer that has not changed may have the same NIC as one that is gone.
+        if !self.rules.is_unchanged().ok()? || !before.neighbours.is_subset(&after.neighbours) {
+            return None;
+        }
+        self.rules.apply(&before.changes_to(after)).ok()?;
+        self.written = Some(written);
+        Some(nic)
+    }
+
+    /// Notes that an uplink has changed, with which the kernel may have removed rules.
+    pub fn uplinks_changed(&mut self) {
+        self.rules.forget();
     }
 
     /// Returns the changes that [`Self::converge`] would make, without applying them. If `desired` is `None`, plans the
@@ -79,6 +106,7 @@ impl NativePath {
     /// # Errors
     /// Fails if the kernel rejects the request.
     pub fn remove(&mut self) -> Result<bool, Error> {
+        self.written = None;
         Ok(self.rules.remove()?)
     }
 

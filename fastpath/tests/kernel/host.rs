@@ -83,11 +83,12 @@ fn a_socket_overrun_is_reported_as_a_change() {
         let mut monitor = Monitor::of_links().unwrap();
         settle(&mut monitor).await;
         let links = stranger().link();
-        for at in 0..600 {
+        for at in 0..2000 {
             let mtu = LinkUnspec::new_with_name("weft").mtu(1400 + at % 2);
             links.change(mtu.build()).execute().await.unwrap();
         }
-        timeout(SOON, monitor.changed()).await.expect("a notification").unwrap();
+        let notifications = timeout(SOON, monitor.changed()).await.expect("a notification").unwrap();
+        assert!(notifications.contains(&weft_fastpath::KernelNotification::Lost));
         assert!(timeout(QUIET, monitor.changed()).await.is_err(), "all of it at once");
     });
 }

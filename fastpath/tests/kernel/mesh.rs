@@ -6,7 +6,7 @@
 //! ...
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 
@@ -70,7 +70,7 @@ pub(crate) fn remote(underlay: Underlay, number: usize) -> (RemoteId, Remote) {
         allows_fastpath: true,
         uplink: Some(Uplink::Fastpath),
         native: None,
-        endpoints: BTreeMap::from([(MacAddr::from_ip(endpoint), BTreeSet::from([endpoint.into()]))]),
+        endpoints: BTreeMap::from([(MacAddr::from_ip(endpoint), vec![endpoint.into()])]),
     };
     (RemoteId(name(number)), remote)
 }

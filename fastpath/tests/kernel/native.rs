@@ -169,3 +169,26 @@ fn a_restart_keeps_the_neighbours_and_what_others_replace_is_found_again() {
         assert_eq!(error.unwrap_err().to_string(), "interface lo: it is not an Ethernet interface");
     });
 }
+
+#[test]
+fn an_update_for_one_peer_has_the_result_of_a_convergence() {
+    let mesh = mesh(3, Underlay::V4);
+    let stays = neighbour(&mesh, 2, true);
+    let states = [(&[][..], false), (&[3], false), (&[3], true), (&[3], false)]
+        .map(|(peers, used)| native(&mesh, 1, peers, used));
+    let whole = |part: &NativeRouting| {
+        let mut whole = part.clone();
+        whole.add(stays.0, &stays.1);
+        whole
+    };
+    mesh.hosts[0].block_on(|| async {
+        let mut path = fastpath().native;
+        path.converge(&whole(&states[0])).await.unwrap();
+        for step in states.windows(2) {
+            assert!(path.update(&step[0], &step[1]).await.is_some());
+            assert_eq!(path.plan(Some(&whole(&step[1]))).await.unwrap(), []);
+        }
+        run("nft", "flush table netdev weft-weft");
+        assert_eq!(path.update(&states[3], &states[2]).await, None);
+    });
+}

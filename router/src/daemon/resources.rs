@@ -55,7 +55,7 @@ impl HostResources {
         let claim = BridgeClaim::take(config.bridge.as_str())?;
         let bridge: BridgeName = config.bridge.as_str().parse()?;
         let fastpath = Fastpath::new(bridge.clone())?;
-        let actual = fastpath.observe().await?;
+        let actual = fastpath.observe_links().await?;
         let kernel_was_clean = actual.ours(&bridge).is_empty();
         let has_containers = !fastpath.attached_links().await?.is_empty();
         let has_leftovers = has_containers

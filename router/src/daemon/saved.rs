@@ -59,7 +59,7 @@ pub(super) async fn restore(
 
 /// Reads the container links and the bridge addresses that an earlier run has left in the kernel.
 async fn kernel_findings(fastpath: &Fastpath) -> anyhow::Result<KernelFindings> {
-    let interfaces = fastpath.observe().await?.links;
+    let interfaces = fastpath.observe_links().await?.links;
     let on_bridge = interfaces.get(fastpath.bridge().as_str()).into_iter().flat_map(|link| &link.addresses);
     let exposed = on_bridge.filter_map(|net| match net {
         IpNet::V4(net) if ![DNS_ADDRESS, PROBE_ADDRESS].contains(&net.addr()) => Some(*net),

@@ -280,7 +280,7 @@ impl Network {
     fn remote(&self, peer: PeerName) -> Option<Remote> {
         let entries = &self.mesh.record(peer)?.entries;
         let pinned = |mac| entries.get::<Endpoint>(&mac).readable().filter(|endpoint| endpoint.is_pinned);
-        let addresses = |mac| (mac, pinned(mac).unwrap_or_default().addresses);
+        let addresses = |mac| (mac, Vec::from_iter(pinned(mac).unwrap_or_default().addresses));
         self.forwarding
             .datapaths
             .peer(peer)?

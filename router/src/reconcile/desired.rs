@@ -9,7 +9,8 @@
 //! | a remote container that a policy names | `address_sets` | its elements in the policy table |
 //! | a peer's address, or whether it may use fastpath | `tables` | the tables, including [`DesiredKernel::filter`] |
 //! | anything about a peer | `peers` | the FDB entries of this peer |
-//! | the bridge, such as netfilter for the first policy | `links` | the tables, and [`DesiredKernel::links`] |
+//! | the bridge, such as netfilter for the first policy | `links` | the tables, and [`DesiredKernel::interfaces`] |
+//! | another process removes an FDB or neighbour entry | `entries` | what a dump of all entries lacks |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,7 +25,7 @@ use weft_fastpath::{
 };
 use weft_gossip::PeerName;
 
-use super::KernelUpdate;
+use super::{KernelUpdate, Remotes};
 use crate::config::Ports;
 
 /// The desired links and firewall of this host.
@@ -101,7 +102,7 @@ pub struct DesiredKernel {
     /// The links and the firewall.
     pub local: DesiredHost,
     /// The peers that have FDB entries.
-    pub remotes: BTreeMap<PeerName, Remote>,
+    pub remotes: Remotes,
     /// The FDB entries left by the router's previous run for peers that this run does not know yet.
     pub inherited: Fdb,
     /// The native routing configuration, including the neighbours from which the previous run accepted packets; `None`
@@ -126,8 +127,12 @@ pub struct Changed {
     pub address_sets: bool,
     /// Whether the firewall rules of other software may have changed.
     pub other_firewalls: bool,
-    /// Whether all interfaces, addresses and FDB entries must be compared with the kernel.
+    /// Whether all interfaces and addresses must be compared with the kernel.
     pub links: bool,
+    /// Whether all FDB and neighbour entries must be compared with the kernel. The cost grows with the cluster.
+    pub entries: bool,
+    /// Whether the ARP entries that the host has resolved by itself are due for removal.
+    pub resolved: bool,
     /// Whether VIPs, or the routes to their owners or to the announcers of subnets, may differ.
     pub vips: bool,
     /// Whether routes that affect containers may have changed.
@@ -148,6 +153,8 @@ impl Changed {
             tables: true,
             other_firewalls: true,
             links: true,
+            entries: true,
+            resolved: true,
             routes: true,
             settings: true,
             inner_mtus: true,
@@ -159,7 +166,7 @@ impl Changed {
     #[must_use]
     pub fn native(&self) -> bool {
         let mut peers = self.peers.values().flat_map(|(before, after)| [before, after]).flatten();
-        self.links || self.other_firewalls || peers.any(|remote| remote.native.is_some())
+        self.links || self.entries || self.other_firewalls || peers.any(|remote| remote.native.is_some())
     }
 }
 
@@ -174,15 +181,15 @@ impl DesiredKernel {
             self.local.enforcement = enforcement;
             changed.address_sets = true;
         }
-        for (peer, remote) in update.remotes {
-            self.replace_remote(peer, remote, changed);
+        for (id, (before, after)) in self.remotes.update(update.remotes) {
+            self.remote_changed(id, before, after, changed);
         }
     }
 
     fn replace_host(&mut self, host: DesiredHost, changed: &mut Changed) {
         // The bridge would answer ARP requests for a local address with the MAC address of its former, remote user.
         for address in &host.rules.local_addresses {
-            changed.links |= self.inherited.neighbours.remove(&(*address).into()).is_some();
+            changed.entries |= self.inherited.neighbours.remove(&(*address).into()).is_some();
         }
         let (before, after) = (std::mem::replace(&mut self.local, host), &self.local);
         if before.links.neighbours != after.links.neighbours {
@@ -204,15 +211,15 @@ impl DesiredKernel {
         changed.down.extend(down.map(|(id, _)| id.clone()));
     }
 
-    fn replace_remote(&mut self, peer: PeerName, after: Option<Remote>, changed: &mut Changed) {
-        let id = RemoteId(peer.as_u64());
-        let before = self.remotes.remove(&peer);
-        if let Some(remote) = &after {
-            self.inherited.forget(id, remote);
-            self.remotes.insert(peer, remote.clone());
-        }
-        if before == after {
-            return;
+    fn remote_changed(
+        &mut self,
+        id: RemoteId,
+        before: Option<Remote>,
+        after: Option<Remote>,
+        changed: &mut Changed,
+    ) {
+        if self.inherited != Fdb::default() {
+            self.inherited.forget(&self.remotes.entries_of(&[id]));
         }
         // The VXLAN source filter in our nftables tables depends on each peer's address and fastpath permission.
         let source = |remote: &Remote| (remote.allows_fastpath, remote.address, remote.source);
@@ -232,47 +239,44 @@ impl DesiredKernel {
             KernelNotification::RoutingRule => (changed.routes, changed.vips) = (true, true),
             // Resync only if the FDB entry is still needed: the reconciler itself removes entries whenever a remote
             // container is detached.
-            KernelNotification::EntryRemoved(mac) => changed.links = changed.links || self.needs_entry(mac),
+            KernelNotification::EntryRemoved(mac) => {
+                changed.entries |= self.remotes.entries().ports.contains_key(&mac)
+            }
+            KernelNotification::VtepRemoved(mac, vtep) => {
+                changed.entries |= self.remotes.needs_vtep(mac, vtep)
+            }
             KernelNotification::NeighbourRemoved(address) => {
-                changed.links = changed.links
-                    || self.local.links.neighbours.contains_key(&address)
-                    || self.is_remote(address)
+                changed.entries |= self.local.links.neighbours.contains_key(&address)
+                    || self.remotes.entries().neighbours.contains_key(&address)
             }
             KernelNotification::Lost => *changed = Changed::everything(),
         }
     }
 
-    /// Whether the kernel needs an FDB entry for a MAC address. The flood entries have the all-zero address.
-    fn needs_entry(&self, mac: MacAddr) -> bool {
-        let has_it = |(peer, remote): (&PeerName, &Remote)| {
-            MacAddr::vxlan_of(peer.as_u64()) == mac || remote.endpoints.contains_key(&mac)
-        };
-        mac == MacAddr::ZERO || self.remotes.iter().any(has_it)
-    }
-
-    fn is_remote(&self, address: IpAddr) -> bool {
-        self.remotes
-            .values()
-            .flat_map(|remote| remote.endpoints.values())
-            .any(|addresses| addresses.contains(&address))
-    }
-
-    /// Returns the remote MAC addresses whose IP addresses may have moved without notice: those of the peers that have
-    /// changed, or all in a link sync.
+    /// Returns the remote MAC addresses whose IP addresses may have moved without notice: those of the peers whose
+    /// uplink or unpinned endpoints have changed, or all in a resync.
     #[must_use]
     pub fn unpinned_macs(&self, changed: &Changed) -> BTreeSet<MacAddr> {
-        let all = self.remotes.values().take_while(|_| changed.links);
-        let remotes = all.chain(changed.peers.values().filter_map(|(_, after)| after.as_ref()));
-        let endpoints = remotes.flat_map(|remote| &remote.endpoints);
-        endpoints.filter(|(_, addresses)| addresses.is_empty()).map(|(mac, _)| *mac).collect()
+        fn unpinned(remote: &Remote) -> impl Iterator<Item = MacAddr> {
+            remote.endpoints.iter().filter(|(_, addresses)| addresses.is_empty()).map(|(mac, _)| *mac)
+        }
+        if changed.resolved {
+            return self.remotes.peers().values().flat_map(unpinned).collect();
+        }
+        let concerned = changed.peers.values().filter_map(|(before, after)| {
+            let after = after.as_ref()?;
+            let differs =
+                |before: &Remote| before.uplink != after.uplink || unpinned(before).ne(unpinned(after));
+            before.as_ref().is_none_or(differs).then_some(after)
+        });
+        concerned.flat_map(unpinned).collect()
     }
 
-    /// Returns the MAC address of the container that has an IP address, on any host.
+    /// Returns the MAC address of the container that has an IPv4 address, on any host.
     #[must_use]
     pub fn mac_of(&self, address: IpAddr) -> Option<MacAddr> {
-        let here = self.local.rules.spoof_checks.values().map(|own| (&own.mac, &own.addresses));
-        let mut all = here.chain(self.remotes.values().flat_map(|remote| &remote.endpoints));
-        all.find(|(_, addresses)| addresses.contains(&address)).map(|(mac, _)| *mac)
+        let here = self.local.rules.spoof_checks.values().find(|own| own.addresses.contains(&address));
+        here.map(|own| own.mac).or_else(|| self.remotes.entries().neighbours.get(&address).copied())
     }
 
     /// Returns the changes to the FDB and neighbour entries of the peers and local containers in `changed`.
@@ -296,6 +300,8 @@ impl DesiredKernel {
             changes.writes.extend(writes);
             changes.removals.extend(removals);
         }
+        // A peer that has not changed may need the same flood entry.
+        changes.removals.retain(|entry| !self.remotes.entries().contains(entry));
         changes
     }
 
@@ -321,22 +327,30 @@ impl DesiredKernel {
     }
 
     /// Discards the FDB entries and native routing neighbours that the previous run left for still unknown peers.
-    pub fn forget_inherited(&mut self) {
-        self.inherited = Fdb::default();
+    pub fn forget_inherited(&mut self, changed: &mut Changed) {
+        changed.entries |= std::mem::take(&mut self.inherited) != Fdb::default();
         if let Some(native) = &mut self.native {
-            native.neighbours.clear();
+            changed.entries |= !std::mem::take(&mut native.neighbours).is_empty();
         }
     }
 
-    /// Returns the desired links and FDB entries. Without a source filter (`guarded` is false) there is no VXLAN
-    /// device, because an open VXLAN port would accept frames from any sender.
+    /// Returns the desired [interfaces](Self::interfaces) and FDB entries.
     #[must_use]
     pub fn links(&self, guarded: bool) -> Desired {
+        Desired { remotes: self.remotes.peers().clone(), ..self.interfaces(guarded) }
+    }
+
+    /// Returns the desired links, without the endpoints of peers. Without a source filter (`guarded` is false) there
+    /// is no VXLAN device, because an open VXLAN port would accept frames from any sender.
+    #[must_use]
+    pub fn interfaces(&self, guarded: bool) -> Desired {
         let vxlan = self.vni.filter(|_| guarded).map(|vni| Vxlan {
             local: self.listen,
             ..Vxlan::new(self.ports.vxlan, vni, MacAddr::vxlan_of(self.me.as_u64()))
         });
-        let remotes = self.remotes.iter().map(|(peer, remote)| (RemoteId(peer.as_u64()), remote.clone()));
+        // Only a peer with an IPv6 address can need another interface.
+        let over_ipv6 = self.remotes.peers().iter().filter(|(_, remote)| remote.address.is_ipv6());
+        let remotes = over_ipv6.map(|(id, remote)| (*id, Remote { endpoints: BTreeMap::new(), ..*remote }));
         Desired {
             vxlan,
             // Enable loopback routing only with the source filter, which keeps containers away from 127.0.0.0/8.
@@ -351,10 +365,22 @@ impl DesiredKernel {
     #[must_use]
     pub fn native(&self) -> Option<NativeRouting> {
         let mut native = self.native.clone()?;
-        for (peer, remote) in &self.remotes {
-            native.add(RemoteId(peer.as_u64()), remote);
+        for (id, remote) in self.remotes.peers() {
+            native.add(*id, remote);
         }
         Some(native)
+    }
+
+    /// Returns the native routing rules for only the peers in `changed`, before and after the change.
+    pub(super) fn native_change(&self, changed: &Changed) -> Option<[NativeRouting; 2]> {
+        let NativeRouting { interface, range, device, .. } = self.native.as_ref()?;
+        let mut old = NativeRouting::new(interface.clone(), *range, *device);
+        let mut new = old.clone();
+        for (id, (before, after)) in &changed.peers {
+            before.iter().for_each(|remote| old.add(*id, remote));
+            after.iter().for_each(|remote| new.add(*id, remote));
+        }
+        Some([old, new])
     }
 
     /// Returns our nftables tables, given the source [`Self::filter`].
@@ -370,7 +396,7 @@ impl DesiredKernel {
         let mut filter = Filter::new(ports.vxlan);
         filter.mesh_tcp.insert(ports.mesh);
         filter.mesh_udp.extend([ports.mesh, ports.vxlan]);
-        filter.sources = weft_fastpath::sources(self.remotes.values(), &self.inherited);
+        filter.sources = weft_fastpath::sources(self.remotes.peers().values(), &self.inherited);
         filter.destination = listen;
         let Desired { bridge, ranges, addresses, .. } = &self.local.links;
         filter.inbound = Inbound::new(bridge, ranges, addresses, &self.routed_subnets);
@@ -381,41 +407,4 @@ impl DesiredKernel {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::net::Ipv4Addr;
-
-    use weft_fastpath::BridgeName;
-
-    use super::*;
-
-    #[test]
-    fn an_inherited_neighbour_entry_ends_when_this_host_takes_its_address() {
-        let [taken, other] = [1, 2].map(|last| Ipv4Addr::new(10, 32, 0, last));
-        let links = Desired::new(BridgeName::default(), MacAddr::from_peer(1), 1450);
-        let mut host = DesiredHost {
-            host: Host::default(),
-            links,
-            names: BTreeMap::new(),
-            rules: HostRules::default(),
-            enforcement: Arc::default(),
-            policy_hash: None,
-        };
-        let neighbours = [taken, other].map(|address| (address.into(), MacAddr::from_ip(address))).into();
-        let mut desired = DesiredKernel {
-            me: PeerName::from_u64(1),
-            ports: Ports::default(),
-            listen: None,
-            vni: Some(1),
-            routed_subnets: Vec::new(),
-            local: host.clone(),
-            remotes: BTreeMap::new(),
-            inherited: Fdb { neighbours, ..Fdb::default() },
-            native: None,
-        };
-        host.rules.local_addresses.insert(taken);
-        let mut changed = Changed::default();
-        desired.replace_host(host, &mut changed);
-        assert!(changed.links);
-        assert_eq!(desired.links(true).fdb().neighbours.into_keys().collect::<Vec<_>>(), [other]);
-    }
-}
+mod tests;

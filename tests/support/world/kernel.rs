@@ -118,6 +118,11 @@ impl Kernel {
         self.sources = wanted.filter().sources;
         self.enforce(&wanted.local.enforcement);
         let desired = wanted.links(has_vxlan);
+        let remotes = desired.remotes.iter().map(|(id, remote)| (*id, remote));
+        let drift = wanted.remotes.entries().changes_to(&weft_fastpath::Fdb::of(remotes, Some(desired.mac)));
+        if drift != EntryChanges::default() {
+            return Err(format!("the index of remote entries differs from the full computation: {drift:?}"));
+        }
         let changes = plan(&desired, &self.actual).map_err(|error| error.to_string())?;
         changes.links.iter().for_each(|change| self.actual.after(change));
         self.write_entries(&changes.entries, now);

@@ -12,7 +12,7 @@ use weft_router::config::Ports;
 use weft_router::containers::KernelFindings;
 use weft_router::node::{Node, NodeConfig};
 use weft_router::peers::datapath::{DatapathConfig, Plaintext};
-use weft_router::reconcile::DesiredKernel;
+use weft_router::reconcile::{DesiredKernel, Remotes};
 use weft_router::store::State;
 use weft_sleeve::dataplane::{Dataplane, Setup};
 use weft_sleeve::keys::KeyLimits;
@@ -139,8 +139,8 @@ impl Router {
             listen: None,
             vni: launch.fastpath.then_some(VNI),
             routed_subnets: launch.features.unlike.subnets.clone(),
+            remotes: Remotes::new(remotes, local.links.mac),
             local,
-            remotes,
             inherited: Fdb::default(),
             native: launch
                 .features

@@ -15,6 +15,7 @@ use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket};
+use nix::sys::socket::{setsockopt, sockopt};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use weft_nftables::NOTIFICATION_GROUPS;
 
@@ -30,6 +31,8 @@ use crate::vip::io::vip_mark;
 const COLLECT: Duration = Duration::from_millis(100);
 /// The maximum number of messages that are read before other tasks may run.
 const BATCH: usize = 4096;
+/// The room for unread notifications in bytes: enough for the removal of some hundred containers.
+const RECEIVE_BUFFER: usize = 1 << 20;
 
 /// The type of the notification that an nftables table was deleted (`NFT_MSG_DELTABLE` of `NFNL_SUBSYS_NFTABLES`).
 const TABLE_DELETED: u16 = 0x0a02;
@@ -59,8 +62,10 @@ pub enum KernelNotification {
     Route(IpNet),
     /// A routing rule was added or removed.
     RoutingRule,
-    /// The FDB entry for this address was removed from a bridge or a VXLAN device.
+    /// The FDB entry for this address was removed from a bridge.
     EntryRemoved(MacAddr),
+    /// The FDB entry with this address and this VTEP was removed from a VXLAN device.
+    VtepRemoved(MacAddr, IpAddr),
     /// Our neighbour entry for this address was removed.
     NeighbourRemoved(IpAddr),
     /// Notifications were lost, so anything may have changed.
@@ -111,6 +116,8 @@ impl Monitor {
         let opening = |error: io::Error| Error::kernel("netlink monitor", "open", &error);
         let mut socket = TokioSocket::new(protocol).map_err(opening)?;
         socket.socket_mut().bind(&SocketAddr::new(0, groups)).map_err(opening)?;
+        // With the default buffer, notifications are merely lost sooner.
+        let _ = setsockopt(socket.socket_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER);
         Ok(Self {
             socket,
             buffer: Vec::with_capacity(8192),
@@ -207,16 +214,19 @@ fn read_route_message(bytes: &[u8]) -> Option<KernelNotification> {
 }
 
 fn removed(entry: &NeighbourMessage) -> Option<KernelNotification> {
+    let destination = entry.attributes.iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::Destination(address) => ip(address),
+        _ => None,
+    });
     if entry.header.family == AddressFamily::Bridge {
-        return addresses::mac(entry).map(KernelNotification::EntryRemoved);
+        let mac = addresses::mac(entry)?;
+        return Some(match destination {
+            Some(vtep) => KernelNotification::VtepRemoved(mac, vtep),
+            None => KernelNotification::EntryRemoved(mac),
+        });
     }
     let is_ours = entry.attributes.contains(&NeighbourAttribute::Protocol(NEIGHBOUR_MARK));
-    entry.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::Destination(address) if is_ours => {
-            ip(address).map(KernelNotification::NeighbourRemoved)
-        }
-        _ => None,
-    })
+    destination.filter(|_| is_ours).map(KernelNotification::NeighbourRemoved)
 }
 
 /// Returns a BPF program that drops `RTM_NEWNEIGH` notifications, because the router's own writes cause thousands of

@@ -1,23 +1,27 @@
 //! Reads, writes and refreshes FDB and neighbour entries over netlink. `link::fdb` decides which entries are needed,
 //! and in which order they change.
+//!
+//! The time for an FDB dump grows with the square of its size. So single entries are looked up, and a [`Dump`] has its
+//! own thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE};
+use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use tokio::sync::oneshot;
 
 use super::observe::{self, Observed};
 use crate::MacAddr;
 use crate::error::Error;
-use crate::io::batch::{Batches, Request};
-use crate::io::netlink::{Kernel, retry_while_busy};
+use crate::io::batch::{self, Batches, Request};
+use crate::io::netlink::Kernel;
 use crate::io::sys;
 use crate::link::fdb::{Entry, EntryChanges, Fdb};
 use crate::link::{Kind, Link};
@@ -34,6 +38,20 @@ struct Row {
     host: Option<SocketAddr>,
     /// Whether the entry ages.
     dynamic: bool,
+}
+
+/// A running dump of the FDB entries of the uplinks and of the neighbour entries of the bridge.
+pub struct Dump(oneshot::Receiver<Result<Fdb, Error>>);
+
+impl Dump {
+    /// Waits for the entries. Those that changed during the dump may be missing or outdated. Cancel-safe, but a dump
+    /// has only one result.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails.
+    pub async fn finish(&mut self) -> Result<Fdb, Error> {
+        (&mut self.0).await.map_err(|error| Error::kernel("FDB entries", "list", &io::Error::other(error)))?
+    }
 }
 
 /// Reads and writes the FDB and neighbour entries of one bridge.
@@ -68,18 +86,79 @@ impl KernelEntries {
         }
     }
 
-    /// Refreshes the dynamic FDB entries before they age out. Kernel entries that differ from `wanted` are left
+    /// Refreshes the dynamic FDB entries before they age out. Bridge entries that differ from `wanted` are left
     /// unchanged, because the address may just have moved to a local port.
     ///
     /// # Errors
     /// Fails if a netlink request times out, or if the kernel rejects an entry. The error names the first rejected
     /// entry.
     pub async fn refresh(&self, wanted: &Fdb) -> Result<(), Error> {
-        let observed = observe::links(&self.kernel, &self.bridge).await?;
-        let found = read(&self.kernel, &self.bridge, &observed).await?;
-        let existing = wanted.entries().filter(|entry| entry.ages() && found.contains(entry));
         let indices = self.indices()?;
+        let found = self.look_up(wanted.ports.keys().copied(), &indices).await?;
+        let is_in_place = |entry: &Entry| match entry {
+            Entry::Port { mac, port } => found.get(mac) == indices.ports.get(port),
+            Entry::Host { .. } | Entry::Flood { .. } | Entry::Neighbour { .. } => true,
+        };
+        let existing = wanted.entries().filter(Entry::ages).filter(is_in_place);
         self.send(existing.filter_map(|entry| write_request(&entry, &indices, true)).collect()).await
+    }
+
+    /// Returns the ifindex of the port for each of these addresses that has a dynamic entry in the bridge FDB.
+    async fn look_up(
+        &self,
+        macs: impl Iterator<Item = MacAddr>,
+        indices: &Indices,
+    ) -> Result<BTreeMap<MacAddr, u32>, Error> {
+        let mut found = BTreeMap::new();
+        let Some(bridge) = indices.bridge else { return Ok(found) };
+        let request = |mac: MacAddr| {
+            let mut message = NeighbourMessage::default();
+            message.header.family = AddressFamily::Bridge;
+            message.attributes = vec![
+                NeighbourAttribute::Controller(bridge),
+                NeighbourAttribute::LinkLayerAddress(mac.octets().to_vec()),
+            ];
+            (RouteNetlinkMessage::GetNeighbour(message), 0)
+        };
+        let note = |reply| {
+            if let RouteNetlinkMessage::NewNeighbour(message) = reply
+                && let Some(Row { mac, dynamic: true, .. }) = row(&message, 0)
+            {
+                found.insert(mac, message.header.ifindex);
+            }
+        };
+        let failed = |error: &io::Error| Error::kernel("FDB entries", "look up", error);
+        let refused =
+            self.batches.ask(macs.map(request).collect(), note).await.map_err(|error| failed(&error))?;
+        match refused.iter().find(|(_, error)| error.raw_os_error() != Some(libc::ENOENT)) {
+            Some((_, error)) => Err(failed(error)),
+            None => Ok(found),
+        }
+    }
+
+    /// Drops the writes that would take an address from the local port on which the bridge has learned it.
+    pub(crate) async fn spare_learned(&self, writes: &mut Vec<Entry>) -> Result<(), Error> {
+        let mac = |entry: &Entry| if let Entry::Port { mac, .. } = entry { Some(*mac) } else { None };
+        let indices = self.indices()?;
+        let mut learned = self.look_up(writes.iter().filter_map(mac), &indices).await?;
+        learned.retain(|_, port| indices.ports.values().all(|uplink| uplink != port));
+        writes.retain(|entry| mac(entry).is_none_or(|mac| !learned.contains_key(&mac)));
+        Ok(())
+    }
+
+    /// Starts to read all entries.
+    ///
+    /// # Errors
+    /// Fails if the interfaces cannot be listed, or if the thread cannot be started.
+    pub async fn dump(&self) -> Result<Dump, Error> {
+        let observed = observe::interfaces(&self.kernel).await?;
+        let bridge = self.bridge.clone();
+        let (sender, result) = oneshot::channel();
+        let thread = std::thread::Builder::new().name("fdb-dump".to_owned());
+        thread
+            .spawn(move || drop(sender.send(read(&bridge, &observed))))
+            .map_err(|error| Error::kernel("thread for FDB entries", "start", &error))?;
+        Ok(Dump(result))
     }
 
     /// The addresses that the bridge has learned on local ports, with the name of the port.
@@ -88,7 +167,7 @@ impl KernelEntries {
     /// Fails if a netlink request fails or times out.
     pub async fn learned(&self) -> Result<BTreeMap<MacAddr, String>, Error> {
         let observed = observe::links(&self.kernel, &self.bridge).await?;
-        learned(&self.kernel, &self.bridge, &observed).await
+        learned(&self.bridge, &observed)
     }
 
     /// Removes the ARP entries that the host itself has resolved to one of `macs` on the bridge. Proxy ARP uses them
@@ -102,7 +181,7 @@ impl KernelEntries {
         let is_dynamic = |entry: &NeighbourMessage| {
             !matches!(entry.header.state, NeighbourState::Permanent | NeighbourState::Noarp)
         };
-        let mut resolved = neighbours(&self.kernel, &self.bridge, bridge, is_dynamic).await?;
+        let mut resolved = neighbours(&self.bridge, bridge, is_dynamic)?;
         resolved.retain(|address, mac| address.is_ipv4() && macs.contains(mac));
         let entries = resolved.into_iter().map(|(address, mac)| Entry::Neighbour { address, mac });
         self.send(entries.filter_map(|entry| remove_request(&entry, &indices)).collect()).await
@@ -199,7 +278,7 @@ fn family_of(address: IpAddr) -> AddressFamily {
 }
 
 /// Reads the FDB entries of the uplinks and the neighbour entries of the bridge.
-pub(super) async fn read(kernel: &Kernel, bridge: &BridgeName, observed: &Observed) -> Result<Fdb, Error> {
+pub(super) fn read(bridge: &BridgeName, observed: &Observed) -> Result<Fdb, Error> {
     let mut fdb = Fdb::default();
     let Some(ours) = observed.seen.get(bridge.as_str()) else { return Ok(fdb) };
     for port in UplinkPort::ALL {
@@ -210,7 +289,7 @@ pub(super) async fn read(kernel: &Kernel, bridge: &BridgeName, observed: &Observ
             Kind::Bridge | Kind::Veth { .. } | Kind::Other(_) => 0,
         };
         if link.owner.is_of(bridge) {
-            let rows = table(kernel, &name, index, vxlan_port).await?;
+            let rows = table(&name, index, vxlan_port)?;
             // A port learns for a moment when it joins the bridge. Such an entry does not count as a static one.
             let is_learned = |row: &&Row| row.dynamic && row.host.is_none() && !row.entry(port).ages();
             rows.iter().filter(|row| !is_learned(row)).for_each(|row| fdb.insert(row.entry(port)));
@@ -218,22 +297,18 @@ pub(super) async fn read(kernel: &Kernel, bridge: &BridgeName, observed: &Observ
     }
     let is_marked =
         |entry: &NeighbourMessage| entry.attributes.contains(&NeighbourAttribute::Protocol(NEIGHBOUR_MARK));
-    fdb.neighbours = neighbours(kernel, bridge, ours.index, is_marked).await?;
+    fdb.neighbours = neighbours(bridge, ours.index, is_marked)?;
     Ok(fdb)
 }
 
 /// Reads the MAC addresses that the bridge has learned on local ports, and the port name of each. The kernel walks the
 /// whole FDB once per port, and one walk takes half a millisecond with 20,000 entries.
-pub(super) async fn learned(
-    kernel: &Kernel,
-    bridge: &BridgeName,
-    observed: &Observed,
-) -> Result<BTreeMap<MacAddr, String>, Error> {
+pub(super) fn learned(bridge: &BridgeName, observed: &Observed) -> Result<BTreeMap<MacAddr, String>, Error> {
     let uplinks = UplinkPort::ALL.map(|port| bridge.uplink(port));
     let mut learned = BTreeMap::new();
     for name in observed.actual.links.keys().filter(|name| !uplinks.contains(name)) {
         if let Some((_, index)) = port_of(observed, bridge, name) {
-            let rows = table(kernel, name, index, 0).await?;
+            let rows = table(name, index, 0)?;
             let dynamic = rows.into_iter().filter(|row| row.dynamic && row.host.is_none());
             learned.extend(dynamic.map(|row| (row.mac, name.clone())));
         }
@@ -259,22 +334,24 @@ impl Row {
 }
 
 /// Dumps the bridge FDB entries of one port and, for a VXLAN device, the device's own FDB.
-async fn table(kernel: &Kernel, name: &str, index: u32, vxlan_port: u16) -> Result<Vec<Row>, Error> {
+fn table(name: &str, index: u32, vxlan_port: u16) -> Result<Vec<Row>, Error> {
     let mut filter = NeighbourMessage::default();
     filter.header.family = AddressFamily::Bridge;
     filter.header.ifindex = index;
     // Older kernels filter an FDB dump by port only if the request parses as the legacy `ifinfomsg`. Pad the request
     // with an empty attribute to make it do so. The ifindex has the same offset in both formats.
     filter.attributes.push(NeighbourAttribute::Other(DefaultNla::new(0, Vec::new())));
-    let request = || kernel.send(RouteNetlinkMessage::GetNeighbour(filter.clone()), NLM_F_DUMP);
-    let replies = retry_while_busy(&format!("FDB entries of {name}"), "list", request).await?;
-    let row = |reply| match reply {
-        RouteNetlinkMessage::NewNeighbour(message) if message.header.ifindex == index => {
-            row(&message, vxlan_port)
+    let mut rows = Vec::new();
+    let note = |reply| {
+        if let RouteNetlinkMessage::NewNeighbour(message) = reply
+            && message.header.ifindex == index
+        {
+            rows.extend(row(&message, vxlan_port));
         }
-        _ => None,
     };
-    Ok(replies.into_iter().filter_map(row).collect())
+    batch::dump(RouteNetlinkMessage::GetNeighbour(filter), note)
+        .map_err(|error| Error::kernel(format!("FDB entries of {name}"), "list", &error))?;
+    Ok(rows)
 }
 
 /// Parses one FDB entry. Returns `None` for local addresses of the host, and for kinds that Weft never writes: entries
@@ -316,16 +393,13 @@ pub(crate) fn ip(address: &NeighbourAddress) -> Option<IpAddr> {
 }
 
 /// The neighbour entries of the bridge that `chosen` selects.
-async fn neighbours(
-    kernel: &Kernel,
+fn neighbours(
     bridge: &BridgeName,
     index: u32,
     chosen: fn(&NeighbourMessage) -> bool,
 ) -> Result<BTreeMap<IpAddr, MacAddr>, Error> {
     let mut filter = NeighbourMessage::default();
     filter.attributes.push(NeighbourAttribute::IfIndex(index));
-    let request = || kernel.send(RouteNetlinkMessage::GetNeighbour(filter.clone()), NLM_F_DUMP);
-    let replies = retry_while_busy(&format!("neighbours of {bridge}"), "list", request).await?;
     let entry = |reply| {
         let RouteNetlinkMessage::NewNeighbour(message) = reply else { return None };
         let (mut address, mut mac) = (None, None);
@@ -338,5 +412,8 @@ async fn neighbours(
         }
         (chosen(&message) && message.header.ifindex == index).then_some((address?, mac?))
     };
-    Ok(replies.into_iter().filter_map(entry).collect())
+    let mut found = Vec::new();
+    batch::dump(RouteNetlinkMessage::GetNeighbour(filter), |reply| found.extend(entry(reply)))
+        .map_err(|error| Error::kernel(format!("neighbours of {bridge}"), "list", &error))?;
+    Ok(found.into_iter().collect())
 }

@@ -58,10 +58,10 @@ pub(crate) async fn observe(
     wanted: Option<&Fdb>,
 ) -> Result<Observed, Error> {
     let mut observed = links(kernel, bridge).await?;
-    let fdb = fdb::read(kernel, bridge, &observed).await?;
+    let fdb = fdb::read(bridge, &observed)?;
     let elsewhere = |wanted: &Fdb| wanted.ports.keys().any(|mac| !fdb.ports.contains_key(mac));
     if wanted.is_none_or(elsewhere) {
-        observed.actual.learned = fdb::learned(kernel, bridge, &observed).await?;
+        observed.actual.learned = fdb::learned(bridge, &observed)?;
     }
     observed.actual.fdb = fdb;
     Ok(observed)

@@ -215,7 +215,7 @@ fn reset_removes_ports_first_and_leaves_other_routers_alone() {
 /// A peer with one endpoint; its name and the last octet of the endpoint are the same.
 fn remote(name: u8, address: &str, uplink: Option<Uplink>) -> (RemoteId, Remote) {
     let endpoint = Ipv4Addr::new(10, 32, 0, name);
-    let endpoints = BTreeMap::from([(MacAddr::from_ip(endpoint), BTreeSet::from([endpoint.into()]))]);
+    let endpoints = BTreeMap::from([(MacAddr::from_ip(endpoint), Vec::from([endpoint.into()]))]);
     let address = address.parse().unwrap();
     let remote =
         Remote { address, port: 6784, source: None, allows_fastpath: true, uplink, native: None, endpoints };

@@ -1,6 +1,6 @@
 //! The probes and paths of one peer, and the decision table that selects its datapath.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
@@ -159,7 +159,7 @@ impl Peer {
 
     /// Returns the desired kernel state for this peer and its endpoints; `None` if it belongs to another cluster.
     #[must_use]
-    pub fn remote(&self, endpoints: BTreeMap<MacAddr, BTreeSet<IpAddr>>) -> Option<Remote> {
+    pub fn remote(&self, endpoints: BTreeMap<MacAddr, Vec<IpAddr>>) -> Option<Remote> {
         let used = self.choice.datapath == Some(Datapath::Native);
         (!self.profile.other_cluster).then(|| Remote {
             address: self.profile.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),

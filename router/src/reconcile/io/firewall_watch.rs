@@ -72,7 +72,7 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
         let address = local.rules.local_addresses.iter().find(|address| **address != name_server);
         networks.extend(address.map(|address| IpNet::V4(Ipv4Net::new_assert(*address, 24))));
     }
-    let peers = || desired.remotes.values().filter(|peer| !peer.address.is_unspecified());
+    let peers = || desired.remotes.peers().values().filter(|peer| !peer.address.is_unspecified());
     let over_vxlan = peers().find(|peer| peer.allows_fastpath).map(|peer| peer.address.to_canonical());
     // A gateway ignores peers without fastpath here: they may be in other sites, and need no open mesh port.
     let any_peer =

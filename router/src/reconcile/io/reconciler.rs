@@ -12,6 +12,7 @@
 //! and calls limit it. The reconciler may wait for the event loop.
 
 mod drops;
+mod entries;
 mod inspect;
 mod monitors;
 mod tables;
@@ -24,8 +25,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weft_api::{ApiError, Descriptors, Diagnosis, Finding, Problem, Response, Severity};
 use weft_fastpath::{
-    Component, ConntrackLimits, ContainerLink, EntryChanges, Error, Fastpath, PortId, Problems, Underlay,
-    attach,
+    Component, ConntrackLimits, ContainerLink, EntryChanges, Error, Fastpath, Fdb, KernelNotification,
+    PortId, Problems, Underlay, UplinkPort, attach,
 };
 
 use super::firewall_watch::{FirewallReport, FirewallWatch};
@@ -33,6 +34,7 @@ use super::host::Listening;
 use crate::api::CallId;
 use crate::reconcile::{Changed, DesiredKernel, Inspection, KernelReport, KernelStatus, KernelUpdate};
 use drops::Drops;
+use entries::EntryUpkeep;
 use monitors::{Monitors, Wakeup};
 
 /// The capacity of the channel to the event loop. When it is full, the reconciler waits.
@@ -86,7 +88,10 @@ pub fn spawn(
         drops: Drops::new(&fastpath.firewall),
         fastpath,
         desired,
-        changed: Changed::everything(),
+        // The daemon has just compared the entries.
+        changed: Changed { entries: false, ..Changed::everything() },
+        entries: EntryUpkeep::new(),
+        firewall_revision: None,
         status,
         listening,
         monitors: Monitors::new(firewalls),
@@ -115,6 +120,9 @@ struct Reconciler {
     status: KernelStatus,
     listening: Listening,
     monitors: Monitors,
+    entries: EntryUpkeep,
+    /// The revision of other firewalls that our rules take into account, if any.
+    firewall_revision: Option<u32>,
     drops: Drops,
     /// When the FDB entries that an earlier run left for unknown peers expire.
     inherited_until: Instant,
@@ -132,8 +140,7 @@ impl Reconciler {
                 self.desired.add(update, &mut self.changed);
                 job = inbox.try_recv().ok();
             }
-            apply(&mut self.fastpath, &self.desired, &std::mem::take(&mut self.changed), &mut status).await;
-            self.report_status(status).await;
+            self.apply_changes(status).await;
             // Jobs run in order, so a container's rules are already applied when its `Connect` job runs.
             match job.take() {
                 Some(Job::Connect(call, link, descriptors)) => self.connect(call, &link, descriptors).await,
@@ -145,8 +152,25 @@ impl Reconciler {
             tokio::select! {
                 Some(next) = inbox.recv() => job = Some(next),
                 wakeup = self.monitors.next(&self.desired) => self.handle_wakeup(wakeup).await,
+                step = self.entries.next() => {
+                    let mut status = self.status.clone();
+                    self.entries.run(step, &self.fastpath, &self.desired, &mut status.problems).await;
+                    self.report_status(status).await;
+                }
             }
         }
+    }
+
+    /// Applies the changed parts of the desired state, and reports the result.
+    async fn apply_changes(&mut self, mut status: KernelStatus) {
+        let changed = std::mem::take(&mut self.changed);
+        if (changed.tables || changed.links) && !changed.other_firewalls {
+            // New rules may need others in the FORWARD chains. These follow with the notification.
+            self.firewall_revision = None;
+        }
+        let may_differ = apply(&mut self.fastpath, &self.desired, &changed, &mut status).await;
+        self.entries.dump_if(may_differ, &self.fastpath, &mut status.problems).await;
+        self.report_status(status).await;
     }
 
     /// Reports the status if it has changed, and schedules a retry if a component that Weft owns has failed.
@@ -224,6 +248,13 @@ impl Reconciler {
             Wakeup::Notifications(all) => all
                 .into_iter()
                 .for_each(|notification| self.desired.handle_notification(notification, &mut self.changed)),
+            Wakeup::Nftables => {
+                let before =
+                    std::mem::replace(&mut self.firewall_revision, self.fastpath.firewall.foreign_revision());
+                if before.is_none() || before != self.firewall_revision {
+                    self.desired.handle_notification(KernelNotification::Firewall, &mut self.changed);
+                }
+            }
             Wakeup::Learned(macs) => self.report(KernelReport::Learned { macs, is_complete: false }).await,
             Wakeup::LearnedUnknown => self.report_all_learned().await,
             Wakeup::Firewalls(FirewallReport::Suspected) => self.changed.other_firewalls = true,
@@ -232,12 +263,13 @@ impl Reconciler {
                 self.report(KernelReport::Applied(self.status.clone())).await;
             }
             Wakeup::Resync => {
-                self.prepare_resync().await;
+                let entries = self.entries.is_due(&self.desired, &self.status.problems);
                 // Leave routes out of the resync: a host may have a million routes, and route notifications are
                 // reliable.
-                self.changed = Changed { routes: false, ..Changed::everything() };
+                self.changed = Changed { routes: false, entries, ..Changed::everything() };
+                self.prepare_resync().await;
             }
-            Wakeup::Refresh => self.refresh().await,
+            Wakeup::Refresh => self.entries.begin_refresh(&self.desired),
             Wakeup::Poll => self.poll().await,
         }
     }
@@ -255,7 +287,7 @@ impl Reconciler {
             self.report_all_learned().await;
         }
         if self.inherited_until <= Instant::now() {
-            self.desired.forget_inherited();
+            self.desired.forget_inherited(&mut self.changed);
         }
     }
 
@@ -285,14 +317,6 @@ impl Reconciler {
         }
     }
 
-    /// Rewrites the FDB entries that would otherwise age out.
-    async fn refresh(&mut self) {
-        if let Err(error) = self.fastpath.entries.refresh(&self.desired.links(true).fdb()).await {
-            tracing::debug!(%error, "failed to refresh FDB entries");
-            self.monitors.resync_within(Duration::ZERO);
-        }
-    }
-
     async fn report(&self, report: KernelReport) {
         self.send(Answer::Report(report)).await;
     }
@@ -301,6 +325,23 @@ impl Reconciler {
         // The channel is closed only when the event loop has exited.
         let _ = self.outbox.send(answer).await;
     }
+}
+
+/// Applies the whole desired state before the reconciler starts. `found` has the entries that the previous run left.
+///
+/// # Errors
+/// Fails if the entries cannot be read again. Every other failure is a problem in the status.
+pub async fn apply_first(
+    fastpath: &mut Fastpath,
+    desired: &DesiredKernel,
+    mut found: Fdb,
+) -> Result<KernelStatus, Error> {
+    let mut status = KernelStatus::default();
+    if apply(fastpath, desired, &Changed { entries: false, ..Changed::everything() }, &mut status).await {
+        found = fastpath.entries.dump().await?.finish().await?;
+    }
+    entries::compare_entries(fastpath, desired, found, &mut status.problems).await;
+    Ok(status)
 }
 
 /// Applies the desired state to the changed parts of the kernel, and updates their status. A part that fails does not
@@ -313,12 +354,14 @@ impl Reconciler {
 /// 5. New permits, once the rules are written and the bridge passes packets to them.
 /// 6. Native routing, which needs the interfaces.
 /// 7. Host prerequisites: other firewalls, addresses, routes and sysctls.
-pub async fn apply(
+///
+/// Returns whether the FDB and neighbour entries may still differ, which takes a dump to find out.
+async fn apply(
     fastpath: &mut Fastpath,
     desired: &DesiredKernel,
     changed: &Changed,
     status: &mut KernelStatus,
-) {
+) -> bool {
     disconnect_ports(fastpath, changed, &mut status.problems).await;
     if changed.vips && !changed.links {
         write_vips(fastpath, desired, status).await;
@@ -343,8 +386,15 @@ pub async fn apply(
     }
     // A link sync also removes the VXLAN device if its source filter is missing, and recreates the device if FDB
     // entries could not be written.
+    let mut entries_may_differ = changed.entries;
     if changed.links || is_unguarded || lacks_entries {
-        write_links(fastpath, desired, status).await;
+        if write_links(fastpath, desired, status).await {
+            fastpath.native.uplinks_changed();
+            entries_may_differ = true;
+        }
+        if lacks_entries {
+            entries_may_differ |= fastpath.write_entries(&changes).await.is_err();
+        }
         write_vips(fastpath, desired, status).await;
     }
     if writes_tables {
@@ -361,6 +411,7 @@ pub async fn apply(
         };
         status.problems.set(Component::InnerMtu, problems);
     }
+    entries_may_differ
 }
 
 /// Removes or takes down container links. `weft doctor` lists a link that cannot be removed as a leftover.
@@ -401,10 +452,15 @@ async fn delete_stale_flows(fastpath: &mut Fastpath, desired: &DesiredKernel) {
     }
 }
 
-/// Compares all interfaces, addresses and FDB entries with the desired state, and corrects the differences.
-async fn write_links(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &mut KernelStatus) {
+/// Compares all interfaces and addresses with the desired state, and corrects the differences. Returns whether the
+/// bridge or an uplink was changed or has recovered, so that it may lack entries.
+async fn write_links(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &mut KernelStatus) -> bool {
+    let health = |status: &KernelStatus| {
+        [Component::Bridge, Component::Fastpath].map(|part| status.problems.of(part).is_none())
+    };
+    let before = health(status);
     let no_filter = status.problems.of(Component::SourceFilter).cloned();
-    let result = fastpath.converge(&desired.links(no_filter.is_none())).await;
+    let result = fastpath.converge_links(&desired.interfaces(no_filter.is_none())).await;
     if let Ok(report) = &result
         && desired.vni.is_some()
     {
@@ -417,9 +473,15 @@ async fn write_links(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &
             tracing::warn!(%error, "VXLAN is unavailable for IPv6 peers");
         }
     }
-    status.problems.set(Component::Fdb, result.as_ref().ok().and_then(|report| report.entries_error.clone()));
+    let bridge = fastpath.bridge();
+    let has_entries = |link: &str| {
+        link == bridge.as_str() || UplinkPort::ALL.iter().any(|port| bridge.uplink(*port) == link)
+    };
+    let was_changed =
+        result.iter().flat_map(|report| &report.changes.links).any(|change| has_entries(change.link()));
     status.problems.set(Component::Bridge, result.err());
     status.links = fastpath.attached_links().await.ok().map(Vec::from_iter);
+    was_changed || health(status) != before
 }
 
 async fn write_vips(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &mut KernelStatus) {
@@ -463,6 +525,14 @@ async fn write_native(
     status: &mut KernelStatus,
 ) {
     if !changed.native() {
+        return;
+    }
+    if status.has_vxlan
+        && !changed.entries
+        && let Some([before, after]) = desired.native_change(changed)
+        && let Some(nic) = fastpath.native.update(&before, &after).await
+    {
+        status.nic = Some(nic);
         return;
     }
     match desired.native() {

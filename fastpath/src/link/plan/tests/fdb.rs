@@ -84,7 +84,7 @@ fn a_peer_cannot_claim_our_own_or_a_reserved_mac() {
     let before = Fdb::of([(id, &peer)], Some(own));
     let host_veth = MacAddr::for_host_veth([10, 32, 0, 1].into(), true);
     for mac in [own, MacAddr::ZERO, MacAddr::BROADCAST, MacAddr::vxlan_of(5 << 32), host_veth] {
-        peer.endpoints.insert(mac, BTreeSet::from([[10, 32, 0, 99].into()]));
+        peer.endpoints.insert(mac, vec![[10, 32, 0, 99].into()]);
     }
     assert_eq!(Fdb::of([(id, &peer)], Some(own)), before);
     let our_name = RemoteId(9 << 32);

@@ -57,7 +57,7 @@ async fn add_host_lines(
     peers: &[IpAddr],
 ) {
     let mut lines = Vec::new();
-    lines.extend(match fastpath.inspector().support(Some(&desired.links(true))).await {
+    lines.extend(match fastpath.inspector().support(Some(&desired.interfaces(true))).await {
         Ok(support) => support_lines(&support),
         Err(error) => vec![Problem::from(error).into()],
     });

@@ -25,6 +25,8 @@ const LEARNED_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) enum Wakeup {
     /// Netlink notifications about objects that we own or rely on.
     Notifications(BTreeSet<KernelNotification>),
+    /// An nftables table has changed, possibly by our own transaction.
+    Nftables,
     /// The bridge has learned (true) or forgotten these MAC addresses on local ports.
     Learned(BTreeMap<MacAddr, bool>),
     /// Notifications about learned MAC addresses were lost.
@@ -110,7 +112,7 @@ impl Monitors {
                     Err(error) => { self.links = None; error }
                 },
                 result = or_never(self.filter.as_mut().map(Monitor::changed)) => match result {
-                    Ok(notification) => return Wakeup::Notifications(notification),
+                    Ok(_) => return Wakeup::Nftables,
                     Err(error) => { self.filter = None; error }
                 },
                 result = or_never(self.addresses.as_mut().map(AddressMonitor::next)) => match result {
