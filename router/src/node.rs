@@ -114,6 +114,8 @@ impl Node {
         self.last_input = Some(now);
         self.reconcile();
         self.outputs.retain(|output| !matches!(output, Output::KernelUpdate(_)));
+        // The caller applies the result before it handles a timer.
+        self.peers.network.forwarding.datapaths.handle_applied(self.updates.next_generation(), now);
         (self.desired_host(), self.peers.network.remotes())
     }
 
@@ -313,6 +315,7 @@ impl Node {
                 self.observed.kernel_failure(part.name());
             }
         }
+        self.peers.network.forwarding.datapaths.handle_applied(status.applied, now);
         if let Some(ready) = status.fastpath() {
             self.peers.network.forwarding.datapaths.handle_kernel(ready, now);
         }

@@ -94,6 +94,10 @@ pub struct Datapaths {
     devices: BTreeMap<MacAddr, PeerName>,
     /// The next deadline of each peer.
     timers: Timers<PeerName>,
+    /// The end of the pause after a burst of probes.
+    paused_until: Option<Instant>,
+    /// The peers whose first probes wait for a generation of the desired kernel state.
+    awaiting_kernel: BTreeMap<PeerName, u64>,
     outputs: VecDeque<DatapathOutput>,
 }
 
@@ -107,6 +111,8 @@ impl Datapaths {
             peers: BTreeMap::new(),
             devices: BTreeMap::new(),
             timers: Timers::default(),
+            paused_until: None,
+            awaiting_kernel: BTreeMap::new(),
             outputs: VecDeque::from([DatapathOutput::OfferChanged]),
         }
     }
@@ -179,18 +185,52 @@ impl Datapaths {
         }
     }
 
+    /// Holds back the first probes to a peer until the kernel has this generation of the desired state. Without the
+    /// peer's FDB entry, they would be flooded to all other peers.
+    pub(crate) fn wait_for_kernel(&mut self, name: PeerName, generation: u64) {
+        if self.schedule_first_probes(name, None) {
+            self.awaiting_kernel.insert(name, generation);
+        }
+    }
+
+    /// Releases the probes that have waited for this generation of the desired state, or for an earlier one.
+    pub(crate) fn handle_applied(&mut self, generation: u64, now: Instant) {
+        let ready = Vec::from_iter(self.awaiting_kernel.extract_if(.., |_, awaited| *awaited <= generation));
+        for (name, _) in ready {
+            self.schedule_first_probes(name, Some(now));
+        }
+    }
+
+    /// Returns whether the peer has a datapath that has not been probed yet.
+    fn schedule_first_probes(&mut self, name: PeerName, now: Option<Instant>) -> bool {
+        let Some(peer) = self.peers.get_mut(&name) else { return false };
+        let mut has_any = false;
+        for probe in peer.probe.iter_mut().chain(&mut peer.native_probe).filter(|probe| probe.is_new()) {
+            probe.schedule_first(now);
+            has_any = true;
+        }
+        self.timers.set(name, peer.deadline());
+        has_any
+    }
+
     /// Sends the probes that are due, and counts those that have timed out.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if self.timers.next().is_none_or(|due| now < due) {
+        if self.poll_timeout().is_none_or(|due| now < due) {
             return;
         }
         let interval = probe::interval(self.peers.len());
+        let mut sent = 0;
         for name in self.timers.due(now + probe::EARLY) {
+            if sent >= probe::BURST {
+                self.paused_until = Some(now + probe::BURST_PAUSE);
+                break;
+            }
             let Some(peer) = self.peers.get_mut(&name) else { continue };
             peer.hears_probes = peer.heard_at.is_some_and(|at| now < at + RECENT_PROBE);
             let mac = MacAddr::vxlan_of(name.as_u64());
             for probe in peer.probe.iter_mut().chain(&mut peer.native_probe) {
                 let due = probe.handle_timeout(interval, now);
+                sent += usize::from(due.is_some());
                 if due.is_some() && probe.is_failing() {
                     self.outputs.push_back(DatapathOutput::FindRoute { peer: name });
                 }
@@ -282,7 +322,7 @@ impl Datapaths {
     /// Returns when [`Datapaths::handle_timeout`] is next due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.timers.next()
+        self.timers.next().map(|due| self.paused_until.map_or(due, |until| until.max(due)))
     }
 
     /// Returns the next effect to execute.

@@ -266,6 +266,7 @@ impl Network {
                 self.outputs.push_back(Output::Data(endpoints_command(peer, remote.as_ref())));
             }
             updates.change_remote(peer, remote);
+            self.forwarding.datapaths.wait_for_kernel(peer, updates.next_generation());
         }
         if !changed.is_empty() {
             // The local containers may have cached the MAC address of the loser.

@@ -141,6 +141,11 @@ impl UpdateTracker {
         self.next.remotes.insert(peer, remote);
     }
 
+    /// Returns the generation of the next update.
+    pub(crate) fn next_generation(&self) -> u64 {
+        self.sent + 1
+    }
+
     /// Notes that the local containers must be told the MAC address of an IP address.
     pub(crate) fn announce_neighbour(&mut self, address: Ipv4Addr, mac: MacAddr) {
         self.next.neighbours.insert(address, mac);

@@ -26,6 +26,11 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(1);
 const MISSES: u8 = 3;
 /// A probe of a working path may be sent up to this long before it is due, so that many probes share one wakeup.
 pub(super) const EARLY: Duration = Duration::from_millis(200);
+/// The most probes that are sent at once, and the pause after so many. The socket's buffers hold little more.
+pub(super) const BURST: usize = 48;
+pub(super) const BURST_PAUSE: Duration = Duration::from_millis(5);
+/// The longest time that the first probe waits for the peer's FDB entry.
+const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The probe interval for a broken path.
 const SILENT_INTERVAL: Duration = Duration::from_millis(500);
 /// The probe interval for a recovering path.
@@ -103,6 +108,16 @@ impl Probe {
             recovery: FIRST_RECOVERY,
             round_trip: None,
         }
+    }
+
+    /// Whether no probe has been sent yet.
+    pub(super) fn is_new(&self) -> bool {
+        self.state == State::Untried && self.unanswered_since.is_none()
+    }
+
+    /// Schedules the first probe for `now`, or with `None` for the end of [`ENTRY_TIMEOUT`].
+    pub(super) fn schedule_first(&mut self, now: Option<Instant>) {
+        self.next = now.unwrap_or(self.since + ENTRY_TIMEOUT);
     }
 
     /// Returns the state of the path.

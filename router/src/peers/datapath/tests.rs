@@ -392,3 +392,32 @@ fn sleeve_stays_ready_for_a_while_after_it_was_needed_and_is_then_given_up() {
     scene.pass(Duration::from_secs(60));
     assert!(!scene.datapaths.peer(PEER).unwrap().has_sleeve());
 }
+
+#[test]
+fn the_first_probe_waits_for_the_fdb_entry_but_not_for_ever() {
+    for (applied, wait) in [(7, STEP), (6, Duration::from_secs(1))] {
+        let mut scene = Scene::new(Plaintext::Everywhere, offer());
+        scene.datapaths.wait_for_kernel(PEER, 7);
+        scene.datapaths.handle_applied(6, scene.now);
+        scene.pass(Duration::from_secs(1));
+        assert_eq!(scene.shown().0, None);
+        scene.datapaths.handle_applied(applied, scene.now);
+        scene.pass(wait);
+        assert_eq!(scene.shown().0, Some(Datapath::Fastpath));
+    }
+}
+
+#[test]
+fn probes_that_are_due_together_leave_in_bursts() {
+    let mut scene = Scene::new(Plaintext::Everywhere, offer());
+    let profile = scene.datapaths.peer(PEER).unwrap().profile().clone();
+    for number in 1..=1000 {
+        scene.datapaths.set_peer(PeerName::from_u64(number << 32), profile.clone(), scene.now);
+    }
+    let working =
+        |scene: &Scene| scene.datapaths.peers.values().filter(|peer| peer.choice.datapath.is_some()).count();
+    scene.pass(probe::BURST_PAUSE);
+    assert_eq!(working(&scene), probe::BURST);
+    scene.pass(Duration::from_millis(150));
+    assert_eq!(working(&scene), 1000);
+}
