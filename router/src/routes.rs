@@ -61,11 +61,35 @@ impl Distance {
     }
 }
 
+/// What the plan depends on about a peer, apart from its subnets and its RTT. Its containers do not matter.
+#[derive(PartialEq, Eq)]
+struct PeerInputs {
+    distance: Distance,
+    is_gateway: bool,
+    advertised: Vec<SocketAddr>,
+    underlay: Option<IpAddr>,
+    bridge: BTreeSet<IpAddr>,
+}
+
+impl PeerInputs {
+    fn of(peer: PeerName, network: &Network) -> Option<Self> {
+        let record = network.mesh.record(peer)?;
+        Some(Self {
+            distance: Distance { round_trip: Duration::ZERO, ..Distance::to(peer, network) },
+            is_gateway: record.gateway.is_some(),
+            advertised: record.addresses(),
+            underlay: network.forwarding.datapaths.peer(peer).and_then(|path| path.profile().address),
+            bridge: network.endpoint(peer, bridge_mac(peer)).unwrap_or_default().addresses,
+        })
+    }
+}
+
 /// The announcements of all routers, and the routes that this host derives from them.
 pub(crate) struct Routes {
     settings: Arc<Settings>,
     /// The subnets of each router that announces any, including this one.
     announced: BTreeMap<PeerName, BTreeMap<IpNet, RoutedSubnet>>,
+    inputs: BTreeMap<PeerName, PeerInputs>,
     /// The subnets of this host in which one of its NICs has had an address since the start.
     on_link: BTreeSet<IpNet>,
     /// The announcer in use for each subnet.
@@ -86,6 +110,7 @@ impl Routes {
         let mut routes = Self {
             settings,
             announced: BTreeMap::new(),
+            inputs: BTreeMap::new(),
             on_link: BTreeSet::new(),
             chosen: BTreeMap::new(),
             refused: Vec::new(),
@@ -127,19 +152,28 @@ impl Routes {
                 .filter_map(|(id, entry)| Some((subnet_of(id)?, entry)))
                 .take(admission::LIMIT + 1)
                 .collect();
-            if subnets.is_empty() {
-                self.announced.remove(peer);
-            } else {
+            self.needs_plan |= self.announced.remove(peer).unwrap_or_default() != subnets;
+            if !subnets.is_empty() {
                 self.announced.insert(*peer, subnets);
             }
         }
-        if !changed.is_empty() || self.review_at <= now {
+        self.follow_peers(changed, network);
+        if self.review_at <= now {
             self.review_at = now + REVIEW_INTERVAL;
             self.needs_plan = true;
         }
     }
 
-    /// Notes that containers, datapaths or approvals have changed.
+    /// Asks for a new plan, which visits every host, if the `changed` routers differ in a way that matters to it.
+    pub(crate) fn follow_peers(&mut self, changed: &BTreeSet<PeerName>, network: &Network) {
+        for peer in changed {
+            let inputs = PeerInputs::of(*peer, network);
+            self.needs_plan |= self.inputs.remove(peer) != inputs;
+            self.inputs.extend(inputs.map(|inputs| (*peer, inputs)));
+        }
+    }
+
+    /// Notes that local containers or approvals have changed.
     pub(crate) fn inputs_changed(&mut self) {
         self.needs_plan = true;
     }

@@ -314,8 +314,8 @@ impl LocalHost {
     ) {
         if !changed.is_empty() {
             self.vips.containers_changed();
-            self.routes.inputs_changed();
         }
+        self.routes.follow_peers(&changed, network);
         if changed.contains(&self.settings.me) {
             self.dns_clients.containers_changed();
         }

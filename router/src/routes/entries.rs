@@ -22,7 +22,7 @@ pub(super) fn subnet_of((address, length): SubnetId) -> Option<IpNet> {
 }
 
 /// A record entry: its router forwards packets to this subnet.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RoutedSubnet {
     /// Whether the router's NIC in the subnet is down, so that any other announcer is better.
     pub is_cut_off: bool,
