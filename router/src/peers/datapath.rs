@@ -351,11 +351,7 @@ impl Datapaths {
     /// Returns the peers that are relayed because their preferred direct path is down.
     #[must_use]
     pub fn relayed(&self) -> BTreeSet<PeerName> {
-        let relayed = |peer: &Peer| {
-            matches!(peer.choice.datapath, Some(Datapath::Sleeve(_)))
-                && peer.paths.as_ref().is_some_and(Paths::is_relayed)
-        };
-        self.peers.iter().filter(|(_, peer)| relayed(peer)).map(|(name, _)| *name).collect()
+        self.peers.iter().filter(|(_, peer)| peer.is_relayed()).map(|(name, _)| *name).collect()
     }
 
     /// Returns the candidate sleeve paths to a peer, best first. The list is empty while sleeve is not needed.

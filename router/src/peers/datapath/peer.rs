@@ -200,6 +200,12 @@ impl Peer {
         self.choice.datapath.is_none() && !untried
     }
 
+    /// Whether the peer is relayed because its preferred direct path is down.
+    pub(crate) fn is_relayed(&self) -> bool {
+        matches!(self.choice.datapath, Some(Datapath::Sleeve(_)))
+            && self.paths.as_ref().is_some_and(Paths::is_relayed)
+    }
+
     /// Whether the peer may be down: no datapath works, or VXLAN probes are lost in both directions.
     #[must_use]
     pub fn may_be_gone(&self) -> bool {

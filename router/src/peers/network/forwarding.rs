@@ -242,7 +242,8 @@ impl Forwarding {
         if self.datapaths.peer(peer).is_some_and(Peer::may_be_gone) {
             mesh.verify(peer, now);
         }
-        mesh.set_all(self.datapaths.relayed().into_iter().map(|peer| (peer, RelayedPeer)), now);
+        let is_relayed = self.datapaths.peer(peer).is_some_and(Peer::is_relayed);
+        mesh.set(&peer, is_relayed.then_some(&RelayedPeer), now);
     }
 
     /// Searches for relays to a peer. Also starts a liveness check, because the gossip session is slow to detect a dead
