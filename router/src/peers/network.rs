@@ -131,7 +131,8 @@ impl Network {
     pub(crate) fn handle_route(&mut self, peer: PeerName, source: IpAddr, now: Instant) -> bool {
         let has_changed = self.forwarding.handle_route(peer, source, &mut self.mesh, now);
         if has_changed {
-            self.record_changed(peer, now);
+            self.forwarding.follow_record(peer, &self.mesh, now);
+            self.changed.insert(peer);
         }
         has_changed
     }
