@@ -64,8 +64,8 @@ test-all: test ## tier 2, before a merge: also every real-host test and the long
 	@$(MAKE) --no-print-directory tested
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
-NIGHTLY := test-timed e2e-internet e2e-chaos e2e-soak fuzz fuzz-tenant bench-instructions check-features e2e-kernel e2e-package \
-  e2e-upgrade e2e-podman e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-conformance
+NIGHTLY := test-timed e2e-internet e2e-chaos e2e-soak fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
+  e2e-package e2e-upgrade e2e-podman e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-conformance
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 
@@ -224,6 +224,13 @@ bench-instructions: measured ### the same as instruction counts, in a virtual ma
 bench-internet: measured ### lossy, high-latency links, against wireguard-go and the bare path
 	@tests/bench/peers.sh $(TARGET)/bench
 	@tests/as-root.sh env $(MEASURED) $(TARGET)/debug/bench internet mbits=$(MBITS) only=$(ONLY) rounds=$(ROUNDS)
+
+# HOSTS=10,300 MODE=plain ONLY=change,churn SECONDS=20: a part of it. docs/scalability.md has all variables.
+bench-scale: setup-test $(if $(PROGRAMS),,build-release) ### the cost of a full and busy cluster; fails if it grows with the cluster or misses a target
+	$(if $(PROGRAMS),,$(CARGO) build --release -p weft-kube)
+	@ulimit -n $$(ulimit -Hn) && RUST_LIB_BACKTRACE=0 $(AS_ROOT) test --quiet $(TESTED) --bench cluster -- \
+	  programs=$(abspath $(or $(PROGRAMS),$(TARGET)/release)) plot=$(abspath $(or $(PLOT),$(TARGET)/scalability.svg)) \
+	  hosts=$(HOSTS) containers=$(CONTAINERS) policies=$(POLICIES) mode=$(MODE) only=$(ONLY) seconds=$(SECONDS)
 
 # SIZES="100 1000": how many peers; 1,000 take a quarter of an hour.
 sim: ### how a mesh behaves as it grows, in virtual time; docs/scalability.md

@@ -27,6 +27,7 @@ jobs:
           - fuzz
           - fuzz-tenant
           - bench-instructions
+          - bench-scale
           - check-features audit
           - e2e-upgrade e2e-podman e2e-docker-13
           - e2e-kernel e2e-package

@@ -88,6 +88,8 @@ pub use reachability::is_majority;
 pub use record::Record;
 pub use record_entries::{RawEntry, RecordEntries, RecordEntry};
 #[cfg(feature = "sim")]
+pub use script::host::{ScriptedHost, ScriptedSession};
+#[cfg(feature = "sim")]
 pub use script::{SampleEntry, ScriptedPeer};
 pub use startup::{CatchUp, Stage, Startup};
 pub use target::{DEFAULT_PORT, Target, TargetError, TransportKind};

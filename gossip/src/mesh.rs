@@ -26,7 +26,7 @@ mod former;
 mod gateways;
 mod kinds;
 mod removal;
-mod secrets;
+pub(crate) mod secrets;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};

@@ -1,6 +1,8 @@
 //! A scripted peer (feature `sim`): it speaks the wire protocol but runs no mesh.
 //!
-//! Scale tests run thousands of them against one real router, and fuzzers use one to send arbitrary messages.
+//! Tests and fuzzers use it to send arbitrary messages. Benchmarks use `host`, whose record can change.
+
+pub(crate) mod host;
 
 use std::sync::Arc;
 
@@ -87,11 +89,6 @@ impl ScriptedPeer {
     /// The bytes to be written, if there are any.
     pub fn take_output(&mut self) -> Option<Vec<u8>> {
         self.session.take_output()
-    }
-
-    /// Returns whether the router has accepted the session.
-    pub fn is_established(&self) -> bool {
-        self.session.is_open()
     }
 
     /// The number of record deltas received.

@@ -175,7 +175,7 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
             ],
         ),
         ("weft-bench", &["weft-api", "weft-policy", "weft-sleeve", "weft-tests"]),
-        ("weft-scale", &["weft-gossip"]),
+        ("weft-scale", &["weft-api", "weft-gossip", "weft-mac", "weft-schema", "weft-testbed"]),
         ("weft-testbed", &["weft-api"]),
         ("weft-examples", &["weft-testbed"]),
     ]);

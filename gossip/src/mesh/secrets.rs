@@ -14,7 +14,7 @@ use crate::schema::{Read, Schema, Unreadable, messages as wire};
 
 /// One hash per secret, starting with the active one. The hashes cover the owner's public key, so they cannot be copied
 /// to another record. A router without a secret omits the entry.
-pub(super) struct SecretProofs(pub(super) Vec<[u8; 32]>);
+pub(crate) struct SecretProofs(pub(crate) Vec<[u8; 32]>);
 
 impl RecordEntry for SecretProofs {
     const KIND: u16 = 0xff04;
@@ -33,7 +33,7 @@ impl Schema for SecretProofs {
     }
 }
 
-fn proofs(psk: &Psk, owner: &Record) -> Vec<[u8; 32]> {
+pub(crate) fn proofs(psk: &Psk, owner: &Record) -> Vec<[u8; 32]> {
     psk.subkeys(&[b"weft secret proof", &owner.signing_key[..]].concat())
 }
 

@@ -3,13 +3,11 @@
 //! ```text
 //! weft-scale [100 300 1000 …]      this many meshes in virtual time
 //! weft-scale sites 8 100           eight sites of a hundred, 100 ms and 1 % loss between them
-//! weft-scale crowd 10000           one real router among this many scripted peers
 //! ```
 //!
 //! A thousand peers are half a million sessions in one process: that takes minutes and several gigabytes.
 #![expect(clippy::print_stdout, reason = "it prints a table")]
 
-mod crowd;
 mod sys;
 
 use std::io::Write as _;
@@ -91,11 +89,8 @@ fn measure_sites(sites: usize, peers: usize) -> Result<()> {
 
 fn main() -> Result<()> {
     let words: Vec<String> = std::env::args().skip(1).collect();
-    match &words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["sites", sites, peers] => return measure_sites(sites.parse()?, peers.parse()?),
-        ["crowd", count] => return crowd::router(count.parse()?),
-        ["peers", router, count] => return crowd::peers(router.parse()?, count.parse()?),
-        _ => {}
+    if let ["sites", sites, peers] = words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        return measure_sites(sites.parse()?, peers.parse()?);
     }
     let sizes = words.iter().map(|size| {
         let peers: usize = size.parse().with_context(|| format!("{size:?} is not a number of peers"))?;

@@ -1,4 +1,4 @@
-//! Measures memory use and CPU time.
+//! Measures memory use.
 #![expect(unsafe_code, reason = "`GlobalAlloc` is an unsafe trait")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -27,16 +27,4 @@ unsafe impl GlobalAlloc for Counting {
 /// Bytes in use now.
 pub(crate) fn live() -> usize {
     LIVE.load(Ordering::Relaxed)
-}
-
-/// The resident set size of this process, in bytes.
-pub(crate) fn resident() -> anyhow::Result<usize> {
-    let pages = std::fs::read_to_string("/proc/self/statm")?;
-    Ok(pages.split_whitespace().nth(1).unwrap_or_default().parse::<usize>()? * 4096)
-}
-
-/// The CPU time used by the calling thread.
-pub(crate) fn cpu_time() -> anyhow::Result<std::time::Duration> {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat")?;
-    Ok(std::time::Duration::from_nanos(text.split_whitespace().next().unwrap_or_default().parse()?))
 }

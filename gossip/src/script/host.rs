@@ -1,0 +1,141 @@
+//! A scripted host: a signed record that changes, and sessions that deliver it to real routers.
+//!
+//! It stores no record but its own, so one process can run thousands.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use crate::cluster_id::ClusterId;
+use crate::codec::Blob;
+use crate::directory::{Entry, Signed};
+use crate::hello::{Hello, Introduction};
+use crate::identity::{Entropy, Identity, Psk};
+use crate::mesh::secrets::{SecretProofs, proofs};
+use crate::peer::PeerName;
+use crate::record::{MeshAddresses, Record};
+use crate::record_entries::{Changes, EntryKey, RawEntry};
+use crate::session::{Credentials, Received, Role, Session};
+use crate::wire::{Gossip, Message, Update};
+
+/// The keys and the record of a scripted host.
+pub struct ScriptedHost {
+    credentials: Arc<Credentials>,
+    sessions: u64,
+    signed: Signed,
+    unpublished: Changes,
+    /// The encoded delta from the previous version of the record.
+    delta: Vec<u8>,
+}
+
+impl ScriptedHost {
+    /// Creates a member of a cluster that listens at `address`. Its keys and its nickname follow from `number`.
+    pub fn new(number: u64, address: SocketAddr, cluster: ClusterId, psk: Psk) -> Self {
+        let identity = Identity::from_secret(Entropy::seeded(number).bytes());
+        let mut record = Record { nickname: format!("scripted{number}"), ..super::record(&identity) };
+        record.entries.set(&(), Some(&MeshAddresses(vec![address])));
+        record.entries.set(&(), Some(&cluster));
+        record.entries.set(&(), Some(&SecretProofs(proofs(&psk, &record))));
+        let mut introduction = Introduction::new(&identity, &record, address.port());
+        introduction.cluster_id = Some(cluster);
+        let signed = Signed::new(record, &identity);
+        let credentials = Arc::new(Credentials { identity, psk, hello: Hello::OURS, introduction });
+        Self { credentials, sessions: 0, signed, unpublished: Changes::new(), delta: Vec::new() }
+    }
+
+    /// The record as last published.
+    pub fn record(&self) -> &Record {
+        &self.signed.record
+    }
+
+    /// Sets the entry with this encoded ID to an encoded value; `None` deletes it.
+    pub fn set(&mut self, kind: u16, id: Vec<u8>, value: Option<Vec<u8>>) {
+        self.unpublished.insert(EntryKey { kind, id: Blob(id) }, value.map(Blob));
+    }
+
+    /// Signs the changed record, for the sessions to send. Returns whether anything has changed.
+    pub fn publish(&mut self) -> bool {
+        if self.unpublished.is_empty() {
+            return false;
+        }
+        let changes = std::mem::take(&mut self.unpublished);
+        let mut record = self.record().clone();
+        record.entries.apply(&changes);
+        if record == *self.record() {
+            return false;
+        }
+        record.version += 1;
+        let Record { name: owner, incarnation, version, .. } = record;
+        self.signed = Signed::new(record, &self.credentials.identity);
+        let signature = self.signed.signature;
+        let update = Update { owner, incarnation, base: version - 1, version, changes, signature };
+        self.delta = Message::Gossip(Gossip::Update(update)).encode();
+        true
+    }
+
+    /// Starts a session on a new connection.
+    pub fn session(&mut self, has_dialled: bool) -> ScriptedSession {
+        let role = if has_dialled { Role::Initiator } else { Role::Responder };
+        self.sessions += 1;
+        let seed = self.credentials.identity.subkey(&self.sessions.to_be_bytes());
+        let session = Session::new(role, Arc::clone(&self.credentials), None, seed);
+        ScriptedSession { session, sent: None }
+    }
+}
+
+/// A session between a [`ScriptedHost`] and a real router.
+pub struct ScriptedSession {
+    session: Session,
+    /// The version of the host's record that the router has.
+    sent: Option<u64>,
+}
+
+impl ScriptedSession {
+    /// Handles received bytes and queues the replies. `observe` gets each record entry in them, with its owner.
+    pub fn receive(&mut self, bytes: &[u8], mut observe: impl FnMut(PeerName, RawEntry<'_>)) {
+        let _ = self.session.handle_bytes(bytes);
+        while let Some(received) = self.session.poll_received() {
+            match received {
+                Received::Introduced(_) => {
+                    self.session.accept();
+                    let _ = self.session.handle_bytes(&[]);
+                }
+                Received::Message(Message::Ping(nonce)) => self.say(&Message::Pong(nonce)),
+                Received::Message(Message::Compare(_)) => self.say(&Message::Summary(Vec::new())),
+                Received::Message(Message::Want(_)) => self.sent = None,
+                Received::Message(Message::Gossip(Gossip::Entries(entries))) => {
+                    if let [Entry::Record(Signed { record, .. })] = &entries[..] {
+                        record.entries.iter().for_each(|entry| observe(record.name, entry));
+                    }
+                }
+                Received::Message(Message::Gossip(Gossip::Update(update))) => {
+                    for (key, value) in &update.changes {
+                        value.iter().for_each(|value| observe(update.owner, RawEntry::new(key, value)));
+                    }
+                }
+                Received::Message(_) | Received::Unreadable => {}
+            }
+        }
+    }
+
+    fn say(&mut self, message: &Message) {
+        self.session.send(&message.encode());
+    }
+
+    /// The bytes to be written, if there are any. They bring the router up to date with the record of `host`.
+    pub fn take_output(&mut self, host: &ScriptedHost) -> Option<Vec<u8>> {
+        let version = host.record().version;
+        if self.is_established() {
+            match self.sent.replace(version).map(|sent| version - sent) {
+                Some(0) => {}
+                Some(1) => _ = self.session.send(&host.delta),
+                _ => self.say(&Message::Gossip(Gossip::Entries(vec![Entry::Record(host.signed.clone())]))),
+            }
+        }
+        self.session.take_output()
+    }
+
+    /// Returns whether the handshake has succeeded.
+    pub fn is_established(&self) -> bool {
+        self.session.is_open()
+    }
+}
