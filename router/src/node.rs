@@ -347,7 +347,7 @@ impl Node {
         if self.local.policies.set_others(others) {
             self.updates.postpone_policies();
             self.local.dns_clients.containers_changed();
-            self.local.vips.containers_changed();
+            self.local.vips.host_changed();
             self.local.routes.inputs_changed();
         }
     }

@@ -12,6 +12,7 @@ mod config;
 mod desired;
 pub mod election;
 pub mod entries;
+mod hosts;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,16 +25,18 @@ use weft_api::Vips;
 use weft_fastpath::vip::frames::AddressClaim;
 use weft_fastpath::vip::{LanNic, Nics};
 use weft_fastpath::{Listener, MacAddr};
-use weft_gossip::{Mesh, PeerName};
+use weft_gossip::{Mesh, PeerName, Timers};
 
 use crate::config::Settings;
 use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
+use crate::containers::index::Difference;
 use advertisements::Advertisements;
 use config::VipConfig;
 pub(crate) use desired::{Plan, PlanContext};
 use election::{Action, Candidate, CandidateState, Elector, Quorum};
 use entries::{EgressUsers, Inquiry};
+use hosts::RemoteHosts;
 
 /// How long an inquiry stays in our record after the last retry of its API call. An inquiry asks other hosts to probe
 /// whether an address is in use.
@@ -59,6 +62,28 @@ struct Binding {
     own: IpAddr,
 }
 
+/// The derived state whose inputs have changed.
+#[derive(Debug, Default)]
+struct Outdated {
+    /// The set of VIPs has changed, or this host itself.
+    everything: bool,
+    /// The VIPs on which a vote has changed.
+    elections: BTreeSet<IpAddr>,
+    /// The VIPs that may have another owner than in the plan.
+    owners: BTreeSet<IpAddr>,
+    plan: bool,
+}
+
+/// Sets or removes the value of a peer. Returns whether it differs from the previous one.
+fn replace_entry<T: PartialEq>(map: &mut BTreeMap<PeerName, T>, peer: PeerName, value: Option<T>) -> bool {
+    let has_changed = map.get(&peer) != value.as_ref();
+    match value {
+        Some(value) => map.insert(peer, value),
+        None => map.remove(&peer),
+    };
+    has_changed
+}
+
 /// The VIPs of the cluster, and this host's part in electing their owners and forwarding their traffic.
 pub(crate) struct VipController {
     settings: Arc<Settings>,
@@ -66,6 +91,7 @@ pub(crate) struct VipController {
     /// The addresses that local API calls are probing for conflicts, each with the time at which its inquiry expires.
     inquiries: BTreeMap<IpAddr, Instant>,
     advertisements: Advertisements,
+    hosts: RemoteHosts,
     /// The host's NICs, as reported by the reconciler; `None` if no VIP needs them.
     nics: Option<Nics>,
     /// The error from writing the VIP rules to the kernel, if any.
@@ -74,9 +100,9 @@ pub(crate) struct VipController {
     has_policies: bool,
     electors: BTreeMap<IpAddr, (Binding, Elector)>,
     listeners: BTreeSet<Listener>,
-    /// `is_changed` marks the electors and this router's record entries as outdated; `needs_plan` marks the plan.
-    is_changed: bool,
-    needs_plan: bool,
+    /// When each elector is due.
+    timers: Timers<IpAddr>,
+    outdated: Outdated,
     plan: Plan,
     outputs: VecDeque<Output>,
 }
@@ -88,18 +114,24 @@ impl VipController {
             config: VipConfig::new(mesh.cluster_entries(), kubernetes),
             inquiries: BTreeMap::new(),
             advertisements: Advertisements::default(),
+            hosts: RemoteHosts::default(),
             nics: None,
             failure: None,
             has_policies: false,
             electors: BTreeMap::new(),
             listeners: BTreeSet::new(),
-            is_changed: true,
-            needs_plan: true,
+            timers: Timers::default(),
+            outdated: Outdated::default(),
             plan: Plan::default(),
             outputs: VecDeque::new(),
         };
-        controller.peers_changed(mesh.records().map(|record| record.name), mesh);
+        controller.read_everything(mesh);
         controller
+    }
+
+    fn read_everything(&mut self, mesh: &Mesh) {
+        self.peers_changed(mesh.records().map(|record| record.name).chain([mesh.name()]), mesh);
+        self.outdated.everything = true;
     }
 
     /// Returns the VIPs that Kubernetes requests.
@@ -109,41 +141,51 @@ impl VipController {
 
     /// Reloads the VIPs from the cluster entries, and sets those that Kubernetes requests.
     pub(crate) fn set_config(&mut self, kubernetes: Vips, mesh: &Mesh) {
-        self.config = VipConfig::new(mesh.cluster_entries(), kubernetes);
-        self.is_changed = true;
+        let config = VipConfig::new(mesh.cluster_entries(), kubernetes);
+        self.outdated.everything |= config != self.config;
+        self.config = config;
     }
 
+    /// Notes that the records of these peers, or their reachability, have changed.
     pub(crate) fn peers_changed(&mut self, peers: impl Iterator<Item = PeerName>, mesh: &Mesh) {
         for peer in peers {
-            self.is_changed |= self.advertisements.read(peer, mesh);
+            self.advertisements.read(peer, mesh, &mut self.outdated);
+            self.hosts.peer_changed(peer);
         }
     }
 
     /// Notes that the local containers have changed.
     pub(crate) fn host_changed(&mut self) {
-        (self.is_changed, self.needs_plan) = (true, true);
+        self.outdated.everything = true;
+        self.outdated.plan = true;
     }
 
-    /// Notes that the containers of any host, or the datapaths to them, have changed.
-    pub(crate) fn containers_changed(&mut self) {
-        self.needs_plan = true;
+    /// Notes that containers on another host have changed.
+    pub(crate) fn remote_containers_changed(&mut self, Difference { added, removed }: &Difference) {
+        let mut names = added.iter().chain(removed).flat_map(|container| &container.named.names);
+        self.outdated.plan |= names.any(|name| self.config.publishes(name));
+    }
+
+    /// Notes that the endpoints of these hosts, or the datapaths to them, have changed.
+    pub(crate) fn endpoints_changed(&mut self, peers: &BTreeSet<PeerName>) {
+        peers.iter().for_each(|peer| self.hosts.peer_changed(*peer));
     }
 
     /// Stores the NICs that the reconciler has read, and the error, if any, from writing the VIP rules to the kernel.
     pub(crate) fn set_nics(&mut self, nics: Option<Nics>, failure: Option<String>) {
-        self.is_changed |= nics != self.nics || failure != self.failure;
+        self.outdated.everything |= nics != self.nics || failure != self.failure;
         (self.nics, self.failure) = (nics, failure);
     }
 
     /// Sets whether this host has usable policies. Without them it owns no VIP.
     pub(crate) fn set_has_policies(&mut self, has_policies: bool) {
-        self.is_changed |= self.has_policies != has_policies;
+        self.outdated.everything |= self.has_policies != has_policies;
         self.has_policies = has_policies;
     }
 
     /// Asks the hosts in an address's subnet to probe whether it is in use.
     fn inquire(&mut self, address: IpAddr, now: Instant) {
-        self.is_changed |= self.inquiries.insert(address, now + INQUIRY_LIFETIME).is_none();
+        self.outdated.everything |= self.inquiries.insert(address, now + INQUIRY_LIFETIME).is_none();
     }
 
     /// Whether this host must act as the containers' gateway, because it is a candidate to own a VIP or has containers
@@ -167,13 +209,13 @@ impl VipController {
         {
             let before = elector.state();
             elector.handle_address_claim(claim.mac, claim.term, now);
-            self.is_changed |= elector.state() != before;
+            self.timers.set(claim.address, Some(elector.due().unwrap_or(now)));
+            self.outdated.elections.extend((elector.state() != before).then_some(claim.address));
         }
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let electors = self.electors.values().filter_map(|(_, elector)| elector.due());
-        electors.chain(self.inquiries.values().copied()).min()
+        self.timers.next().into_iter().chain(self.inquiries.values().copied()).min()
     }
 
     /// Returns the next effect that [`Self::advance`] has queued.
@@ -183,84 +225,99 @@ impl VipController {
 
     /// Processes pending changes and expired timers. Returns whether anything has changed.
     pub(crate) fn advance(&mut self, containers: &Containers, mesh: &mut Mesh, now: Instant) -> bool {
-        self.is_changed |= self.inquiries.extract_if(.., |_, until| *until <= now).count() > 0;
-        let was_changed = std::mem::take(&mut self.is_changed);
-        if was_changed {
-            self.sync_electors(containers, mesh, now);
-            let listeners: BTreeSet<Listener> = self
-                .electors
-                .iter()
-                .map(|(address, (binding, _))| Listener { nic: binding.nic, address: *address })
-                .collect();
-            if std::mem::replace(&mut self.listeners, listeners) != self.listeners {
-                self.outputs.push_back(Output::Listen(self.listeners.clone()));
-            }
+        self.outdated.everything |= self.inquiries.extract_if(.., |_, until| *until <= now).count() > 0;
+        let is_everything = std::mem::take(&mut self.outdated.everything);
+        let mut elections = std::mem::take(&mut self.outdated.elections);
+        if is_everything {
+            self.publish_requests(containers, mesh, now);
+            elections.extend(self.config.addresses().chain(self.inquired()));
+            // These include the addresses that are no VIPs any more.
+            elections.extend(mesh.own_record().entries.readable::<Candidate>().map(|(address, _)| address));
         }
-        for (address, (binding, elector)) in &mut self.electors {
+        for &address in &elections {
+            let candidate = self.sync_elector(address, containers, now);
+            mesh.set(&address, candidate.as_ref(), now);
+            self.timers
+                .set(address, self.electors.get(&address).map(|(_, elector)| elector.due().unwrap_or(now)));
+        }
+        if is_everything {
+            self.update_listeners();
+            self.outdated.plan = true;
+        }
+        let has_changed = is_everything || !elections.is_empty();
+        if has_changed {
+            self.advertisements.read(self.settings.me, mesh, &mut self.outdated);
+            self.outdated.owners.extend(elections);
+        }
+        self.handle_timers(mesh, now);
+        has_changed || !self.outdated.elections.is_empty()
+    }
+
+    /// Publishes what this host asks of the candidates: its inquiries, and its users of egress VIPs.
+    fn publish_requests(&self, containers: &Containers, mesh: &mut Mesh, now: Instant) {
+        mesh.set_all(self.inquiries.keys().map(|address| (*address, Inquiry)), now);
+        let users = self.config.egress_users(containers).into_iter().map(|(address, users)| {
+            (address, EgressUsers(desired::addresses_of(address, &users, containers)))
+        });
+        mesh.set_all(users, now);
+    }
+
+    fn update_listeners(&mut self) {
+        let listeners = self
+            .electors
+            .iter()
+            .map(|(address, (binding, _))| Listener { nic: binding.nic, address: *address });
+        if std::mem::replace(&mut self.listeners, listeners.collect()) != self.listeners {
+            self.outputs.push_back(Output::Listen(self.listeners.clone()));
+        }
+    }
+
+    fn handle_timers(&mut self, mesh: &mut Mesh, now: Instant) {
+        while let Some(address) = self.timers.take_due(now) {
+            let Some((binding, elector)) = self.electors.get_mut(&address) else { continue };
             let before = elector.state();
             for action in elector.advance(now) {
                 match action {
                     Action::Verify(peer) => mesh.verify(peer, now),
                     Action::Send(message) => self.outputs.push_back(Output::Frame(
-                        Listener { nic: binding.nic, address: *address },
-                        message.frame(*address, binding.mac, Some(binding.own)),
+                        Listener { nic: binding.nic, address },
+                        message.frame(address, binding.mac, Some(binding.own)),
                     )),
                 }
             }
-            self.is_changed |= elector.state() != before;
+            self.timers.set(address, elector.due());
+            self.outdated.elections.extend((elector.state() != before).then_some(address));
         }
-        self.needs_plan |= was_changed;
-        was_changed || self.is_changed
     }
 
-    /// Keeps an elector for each address that this host could own, and publishes their states in our record.
-    fn sync_electors(&mut self, containers: &Containers, mesh: &mut Mesh, now: Instant) {
-        let asked = self.inquiries.keys().copied();
-        mesh.set_all(asked.clone().map(|address| (address, Inquiry)), now);
-        let addresses: BTreeSet<IpAddr> =
-            self.config.addresses().chain(asked).chain(self.advertisements.inquiries()).collect();
-        let (mut before, mut candidates) = (std::mem::take(&mut self.electors), Vec::new());
-        for address in addresses {
-            let Some((name, nic, net)) = self.nics.as_ref().and_then(|nics| nics.towards(address)) else {
-                continue;
-            };
-            // A move breaks all established connections. An owner that has had a backend therefore keeps the VIP while
-            // that backend is replaced, unless it cannot forward to other hosts meanwhile.
-            let keeps = !self.config.has_local_port(address)
-                && before.get(&address).is_some_and(|(_, elector)| elector.is_owner())
-                && self
-                    .advertisements
-                    .candidates(address)
-                    .any(|(peer, was)| peer == self.settings.me && was.has_container);
-            let mut own = Candidate {
-                mac: nic.mac,
-                state: CandidateState::Probing,
-                has_container: keeps || self.config.is_served(address, containers),
-            };
-            if let Some(state) = self.ineligible_state(address, (name, nic, net)) {
-                candidates.push((address, Candidate { state, ..own }));
-                continue;
-            }
-            let binding = Binding { name: name.to_owned(), nic: nic.index, mac: nic.mac, own: net.addr() };
-            let known =
-                before.remove(&address).filter(|(known, _)| *known == binding).map(|(_, elector)| elector);
-            let mut elector =
-                known.unwrap_or_else(|| Elector::new(nic.mac, nic.vips.contains(&address), now));
-            let quorum = Quorum::of(address, &own, &self.advertisements.voters(address));
-            elector.set_quorum(quorum, self.config.has(address) && containers.host().is_gateway(), now);
-            own.state = elector.state();
-            candidates.push((address, own));
-            self.electors.insert(address, (binding, elector));
+    /// Keeps an elector for `address` if this host could own it, and counts the votes. Returns what to advertise.
+    fn sync_elector(&mut self, address: IpAddr, containers: &Containers, now: Instant) -> Option<Candidate> {
+        let before = self.electors.remove(&address);
+        if !self.config.has(address) && !self.inquired().any(|inquired| inquired == address) {
+            return None;
         }
-        mesh.set_all(candidates, now);
-        let users = self.config.egress_users(containers).into_iter();
-        mesh.set_all(
-            users.map(|(address, users)| {
-                (address, EgressUsers(desired::addresses_of(address, &users, containers)))
-            }),
-            now,
-        );
-        self.advertisements.read(self.settings.me, mesh);
+        let (name, nic, net) = self.nics.as_ref()?.towards(address)?;
+        // A move breaks all established connections. An owner that has had a backend therefore keeps the VIP while
+        // that backend is replaced, unless it cannot forward to other hosts meanwhile.
+        let keeps = before.as_ref().is_some_and(|(_, elector)| elector.is_owner())
+            && !self.config.has_local_port(address)
+            && self.advertisements.candidate(address, self.settings.me).is_some_and(|was| was.has_container);
+        let own = Candidate {
+            mac: nic.mac,
+            state: CandidateState::Probing,
+            has_container: keeps || self.config.is_served(address, containers),
+        };
+        if let Some(state) = self.ineligible_state(address, (name, nic, net)) {
+            return Some(Candidate { state, ..own });
+        }
+        let binding = Binding { name: name.to_owned(), nic: nic.index, mac: nic.mac, own: net.addr() };
+        let known = before.filter(|(known, _)| *known == binding).map(|(_, elector)| elector);
+        let mut elector = known.unwrap_or_else(|| Elector::new(nic.mac, nic.vips.contains(&address), now));
+        let quorum = Quorum::of(address, &own, self.advertisements.voters(address));
+        elector.set_quorum(quorum, self.config.has(address) && containers.host().is_gateway(), now);
+        let state = elector.state();
+        self.electors.insert(address, (binding, elector));
+        Some(Candidate { state, ..own })
     }
 
     /// Returns the `Ineligible` state to advertise if this host is in the subnet of `address` but cannot own it.
@@ -293,7 +350,25 @@ impl VipController {
 
     /// Whether any VIP or inquiry exists, in which case the reconciler must read the host's NICs.
     fn is_watched(&self) -> bool {
-        let is_asked = !self.inquiries.is_empty() || self.advertisements.inquiries().next().is_some();
-        is_asked || self.config.addresses().next().is_some()
+        self.config.addresses().chain(self.inquired()).next().is_some()
+    }
+
+    /// The addresses that any router wants probed for conflicts.
+    fn inquired(&self) -> impl Iterator<Item = IpAddr> {
+        self.inquiries.keys().copied().chain(self.advertisements.inquiries())
+    }
+}
+
+#[cfg(test)]
+impl VipController {
+    pub(crate) fn derived_state(&self) -> String {
+        format!("{:?}", (&self.advertisements, &self.hosts, &self.electors, &self.timers, &self.plan))
+    }
+
+    /// Makes the next reconcile pass compute everything from the records.
+    pub(crate) fn forget_derived_state(&mut self, mesh: &Mesh) {
+        self.advertisements = Advertisements::default();
+        self.hosts = RemoteHosts::default();
+        self.read_everything(mesh);
     }
 }

@@ -312,9 +312,7 @@ impl LocalHost {
         network: &Network,
         outputs: &mut VecDeque<Output>,
     ) {
-        if !changed.is_empty() {
-            self.vips.containers_changed();
-        }
+        self.vips.endpoints_changed(&changed);
         self.routes.follow_peers(&changed, network);
         if changed.contains(&self.settings.me) {
             self.dns_clients.containers_changed();
@@ -326,6 +324,7 @@ impl LocalHost {
             outputs.push_back(Output::Names(peer, self.names.for_dns(peer)));
             if peer != self.settings.me {
                 self.policies.remote_containers_changed(&difference);
+                self.vips.remote_containers_changed(&difference);
             }
         }
         if !network.is_catching_up() {

@@ -453,6 +453,7 @@ mod policies;
 mod serving;
 mod unreadable_policies;
 mod versions;
+mod vips;
 
 /// Otherwise a peer could dial it again and keep its record.
 #[test]

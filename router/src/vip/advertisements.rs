@@ -6,88 +6,117 @@ use std::net::IpAddr;
 use weft_fastpath::MacAddr;
 use weft_gossip::{Mesh, PeerName};
 
-use super::election::Candidate;
+use super::election::{Candidate, Rank};
 use super::entries::{EgressUsers, Inquiry};
+use super::{Outdated, replace_entry};
 use crate::peers::network::Network;
 
 /// The maximum number of concurrent inquiries per router. Each makes all hosts in a subnet send broadcasts.
 const INQUIRY_LIMIT: usize = 16;
 
-/// The VIP entries in one router's record.
+/// One router's entry about one VIP.
 #[derive(Debug, PartialEq, Eq)]
-struct Advertisement {
-    candidates: BTreeMap<IpAddr, Candidate>,
-    inquiries: Vec<IpAddr>,
-    egress_users: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
+struct Vote {
+    candidate: Candidate,
+    rank: Rank,
     is_ours: bool,
     is_reachable: bool,
     /// Whether the router is in this site. In another site, the same subnet may be a different LAN.
     is_same_site: bool,
 }
 
-/// The VIP entries of every router that has any, including this one.
+/// The VIP entries of all routers.
 #[derive(Debug, Default)]
-pub(super) struct Advertisements(BTreeMap<PeerName, Advertisement>);
+pub(super) struct Advertisements {
+    /// The votes by VIP, including this router's, and the VIPs on which each router votes.
+    votes: BTreeMap<IpAddr, BTreeMap<PeerName, Vote>>,
+    voted: BTreeMap<PeerName, Vec<IpAddr>>,
+    /// The inquiries of the other reachable routers.
+    inquiries: BTreeMap<PeerName, Vec<IpAddr>>,
+    /// The addresses of the other routers' containers, by their egress VIP.
+    egress_users: BTreeMap<PeerName, BTreeMap<IpAddr, BTreeSet<IpAddr>>>,
+}
 
 impl Advertisements {
-    /// Rereads the VIP entries in the record of `peer`. Returns whether they have changed.
-    pub(super) fn read(&mut self, peer: PeerName, mesh: &Mesh) -> bool {
-        let (own, is_ours) = (mesh.own_record(), peer == mesh.name());
-        let advert = if is_ours { Some(own) } else { mesh.record(peer) }.map(|record| Advertisement {
-            candidates: record.entries.readable().collect(),
-            inquiries: record
-                .entries
-                .readable()
-                .map(|(address, Inquiry)| address)
-                .take(INQUIRY_LIMIT)
-                .collect(),
-            egress_users: record
-                .entries
-                .readable()
-                .map(|(address, EgressUsers(users))| (address, users))
-                .collect(),
-            is_ours,
-            is_reachable: is_ours || mesh.reaches(peer),
-            is_same_site: record.site == own.site,
-        });
-        let advert = advert.filter(|advert| {
-            advert.candidates.len() + advert.inquiries.len() + advert.egress_users.len() > 0
-        });
-        let is_change = self.0.remove(&peer) != advert;
-        self.0.extend(advert.map(|advert| (peer, advert)));
-        is_change
+    /// Rereads the VIP entries in the record of `peer`, and marks what depends on those that have changed.
+    pub(super) fn read(&mut self, peer: PeerName, mesh: &Mesh, outdated: &mut Outdated) {
+        self.read_votes(peer, mesh, outdated);
+        let record = mesh.record(peer).into_iter();
+        let inquiries =
+            record.clone().filter(|_| mesh.reaches(peer)).flat_map(|record| record.entries.readable());
+        let inquiries: Vec<_> = inquiries.map(|(address, Inquiry)| address).take(INQUIRY_LIMIT).collect();
+        outdated.everything |=
+            replace_entry(&mut self.inquiries, peer, (!inquiries.is_empty()).then_some(inquiries));
+        let users = record.flat_map(|record| record.entries.readable());
+        let users: BTreeMap<_, _> = users.map(|(address, EgressUsers(users))| (address, users)).collect();
+        outdated.plan |= replace_entry(&mut self.egress_users, peer, (!users.is_empty()).then_some(users));
+    }
+
+    fn read_votes(&mut self, peer: PeerName, mesh: &Mesh, outdated: &mut Outdated) {
+        let is_ours = peer == mesh.name();
+        let is_reachable = is_ours || mesh.reaches(peer);
+        let is_same_site = mesh.record(peer).is_none_or(|record| record.site == mesh.own_record().site);
+        let entries =
+            mesh.record_entries(peer).into_iter().flat_map(|entries| entries.readable::<Candidate>());
+        let mut candidates: BTreeMap<_, _> =
+            entries.map(|(address, candidate)| (address, Some(candidate))).collect();
+        let before = self.voted.remove(&peer);
+        if !candidates.is_empty() {
+            self.voted.insert(peer, candidates.keys().copied().collect());
+        }
+        for address in before.into_iter().flatten() {
+            candidates.entry(address).or_default();
+        }
+        for (address, candidate) in candidates {
+            let votes = self.votes.entry(address).or_default();
+            let known = votes.get(&peer);
+            let vote = candidate.map(|candidate| {
+                let inputs = |candidate: &Candidate| (candidate.mac, candidate.has_container);
+                let ranked = known.filter(|known| inputs(&known.candidate) == inputs(&candidate));
+                let rank = ranked.map_or_else(|| Rank::of(address, &candidate), |known| known.rank);
+                Vote { candidate, rank, is_ours, is_reachable, is_same_site }
+            });
+            let forwards = |vote: Option<&Vote>| vote.is_some_and(|vote| vote.candidate.forwards_clients());
+            outdated.plan |= forwards(known) != forwards(vote.as_ref());
+            // This router's own vote is the result of an election, not an input.
+            if replace_entry(votes, peer, vote) && !is_ours {
+                outdated.elections.insert(address);
+            }
+            if votes.is_empty() {
+                self.votes.remove(&address);
+            }
+        }
     }
 
     /// The addresses for which other reachable routers have requested a conflict probe.
     pub(super) fn inquiries(&self) -> impl Iterator<Item = IpAddr> {
-        let others = self.0.values().filter(|advert| advert.is_reachable && !advert.is_ours);
-        others.flat_map(|advert| &advert.inquiries).copied()
+        self.inquiries.values().flatten().copied()
     }
 
-    fn about(&self, address: IpAddr) -> impl Iterator<Item = (PeerName, &Advertisement, &Candidate)> + Clone {
-        self.0
-            .iter()
-            .filter_map(move |(peer, advert)| Some((*peer, advert, advert.candidates.get(&address)?)))
+    fn about(&self, address: IpAddr) -> impl Iterator<Item = (PeerName, &Vote)> + Clone {
+        self.votes.get(&address).into_iter().flatten().map(|(peer, vote)| (*peer, vote))
+    }
+
+    /// What one router advertises about a VIP.
+    pub(super) fn candidate(&self, address: IpAddr, peer: PeerName) -> Option<&Candidate> {
+        Some(&self.votes.get(&address)?.get(&peer)?.candidate)
     }
 
     /// All candidates for a VIP, whether their routers are reachable or not.
     pub(super) fn candidates(&self, address: IpAddr) -> impl Iterator<Item = (PeerName, &Candidate)> + Clone {
-        self.about(address).map(|(peer, _, candidate)| (peer, candidate))
+        self.about(address).map(|(peer, vote)| (peer, &vote.candidate))
     }
 
     /// The candidates whose routers are reachable.
     pub(super) fn reachable(&self, address: IpAddr) -> impl Iterator<Item = (PeerName, &Candidate)> + Clone {
-        self.about(address)
-            .filter(|(_, advert, _)| advert.is_reachable)
-            .map(|(peer, _, candidate)| (peer, candidate))
+        self.about(address).filter(|(_, vote)| vote.is_reachable).map(|(peer, vote)| (peer, &vote.candidate))
     }
 
     /// The other reachable candidates in this site, which take part in this host's election.
-    pub(super) fn voters(&self, address: IpAddr) -> Vec<(PeerName, &Candidate)> {
-        let others = self
-            .about(address)
-            .filter(|(_, advert, _)| advert.is_reachable && advert.is_same_site && !advert.is_ours);
-        others.map(|(peer, _, candidate)| (peer, candidate)).collect()
+    pub(super) fn voters(&self, address: IpAddr) -> impl Iterator<Item = (PeerName, &Candidate, Rank)> {
+        let others =
+            self.about(address).filter(|(_, vote)| vote.is_reachable && vote.is_same_site && !vote.is_ours);
+        others.map(|(peer, vote)| (peer, &vote.candidate, vote.rank))
     }
 
     /// The other hosts whose containers use an egress VIP, with the addresses of these containers.
@@ -95,8 +124,7 @@ impl Advertisements {
         &self,
         address: IpAddr,
     ) -> impl Iterator<Item = (PeerName, &BTreeSet<IpAddr>)> {
-        let others = self.0.iter().filter(|(_, advert)| !advert.is_ours);
-        others.filter_map(move |(peer, advert)| Some((*peer, advert.egress_users.get(&address)?)))
+        self.egress_users.iter().filter_map(move |(peer, users)| Some((*peer, users.get(&address)?)))
     }
 
     /// Returns the peer that owns a VIP. The owner's router may be stopped while its kernel still holds the address.
@@ -106,19 +134,21 @@ impl Advertisements {
             Some(_) => witnesses.clone().any(|(_, witness)| witness.heard() == Some(mac)),
             None => network.is_reached_by_kernel(peer),
         };
-        let owners = self.about(address).filter(|(peer, advert, candidate)| {
-            candidate.term().is_some() && (advert.is_reachable || is_there(*peer, candidate.mac))
+        let owners = self.about(address).filter(|(peer, vote)| {
+            vote.candidate.term().is_some() && (vote.is_reachable || is_there(*peer, vote.candidate.mac))
         });
-        let best = owners.max_by_key(|(_, advert, candidate)| {
-            (advert.is_same_site, advert.is_reachable, candidate.term(), candidate.mac)
+        let best = owners.max_by_key(|(_, vote)| {
+            (vote.is_same_site, vote.is_reachable, vote.candidate.term(), vote.candidate.mac)
         });
         best.map(|(peer, ..)| peer)
     }
 
     /// Returns the MAC address of a device that answers for an address without being its elected owner.
     pub(super) fn foreign_owner(&self, address: IpAddr) -> Option<MacAddr> {
-        let is_owner =
-            |mac| self.candidates(address).any(|(_, other)| other.mac == mac && other.term().is_some());
-        self.reachable(address).filter_map(|(_, candidate)| candidate.heard()).find(|mac| !is_owner(*mac))
+        let owners = self.candidates(address).filter(|(_, candidate)| candidate.term().is_some());
+        let owners: BTreeSet<MacAddr> = owners.map(|(_, owner)| owner.mac).collect();
+        self.reachable(address)
+            .filter_map(|(_, candidate)| candidate.heard())
+            .find(|mac| !owners.contains(mac))
     }
 }

@@ -12,7 +12,7 @@ use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
 
 /// The VIPs that cluster entries and Kubernetes request.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct VipConfig {
     pub(super) ingress: BTreeMap<(SocketAddr, Protocol), Published>,
     /// Container names, each with its egress VIP.
@@ -42,6 +42,11 @@ impl VipConfig {
 
     pub(super) fn has(&self, address: IpAddr) -> bool {
         self.addresses.contains(&address)
+    }
+
+    /// Whether a port is published to the containers with this name.
+    pub(super) fn publishes(&self, name: &str) -> bool {
+        self.ingress.values().any(|to| to.name == name)
     }
 
     /// The ingress VIPs from `weft publish`.

@@ -5,11 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use weft_fastpath::vip::{Backend, DesiredVips, Egress, OwnedVip, VipOwner};
-use weft_fastpath::{BridgePort, MacAddr, SecondaryInterface, SecondaryInterfaces};
+use weft_fastpath::{BridgePort, SecondaryInterface, SecondaryInterfaces};
 use weft_gossip::PeerName;
 
 use super::VipController;
-use super::election::Candidate;
 use super::entries::Published;
 use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
@@ -54,11 +53,6 @@ fn log_moves(before: &DesiredVips, after: &DesiredVips) {
 }
 
 impl PlanContext<'_> {
-    /// Returns the bridge address of `peer`, choosing IPv4 or IPv6 to match `like`.
-    fn bridge_address(&self, peer: PeerName, like: IpAddr) -> Option<IpAddr> {
-        of_version(like, self.network.endpoint(peer, MacAddr::from_peer(peer.as_u64()))?.addresses).next()
-    }
-
     /// Returns a container's ports on non-Weft bridges. The container is identified by its Weft host veth.
     fn other_ports(&self, host_veth: Option<String>) -> impl Iterator<Item = &BridgePort> {
         let interfaces = host_veth.and_then(|end| self.others.containers.get(&end)).into_iter().flatten();
@@ -74,7 +68,10 @@ impl VipController {
 
     /// Recomputes the plan if its inputs have changed. Returns whether the result differs.
     pub(crate) fn update_plan(&mut self, context: &PlanContext<'_>) -> bool {
-        if !std::mem::take(&mut self.needs_plan) {
+        self.outdated.plan |= self.hosts.update(context.network);
+        let mut elected = std::mem::take(&mut self.outdated.owners).into_iter();
+        self.outdated.plan |= elected.any(|address| self.has_moved(address, context.network));
+        if !std::mem::take(&mut self.outdated.plan) {
             return false;
         }
         let kernel = if self.is_watched() { self.kernel(context) } else { DesiredVips::default() };
@@ -82,6 +79,23 @@ impl VipController {
         let has_egress_users = !self.config.egress_users(context.containers).is_empty();
         let plan = Plan { exemptions: self.exemptions(&kernel, context), has_egress_users, kernel };
         std::mem::replace(&mut self.plan, plan) != self.plan
+    }
+
+    /// Whether the plan has another owner for a VIP than its election.
+    fn has_moved(&self, address: IpAddr, network: &Network) -> bool {
+        let DesiredVips { owned, egress, .. } = &self.plan.kernel;
+        let is_owner = self.electors.get(&address).is_some_and(|(_, elector)| elector.is_owner());
+        owned.contains_key(&address) != is_owner
+            || egress.get(&address).is_some_and(|egress| egress.owner != self.egress_owner(address, network))
+    }
+
+    fn egress_owner(&self, address: IpAddr, network: &Network) -> VipOwner {
+        match self.advertisements.owner(address, network) {
+            Some(peer) if peer == self.settings.me => VipOwner::Here,
+            peer => peer
+                .and_then(|peer| self.hosts.bridge_address(peer, address))
+                .map_or(VipOwner::None, VipOwner::At),
+        }
     }
 
     fn kernel(&self, context: &PlanContext<'_>) -> DesiredVips {
@@ -129,7 +143,7 @@ impl VipController {
         let by_sleeve = |peer: PeerName| network.mesh.reaches(peer) && !network.is_reached_by_kernel(peer);
         ports.any(|(_, backends)| !backends.is_empty() && backends.iter().all(|backend| backend.needs_router))
             || self.advertisements.egress_users(address).any(|(peer, _)| by_sleeve(peer))
-            || services.any(|service| !service.is_local) && network.reachable().any(by_sleeve)
+            || services.any(|service| !service.is_local) && self.hosts.any_needs_router()
     }
 
     /// Whether a local backend's replies return through this host, so that it can see the addresses of a VIP's clients.
@@ -199,12 +213,7 @@ impl VipController {
                 clients.extend(of_version(address, others).filter_map(|other| Some((other, *own.first()?))));
                 clients.extend(own.iter().map(|own| (*own, *own)));
             }
-            let owner = match self.advertisements.owner(address, context.network) {
-                Some(peer) if peer == self.settings.me => VipOwner::Here,
-                peer => peer
-                    .and_then(|peer| context.bridge_address(peer, address))
-                    .map_or(VipOwner::None, VipOwner::At),
-            };
+            let owner = self.egress_owner(address, context.network);
             egress.insert(address, Egress { range, clients, takes_others, owner });
         }
         egress
@@ -222,14 +231,14 @@ impl VipController {
         for ((published, protocol), to) in &self.config.ingress {
             let here: Vec<&Attachment> =
                 context.containers.connected().filter(|one| one.names.contains(&to.name)).collect();
-            // A host that cannot own the VIP, or has the VIP as its own interface address, forwards no clients and so
-            // gets no exemption.
-            let forwards_clients = |host: &Candidate| host.is_eligible() && host.heard() != Some(host.mac);
+            if here.is_empty() {
+                continue;
+            }
             let forwarding =
-                self.advertisements.candidates(published.ip()).filter(|(_, host)| forwards_clients(host));
-            let others = forwarding.filter(|(peer, _)| !here.is_empty() && *peer != self.settings.me);
+                self.advertisements.candidates(published.ip()).filter(|(_, host)| host.forwards_clients());
+            let others = forwarding.filter(|(peer, _)| *peer != self.settings.me);
             let hosts: BTreeSet<IpAddr> =
-                others.filter_map(|(peer, _)| context.bridge_address(peer, published.ip())).collect();
+                others.filter_map(|(peer, _)| self.hosts.bridge_address(peer, published.ip())).collect();
             if !hosts.is_empty() {
                 // Other hosts forward only to a container's first address, and evaluate policies only for that address.
                 let first = |one: &&Attachment| {

@@ -21,7 +21,7 @@ mod tests;
 use weft_fastpath::MacAddr;
 
 pub use elector::{Action, Elector};
-pub use quorum::Quorum;
+pub use quorum::{Quorum, Rank};
 
 /// What a host in a VIP's subnet gossips about that VIP.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +60,11 @@ impl Candidate {
     #[must_use]
     pub fn heard(&self) -> Option<MacAddr> {
         if let CandidateState::InUse(mac) = self.state { Some(mac) } else { None }
+    }
+
+    /// Whether the host may forward clients: it is eligible, and the VIP is not its own interface address.
+    pub(super) fn forwards_clients(&self) -> bool {
+        self.is_eligible() && self.heard() != Some(self.mac)
     }
 
     /// Whether the candidate is eligible to own the VIP.

@@ -11,10 +11,10 @@ use super::policies::apply;
 use super::*;
 use crate::vip::entries::Published;
 
-const VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 50);
+pub(super) const VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 50);
 
 /// Connects the host to the VIP's LAN, with the VIP left on its NIC. Returns the number of backends, if it keeps it.
-fn backends_as_owner(bench: &mut Bench) -> Option<usize> {
+pub(super) fn backends_as_owner(bench: &mut Bench) -> Option<usize> {
     let nic = LanNic {
         index: 2,
         has_carrier: true,
@@ -29,7 +29,7 @@ fn backends_as_owner(bench: &mut Bench) -> Option<usize> {
 }
 
 /// Returns the state of a host with the container `web` behind a VIP.
-fn published() -> State {
+pub(super) fn published() -> State {
     published_with(false)
 }
 

@@ -43,29 +43,52 @@ pub(super) struct Owner {
     has_container: bool,
 }
 
-impl Quorum {
-    /// Summarises the other candidates. Those with a local backend rank highest. A hash breaks ties, which spreads the
-    /// VIPs over the hosts.
+/// A candidate's place in line for one VIP; the highest comes first. A local backend counts most. A hash breaks ties,
+/// which spreads the VIPs over the hosts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank(bool, u64);
+
+impl Rank {
+    /// Ranks a candidate. The result does not depend on its election state.
     #[must_use]
-    pub fn of(address: IpAddr, own: &Candidate, others: &[(PeerName, &Candidate)]) -> Self {
-        let others = others.iter().copied().filter(|(_, other)| other.is_eligible());
-        let as_owner = |(peer, other): (PeerName, &Candidate)| {
-            Some(Owner { term: other.term()?, mac: other.mac, peer, has_container: other.has_container })
-        };
-        let owner = others.clone().filter_map(as_owner).max();
-        let rank =
-            |one: &Candidate| (one.has_container, Blake2s256::digest(format!("{address} {}", one.mac)));
-        let own_rank = rank(own);
-        let before =
-            others.clone().filter(|(_, other)| other.term().is_none() && rank(other) > own_rank).count();
+    pub fn of(address: IpAddr, candidate: &Candidate) -> Self {
+        let digest = Blake2s256::digest(format!("{address} {}", candidate.mac));
+        Self(
+            candidate.has_container,
+            u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes")),
+        )
+    }
+}
+
+impl Quorum {
+    /// Summarises the other candidates.
+    #[must_use]
+    pub fn of<'a>(
+        address: IpAddr,
+        own: &Candidate,
+        others: impl IntoIterator<Item = (PeerName, &'a Candidate, Rank)>,
+    ) -> Self {
+        let own_rank = Rank::of(address, own);
+        let mut quorum = Self::default();
+        let mut before = 0;
+        for (peer, other, rank) in others.into_iter().filter(|(_, other, _)| other.is_eligible()) {
+            quorum.size += 1;
+            quorum.silent += usize::from(other.state == CandidateState::Silent);
+            quorum.has_witness |= other.heard() == Some(own.mac);
+            if let Some(term) = other.term() {
+                let owner = Owner { term, mac: other.mac, peer, has_container: other.has_container };
+                quorum.owner = quorum.owner.max(Some(owner));
+            } else if rank > own_rank {
+                before += 1;
+            }
+        }
         Self {
-            owner,
-            size: others.clone().count(),
-            silent: others.clone().filter(|(_, other)| other.state == CandidateState::Silent).count(),
-            has_witness: others.clone().any(|(_, other)| other.heard() == Some(own.mac)),
             is_successor: before < SUCCESSORS,
             delay: (0..before.min(MAX_RANK)).map(|_| RANK_DELAY).sum(),
-            is_preferred: before == 0 && own.has_container && owner.is_some_and(|owner| !owner.has_container),
+            is_preferred: before == 0
+                && own.has_container
+                && quorum.owner.is_some_and(|owner| !owner.has_container),
+            ..quorum
         }
     }
 

@@ -105,9 +105,12 @@ impl World {
         let (Some(own), now) = (self.candidate(at), self.now) else { return };
         let Host { elector: Some(elector), adverts, has_address, .. } = &mut self.hosts[at] else { return };
         let others = adverts.iter().flatten().filter(|(_, when)| now < *when + DETECTION_TIME);
-        let others: Vec<_> =
-            others.map(|(advert, _)| (PeerName::of_key(&[advert.mac.octets()[5]; 32]), advert)).collect();
-        elector.set_quorum(Quorum::of(ADDRESS, &own, &others), true, now);
+        let others: Vec<_> = others
+            .map(|(advert, _)| {
+                (PeerName::of_key(&[advert.mac.octets()[5]; 32]), advert, Rank::of(ADDRESS, advert))
+            })
+            .collect();
+        elector.set_quorum(Quorum::of(ADDRESS, &own, others), true, now);
         let actions = elector.advance(now);
         self.moves += usize::from(elector.is_owner() && !*has_address);
         *has_address = elector.is_owner();
@@ -165,7 +168,11 @@ fn a_new_vip_is_taken_once_although_backends_are_advertised_late() {
         |host, has_container| Candidate { mac: mac(host), state: CandidateState::Silent, has_container };
     let quorum = |host: usize, other_has_container| {
         let other = candidate(1 - host, other_has_container);
-        Quorum::of(ADDRESS, &candidate(host, true), &[(PeerName::of_key(&[0; 32]), &other)])
+        Quorum::of(
+            ADDRESS,
+            &candidate(host, true),
+            [(PeerName::of_key(&[0; 32]), &other, Rank::of(ADDRESS, &other))],
+        )
     };
     let takes_at = |host| {
         let (mut elector, mut now) = (Elector::new(mac(host), false, start), start);
