@@ -169,6 +169,9 @@ impl Node {
             let overview = self.overview(now);
             self.outputs.push_back(match document {
                 Document::Metrics => Output::Reply(call, Ok(Response::Metrics(Box::new(overview.metrics())))),
+                Document::Health => {
+                    Output::Reply(call, Ok(Response::Done(overview.unready_reason().into_iter().collect())))
+                }
                 Document::Report => Output::Inspect(call, Inspection::Report(Box::new(overview.report()))),
             });
         }

@@ -93,6 +93,14 @@ impl Overview<'_> {
             && !self.attach_problems(true).any(|problem| problem.code.makes_unready())
     }
 
+    /// Returns why the router is not ready; `None` if it is.
+    pub(crate) fn unready_reason(&self) -> Option<String> {
+        (!self.is_ready()).then(|| {
+            let problem = self.attach_problems(true).find(|problem| problem.code.makes_unready());
+            problem.map_or_else(|| "the bridge is being set up".to_owned(), |problem| problem.message)
+        })
+    }
+
     /// Checks whether pods can be attached now. Unreachable peers and a split cluster do not fail the check, because a
     /// failure takes this node out of service, and it may be the last usable one. Nor does a bridge that is still being
     /// set up, because the attach call waits for it.

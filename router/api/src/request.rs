@@ -284,6 +284,10 @@ pub enum Request {
         /// Whether to reset even if no peer can inherit the addresses.
         force: bool,
     },
+    /// The router's own call for `/healthz` and `/readyz`, which no socket carries. Answered with `Response::Done`, with
+    /// a line that gives the reason if the router is not ready.
+    #[serde(skip)]
+    Health,
 }
 
 /// Rejects any field of a verb that has none. `deny_unknown_fields` does not cover such variants.

@@ -48,6 +48,8 @@ pub(crate) struct Observations {
 pub(crate) enum Document {
     Report,
     Metrics,
+    /// Has no counters. It waits for them to show that the data plane answers.
+    Health,
 }
 
 impl Observations {

@@ -100,9 +100,9 @@ async fn scrape(State(calls): CallQueue, bridge: BridgeName) -> HttpResponse {
     }
 }
 
-/// `GET /healthz` succeeds if the control loop answers.
+/// `GET /healthz` succeeds if the control loop and the data plane answer.
 async fn health(State(calls): CallQueue) -> HttpResponse {
-    match snapshot(&calls).await {
+    match ask(&calls, Request::Health, None).await {
         Ok(_) => (StatusCode::OK, "ok\n").into_response(),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
     }
@@ -110,14 +110,11 @@ async fn health(State(calls): CallQueue) -> HttpResponse {
 
 /// `GET /readyz` succeeds if the bridge is set up and addresses can be allocated.
 async fn readiness(State(calls): CallQueue) -> HttpResponse {
-    match snapshot(&calls).await {
-        Ok(snapshot) if snapshot.status.ready => (StatusCode::OK, "ready\n").into_response(),
-        Ok(snapshot) => {
-            let ipam = snapshot.status.ipam;
-            let reason = ipam.reason.map(|reason| format!(": {reason}")).unwrap_or_default();
-            (StatusCode::SERVICE_UNAVAILABLE, format!("not ready; addresses {}{reason}\n", ipam.state))
-                .into_response()
+    match ask(&calls, Request::Health, None).await {
+        Ok(Response::Done(reasons)) if !reasons.is_empty() => {
+            (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", reasons.join("; "))).into_response()
         }
+        Ok(_) => (StatusCode::OK, "ready\n").into_response(),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
     }
 }

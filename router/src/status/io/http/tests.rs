@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::io::testing::get_over;
 
-fn snapshot_of(ready: bool) -> Metrics {
+fn sample() -> Metrics {
     let connection = serde_json::json!({
         "address": "10.0.0.2:6783", "transport": "tcp", "direction": "outbound", "state": "established",
         "peer": "1111222233334444", "nickname": "ho\"st2", "datapath": "sleeve", "reason": null,
@@ -20,11 +20,11 @@ fn snapshot_of(ready: bool) -> Metrics {
         })
     };
     let status = serde_json::json!({
-        "version": "0.1.0", "ready": ready,
+        "version": "0.1.0", "ready": true,
         "peer": {"name": "8c1f0a3be27d9954", "nickname": "host1", "incarnation": 3, "site": "default"},
         "encryption": true, "targets": [], "connections": [connection],
         "peers": [peer("host2", 210), peer("host3", 900), peer("host4", 300)],
-        "ipam": {"state": if ready { "ready" } else { "waiting" }, "reason": "2 of 3 peers", "range": "10.32.0.0/12",
+        "ipam": {"state": "ready", "reason": null, "range": "10.32.0.0/12",
                  "owned": 524_288, "used": 3, "owners": []},
         "attachments": [], "drops": {"no_route": 10}
     });
@@ -59,10 +59,15 @@ async fn metrics_health_and_readiness_reflect_the_control_loop() {
     let (sender, mut calls) = mpsc::channel::<IncomingCall>(4);
     let server = tokio::spawn(server.serve(sender));
     let answers = tokio::spawn(async move {
-        for ready in [true, true, true, false] {
+        for (request, response) in [
+            (Request::Metrics, Response::Metrics(Box::new(sample()))),
+            (Request::Health, Response::Done(vec!["2 of 3 peers".to_owned()])),
+            (Request::Health, Response::Done(Vec::new())),
+            (Request::Health, Response::Done(vec!["2 of 3 peers".to_owned()])),
+        ] {
             let call = calls.recv().await.unwrap();
-            assert_eq!(call.request, Request::Metrics);
-            call.reply.send(Ok(Response::Metrics(Box::new(snapshot_of(ready))))).unwrap();
+            assert_eq!(call.request, request);
+            call.reply.send(Ok(response)).unwrap();
         }
         drop(calls.recv().await.unwrap());
         calls
@@ -98,7 +103,7 @@ async fn metrics_health_and_readiness_reflect_the_control_loop() {
     assert!(get("/readyz").await.starts_with("HTTP/1.1 200"));
     let text = get("/readyz").await;
     assert!(text.starts_with("HTTP/1.1 503"), "{text}");
-    assert!(text.ends_with("not ready; addresses waiting: 2 of 3 peers\n"), "{text}");
+    assert!(text.ends_with("not ready: 2 of 3 peers\n"), "{text}");
     assert!(get("/healthz").await.starts_with("HTTP/1.1 503"), "alive is what answers");
     assert!(get("/v1/status").await.starts_with("HTTP/1.1 404"), "nothing of the API listens on the network");
     drop(answers.await.unwrap());
@@ -129,7 +134,7 @@ async fn idle_connections_do_not_block_a_health_check() {
     }
     let answers = tokio::spawn(async move {
         let call = calls.recv().await.unwrap();
-        call.reply.send(Ok(Response::Metrics(Box::new(snapshot_of(true))))).unwrap();
+        call.reply.send(Ok(Response::Done(Vec::new()))).unwrap();
         calls
     });
     let asked = get_over(TcpStream::connect(address).await.unwrap(), "/healthz");
