@@ -506,6 +506,11 @@ impl Mesh {
         self.directory.encode()
     }
 
+    /// A hash that changes whenever [`Self::directory`] does.
+    pub fn directory_hash(&self) -> u128 {
+        self.directory.hash()
+    }
+
     /// Returns whether a peer is reachable, over a session or through relays.
     pub fn reaches(&self, peer: PeerName) -> bool {
         self.reachability.reaches(peer)

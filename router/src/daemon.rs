@@ -74,8 +74,7 @@ const BATCH_TIME: Duration = Duration::from_millis(10);
 /// The timeout for each of two shutdown steps: flushing gossip messages and finishing API responses.
 const END_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How often the heap is trimmed, and how often the records of the other peers are written to disk while the members and
-/// their addresses stay the same.
+/// How often the heap is trimmed, and the peers' records are considered for a write to disk.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs the router until a signal or `weft reset` ends it. SIGHUP reloads the configuration from `source`.
@@ -267,7 +266,9 @@ impl Daemon {
                 () = watchdog.feed() => {}
                 () = &mut port_freed, if !self.leaving => return Ok(StopReason::PortFreed),
                 _ = self.housekeeping.tick() => {
-                    self.store.write_directory(self.node.directory());
+                    if let Some(directory) = self.node.poll_directory(clock::now()) {
+                        self.store.write_directory(directory);
+                    }
                     trim_heap();
                 }
                 () = clock::sleep_until(self.node.poll_timeout()) => {}

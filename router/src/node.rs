@@ -50,7 +50,7 @@ use crate::peers::network::{ClusterChanges, Network};
 use crate::peers::{Peers, PeersConfig};
 use crate::reconcile::{DesiredHost, Inspection, KernelReport, KernelStatus, Pending, UpdateTracker};
 use crate::status::counters::{Document, Observations};
-use crate::store::{Durability, State};
+use crate::store::{DirectoryPacer, Durability, State};
 use calls::{Attempt, Calls, Success};
 pub use config::NodeConfig;
 use local::LocalHost;
@@ -70,6 +70,7 @@ pub struct Node {
     /// The calls that cannot complete yet, oldest first, each with the deadline of its next retry.
     waiting: Vec<(Call, Instant)>,
     durability: Durability<Deferred>,
+    directory_pacer: DirectoryPacer,
     observed: Observations,
     outputs: VecDeque<Output>,
     /// The time of the latest input that no reconcile pass has seen.
@@ -102,6 +103,7 @@ impl Node {
             updates: UpdateTracker::default(),
             waiting: Vec::new(),
             durability: Durability::new(),
+            directory_pacer: DirectoryPacer::default(),
             observed,
             outputs: VecDeque::new(),
             last_input: None,

@@ -2,10 +2,12 @@
 
 mod durability;
 pub mod io;
+mod pacing;
 mod schema;
 mod state;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use durability::Durability;
+pub(crate) use pacing::DirectoryPacer;
 pub use state::State;

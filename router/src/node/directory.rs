@@ -29,6 +29,12 @@ impl Node {
         self.peers.network.mesh.directory()
     }
 
+    /// Returns the [`Self::directory`] if it has changed and its next periodic write is due.
+    pub fn poll_directory(&mut self, now: Instant) -> Option<Vec<u8>> {
+        let mesh = &self.peers.network.mesh;
+        self.directory_pacer.poll(mesh.directory_hash(), || mesh.directory(), now)
+    }
+
     /// Returns the [`Self::directory`] if the write that [`super::Output::Persist`] asks for must include it.
     #[must_use]
     pub fn directory_to_save(&self) -> Option<Vec<u8>> {

@@ -6,7 +6,7 @@
 //! state           the current state, with the same header
 //! state.previous  the state before it
 //! state.new       a write that was not finished; never read
-//! directory       the records of the other peers, with the same header; written when the members change
+//! directory       the records of the other peers, with the same header; written for new members, or by `pacing.rs`
 //! pods            the Kubernetes pods of other nodes, while there are policies (`io/journal.rs`)
 //! *.damaged       a generation that was found damaged, kept for inspection
 //! needs-*         the router has run with a secret or a CA (see `io/protection.rs`)

@@ -135,9 +135,12 @@ impl Host {
     /// Periodic work: reconciles, refreshes FDB entries and saves the peer directory.
     pub(super) fn run_periodic_work(&mut self) {
         self.reconcile();
+        let time = self.time();
         let Some(router) = &mut self.router else { return };
         self.kernel.refresh(&router.desired.links(self.launch.has_vxlan), self.now);
-        self.disk.directory = router.node.directory();
+        if let Some(directory) = router.node.poll_directory(time) {
+            self.disk.directory = directory;
+        }
         let whole = self.launch.has_vxlan || !self.launch.fastpath;
         self.later(if whole { UPKEEP_INTERVAL } else { RETRY_INTERVAL }, Self::run_periodic_work);
     }
