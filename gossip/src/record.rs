@@ -94,6 +94,11 @@ impl Record {
             .collect()
     }
 
+    /// The peers with which the owner should have a session, but reports none.
+    pub fn missing_sessions(&self) -> impl Iterator<Item = PeerName> {
+        self.entries.readable().map(|(peer, NoSession)| peer)
+    }
+
     /// Whether the record lists this peer as having no session with the owner.
     pub(crate) fn lacks_session(&self, peer: PeerName) -> bool {
         self.entries.contains::<NoSession>(&peer)

@@ -202,8 +202,12 @@ pub struct Peer {
     pub hops: Option<u32>,
     /// The name of the first relay on the path, if there is one.
     pub via: Option<String>,
-    /// The names of the peers with which this peer has sessions.
+    /// The names of the peers with which this peer has sessions. If more than 64 peers are reachable, it names at most
+    /// this router, and `missing_links` describes the rest.
     pub links: Vec<String>,
+    /// The names of the peers with which this peer should have a session, but reports none. JSON omits an empty list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_links: Vec<String>,
     /// The names of the peers that this peer can reach only through a relay.
     #[serde(default)]
     pub relayed: Vec<String>,

@@ -75,6 +75,10 @@ fn a_link_that_breaks_is_bypassed_and_used_again_when_it_heals() -> Result<()> {
         hosts[0].wait_status("host3 is two hops away", Duration::from_secs(5), |status| {
             host::peer(status, "host3").is_some_and(|peer| peer["hops"] == 2 && peer["reachable"] == true)
         })?;
+        let first = hosts[0].peer_name()?;
+        hosts[1].wait_status("host3 lacks its session with host1", Duration::from_secs(20), |status| {
+            host::peer(status, "host3").is_some_and(|peer| peer["missing_links"][0] == first.as_str())
+        })?;
         wait_reaches(c1.netns(), c3.address(), Duration::from_secs(5))?;
         fabric.heal()?;
         hosts[0].wait_status("host3 is a neighbour again", Duration::from_secs(20), |status| {

@@ -11,6 +11,9 @@ use super::{Network, refusals};
 use crate::peers::datapath::{self, Datapaths};
 use crate::peers::entries::{Endpoint, LinkQuality, RelayedPeer, Software};
 
+/// The number of reachable peers up to which the sessions between them are listed. That list is quadratic.
+const LINKED_PEERS: usize = 64;
+
 /// The datapath to a peer, as `weft status` presents it.
 #[derive(Default)]
 pub(crate) struct Reach {
@@ -85,15 +88,19 @@ fn connection(network: &Network, view: ConnectionView, now: Instant) -> Connecti
 
 /// Returns every peer, with its sleeve counters.
 pub(crate) fn peers(network: &Network, counters: &Counters, now: Instant) -> Vec<Peer> {
-    network.mesh.records().map(|record| peer(network, record, counters, now)).collect()
+    let reachable: Vec<PeerName> = network.reachable().collect();
+    let linked = if reachable.len() <= LINKED_PEERS { &reachable[..] } else { &[] };
+    network.mesh.records().map(|record| peer(network, record, linked, counters, now)).collect()
 }
 
-fn peer(network: &Network, record: &Record, counters: &Counters, now: Instant) -> Peer {
+/// Describes a peer, with its sessions to the peers in `linked`.
+fn peer(network: &Network, record: &Record, linked: &[PeerName], counters: &Counters, now: Instant) -> Peer {
     let Reach { datapath, path, reason, mtu, round_trip, loss } =
         Reach::of(record.name, &network.forwarding.datapaths);
     let reachable = network.mesh.reaches(record.name);
-    let links = network
-        .reachable()
+    let links = linked
+        .iter()
+        .copied()
         .filter(|other| *other != record.name && network.mesh.connected(record.name, *other));
     let links = links.map(|other| other.to_string());
     let native = network.mesh.has_session(record.name).then(|| network.settings.me.to_string());
@@ -116,6 +123,7 @@ fn peer(network: &Network, record: &Record, counters: &Counters, now: Instant) -
         via: relays.first().map(ToString::to_string),
         path: relays.iter().map(ToString::to_string).collect(),
         links: links.filter(|_| reachable).chain(native).collect(),
+        missing_links: record.missing_sessions().map(|peer| peer.to_string()).collect(),
         relayed: record.entries.readable::<RelayedPeer>().map(|(peer, _)| peer.to_string()).collect(),
         gateway: record.gateway.is_some(),
         datapath,

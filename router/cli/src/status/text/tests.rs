@@ -56,6 +56,7 @@ pub(crate) fn status() -> Status {
         hops: Some(1),
         via: None,
         links: vec!["8c1f0a3be27d9954".to_owned()],
+        missing_links: Vec::new(),
         relayed: vec![],
         gateway: false,
         path: vec![],
