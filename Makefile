@@ -155,9 +155,10 @@ e2e-chaos: tested ### real routers under random faults, one seed after the other
 	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SECONDS=60 WEFT_MINUTES=$(or $(MINUTES),60) \
 	  $(RUN_TESTS) --test=chaos -- --nocapture random_faults
 
-# MINUTES=60: how long.
+# MINUTES=60: how long. SEED=7: draws how the cluster is founded; by default, every run has a new one.
 e2e-soak: build-release setup-test ### five routers for an hour under churn; memory, descriptors, state and kernel objects must stay flat
-	WEFT_BIN=$(TARGET)/release/weft WEFT_MINUTES=$(or $(MINUTES),60) $(RUN_TESTS) --test=soak -- --nocapture
+	WEFT_BIN=$(TARGET)/release/weft WEFT_MINUTES=$(or $(MINUTES),60) WEFT_SEED=$(or $(SEED),$$(date +%s)) \
+	  $(RUN_TESTS) --test=soak -- --nocapture
 
 # WEFT_BASELINE=v0.1.0: another commit than that of tests/upgrade/baseline.
 e2e-upgrade: setup-test ### three hosts are upgraded from the baseline and rolled back, under traffic; docs/upgrading.md

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weft_tests::chaos::{self, Check, Cluster, Interface, Setup};
-use weft_tests::{deadline, scenario};
+use weft_tests::{Founding, deadline, scenario};
 
 /// A policy that no client has applied.
 const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: stray}, spec: {podSelector: {}, ingress: [{}]}}";
@@ -57,7 +57,8 @@ fn fails(cluster: &Cluster<'_>, check: Check, words: &str) -> Result<()> {
 #[test]
 fn every_check_detects_its_sabotage() -> Result<()> {
     scenario(|fabric| {
-        let cluster = &Cluster::start(fabric, Setup { has_sites: false, is_encrypted: false })?;
+        let setup = Setup { has_sites: false, is_encrypted: false, founding: Founding::OneHost };
+        let cluster = &Cluster::start(fabric, setup)?;
         let weft = |machine, words: &[&str]| cluster.on(machine, |host| host.expect(words));
         let ip = |words: &str| cluster.on(0, |host| host.netns().ip(words));
         detects(cluster, Check::Kernel, "wv0123456789a", || ip("link add wv0123456789a type bridge"))?;

@@ -29,7 +29,7 @@ use anyhow::{Context as _, Result, anyhow};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use crate::Fabric;
+use crate::{Fabric, Founding};
 pub use checks::Check;
 pub use clients::Interface;
 pub use cluster::{Cluster, Setup};
@@ -43,7 +43,8 @@ const CLIENTS: u64 = 3;
 /// # Errors
 /// When a check fails. The message has the seed, the schedule and the history of the run.
 pub fn run(fabric: &Fabric, seed: u64, length: Duration) -> Result<String> {
-    let setup = Setup { has_sites: seed & 1 != 0, is_encrypted: seed & 2 != 0 };
+    let setup =
+        Setup { has_sites: seed & 1 != 0, is_encrypted: seed & 2 != 0, founding: Founding::draw(seed) };
     let schedule = Schedule::draw(seed, setup, length);
     let plan = format!("seed {seed} for {length:?}, {setup:?}");
     let cluster = Cluster::start(fabric, setup).with_context(|| plan.clone())?;

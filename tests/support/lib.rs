@@ -14,6 +14,7 @@ pub mod disk;
 pub mod dns;
 pub mod docker;
 pub mod flaky;
+mod founding;
 pub mod frames;
 pub mod kernel;
 pub mod machine;
@@ -27,6 +28,7 @@ pub mod unpacked;
 pub mod world;
 
 pub use docker::Docker;
+pub use founding::Founding;
 pub use machine::Machine;
 pub use system::System;
 pub use weft_testbed::*;

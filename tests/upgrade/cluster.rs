@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use weft_tests::traffic::{ECHO_PORT, Echo, wait_reaches};
-use weft_tests::{Container, Fabric, Host, Wan, host};
+use weft_tests::{Container, Fabric, Founding, Host, Wan, host};
 
 use crate::SOON;
 use crate::builds::{Builds, is_same_file};
@@ -55,7 +55,12 @@ pub(crate) struct Cluster<'a> {
 
 impl<'a> Cluster<'a> {
     /// Sets everything up with the running one of `builds`.
-    pub(crate) fn start(fabric: &'a Fabric, builds: Builds, datapath_in_east: &'static str) -> Result<Self> {
+    pub(crate) fn start(
+        fabric: &'a Fabric,
+        builds: Builds,
+        founding: Founding,
+        datapath_in_east: &'static str,
+    ) -> Result<Self> {
         let mut hosts = vec![
             fabric.host_on("east1", &[0])?,
             fabric.host_on("east2", &[0])?,
@@ -63,11 +68,12 @@ impl<'a> Cluster<'a> {
         ];
         let outside = fabric.host_on("outside", &[0])?;
         let wan = Wan::new(fabric, &hosts)?;
-        let arguments = arguments(&hosts, datapath_in_east);
+        let arguments = arguments(&hosts, founding, datapath_in_east);
         for (host, arguments) in hosts.iter_mut().zip(&arguments) {
             host.set_secret("a secret for both builds");
             launch(host, &builds.running.weft, arguments)?;
         }
+        founding.found_on(&hosts[EAST1])?;
         host::settle(&mut hosts)?;
         let members =
             hosts.iter().map(|host| Member::attach(fabric, host, &builds)).collect::<Result<_>>()?;
@@ -164,7 +170,7 @@ impl Member {
     }
 }
 
-fn arguments(hosts: &[Host], datapath_in_east: &str) -> [Vec<String>; 3] {
+fn arguments(hosts: &[Host], founding: Founding, datapath_in_east: &str) -> [Vec<String>; 3] {
     let east1 = hosts[EAST1].address();
     let east2 = hosts[EAST2].address();
     let trust =
@@ -174,7 +180,7 @@ fn arguments(hosts: &[Host], datapath_in_east: &str) -> [Vec<String>; 3] {
         format!("--site east {east1} {trust}"),
         format!("--site west --gateway quic://{east1}"),
     ];
-    lines.map(|line| line.split_whitespace().map(str::to_owned).collect())
+    lines.map(|line| line.split_whitespace().map(str::to_owned).chain(founding.flag()).collect())
 }
 
 fn launch(host: &mut Host, weft: &Path, arguments: &[String]) -> Result<()> {

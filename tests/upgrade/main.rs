@@ -21,7 +21,7 @@ mod traffic;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use weft_tests::{Fabric, scenario};
+use weft_tests::{Fabric, Founding, scenario};
 
 use builds::Builds;
 use changes::Changes;
@@ -32,8 +32,13 @@ const SOON: Duration = Duration::from_secs(20);
 
 /// Starts the baseline on all hosts. Each step then replaces the build of the listed hosts with the other one, and the
 /// last step must leave all of them on the baseline again.
-fn switch_versions(fabric: &Fabric, datapath_in_east: &'static str, steps: &[&[usize]]) -> Result<()> {
-    let mut cluster = Cluster::start(fabric, Builds::find(fabric)?, datapath_in_east)?;
+fn switch_versions(
+    fabric: &Fabric,
+    founding: Founding,
+    datapath_in_east: &'static str,
+    steps: &[&[usize]],
+) -> Result<()> {
+    let mut cluster = Cluster::start(fabric, Builds::find(fabric)?, founding, datapath_in_east)?;
     checks::all(&cluster).context("with the baseline on all hosts")?;
     let tables = checks::tables(&cluster)?;
     let mut traffic = Traffic::start(&cluster)?;
@@ -66,19 +71,48 @@ fn take_step(
 #[test]
 fn hosts_on_fastpath_are_upgraded_and_rolled_back_one_at_a_time() -> Result<()> {
     scenario(|fabric| {
-        switch_versions(fabric, "fastpath", &[&[EAST1], &[EAST2], &[WEST1], &[EAST1], &[EAST2], &[WEST1]])
+        switch_versions(
+            fabric,
+            Founding::OneHost,
+            "fastpath",
+            &[&[EAST1], &[EAST2], &[WEST1], &[EAST1], &[EAST2], &[WEST1]],
+        )
     })
 }
 
 #[test]
 fn hosts_on_sleeve_are_upgraded_and_rolled_back_one_at_a_time() -> Result<()> {
     scenario(|fabric| {
-        switch_versions(fabric, "sleeve", &[&[WEST1], &[EAST2], &[EAST1], &[WEST1], &[EAST2], &[EAST1]])
+        switch_versions(
+            fabric,
+            Founding::OneHost,
+            "sleeve",
+            &[&[WEST1], &[EAST2], &[EAST1], &[WEST1], &[EAST2], &[EAST1]],
+        )
     })
 }
 
 /// No peer is left to return what a router fails to read from its state.
 #[test]
 fn each_build_starts_from_the_state_of_the_other_when_all_hosts_change_at_once() -> Result<()> {
-    scenario(|fabric| switch_versions(fabric, "fastpath", &[&[EAST1, EAST2, WEST1], &[EAST1, EAST2, WEST1]]))
+    scenario(|fabric| {
+        switch_versions(
+            fabric,
+            Founding::OneHost,
+            "fastpath",
+            &[&[EAST1, EAST2, WEST1], &[EAST1, EAST2, WEST1]],
+        )
+    })
+}
+
+#[test]
+fn a_cluster_that_began_with_an_election_is_upgraded_and_rolled_back() -> Result<()> {
+    scenario(|fabric| {
+        switch_versions(
+            fabric,
+            Founding::Election,
+            "fastpath",
+            &[&[EAST1], &[EAST2, WEST1], &[EAST1, EAST2, WEST1]],
+        )
+    })
 }

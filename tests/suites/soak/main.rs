@@ -3,6 +3,7 @@
 //! In each round, containers with new names start on every host, get a policy and a VIP, exchange traffic, and end.
 //! Every tenth round, one of the last two routers is stopped or killed. The others run throughout, so that their leaks
 //! add up. One TCP connection must survive it all. `WEFT_MINUTES` sets the duration; the default is a short trial.
+//! `WEFT_SEED` draws how the cluster is founded.
 
 mod usage;
 
@@ -11,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weft_tests::host::{attach_each, settle};
 use weft_tests::traffic::{TcpFlow, carry, pattern, reaches, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, scenario};
+use weft_tests::{Container, Fabric, Founding, Host, deadline, scenario};
 
 use usage::Usage;
 
@@ -27,9 +28,13 @@ const SOON: Duration = Duration::from_secs(10);
 #[test]
 fn no_resource_grows_under_churn() -> Result<()> {
     let minutes: u64 = std::env::var("WEFT_MINUTES").map_or(Ok(2), |text| text.parse())?;
+    let seed = std::env::var("WEFT_SEED").map_or(Ok(1), |text| text.parse())?;
+    let founding = Founding::draw(seed);
+    println!("seed {seed}: {founding:?}");
     scenario(|fabric| {
         let mut hosts = fabric.hosts(HOSTS)?;
-        (0..HOSTS).try_for_each(|at| launch(&mut hosts, at))?;
+        (0..HOSTS).try_for_each(|at| launch(&mut hosts, at, founding))?;
+        founding.found_on(&hosts[0])?;
         settle(&mut hosts)?;
         let residents = attach_each(fabric, &hosts)?;
         wait_reaches(residents[0].netns(), residents[HOSTS - 1].address(), SOON)?;
@@ -47,7 +52,7 @@ fn no_resource_grows_under_churn() -> Result<()> {
                 samples.push(Usage::of(host)?);
             }
             if round.is_multiple_of(ROUNDS_PER_RESTART) {
-                restart(&mut hosts, round / ROUNDS_PER_RESTART)?;
+                restart(&mut hosts, round / ROUNDS_PER_RESTART, founding)?;
             }
         }
         println!("{round} rounds; the connection has carried {} MB", flow.finish()?.bytes / 1_000_000);
@@ -65,10 +70,12 @@ fn no_resource_grows_under_churn() -> Result<()> {
 }
 
 /// Starts a router. The hosts with even positions trust each other, so both fastpath and sleeve carry traffic.
-fn launch(hosts: &mut [Host], at: usize) -> Result<()> {
+fn launch(hosts: &mut [Host], at: usize, founding: Founding) -> Result<()> {
     let peers: Vec<String> = hosts.iter().map(|host| host.address().to_string()).collect();
     let mut arguments: Vec<&str> = peers.iter().map(String::as_str).collect();
     arguments.remove(at);
+    let cluster_id = founding.flag();
+    arguments.extend(cluster_id.as_deref());
     if at.is_multiple_of(2) {
         arguments.extend(["--trusted-subnets", "10.99.0.0/24"]);
     }
@@ -90,14 +97,14 @@ fn fill_buffers(residents: &[Container]) -> Result<()> {
 }
 
 /// Restarts one of the last two routers. Each is stopped and killed in turn.
-fn restart(hosts: &mut [Host], number: usize) -> Result<()> {
+fn restart(hosts: &mut [Host], number: usize, founding: Founding) -> Result<()> {
     let at = HOSTS - 1 - number % 2;
     if number % 4 < 2 {
         hosts[at].terminate()?;
     } else {
         hosts[at].kill()?;
     }
-    launch(hosts, at)?;
+    launch(hosts, at, founding)?;
     settle(hosts)
 }
 

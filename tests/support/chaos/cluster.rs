@@ -4,7 +4,7 @@
 //!  east:  host0 (gateway), host2, host4, host6  ◄── QUIC through NAT ──  west:  host1 (gateway), host3, host5
 //! ```
 //!
-//! Without sites, all are on one segment. The first five found the cluster, and the others may join later.
+//! Without sites, all are on one segment. The first five start together, and the others may join later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -16,10 +16,12 @@ use weft_api::{Client, Request, Response, Status};
 
 use super::clients::Tenants;
 use super::ledger::Ledger;
-use crate::{Fabric, Host, Wan, cni, deadline};
+use crate::{Fabric, Founding, Host, Wan, cni, deadline};
 
 pub(super) const MACHINES: usize = 7;
-pub(super) const FOUNDERS: usize = 5;
+pub(super) const FIRST_MEMBERS: usize = 5;
+/// The machine that founds the cluster, unless an election does. It is no gateway, so the schedule may take it away.
+const FOUNDER: usize = 2;
 /// The range is small, so that it is nearly full and its blocks keep moving between the routers.
 pub(super) const RANGE: &str = "10.32.0.0/27";
 /// The time for all routers to find each other. A peer that has long been unreachable is dialled once a minute.
@@ -34,6 +36,8 @@ pub struct Setup {
     pub has_sites: bool,
     /// Whether frames take sleeve within a site too.
     pub is_encrypted: bool,
+    /// How the cluster begins.
+    pub founding: Founding,
 }
 
 impl Setup {
@@ -135,7 +139,7 @@ impl<'a> Cluster<'a> {
             RwLock::new(Machine {
                 number,
                 host,
-                is_member: number < FOUNDERS,
+                is_member: number < FIRST_MEMBERS,
                 is_reserved: false,
                 start_took: Duration::ZERO,
                 peer: String::new(),
@@ -145,9 +149,11 @@ impl<'a> Cluster<'a> {
             })
         });
         let (lost, ledger) = (Mutex::default(), Mutex::new(Ledger::new()));
-        let mut cluster = Self { fabric, setup, wan, machines: machines.collect(), id: None, lost, ledger };
+        let id = setup.founding.cluster_id().map(|id| id.to_string());
+        let mut cluster = Self { fabric, setup, wan, machines: machines.collect(), id, lost, ledger };
         (0..MACHINES).try_for_each(|machine| cluster.boot(&mut cluster.exclusive(machine)))?;
-        (0..FOUNDERS).try_for_each(|machine| cluster.launch(machine))?;
+        (0..FIRST_MEMBERS).try_for_each(|machine| cluster.launch(machine))?;
+        cluster.on(FOUNDER, |host| setup.founding.found_on(host))?;
         cluster.wait_for_contact()?;
         for machine in cluster.members() {
             machine.host.expect(&["prime", "--timeout", "40s"])?;

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::cluster::{FOUNDERS, MACHINES, Setup};
+use super::cluster::{FIRST_MEMBERS, MACHINES, Setup};
 
 /// The time between two faults, and how long a path or a router stays down, in milliseconds. No client gives up on a
 /// frozen router, so a request cannot take effect after a later one.
@@ -140,10 +140,12 @@ impl Schedule {
             rng: StdRng::seed_from_u64(seed),
             now: Duration::ZERO,
             steps: Vec::new(),
-            machines: (0..MACHINES).map(|machine| (machine < FOUNDERS).then_some(Duration::ZERO)).collect(),
+            machines: (0..MACHINES)
+                .map(|machine| (machine < FIRST_MEMBERS).then_some(Duration::ZERO))
+                .collect(),
             network: Duration::ZERO,
             thawed: Duration::ZERO,
-            added: FOUNDERS,
+            added: FIRST_MEMBERS,
             lost: 0,
         };
         let (mut harmless, mut state_loss) = (Vec::new(), Vec::new());
@@ -218,7 +220,7 @@ impl Dealer {
             (0..MACHINES).filter(|machine| self.machines[*machine].is_some()).collect();
         members.shuffle(&mut self.rng);
         let machine = *members.iter().find(|machine| self.machines[**machine] <= Some(self.now))?;
-        let may_lose = self.lost < MOST_LOST && members.len() >= FOUNDERS;
+        let may_lose = self.lost < MOST_LOST && members.len() >= FIRST_MEMBERS;
         let step = match kind {
             Kind::Partition | Kind::Bridge => {
                 let (side, rest) = members.split_at(self.rng.random_range(1..=members.len() / 2));

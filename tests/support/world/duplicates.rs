@@ -14,6 +14,7 @@ use super::events::HostId;
 use super::fleet::machines;
 use super::paths::{Traffic, pairs};
 use super::workload::Operation;
+use crate::Founding;
 
 const RANGE: &str = "10.32.0.0/28";
 const USABLE: usize = 14;
@@ -36,6 +37,7 @@ pub fn removed_while_running(seed: u64) -> Result<(), String> {
     let (loses_state, is_ahead) = (world.rng.random(), world.rng.random_ratio(1, 3));
     world.hosts[victim].clock_error = if is_ahead { Duration::from_hours(1) } else { Duration::ZERO };
     for host in 0..count {
+        world.hosts[host].launch.founding = Founding::draw(seed);
         world.hosts[host].launch.peers = (0..count).filter(|other| *other != host).collect();
         world.power_on(host);
     }

@@ -18,6 +18,7 @@ use super::router::Launch;
 use super::scenario::epoch;
 use super::sites::Sites;
 use super::workload::Operation;
+use crate::Founding;
 
 const LATENCY: Duration = Duration::from_millis(1);
 /// The interval between requests from one container to another.
@@ -39,7 +40,8 @@ pub(super) fn healthy_in(
 ) -> World {
     let launch = Launch {
         range: "10.32.0.0/12".parse().expect("this is a network"),
-        voters: Some(hosts),
+        founding: Founding::OneHost,
+        voters: None,
         remove_after: None,
         secret,
         trusted: false,
@@ -63,6 +65,7 @@ pub(super) fn healthy_in(
     let network = Network::new(Paths::new(hosts, LATENCY..=LATENCY, 1), 2);
     let mut world = World::new(all.collect(), network, 3);
     (0..hosts).for_each(|host| world.network.after(Duration::ZERO, move |world| world.start(host)));
+    world.run_operation(Operation::Found(0));
     world
 }
 

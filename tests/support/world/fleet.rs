@@ -22,6 +22,7 @@ use super::paths::{Paths, Traffic, pairs};
 use super::router::Launch;
 use super::scenario::epoch;
 use super::workload::Operation;
+use crate::Founding;
 
 const LATENCY: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -37,7 +38,7 @@ struct Cluster {
     controllers: BTreeMap<HostId, Controller>,
 }
 
-/// A world of this many identical machines, all switched off.
+/// A world of this many identical machines, all switched off. The first founds the cluster once it runs.
 pub(super) fn machines(count: usize, range: &str) -> World {
     Cluster::new(count, range).world
 }
@@ -51,6 +52,7 @@ impl Cluster {
     fn new(machines: usize, range: &str) -> Self {
         let launch = Launch {
             range: range.parse().expect("this is a network"),
+            founding: Founding::OneHost,
             voters: None,
             remove_after: None,
             secret: true,
@@ -72,7 +74,8 @@ impl Cluster {
             machine
         };
         let network = Network::new(Paths::new(machines, LATENCY..=LATENCY, 1), 2);
-        let world = World::new((0..machines).map(machine).collect(), network, 3);
+        let mut world = World::new((0..machines).map(machine).collect(), network, 3);
+        world.run_operation(Operation::Found(0));
         Self { world, nodes: Nodes::new(), controllers: BTreeMap::new() }
     }
 

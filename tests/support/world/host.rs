@@ -147,6 +147,7 @@ impl Host {
             Some(bytes) => State::decode(bytes).map_err(|error| format!("the state on disk: {error}"))?,
             None => State::default(),
         };
+        state.launch.cluster_id = state.launch.cluster_id.or(self.launch.founding.cluster_id());
         state.launch.incarnation += 1;
         state.launch.adopt_targets(&self.launch.targets(), false);
         self.disk.begin(state.encode(), None);

@@ -23,6 +23,7 @@ use super::features::Features;
 use super::paths::INTERFACE_MTU;
 use super::quic::Endpoint;
 use super::reconciler::Job;
+use crate::Founding;
 
 /// What VXLAN adds to a container's packet, in bytes.
 const VXLAN_IPV4: usize = 50;
@@ -33,6 +34,7 @@ const VNI: u32 = 0x77;
 #[derive(Clone, Debug)]
 pub(super) struct Launch {
     pub(super) range: ipnet::Ipv4Net,
+    pub(super) founding: Founding,
     /// The number in `--init consensus=N`.
     pub(super) voters: Option<usize>,
     /// The others may remove it when it has been silent for this long.

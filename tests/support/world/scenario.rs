@@ -19,6 +19,7 @@ use super::recovery::ANSWER_TIMEOUT;
 use super::router::Launch;
 use super::unlike::Unlike;
 use super::workload::Operation;
+use crate::Founding;
 
 /// The time to converge after the last fault. A peer that has long been unreachable is dialled only once a minute.
 pub(super) const RECOVERY: Duration = Duration::from_secs(120);
@@ -192,6 +193,9 @@ fn draw(seed: u64, shape: Shape) -> (World, String) {
             world.network.after(start + later, move |world| world.run_operation(Operation::Create(host)));
         }
     }
+    // The administrator of a CA begins on host 0.
+    let founder = if launch.features.has_ca { 0 } else { rng.random_range(0..hosts) };
+    world.run_operation(Operation::Found(founder));
     let until = world.faults.until;
     let drawn = format!(
         "{hosts} hosts, {launch:?}, no VXLAN on {without_vxlan:?}, {blocked}, lossy for good: {lossy:?}, \
@@ -204,9 +208,11 @@ fn draw(seed: u64, shape: Shape) -> (World, String) {
 fn draw_launch(seed: u64, hosts: usize, sites: bool, rng: &mut StdRng) -> Launch {
     let range = ["10.32.0.0/16", "10.32.0.0/22", "10.32.0.0/24"][rng.random_range(0..3_usize)];
     let often = KeyLimits { age: Duration::from_secs(20), datagrams: 500 };
+    let founding = Founding::draw(seed);
     let mut launch = Launch {
         range: range.parse().expect("this is a network"),
-        voters: Some(hosts),
+        founding,
+        voters: (founding == Founding::Election).then_some(hosts),
         remove_after: None,
         secret: rng.random(),
         trusted: rng.random(),

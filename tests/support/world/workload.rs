@@ -11,6 +11,7 @@ use weft_router::api::CallId;
 use super::container::{id, number};
 use super::events::HostId;
 use super::{Arp, Container, Message, World};
+use crate::Founding;
 
 /// How long a call for an address may wait, in milliseconds.
 const ATTACH_TIMEOUT: u64 = 5_000;
@@ -24,6 +25,8 @@ const SMALL: usize = 60;
 /// An operation of the workload.
 #[derive(Clone, Debug)]
 pub(super) enum Operation {
+    /// A host founds the cluster, unless an election does.
+    Found(HostId),
     /// A new container is started on a host.
     Create(HostId),
     /// Attaches a container.
@@ -43,6 +46,12 @@ pub(super) enum Operation {
 impl World {
     pub(super) fn run_operation(&mut self, operation: Operation) {
         match operation {
+            Operation::Found(host) => {
+                // Only a founded cluster replaces hosts, and a late retry must not reach the founder's successor.
+                if self.hosts[host].launch.founding == Founding::OneHost && self.faults.replaced == 0 {
+                    self.call(host, operation);
+                }
+            }
             Operation::Create(host) if self.hosts[host].has_power && !self.is_leaving(host) => {
                 let container = self.containers.len();
                 self.containers.push(Container::new(host));
@@ -100,6 +109,7 @@ impl World {
     fn call(&mut self, host: HostId, operation: Operation) {
         let now = self.now();
         let request = match &operation {
+            Operation::Found(_) => Request::Found { force: true },
             Operation::Attach(container) => Request::Attach(Attach {
                 id: Some(id(*container)),
                 addresses: Vec::new(),
