@@ -206,7 +206,7 @@ async fn launch(files: &Files, range: Option<String>) -> Result<()> {
         saved = files.saved() => saved?,
         _ = terminated.recv() => return Ok(()),
     }
-    let weft = std::env::current_exe()?.with_file_name("weft");
+    let weft = weft_api::sibling_program("weft")?;
     let mut command = std::process::Command::new(&weft);
     command.args(["launch", "--managed", "--config"]).arg(files.settings_path());
     let range = range.map_or_else(|| files.range(), Ok)?;

@@ -49,6 +49,7 @@ mod policy;
 mod reach;
 mod report;
 mod request;
+mod sibling;
 mod status;
 mod sys;
 mod token;
@@ -73,6 +74,7 @@ pub use policy::{
 pub use reach::{Endpoint, Pong};
 pub use report::{CallTimes, Counter, Metrics, Report};
 pub use request::{Attach, Request, attachment_id};
+pub use sibling::sibling_program;
 pub use status::{
     Attachment, AttachmentState, BadLink, Connection, ConnectionState, ContainerDrops, Datapath, DialError,
     Direction, Duplicate, Health, Ipam, IpamState, Owner, Peer, Settlement, Status, ThisPeer, Transport,

@@ -18,7 +18,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use weft_api::{PendingOperation, Response, pending_directory};
+use weft_api::{PendingOperation, Response, pending_directory, sibling_program};
 
 use super::{
     Context,
@@ -61,7 +61,8 @@ fn install(arguments: &CniInstall, socket: &Path) -> anyhow::Result<Vec<String>>
     let CniDirs { bin_dir, conf_dir } = &arguments.dirs;
     let source = match &arguments.from {
         Some(source) => source.clone(),
-        None => default_plugin()?,
+        None => sibling_program(PLUGIN)
+            .map_err(|error| anyhow::anyhow!("{error}, or specify the plugin with --from"))?,
     };
     for directory in [bin_dir, conf_dir] {
         let made = DirBuilder::new().recursive(true).mode(0o755).create(directory);
@@ -168,14 +169,6 @@ fn remove(path: &Path, lines: &mut Vec<String>) -> anyhow::Result<()> {
     fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))?;
     lines.push(format!("removed {}", path.display()));
     Ok(())
-}
-
-/// Returns the path of the plugin next to the running binary.
-fn default_plugin() -> anyhow::Result<PathBuf> {
-    let binary = std::env::current_exe().context("cannot find the path of this binary")?;
-    let path = binary.with_file_name(PLUGIN);
-    anyhow::ensure!(path.is_file(), "{} does not exist; specify the plugin with --from", path.display());
-    Ok(path)
 }
 
 /// The state of the existing CNI configuration file, if there is one.

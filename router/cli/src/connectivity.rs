@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 
 use crate::error::CliError;
 use crate::exit_code::ExitCode;
@@ -14,8 +14,7 @@ pub(super) const BINARY: &str = "weft-connectivity";
 
 /// Replaces this process, and therefore returns only an error.
 pub(super) fn run(json: bool, arguments: &[OsString]) -> Result<ExitCode, CliError> {
-    let weft = std::env::current_exe().context("cannot find the path of this binary")?;
-    let binary = weft.with_file_name(BINARY);
+    let binary = weft_api::sibling_program(BINARY).map_err(anyhow::Error::from)?;
     let error = Command::new(&binary).args(json.then_some("--json")).args(arguments).exec();
     Err(anyhow!("cannot run {}: {error}; copy it from where you got `weft`", binary.display()).into())
 }

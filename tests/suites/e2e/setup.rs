@@ -218,3 +218,36 @@ fn joining_again_spreads_a_rotation_and_a_stale_token_harms_nothing() -> Result<
         follow(&step("1c $(weft secret generate)")?)
     })
 }
+
+#[test]
+fn a_program_that_another_user_could_have_planted_is_neither_installed_nor_run() -> Result<()> {
+    const UNPACK: &str = "rm -rf /root/archive; install -D -t /root/archive weft; cd /root/archive
+        install /bin/true weft-net; install /bin/true weft-connectivity";
+    const COMMANDS: [&str; 3] =
+        ["connectivity-test", "cni install --bin-dir /root/bin --conf-dir /root/conf", "init"];
+    scenario(|fabric| {
+        let host = &Machine::several(fabric, 1)?[0];
+        let run = |command: &str| host.run(&format!("/root/archive/weft {command}"), "");
+        for opening in [
+            "chmod 1777 .",
+            "chown 65534 .",
+            "chown 65534 weft-*",
+            "chgrp 65534 weft-*; chmod g+w weft-*",
+            "mkdir -m 777 shared; mv weft-* shared; ln -s shared/* .",
+        ] {
+            host.run(&format!("{UNPACK}; {opening}"), "")?.success(opening)?;
+            for command in COMMANDS {
+                let outcome = run(command)?;
+                ensure!(
+                    outcome.code == 1 && outcome.stderr.contains("is not trusted"),
+                    "{opening}: {outcome:?}"
+                );
+            }
+            check_is_clean(host)?;
+        }
+
+        // A user unpacks the archive, and runs it with sudo.
+        host.run(&format!("{UNPACK}; chown -R 65534:65534 .; chmod -R g+w ."), "")?.success("unpacking")?;
+        COMMANDS.into_iter().try_for_each(|command| run(command)?.success(command).map(drop))
+    })
+}

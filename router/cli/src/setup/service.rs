@@ -31,6 +31,8 @@ const PLUGIN: &str = "weft-docker";
 /// Where the package has its binaries, and where those of the archive are installed.
 const PACKAGE_BIN: &str = "/usr/bin";
 const LOCAL_BIN: &str = "/usr/local/bin";
+/// The running binary, even if its path leads to another file by now.
+const THIS_BINARY: &str = "/proc/self/exe";
 const PLUGIN_SOCKET: &str = "/run/docker/plugins/weft.sock";
 /// The directory of the default API socket.
 const RUNTIME_DIRECTORY: &str = "/run/weft";
@@ -43,8 +45,9 @@ const INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Service {
     config: PathBuf,
     socket: PathBuf,
-    /// The running binary, and the directory from which the services run.
-    binary: PathBuf,
+    /// The binary that a start of the router uses.
+    router: PathBuf,
+    /// The directory of the installed binaries.
     bin: PathBuf,
     /// The directory for the logs of detached processes.
     logs: PathBuf,
@@ -54,18 +57,19 @@ pub(super) struct Service {
 
 impl Service {
     pub(super) fn new(host: &Host, socket: &Path) -> Result<Self> {
-        let binary = std::env::current_exe().context("cannot find the path of this binary")?;
         let is_default = host.is_default();
-        let bin = match binary.parent() {
-            Some(directory) if !is_default => directory,
-            _ if Path::new(PACKAGE_BIN).join(ROUTER).exists() => Path::new(PACKAGE_BIN),
-            _ => Path::new(LOCAL_BIN),
+        let has_package = Path::new(PACKAGE_BIN).join(ROUTER).exists();
+        let bin = Path::new(if has_package { PACKAGE_BIN } else { LOCAL_BIN });
+        let router = if is_default {
+            bin.join(ROUTER)
+        } else {
+            std::env::current_exe().context("cannot find the path of this binary")?
         };
         Ok(Self {
             config: host.path.clone(),
             socket: std::path::absolute(socket).context("invalid socket path")?,
             bin: bin.to_owned(),
-            binary,
+            router,
             logs: if is_default { Path::new("/var/log") } else { host.directory() }.to_owned(),
             is_default,
             uses_systemd: is_default && systemd::is_running(),
@@ -77,7 +81,7 @@ impl Service {
         let mut is_changed = false;
         if self.is_default && self.bin == Path::new(PACKAGE_BIN) {
             ensure!(
-                have_same_content(&self.binary, &self.bin.join(ROUTER)),
+                have_same_content(Path::new(THIS_BINARY), &self.router),
                 "{PACKAGE_BIN}/{ROUTER} is another build of Weft, and belongs to a package; upgrade the package, or \
                  run that binary"
             );
@@ -93,10 +97,11 @@ impl Service {
     }
 
     fn install_binary(&self, name: &str, installed: &mut Installed) -> Result<bool> {
-        let from = if name == ROUTER { self.binary.clone() } else { self.binary.with_file_name(name) };
-        if !from.exists() {
-            return Ok(false);
-        }
+        let from = if name == ROUTER { Ok(THIS_BINARY.into()) } else { weft_api::sibling_program(name) };
+        let from = match from {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            from => from?,
+        };
         let content = fs::read(&from).with_context(|| format!("cannot read {}", from.display()))?;
         let is_changed = installed.put(&self.bin.join(name), &content, 0o755)?;
         if is_changed && name == cni::PLUGIN {
@@ -113,7 +118,9 @@ impl Service {
             return is_listening(&self.socket).then(|| self.clone());
         }
         let binary = fs::read_link(self.router_binary()?).ok()?;
-        Some(Self { bin: binary.parent()?.to_owned(), ..self.clone() })
+        // The link of a binary that was replaced leads nowhere.
+        let router = if binary.exists() { binary } else { self.router.clone() };
+        Some(Self { router, ..self.clone() })
     }
 
     /// Whether the router runs from another binary than a start would use, or has started before the last edit of its
@@ -121,7 +128,7 @@ impl Service {
     pub(super) fn is_outdated(&self) -> bool {
         let Some(binary) = self.router_binary() else { return false };
         let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
-        modified(&self.config) > modified(&self.socket) || !have_same_content(&binary, &self.bin.join(ROUTER))
+        modified(&self.config) > modified(&self.socket) || !have_same_content(&binary, &self.router)
     }
 
     fn router_binary(&self) -> Option<PathBuf> {
@@ -139,7 +146,7 @@ impl Service {
     }
 
     fn launch(&self) -> Command {
-        let mut launch = Command::new(self.bin.join(ROUTER));
+        let mut launch = Command::new(&self.router);
         launch.arg("launch").arg("--config").arg(&self.config);
         launch
     }
