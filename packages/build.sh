@@ -30,7 +30,8 @@ install -D -m 644 -t "$tree/usr/lib/NetworkManager/conf.d" "$here/05-weft.conf"
 install -D -m 644 "$here/weft.sysusers" "$tree/usr/lib/sysusers.d/weft.conf"
 install -D -m 644 "$here/weft.tmpfiles" "$tree/usr/lib/tmpfiles.d/weft.conf"
 install -D -m 644 "$here/weft-zone.xml" "$tree/usr/lib/firewalld/zones/weft.xml"
-install -D -m 644 -t "$tree/etc/weft" "$here/weft.toml"
+# Nothing goes into /etc, which belongs to the administrator and to `weft init`.
+install -D -m 644 -t "$share/doc/weft/examples" "$here/weft.toml"
 mkdir -p "$share/man/man1" "$share/bash-completion/completions" "$share/zsh/vendor-completions" \
   "$share/fish/vendor_completions.d" "$share/doc/weft"
 weft man "$share/man/man1"
@@ -60,7 +61,6 @@ libraries=
   libraries=$(dpkg-shlibdeps -O "$tree/usr/bin/"* | sed -n 's/^shlibs:Depends=//p')
 
 install -m 755 -t "$tree/DEBIAN" "$here/postinst" "$here/prerm" "$here/postrm"
-echo /etc/weft/weft.toml >"$tree/DEBIAN/conffiles"
 cat >"$tree/DEBIAN/control" <<CONTROL
 Package: weft
 Version: $version

@@ -99,6 +99,28 @@ removed() {
   apt remove weft
   not systemctl is-active weft && reached
 }
+runs() { # BINARY: it is the router now and after a boot, and the first in the PATH
+  [ "$(readlink "/proc/$(systemctl show -P MainPID weft)/exe")" = "$1" ] && systemctl is-enabled weft &&
+    [ -e /etc/systemd/system/multi-user.target.wants/weft.service ] && [ "$(sh -c 'command -v weft')" = "$1" ]
+}
+reinstalled() {
+  not test -e /opt/cni/bin/weft-net && apt install /srv/new.deb && runs /usr/bin/weft && within 30 by_kernel &&
+    test -e /opt/cni/bin/weft-net && not systemctl is-active weft-docker
+}
+config_first() { # the order of cloud-init
+  mkdir /etc/weft && echo 'mtu = 1400' >/etc/weft/weft.toml && apt install /srv/new.deb && weft init &&
+    grep -x 'mtu = 1400' /etc/weft/weft.toml && [ -z "$(dpkg --verify weft)" ] && container
+}
+to_archive() { # an archive of another build is the same programs with other bytes
+  mkdir /tmp/archive && cp /usr/bin/weft* /tmp/archive && echo other | tee -a /tmp/archive/* &&
+    apt remove weft && /tmp/archive/weft init && apt purge weft && runs /usr/local/bin/weft &&
+    systemctl enable --now weft-docker
+}
+from_archive() {
+  apt install /srv/new.deb && runs /usr/bin/weft && weft status attachments | grep c1 &&
+    cmp /usr/bin/weft-docker "/proc/$(systemctl show -P MainPID weft-docker)/exe" &&
+    [ -z "$(find /usr/local /etc -type f -name '*weft*' ! -path '/etc/weft/*')" ] && weft init | grep 'nothing was changed'
+}
 purged() {
   apt purge weft
   apt autoremove --purge
@@ -132,6 +154,12 @@ holds "kill -9 costs encrypted traffic less than 0.5 s more than a restart" reco
 sed 's/^/        /' /tmp/gaps
 holds "a refused configuration is not retried, and costs no state" refuses
 holds "with the trusted subnet, frames go by the kernel again" trusted
+holds "the CNI plugin is installed" weft cni install
 holds "after a removal the router is gone, and containers still reach each other" removed
+holds "a reinstall brings the router and the CNI plugin back" reinstalled
 holds "a purge leaves nothing behind" purged
+holds "the package installs after its config file, and weft init edits none of its files" config_first
+holds "the host moves to an archive, which a purge of the package spares" to_archive
+holds "the package takes over from the archive" from_archive
+holds "a purge also removes what weft init has written" purged
 summary

@@ -72,12 +72,10 @@ fn the_package_has_everything_and_its_parts_fit_together() -> Result<()> {
     let mut found = BTreeSet::new();
     files(&package.path("tree"), "", &mut found)?;
     let expected = [
-        "DEBIAN/conffiles",
         "DEBIAN/control",
         "DEBIAN/postinst",
         "DEBIAN/postrm",
         "DEBIAN/prerm",
-        "etc/weft/weft.toml",
         "lib/systemd/network/05-weft.link",
         "lib/systemd/network/05-weft.network",
         "lib/systemd/system/weft-docker.service",
@@ -109,8 +107,8 @@ fn the_package_has_everything_and_its_parts_fit_together() -> Result<()> {
     let manual = package.path("tree/usr/share/man/man1/weft-launch.1.gz");
     ensure!(run("gzip", &["-dc", &manual.to_string_lossy()])?.contains("trusted\\-subnets"));
 
-    // Every setting that the file suggests exists, and the service starts the router with that file.
-    let settings = package.read("etc/weft/weft.toml")?;
+    // Every setting that the file suggests exists.
+    let settings = package.read("usr/share/doc/weft/examples/weft.toml")?;
     let proposed: Vec<&str> = settings
         .lines()
         .filter_map(|line| line.strip_prefix("# "))

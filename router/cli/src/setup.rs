@@ -48,7 +48,7 @@ use token::JoinToken;
 pub(super) use token::print as token;
 pub(super) use uninstall::run as uninstall;
 
-/// The config file of the package, which explains the common settings and sets none.
+/// The text of a new config file, which explains the common settings and sets none.
 const TEMPLATE: &str = include_str!("../../../packages/weft.toml");
 /// An empty file that says that Docker had no gateway bridge before Weft, so that `weft uninstall` may remove it.
 const OWNS_GATEWAY_BRIDGE: &str = "/etc/weft/owns-docker_gwbridge";
@@ -208,6 +208,7 @@ pub(super) fn run(
         lines.push(format!("kept the secrets of this host, because {STALE_TOKEN}"));
     }
     lines.extend(service.describe());
+    lines.extend(service.describe_shadows());
     let docker = Docker::find().filter(|_| host.is_default());
     let docker = docker.map(|docker| set_up_docker(context, &docker, &service, &mut installed, &mut changes));
     let docker = docker.transpose();

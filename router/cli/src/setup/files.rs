@@ -3,7 +3,7 @@
 //! A path is listed before it is created, and only if it did not exist. So a failed call and `weft uninstall` remove
 //! exactly what Weft has added, even after an interruption.
 //!
-//! A file that is replaced stays as `.NAME.old` until the router runs with the new one. If that exists when a command
+//! A file that is replaced or retired stays as `.NAME.old` until the router runs with the new one. If that exists when a command
 //! begins, an earlier one was interrupted, and the router may still need its restart.
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
@@ -86,14 +86,34 @@ impl Installed {
         replace(path, content, mode).map(|()| true)
     }
 
-    /// Returns the files that [`Self::put`] has changed.
+    /// Removes a file if Weft has created it, until [`Self::restore`]. Returns whether that is a change.
+    pub(super) fn retire(&mut self, path: &Path) -> Result<bool> {
+        if !self.contains(path) || path.is_symlink() {
+            return Ok(false);
+        }
+        let backup = beside(path, "old");
+        if path.exists() {
+            remove_file(&backup)?;
+            fs::rename(path, &backup).with_context(|| format!("cannot remove {}", path.display()))?;
+        } else if !backup.exists() {
+            return Ok(false);
+        }
+        self.changed.push((path.to_owned(), true));
+        Ok(true)
+    }
+
+    /// Returns the files that [`Self::put`] and [`Self::retire`] have changed.
     pub(super) fn changed(&self) -> impl Iterator<Item = &Path> {
         self.changed.iter().map(|(path, _)| path.as_path())
     }
 
     /// Makes the changes final.
     pub(super) fn commit(&mut self) -> Result<()> {
-        self.changed.drain(..).try_for_each(|(path, _)| remove_file(&beside(&path, "old")))
+        self.changed.drain(..).try_for_each(|(path, _)| remove_file(&beside(&path, "old")))?;
+        // A later file at the path of one that is gone is not Weft's.
+        let listed = self.paths.len();
+        self.paths.retain(|path| path.exists());
+        if self.paths.len() == listed { Ok(()) } else { self.write_list() }
     }
 
     /// Takes the changes back. That needs no free space.
@@ -113,6 +133,10 @@ impl Installed {
 
     fn add(&mut self, path: &Path) -> Result<()> {
         self.paths.push(path.to_owned());
+        self.write_list()
+    }
+
+    fn write_list(&self) -> Result<()> {
         let text: String = self.paths.iter().map(|path| format!("{}\n", path.display())).collect();
         replace(&self.directory.join(LIST), text.as_bytes(), 0o644)
     }
@@ -269,6 +293,28 @@ mod tests {
         assert!(installed.put(&old, b"2", 0o600).unwrap(), "the interrupted change still counts");
         installed.commit().unwrap();
         assert!(!installed.put(&old, b"2", 0o600).unwrap());
+    }
+
+    #[test]
+    fn only_a_created_file_is_retired_and_its_path_is_then_forgotten() {
+        let root = weft_testbed::Directory::new();
+        let [own, foreign] = ["own", "foreign"].map(|name| root.path().join(name));
+        fs::write(&foreign, "").unwrap();
+        let mut installed = Installed::open(root.path()).unwrap();
+        installed.create(&own, &b"1"[..], 0o600).unwrap();
+        assert!(!installed.retire(&foreign).unwrap());
+        assert!(installed.retire(&own).unwrap());
+        assert!(foreign.exists() && !own.exists());
+        installed.restore().unwrap();
+        assert_eq!(fs::read(&own).unwrap(), b"1");
+
+        installed.retire(&own).unwrap();
+        drop(installed);
+        let mut installed = Installed::open(root.path()).unwrap();
+        assert!(installed.retire(&own).unwrap(), "the interrupted change still counts");
+        installed.commit().unwrap();
+        drop(installed);
+        assert!(!Installed::open(root.path()).unwrap().contains(&own));
     }
 
     #[test]

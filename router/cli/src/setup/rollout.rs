@@ -60,7 +60,7 @@ impl<'a> Rollout<'a> {
         } else {
             service.start_router(installed)?; // This enables a service that was only started.
         }
-        self.restarts_plugin = has_new_build && service.is_plugin_running();
+        self.restarts_plugin = service.is_plugin_running() && (has_new_build || service.is_plugin_outdated());
         if self.restarts_plugin { service.restart_plugin(installed) } else { Ok(()) }
     }
 
@@ -89,8 +89,11 @@ impl<'a> Rollout<'a> {
         let settings =
             plan.changes.iter().map(|(key, words)| format!("set '{key}' to {} in {config}", words.join(",")));
         let files = installed.changed().filter(|path| *path != host.path);
-        let mut lines: Vec<String> =
-            files.map(|path| format!("updated {}", path.display())).chain(settings).collect();
+        let files = files.map(|path| {
+            let verb = if path.exists() { "updated" } else { "removed" };
+            format!("{verb} {}", path.display())
+        });
+        let mut lines: Vec<String> = files.chain(settings).collect();
         let verb = self.action.map(|action| match action {
             Action::Start => "started",
             Action::Restart => "restarted",

@@ -76,7 +76,8 @@ impl Service {
         })
     }
 
-    /// Installs the binaries and the units of this build. Returns whether a file has changed.
+    /// Installs the binaries and the units of this build. If a package has done that, removes those of an archive,
+    /// which would take precedence. Returns whether a file has changed.
     pub(super) fn install(&self, installed: &mut Installed) -> Result<bool> {
         let mut is_changed = false;
         if self.is_default && self.bin == Path::new(PACKAGE_BIN) {
@@ -85,6 +86,12 @@ impl Service {
                 "{PACKAGE_BIN}/{ROUTER} is another build of Weft, and belongs to a package; upgrade the package, or \
                  run that binary"
             );
+            for path in archive_files() {
+                is_changed |= installed.retire(&path)?;
+            }
+            if is_changed && self.uses_systemd {
+                systemd::read_units()?;
+            }
         } else if self.is_default {
             for name in BINARIES {
                 is_changed |= self.install_binary(name, installed)?;
@@ -114,10 +121,17 @@ impl Service {
 
     /// Returns the service as it runs now; `None` if the router is stopped.
     pub(super) fn running(&self) -> Option<Self> {
+        let binary = running_binary(ROUTER, &self.socket).and_then(|link| fs::read_link(link).ok());
         if self.is_default {
-            return is_listening(&self.socket).then(|| self.clone());
+            let is_of_archive = binary.is_some_and(|binary| binary.starts_with(LOCAL_BIN));
+            let bin = if is_of_archive { LOCAL_BIN.into() } else { self.bin.clone() };
+            return is_listening(&self.socket).then(|| Self {
+                router: bin.join(ROUTER),
+                bin,
+                ..self.clone()
+            });
         }
-        let binary = fs::read_link(self.router_binary()?).ok()?;
+        let binary = binary?;
         // The link of a binary that was replaced leads nowhere.
         let router = if binary.exists() { binary } else { self.router.clone() };
         Some(Self { router, ..self.clone() })
@@ -126,14 +140,16 @@ impl Service {
     /// Whether the router runs from another binary than a start would use, or has started before the last edit of its
     /// config file.
     pub(super) fn is_outdated(&self) -> bool {
-        let Some(binary) = self.router_binary() else { return false };
+        let Some(binary) = running_binary(ROUTER, &self.socket) else { return false };
         let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
         modified(&self.config) > modified(&self.socket) || !have_same_content(&binary, &self.router)
     }
 
-    fn router_binary(&self) -> Option<PathBuf> {
-        let pid = listener(ROUTER, &self.socket).ok().flatten()?;
-        Some(format!("/proc/{pid}/exe").into())
+    /// Whether the Docker plugin runs from another binary than a start would use.
+    pub(super) fn is_plugin_outdated(&self) -> bool {
+        let installed = self.bin.join(PLUGIN);
+        let running = running_binary(PLUGIN, Path::new(PLUGIN_SOCKET));
+        running.is_some_and(|running| installed.exists() && !have_same_content(&running, &installed))
     }
 
     /// Asks the installed binary whether it accepts the config and the state, so that a refusal costs no traffic.
@@ -270,9 +286,30 @@ impl Service {
         ]
     }
 
+    /// Returns a line for each file that Weft has not installed, and that takes precedence over one of the package.
+    pub(super) fn describe_shadows(&self) -> Vec<String> {
+        let has_package = self.is_default && self.bin == Path::new(PACKAGE_BIN);
+        let shadows = archive_files().filter(|path| has_package && path.is_file() && !path.is_symlink());
+        shadows
+            .map(|path| format!("{} hides the package's file; remove it unless you need it", path.display()))
+            .collect()
+    }
+
     fn log(&self, name: &str) -> PathBuf {
         self.logs.join(format!("{name}.log"))
     }
+}
+
+/// Returns the paths at which an archive installs what the package has elsewhere.
+fn archive_files() -> impl Iterator<Item = PathBuf> {
+    let units = systemd::is_packaged().then(systemd::archive_files).into_iter().flatten();
+    BINARIES.into_iter().map(|name| Path::new(LOCAL_BIN).join(name)).chain(units)
+}
+
+/// Returns a link to the binary of the process that listens on a socket.
+fn running_binary(name: &str, socket: &Path) -> Option<PathBuf> {
+    let pid = listener(name, socket).ok().flatten()?;
+    Some(format!("/proc/{pid}/exe").into())
 }
 
 /// Returns the process that listens on a socket; `None` if there is none.

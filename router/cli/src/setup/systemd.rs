@@ -1,6 +1,6 @@
 //! The systemd units. A host without the package gets the package's files from this binary, below `/etc`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
@@ -19,6 +19,11 @@ const USER: &str = "weft";
 const SYSUSERS: &str = "/etc/sysusers.d/weft.conf";
 /// The directories of units: that of the administrator, then those of packages.
 const UNIT_DIRECTORIES: [&str; 3] = ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
+/// The services, each with the link that enables it.
+const LINKS: [(&str, &str); 2] = [
+    ("weft", "/etc/systemd/system/multi-user.target.wants/weft.service"),
+    ("weft-docker", "/etc/systemd/system/docker.service.wants/weft-docker.service"),
+];
 /// The files to install. One for another program is skipped if that program has no directory in `/etc`.
 const FILES: [(&str, &str, &str); 7] = [
     ("/etc", "tmpfiles.d/weft.conf", packaged!("weft.tmpfiles")),
@@ -45,9 +50,14 @@ pub(super) fn has_unit(name: &str) -> bool {
     UNIT_DIRECTORIES.iter().any(|directory| Path::new(&format!("{directory}/{name}.service")).exists())
 }
 
-/// Whether a package has installed the units, and owns the config file.
+/// Whether a package has installed the units.
 pub(super) fn is_packaged() -> bool {
     UNIT_DIRECTORIES[1..].iter().any(|directory| Path::new(directory).join("weft.service").exists())
+}
+
+/// Returns every path that [`install`] may create.
+pub(super) fn archive_files() -> impl Iterator<Item = PathBuf> {
+    FILES.into_iter().map(|(program, path, _)| Path::new(program).join(path)).chain([SYSUSERS.into()])
 }
 
 /// Installs the user and the units for binaries in `bin`, unless the package has done that. A file that Weft has not
@@ -81,6 +91,12 @@ pub(super) fn install(bin: &Path, installed: &mut Installed) -> Result<bool> {
 
 /// Makes systemd read the units again.
 pub(super) fn read_units() -> Result<()> {
+    // A unit that has moved between the package and an archive leaves a dangling link, which `enable` would keep.
+    for (name, link) in LINKS {
+        if Path::new(link).is_symlink() && !Path::new(link).exists() && has_unit(name) {
+            run(&["systemctl", "reenable", name])?;
+        }
+    }
     run(&["systemctl", "daemon-reload"]).map(drop)
 }
 

@@ -12,7 +12,7 @@ use weft_router::store::io::{self as store, Condition};
 use super::docker::Docker;
 use super::files::{self, Installed};
 use super::service::{self, Service};
-use super::{Host, OWNS_GATEWAY_BRIDGE, TEMPLATE, podman, start_advice, systemd};
+use super::{Host, OWNS_GATEWAY_BRIDGE, podman, start_advice, systemd};
 use crate::{
     Context,
     args::{Consent, RouterFlags},
@@ -74,19 +74,14 @@ pub(crate) fn run(
         }
         lines.extend(cni::uninstall_default(&context.socket)?);
     }
-    let is_packaged = host.is_default() && systemd::is_packaged();
-    if is_packaged {
-        files::replace(&host.path, TEMPLATE.as_bytes(), 0o644)?;
-    } else {
-        files::remove(&host.path)?;
-    }
+    files::remove(&host.path)?;
     // A secret in another place is the user's own file.
     if host.setting("secret-file").is_some() && host.secret_file() == host.directory().join("secret") {
         files::remove(&host.secret_file())?;
     }
     service.uninstall(installed)?;
     lines.push("removed the services, the secret and the settings".to_owned());
-    if is_packaged {
+    if host.is_default() && systemd::is_packaged() {
         lines.push("the package is still installed; `apt purge weft` removes it".to_owned());
     }
     context.show(Response::Done(lines))
