@@ -15,6 +15,7 @@
 mod connection;
 mod quic;
 mod resolve;
+pub mod supervisor;
 mod tcp;
 mod transport;
 

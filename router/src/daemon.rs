@@ -239,7 +239,10 @@ impl Daemon {
             // `select!` polls its branches in random order, so no event source can starve the others.
             tokio::select! {
                 signal = self.signals.next() => return Ok(StopReason::Signal(signal)),
-                Some(()) = hangups.recv(), if !self.leaving => reloader.reload(&mut self.node),
+                Some(()) = hangups.recv(), if !self.leaving => {
+                    watchdog.allow_for_disk();
+                    reloader.reload(&mut self.node);
+                }
                 event = self.events.recv(), if self.data.is_some() => {
                     let first = event.ok_or_else(|| died("the data plane"))?;
                     self.handle_batch(first, |this| this.events.try_recv().ok(), Self::handle_data_event);
@@ -263,7 +266,7 @@ impl Daemon {
                     self.node.handle_name_server(event.ok_or_else(|| died("the DNS server"))?, clock::now());
                 }
                 Some(_) = self.servers.join_next() => return Err(died("a server of the API or the metrics")),
-                () = watchdog.feed() => {}
+                thread = watchdog.supervise() => return Err(died(thread)),
                 () = &mut port_freed, if !self.leaving => return Ok(StopReason::PortFreed),
                 _ = self.housekeeping.tick() => {
                     if let Some(directory) = self.node.poll_directory(clock::now()) {

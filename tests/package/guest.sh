@@ -85,6 +85,27 @@ recovers() { # An emulated CPU starts the router slowly, so the 0.5 s are on top
   echo "gap after a restart: $restart ms, after kill -9: $crash ms" | tee /tmp/gaps
   [ "$crash" -lt $((restart + 500)) ]
 }
+hangs() { # the watchdog ends a router that is stopped
+  local pid
+  pid=$(systemctl show -P MainPID weft)
+  [ "$pid" != 0 ] && kill -STOP "$pid" && within 10 not kill -0 "$pid" && within 30 reached
+}
+slow_disk() { # an allocation and then a restart for a freed port wait for a frozen disk, each for longer than the watchdog
+  local pid squatter allocated
+  systemctl stop weft
+  perl -MIO::Socket -e '$port = IO::Socket::INET->new(Listen => 1, LocalPort => 6782) or die; sleep 300' &
+  squatter=$!
+  within 10 grep ':1A7E ' /proc/net/tcp && systemctl start weft && pid=$(systemctl show -P MainPID weft) || return
+  {
+    fsfreeze --freeze /
+    weft ipam allocate --id slow
+    allocated=$?
+    kill "$squatter"
+    sleep 15
+    fsfreeze --unfreeze /
+  } &>/dev/null # any output would wait for the disk too
+  [ "$allocated" = 4 ] && within 30 weft ipam release --id slow && [ "$(systemctl show -P MainPID weft)" = "$pid" ]
+}
 refuses() { # a wrong cluster ID ends the service with code 2, without a restart
   cp /etc/weft/weft.toml /tmp/weft.toml
   echo 'cluster-id = "6e6e6e6e6e6e6e6e6e6e6e6e6e6e6e6e"' >>/etc/weft/weft.toml
@@ -152,6 +173,8 @@ sed -n '/transmitted/s/^/        /p' /tmp/pings
 holds "without a trusted subnet, frames are encrypted" encrypted
 holds "kill -9 costs encrypted traffic less than 0.5 s more than a restart" recovers
 sed 's/^/        /' /tmp/gaps
+holds "a slow disk does not make the watchdog fire" slow_disk
+holds "a hung router is replaced within 10 s" hangs
 holds "a refused configuration is not retried, and costs no state" refuses
 holds "with the trusted subnet, frames go by the kernel again" trusted
 holds "the CNI plugin is installed" weft cni install

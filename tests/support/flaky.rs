@@ -25,11 +25,7 @@ impl Flaky {
     /// # Errors
     /// When there is no C compiler.
     pub fn compile(fabric: &Fabric) -> Result<Self> {
-        let library = fabric.home().join("flaky.so");
-        let mut gcc = Command::new("gcc");
-        gcc.args(["-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-x", "c", "-", "-ldl", "-o"]).arg(&library);
-        command::run(&mut gcc, SOURCE, Duration::from_secs(30))?.success("gcc flaky.c")?;
-        Ok(Self { library })
+        Ok(Self { library: compile_library(fabric, "flaky", SOURCE)? })
     }
 
     /// Makes one netlink call in this many fail, in later launches on a host.
@@ -53,4 +49,13 @@ impl Flaky {
 /// Where failures are counted: a byte each.
 fn tally(host: &Host) -> PathBuf {
     host.state_dir().with_extension("failures")
+}
+
+/// Compiles C source into a shared library in the fabric's directory, and returns its path.
+pub(crate) fn compile_library(fabric: &Fabric, name: &str, source: &str) -> Result<PathBuf> {
+    let library = fabric.home().join(format!("{name}.so"));
+    let mut gcc = Command::new("gcc");
+    gcc.args(["-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-x", "c", "-", "-ldl", "-o"]).arg(&library);
+    command::run(&mut gcc, source, Duration::from_secs(30))?.success(&format!("gcc {name}.c"))?;
+    Ok(library)
 }

@@ -21,6 +21,7 @@ pub mod machine;
 pub mod policies;
 pub mod problems;
 pub mod sniff;
+pub mod stall;
 pub mod starve;
 pub mod stray;
 pub mod system;

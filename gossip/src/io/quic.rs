@@ -33,6 +33,7 @@ use tokio::time::{sleep, timeout};
 
 use super::connection::{NewConnection, WriteHalf, canonical};
 use super::resolve::try_addresses;
+use super::supervisor::Supervised;
 use super::transport::Report;
 use crate::connections::source_key;
 use crate::error::ConnectionError;
@@ -94,11 +95,17 @@ impl Quic {
             let _there = handle.enter(); // quinn spawns the endpoint's tasks on the current runtime
             endpoint(port, restartable(identity), Some(server))?
         };
-        handle.spawn(accept(endpoint.clone(), local.port(), reports));
+        let accepting = accept(endpoint.clone(), local.port(), reports);
         let dialer = QuicDialer { endpoint: endpoint.clone(), client, local, open_port };
         let (end, ended) = oneshot::channel::<()>();
         let serve = async move {
-            let _ = ended.await;
+            let supervised = Supervised::task("the QUIC endpoint", Duration::ZERO);
+            tokio::select! {
+                _ = ended => {}
+                // The endpoint is still open, so quinn's task for it has died.
+                () = accepting => supervised.report_death(),
+                () = supervised.answer_pings() => {}
+            }
             endpoint.close(VarInt::default(), b"");
             let _ = timeout(END_TIMEOUT, endpoint.wait_idle()).await;
         };

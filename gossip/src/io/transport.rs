@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use super::connection::{NewConnection, ReadHalf, WriteHalf, read_failure, reason};
 use super::quic::port::{OpenPort, Port, QuicInbox};
 use super::quic::{Quic, QuicConnection};
+use super::supervisor::supervise;
 use super::tcp;
 use crate::error::ConnectionError;
 use crate::event::{Connected, ConnectionId, Input, Output, WRITE_REPORT_BYTES};
@@ -127,7 +128,8 @@ impl Transport {
         let listener = TcpListener::bind(listen).await.map_err(named)?;
         let local = listener.local_addr()?;
         let (reporter, reports) = mpsc::channel(REPORTS);
-        let accepting = Task(tokio::spawn(tcp::accept(listener, reporter.clone())));
+        let accepting =
+            Task(tokio::spawn(supervise("the TCP listener", tcp::accept(listener, reporter.clone()))));
         Ok(Self {
             local,
             accepting,

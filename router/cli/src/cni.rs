@@ -52,7 +52,7 @@ pub(super) fn run(context: &mut Context<'_>, command: CniCommand) -> Result<Exit
         // Configure firewalld from the installer container rather than the router. Access to the host's D-Bus is
         // equivalent to root, and the router is exposed to the network.
         firewalld::keep_trusted(bridge.to_string()).context("cannot start the firewalld thread")?;
-        signals::wait().context("cannot wait for a termination signal")?;
+        signals::wait().context("cannot keep running")?;
     }
     Ok(code)
 }

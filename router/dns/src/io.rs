@@ -24,6 +24,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{Notify, mpsc, oneshot};
 use weft_api::DNS_ADDRESS;
 use weft_gossip::PeerName;
+use weft_gossip::io::supervisor::supervise;
 
 use crate::{Clients, Named, Zone};
 pub use upstream::container_resolv_conf;
@@ -94,7 +95,7 @@ impl NameServer {
         };
         thread::Builder::new().name("weft-dns".to_owned()).spawn(move || {
             match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-                Ok(runtime) => runtime.block_on(serve),
+                Ok(runtime) => runtime.block_on(supervise("the DNS server", serve)),
                 Err(error) => tracing::error!(%error, "cannot start the DNS server"),
             }
         })?;

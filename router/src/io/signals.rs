@@ -3,6 +3,7 @@
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use weft_gossip::io::supervisor;
 
 /// The signals that stop the router.
 #[derive(Debug)]
@@ -15,12 +16,15 @@ pub struct Signals {
 ///
 /// # Errors
 ///
-/// If the runtime or the signal handlers cannot be set up.
+/// If the runtime or the signal handlers cannot be set up, or if a supervised thread dies.
 pub fn wait() -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     runtime.block_on(async {
-        Signals::new()?.next().await;
-        Ok(())
+        let mut signals = Signals::new()?;
+        tokio::select! {
+            _ = signals.next() => Ok(()),
+            thread = supervisor::died() => Err(io::Error::other(format!("{thread} has stopped unexpectedly"))),
+        }
     })
 }
 

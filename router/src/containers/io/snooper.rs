@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use weft_fastpath::multicast::io::ReportSocket;
 use weft_fastpath::{BridgeName, MacAddr};
+use weft_gossip::io::supervisor::supervise;
 
 use crate::containers::querier::Querier;
 use crate::containers::receivers::Receivers;
@@ -64,7 +65,7 @@ fn spawn(mut inbox: watch::Receiver<Receivers>, outbox: watch::Sender<Wanted>) -
             let _ = tokio::time::timeout(RETRY_INTERVAL, outbox.closed()).await;
         }
     };
-    tokio::task::spawn_blocking(move || runtime.block_on(work));
+    tokio::task::spawn_blocking(move || runtime.block_on(supervise("the multicast querier", work)));
     Ok(())
 }
 

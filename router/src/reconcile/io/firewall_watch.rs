@@ -11,6 +11,7 @@ use ipnet::{IpNet, Ipv4Net};
 use tokio::sync::{mpsc, watch};
 use weft_api::Problem;
 use weft_fastpath::{NeededTraffic, OtherFirewalls};
+use weft_gossip::io::supervisor::Supervised;
 
 use crate::config::Config;
 use crate::io::clock;
@@ -92,6 +93,7 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
 }
 
 fn run(needed: &watch::Receiver<NeededTraffic>, reports: &mpsc::Sender<FirewallReport>) {
+    let _supervised = Supervised::blocking("the watcher of other firewalls");
     let mut evaluator = Evaluator::default();
     let mut reported = Vec::new();
     let mut took = Duration::ZERO;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use std::{env, fs, io, thread};
 
 use weft_fastpath::OtherFirewalls;
+use weft_gossip::io::supervisor::Supervised;
 
 use crate::io::clock;
 use bus::{BUS, Bus, Object};
@@ -31,6 +32,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Fails if the thread cannot be spawned.
 pub fn keep_trusted(bridge: String) -> io::Result<()> {
     let work = move || {
+        let _supervised = Supervised::blocking("the watcher of firewalld");
         loop {
             if let Err(error) = maintain_zone(&bridge) {
                 tracing::trace!(%error, "no connection to D-Bus");

@@ -28,6 +28,7 @@ use weft_fastpath::{
     Component, ConntrackLimits, ContainerLink, EntryChanges, Error, Fastpath, Fdb, KernelNotification,
     PortId, Problems, Underlay, UplinkPort, attach,
 };
+use weft_gossip::io::supervisor::Supervised;
 
 use super::firewall_watch::{FirewallReport, FirewallWatch};
 use super::host::Listening;
@@ -44,6 +45,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to keep the FDB entries that the previous run left for peers that are not known yet. If one of those peers
 /// still exists, its gossip record arrives within this time.
 const INHERITED_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long one pass may take before it counts as a hang. Large transactions are slow, the kernel's locks may be busy, and
+/// traffic flows meanwhile.
+const LONGEST_PASS: Duration = Duration::from_secs(60);
 
 /// A message to the reconciler.
 #[derive(Debug)]
@@ -131,6 +135,7 @@ struct Reconciler {
 
 impl Reconciler {
     async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Job>) {
+        let supervised = Supervised::task("the reconciler", LONGEST_PASS);
         self.start().await;
         let mut job = inbox.try_recv().ok();
         loop {
@@ -157,6 +162,7 @@ impl Reconciler {
                     self.entries.run(step, &self.fastpath, &self.desired, &mut status.problems).await;
                     self.report_status(status).await;
                 }
+                () = supervised.answer_pings() => {}
             }
         }
     }

@@ -21,6 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::sync::mpsc;
+use weft_gossip::io::supervisor::Supervised;
 
 /// The capacity of the command queue: several commands for each of ten thousand peers.
 const COMMANDS: usize = 100_000;
@@ -82,7 +83,7 @@ pub(super) enum Notice {
     Command(Command),
     /// The capture interface has a new MTU.
     Mtu(u16),
-    /// An event or timer is due before the coordinator's planned wakeup.
+    /// An event or timer is due before the coordinator's planned wakeup, or the supervisor pings it.
     Wake,
     /// A worker's capture has failed, so the captures must be reopened.
     CaptureLost(io::Error),
@@ -130,6 +131,8 @@ impl Coordinator {
 
     pub(super) fn run(mut self, notices: &Receiver<Notice>) {
         let shared = Arc::clone(&self.driver.shared);
+        let waker = Arc::clone(&shared);
+        let supervised = Supervised::thread("the data plane", move || waker.notify(Notice::Wake));
         while !shared.stop.load(Ordering::Acquire) && !self.events.is_closed() {
             let first = notices.recv_timeout(self.pause());
             for notice in first.into_iter().chain(notices.try_iter().take(NOTICES_AT_ONCE)) {
@@ -150,6 +153,7 @@ impl Coordinator {
             self.reopen_captures();
             self.set_filter();
             self.report();
+            supervised.answer();
         }
     }
 

@@ -27,6 +27,7 @@ use std::{
     sync::{Arc, atomic::Ordering, mpsc::Receiver},
     time::Instant,
 };
+use weft_gossip::io::supervisor::Supervised;
 
 /// The epoll tokens. The worker's two UDP sockets use the tokens 0 and 1.
 const CAPTURE: u64 = 10;
@@ -94,6 +95,8 @@ impl Worker {
         let shared = Arc::clone(&self.driver.shared);
         let sockets = shared.sockets.of(self.thread);
         let (mut events, mut last_source) = ([EpollEvent::empty(); 5], COORDINATOR);
+        let waker = Arc::clone(&shared);
+        let supervised = Supervised::thread("a worker of the data plane", move || waker.wake_workers());
         while !shared.stop.load(Ordering::Acquire) {
             let is_idle = self.queue.is_empty();
             let timeout = if is_idle { EpollTimeout::NONE } else { EpollTimeout::ZERO };
@@ -109,7 +112,10 @@ impl Worker {
                     CAPTURE if event.events().contains(EpollFlags::EPOLLERR) => self.take_error(),
                     CAPTURE => self.read_capture(only_one, now),
                     SPARE_PORTS => self.read_spare_ports(now),
-                    COORDINATOR => self.replace_capture(),
+                    COORDINATOR => {
+                        self.replace_capture();
+                        supervised.answer();
+                    }
                     token => self.read_socket(&sockets[usize::from(token == 1)], only_one, now),
                 }
             }
