@@ -106,11 +106,17 @@ slow_disk() { # an allocation and then a restart for a freed port wait for a fro
   } &>/dev/null # any output would wait for the disk too
   [ "$allocated" = 4 ] && within 30 weft ipam release --id slow && [ "$(systemctl show -P MainPID weft)" = "$pid" ]
 }
+explained() { grep "$1" <(weft status 2>&1) && grep "$1" <(weft doctor); }
+unreadable() { # root can read the config file, but the service cannot; once that is corrected, the journal has the cause
+  chmod 600 /etc/weft/weft.toml
+  not weft launch --check && not systemctl restart weft && explained 'cannot read /etc/weft/weft.toml' &&
+    chmod 644 /etc/weft/weft.toml && within 10 explained 'Permission denied' && systemctl start weft
+}
 refuses() { # a wrong cluster ID ends the service with code 2, without a restart
   cp /etc/weft/weft.toml /tmp/weft.toml
   echo 'cluster-id = "6e6e6e6e6e6e6e6e6e6e6e6e6e6e6e6e"' >>/etc/weft/weft.toml
   not systemctl restart weft && within 10 systemctl is-failed weft && [ "$(systemctl show -P ExecMainStatus weft)" = 2 ] &&
-    cp /tmp/weft.toml /etc/weft/weft.toml && systemctl start weft && within 30 reached
+    explained 'belongs to the cluster' && cp /tmp/weft.toml /etc/weft/weft.toml && systemctl start weft && within 30 reached
 }
 trusted() {
   echo 'trusted-subnets = ["192.0.2.0/24"]' >>/etc/weft/weft.toml
@@ -176,6 +182,7 @@ sed 's/^/        /' /tmp/gaps
 holds "a slow disk does not make the watchdog fire" slow_disk
 holds "a hung router is replaced within 10 s" hangs
 holds "a refused configuration is not retried, and costs no state" refuses
+holds "status and doctor say why the service does not start" unreadable
 holds "with the trusted subnet, frames go by the kernel again" trusted
 holds "the CNI plugin is installed" weft cni install
 holds "after a removal the router is gone, and containers still reach each other" removed

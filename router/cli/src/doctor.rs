@@ -5,13 +5,14 @@ mod packets;
 
 use std::{fs, io::ErrorKind, net::Ipv4Addr, os::unix::fs::FileTypeExt as _, path::Path};
 
-use weft_api::{ApiError, Code, Diagnosis, ErrorCode, Finding, Remedy, Request, Response};
+use weft_api::{ApiError, Code, Diagnosis, ErrorCode, Finding, Request, Response};
 
 use super::{
     Context,
     args::RouterFlags,
     error::CliError,
     launch::{NEEDS_ROOT, has_cap_net_admin, host_name},
+    outage, ports,
     table::Table,
 };
 use crate::exit_code::ExitCode;
@@ -24,23 +25,30 @@ pub(super) fn run(
     router: &RouterFlags,
     outside: Option<Ipv4Addr>,
 ) -> Result<ExitCode, CliError> {
-    let (diagnosis, nickname) = match context.client.call(&Request::Status) {
-        Ok(Response::Status(status)) => {
-            // Send the test packets first. If a new firewall rule drops them, the router has time to detect that rule
-            // before its own checks are requested.
-            let tried = packets::lines(&context.client, &status, outside);
-            // This makes the router read sleeve's drop counters, which its checks use.
-            crate::status::get(context)?;
-            let Response::Doctor(mut diagnosis) = context.call(&Request::Doctor)? else {
-                return Err(CliError::Unexpected);
-            };
-            diagnosis.add(tried, &status.peer.nickname);
-            (diagnosis, status.peer.nickname)
+    let mut nickname = host_name().map(|name| name.to_string()).unwrap_or_default();
+    let mut tried = Vec::new();
+    let mut answer = context.client.clone().within(outage::STATUS_TIMEOUT).call(&Request::Status);
+    if let Ok(Response::Status(status)) = answer {
+        // Send the test packets first. If a new firewall rule drops them, the router has time to detect that rule
+        // before its own checks are requested.
+        tried = packets::lines(&context.client, &status, outside);
+        // This makes the router read sleeve's drop counters, which its checks use.
+        crate::status::get(context)?;
+        nickname = status.peer.nickname;
+        answer = context.client.call(&Request::Doctor);
+    }
+    let diagnosis = match answer {
+        Ok(Response::Doctor(mut diagnosis)) => {
+            ports::name_holders(&mut diagnosis.problems);
+            diagnosis.add(tried, &nickname);
+            diagnosis
         }
         Ok(_) => return Err(CliError::Unexpected),
         Err(error) if error.code == ErrorCode::NoRouter => {
-            let nickname = host_name().map(|name| name.to_string()).unwrap_or_default();
-            (Diagnosis::new(without_router(&error, &context.socket, router)?, &nickname), nickname)
+            Diagnosis::new(without_router(context, &error, router)?, &nickname)
+        }
+        Err(error) if error.code == ErrorCode::NotNow => {
+            Diagnosis::new([outage::hung(context, &error).into()], &nickname)
         }
         Err(error) => return Err(error.into()),
     };
@@ -59,36 +67,48 @@ fn text(diagnosis: &Diagnosis, nickname: &str) -> String {
         let verdict = if check.skipped { "skipped" } else { "ok" };
         table.row([verdict.to_owned(), check.check.clone(), check.message.clone()]);
     }
-    let mut text = table.render(&[]);
-    if !diagnosis.problems.is_empty() {
-        text.push('\n');
-        text.push_str(&crate::problems::text(&diagnosis.problems, nickname));
-    }
-    text
+    let checks = (!diagnosis.checks.is_empty()).then(|| table.render(&[]));
+    let problems =
+        (!diagnosis.problems.is_empty()).then(|| crate::problems::text(&diagnosis.problems, nickname));
+    checks.into_iter().chain(problems).collect::<Vec<_>>().join("\n")
 }
 
 /// Runs the checks that need no router.
-fn without_router(error: &ApiError, socket: &Path, router: &RouterFlags) -> Result<Vec<Finding>, CliError> {
+fn without_router(
+    context: &Context<'_>,
+    error: &ApiError,
+    router: &RouterFlags,
+) -> Result<Vec<Finding>, CliError> {
     let ports = Ports::new(router.port, router.vxlan_port)?;
     let condition = store::inspect(&router.state_dir);
-    let absent = |remedy| Finding::error(Code::NoRouter, socket.display(), &error.message, remedy);
+    let socket = &context.socket;
     if let Ok(store::Condition::InUse(pid)) = condition {
         // A second router must not be started, and the first one has the ports.
         let text = format!(
             "a router (pid {pid}) uses {}: wait until it has started, or name its socket with --socket",
             router.state_dir.display()
         );
-        return Ok(vec![absent(Remedy::new(text))]);
+        return Ok(vec![Finding::error(Code::NoRouter, socket.display(), &error.message, text)]);
     }
+    let obstacles = outage::obstacles(context);
     let mut lines = vec![
-        absent(crate::setup::start_advice()),
+        outage::stopped(context, error, &obstacles).into(),
         socket_file(socket),
         permission(),
         state(&router.state_dir, store::verify(&router.state_dir).and(condition)),
     ];
-    lines.extend(
-        host::Listening { listen: None, ports, sleeve: true, taken: Default::default() }.free_lines(),
-    );
+    for mut line in
+        (host::Listening { listen: None, ports, sleeve: true, taken: Default::default() }).free_lines()
+    {
+        if let Finding::Problem(problem) = &mut line {
+            if obstacles.iter().any(|obstacle| obstacle.subject == problem.subject) {
+                continue;
+            }
+            ports::name_holders(std::slice::from_mut(problem));
+        }
+        lines.push(line);
+    }
+    lines.extend(obstacles.into_iter().map(Finding::from));
     lines.push(host::clock_line());
     Ok(lines)
 }

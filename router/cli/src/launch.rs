@@ -13,12 +13,14 @@ use anyhow::Context as _;
 use tracing_subscriber::filter::Targets;
 use weft_gossip::TransportKind;
 
-use super::{args::Launch, error::CliError, log};
+use super::{args::Launch, error::CliError, log, ports};
+use crate::config_file::{ConfigFile, Reader};
 use crate::exit_code::ExitCode;
 use weft_router::config::{
     CaSetting, Config, ConfigError, Ipv6Addresses, Ipv6Prefix, Nickname, Ports, Range, Secret,
 };
 use weft_router::daemon::{self, ConfigSource};
+use weft_router::store::io as store;
 
 pub(super) use reload::{Invocation, RELOADABLE};
 
@@ -33,9 +35,19 @@ fn environment_secret() -> Result<Option<String>, CliError> {
     secret.transpose().map_err(|_| CliError::Usage("WEFT_SECRET is not valid UTF-8".to_owned()))
 }
 
+/// Returns the configuration of a launch without flags, from the given config file or the default one.
+pub(super) fn configured(file: Option<&Path>) -> Result<Config, CliError> {
+    let settings = ConfigFile::read(file, Reader::Router)?;
+    let args = crate::parse(["weft", "launch"].map(Into::into), &settings)
+        .map_err(|error| CliError::usage(&error))?;
+    let crate::args::Command::Launch { flags, .. } = args.command else { return Err(CliError::Unexpected) };
+    Ok(config(*flags, args.socket, environment_secret()?)?.0)
+}
+
 /// Validates the settings, and checks them against the state and the host. It changes nothing.
 pub(super) fn check(context: &mut super::Context<'_>, arguments: Launch) -> Result<ExitCode, CliError> {
     let (config, _) = config(arguments, context.socket.clone(), environment_secret()?)?;
+    crate::setup::check_service_can_read(context.config.as_deref())?;
     let mut lines = vec!["the configuration is valid".to_owned()];
     if let Err(error) = daemon::check(&config) {
         match error.downcast::<ConfigError>() {
@@ -69,10 +81,19 @@ pub(super) fn run(
     }
     let read =
         move || invocation.reload(secret.clone(), &log).map_err(|error| ConfigError(error.to_string()));
+    // A port in use ends only a first launch. By then, the router has dropped the capabilities to find its holder.
+    let is_first = matches!(store::identity(&config.state_dir), Ok(None));
+    let ports_in_use = if is_first { ports::in_use(&config) } else { Vec::new() };
+    let Err(error) = daemon::run(config, ConfigSource { files, read: Box::new(read) }) else {
+        return Ok(ExitCode::Done);
+    };
+    let is_port =
+        error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+    if let Some(port) = ports_in_use.first().filter(|_| is_port) {
+        return Err(anyhow::anyhow!("{error:#}; {}; {}", port.message, port.remedy).into());
+    }
     // A refusal has its own exit code, after which systemd does not restart the router.
-    daemon::run(config, ConfigSource { files, read: Box::new(read) })
-        .map_err(|error| error.downcast::<ConfigError>().map_or_else(CliError::from, CliError::from))?;
-    Ok(ExitCode::Done)
+    Err(error.downcast::<ConfigError>().map_or_else(CliError::from, CliError::from))
 }
 
 /// Returns the metrics page of an idle router with the default settings.

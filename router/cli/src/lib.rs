@@ -33,10 +33,12 @@ mod launch;
 mod log;
 mod map;
 mod membership;
+mod outage;
 mod output;
 mod peer;
 mod ping;
 mod policy;
+mod ports;
 mod problems;
 mod reference;
 mod report;
@@ -81,6 +83,8 @@ pub fn main() -> ExitCode {
 struct Context<'a> {
     client: Client,
     socket: PathBuf,
+    /// The config file, unless it is the default one.
+    config: Option<PathBuf>,
     json: bool,
     output: &'a mut Output,
 }
@@ -217,7 +221,13 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
         }
     };
     let json = args.json || args.output == OutputFormat::Json;
-    let mut context = Context { client: Client::new(&args.socket), socket: args.socket, json, output };
+    let mut context = Context {
+        client: Client::new(&args.socket),
+        socket: args.socket,
+        config: args.config.clone(),
+        json,
+        output,
+    };
     let config = args.config.as_deref();
     match args.command {
         args::Command::Init(flags) => setup::run(&mut context, config, None, &arguments, &flags.router),

@@ -29,6 +29,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, anyhow, ensure};
 use weft_api::{Command, Remedy};
+use weft_router::config::ConfigError;
 use weft_router::daemon;
 use weft_router::store::io::{self as store, Condition};
 
@@ -43,6 +44,7 @@ use plan::{Plan, STALE_TOKEN};
 use rollout::Rollout;
 use secrets::Offer;
 use service::Service;
+pub(super) use service::listener;
 use settings::Settings;
 use token::JoinToken;
 pub(super) use token::print as token;
@@ -140,6 +142,30 @@ pub(super) fn start_advice() -> Remedy {
         Remedy::new("look at Weft's pod on this Kubernetes node; without one, start the router as before")
     } else {
         Remedy::new("start it as before, or set this host up with `weft init` or `weft join`")
+    }
+}
+
+/// Returns why the last run of the router has failed; `None` if it has not, or was not the service of this host.
+pub(super) fn last_failure(context: &Context<'_>) -> Option<String> {
+    let host = Host::read(context.config.as_deref()).ok()?;
+    if context.socket != Path::new(host.setting("socket").unwrap_or(weft_api::DEFAULT_SOCKET)) {
+        return None;
+    }
+    Service::new(&host, &context.socket).ok()?.last_failure()
+}
+
+/// Checks that the user of the systemd service can read the files that root can.
+pub(super) fn check_service_can_read(config: Option<&Path>) -> Result<(), ConfigError> {
+    let Some(host) = Host::read(config).ok().filter(Host::is_default) else { return Ok(()) };
+    // The unit makes the default secret file readable before each start.
+    let secret = Some(host.secret_file()).filter(|file| *file != host.directory().join("secret"));
+    match [host.path].into_iter().chain(secret).find(|file| file.exists() && systemd::is_denied(file)) {
+        Some(file) => Err(ConfigError(format!(
+            "the service runs as the user `weft`, which cannot read {}: give it group weft and mode 640, in a \
+             directory that this user can enter",
+            file.display()
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -9,9 +9,9 @@ pub(super) use text::{or_nothing, round_trip};
 
 use std::time::Duration;
 
-use weft_api::{Client, Endpoint, ErrorCode, Request, Response, Status};
+use weft_api::{ApiError, Client, Endpoint, ErrorCode, Request, Response, Status};
 
-use super::{Context, args::Section, error::CliError, table};
+use super::{Context, args::Section, error::CliError, outage, ports, table};
 use crate::exit_code::ExitCode;
 use weft_router::io::clock;
 
@@ -45,20 +45,35 @@ pub(super) fn watch(context: &mut Context<'_>, section: Option<Section>) -> Resu
     Ok(ExitCode::Done)
 }
 
-/// Fetches the status with current counters.
+/// Fetches the status with current counters. If the router does not answer, the error says why.
 pub(super) fn get(context: &Context<'_>) -> Result<Status, CliError> {
-    fetch(&context.client)
+    let client = context.client.clone().within(outage::STATUS_TIMEOUT);
+    read(request(&client).map_err(|error| outage::explain(context, error))?)
 }
 
-/// Fetches the status through `client`. Falls back to stale counters if the data plane is too busy to respond.
+/// Fetches the status through `client`.
 pub(super) fn fetch(client: &Client) -> Result<Status, CliError> {
+    read(request(client)?)
+}
+
+/// Asks for the status. Falls back to stale counters if the data plane is too busy to respond.
+fn request(client: &Client) -> Result<Response, ApiError> {
     match client.clone().within(COUNTERS_TIMEOUT).call(&Request::Metrics) {
-        Ok(Response::Metrics(metrics)) => return Ok(metrics.status),
-        Err(error) if error.code != ErrorCode::NotNow => return Err(error.into()),
-        Ok(_) | Err(_) => {}
+        Err(error) if error.code == ErrorCode::NotNow => client.call(&Request::Status),
+        answer => answer,
     }
-    let Response::Status(status) = client.call(&Request::Status)? else { return Err(CliError::Unexpected) };
-    Ok(*status)
+}
+
+fn read(response: Response) -> Result<Status, CliError> {
+    let mut status = if let Response::Metrics(metrics) = response {
+        metrics.status
+    } else if let Response::Status(status) = response {
+        *status
+    } else {
+        return Err(CliError::Unexpected);
+    };
+    ports::name_holders(&mut status.problems);
+    Ok(status)
 }
 
 /// Fetches the named containers of all hosts, sorted by name.

@@ -45,7 +45,7 @@ codes! {
     // The router and its configuration.
     /// No router answers on the API socket.
     NoRouter = "no-router" [commands, doctor],
-    /// While no router runs: a missing privilege, or the state directory or the socket's path, may hinder its launch.
+    /// While no router runs: the config, a missing privilege, the state directory or the socket's path, may hinder its launch.
     LaunchHindered = "launch-hindered" [doctor],
     /// The router runs with other settings than its files have: a reload has failed, or a change needs a restart.
     ConfigNotApplied = "config-not-applied" [commands],

@@ -317,7 +317,7 @@ impl DesiredKernel {
         if self.local.links.sleeve.is_some() {
             remedy = format!("{remedy}; to stay with sleeve, set {}", host.setting("no-fastpath"));
         }
-        Problem::error(Code::VxlanFailed, cause.subject, cause.message, remedy)
+        Problem::error(Code::VxlanFailed, format!("UDP {port}"), cause.message, remedy)
     }
 
     /// Returns the host prerequisites of this state.

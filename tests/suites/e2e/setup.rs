@@ -63,6 +63,12 @@ fn stop_router(machine: &Machine) -> Result<()> {
     deadline::until_true("the router has ended", SOON, has_ended).map(drop)
 }
 
+/// Checks that both `weft status`, with this exit code, and `weft doctor` name a cause.
+fn check_explains(machine: &Machine, code: i32, cause: &str) -> Result<()> {
+    refused(machine, "status", "", code, cause)?;
+    refused(machine, "doctor -o json", "", 1, cause)
+}
+
 #[test]
 fn the_commands_can_be_repeated_reveal_no_secret_and_are_undone_by_uninstall() -> Result<()> {
     scenario(|fabric| {
@@ -249,5 +255,76 @@ fn a_program_that_another_user_could_have_planted_is_neither_installed_nor_run()
         // A user unpacks the archive, and runs it with sudo.
         host.run(&format!("{UNPACK}; chown -R 65534:65534 .; chmod -R g+w ."), "")?.success("unpacking")?;
         COMMANDS.into_iter().try_for_each(|command| run(command)?.success(command).map(drop))
+    })
+}
+
+#[test]
+fn a_router_that_does_not_start_or_hangs_is_explained() -> Result<()> {
+    scenario(|fabric| {
+        let host = &Machine::several(fabric, 1)?[0];
+        weft(host, "init", "", 0)?;
+        stop_router(host)?;
+        shell(host, "cp -a /etc/weft /root/sound")?;
+        for (mistake, cause) in [
+            ("echo 'metrcs = 1' >> /etc/weft/weft.toml", "unknown setting 'metrcs'"),
+            ("rm /etc/weft/secret", "cannot read the secret file"),
+            ("sed -i /^secret-file/d /etc/weft/weft.toml", "was made with a secret"),
+        ] {
+            shell(host, mistake)?;
+            check_explains(host, 3, cause)?;
+            shell(host, "cp -a /root/sound/. /etc/weft")?;
+        }
+
+        // No check foresees this failure, so it comes from the log.
+        shell(host, "mkdir -p /run/weft/weft-attach.sock")?;
+        weft(host, "init", "", 1)?;
+        check_explains(host, 3, "weft-attach.sock")?;
+        shell(host, "rmdir /run/weft/weft-attach.sock")?;
+        follow_remedy(host, Code::NoRouter)?;
+
+        shell(host, "kill -STOP $(cat /var/lib/weft/lock)")?;
+        refused(host, "status", "", 4, "was stopped by a signal")?;
+        follow_remedy(host, Code::NoRouter)
+    })
+}
+
+/// Binds a TCP or UDP port in a process with this name, and returns its pid.
+fn hold_port(machine: &Machine, name: &str, protocol: &str, port: u16) -> Result<String> {
+    let program = format!(
+        "$0 = q({name}); $port = IO::Socket::INET->new(Proto => q({protocol}), LocalPort => {port}) or die;
+         $port->listen; if ($pid = fork) {{ print $pid }} else {{ close STDOUT; close STDERR; sleep 300 }}"
+    );
+    machine.run("perl -MIO::Socket", &program)?.success("binding a port")
+}
+
+#[test]
+fn a_port_in_use_names_its_process_and_for_weave_the_guide() -> Result<()> {
+    const GUIDE: &str = "docs/migrate-from-weave.md";
+    scenario(|fabric| {
+        let host = &Machine::several(fabric, 1)?[0];
+        for (name, protocol, port) in
+            [("weaver", "tcp", 6783), ("game", "udp", 6783), ("exporter", "tcp", 6782)]
+        {
+            let pid = hold_port(host, name, protocol, port)?;
+            for (command, code) in [("init", 1), ("launch", 1), ("status", 3), ("doctor", 1)] {
+                let said = weft(host, command, "", code)?;
+                ensure!(said.contains(name) && said.contains(&format!("pid {pid})")), "{command}: {said}");
+                ensure!(said.contains(GUIDE) == (name == "weaver"), "{command}: {said}");
+            }
+            shell(host, &format!("kill {pid}; while ss -Hlntu | grep -q :{port}; do sleep 0.1; done"))?;
+        }
+
+        // A router that has run before starts without these ports.
+        shell(host, "ip link add vxlan-6784 up type vxlan id 1 dstport 6784 gbp")?;
+        weft(host, "init --trusted-subnets 192.0.2.0/24", "", 0)?;
+        stop_router(host)?;
+        hold_port(host, "game", "tcp", 6783)?;
+        hold_port(host, "resolver", "udp", 53)?;
+        weft(host, "init", "", 0)?;
+        shell(host, "ip netns add web; weft attach web")?;
+        for cause in ["game (pid", "resolver (pid", GUIDE] {
+            deadline::until(cause, SOON, || check_explains(host, 0, cause).map(Some))?;
+        }
+        Ok(())
     })
 }

@@ -47,8 +47,9 @@ fn wait(
 pub(super) fn check_ports(context: &Context<'_>) -> Result<(), CliError> {
     // These problems come with the reconciler's first report, which precedes its answer to any call.
     context.call(&Request::Plan)?;
-    let mut errors =
-        status(context)?.problems.into_iter().filter(|problem| problem.severity == Severity::Error);
+    let mut problems = status(context)?.problems;
+    crate::ports::name_holders(&mut problems);
+    let mut errors = problems.into_iter().filter(|problem| problem.severity == Severity::Error);
     match errors.find(|problem| matches!(problem.code, Code::PortUnavailable | Code::ListenAddressMissing)) {
         Some(problem) => Err(ApiError::failed(problem.message).into()),
         None => Ok(()),

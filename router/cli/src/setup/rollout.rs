@@ -43,6 +43,9 @@ impl<'a> Rollout<'a> {
         let has_new_build = service.install(installed)?;
         let has_new_secret = plan.write_secret(installed)?;
         let has_new_config = plan.write_config(host, installed)?;
+        if plan.is_first {
+            service.check_ports_are_free()?;
+        }
         // Sessions outlast a reload, so only a restart shows whether the peers accept an unrelated secret.
         let must_restart =
             has_new_build || has_new_config || plan.offer == Offer::Unrelated || service.is_outdated();

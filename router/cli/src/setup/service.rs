@@ -4,24 +4,28 @@
 //! signalled.
 
 use std::fs::{self, OpenOptions};
-use std::io;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use nix::sys::socket::{
+    self, AddressFamily, SockFlag, SockType, UnixAddr, getsockopt, sockopt::PeerCredentials,
+};
 use nix::unistd::Pid;
 use weft_router::io::clock;
+use weft_router::reconcile::io::taken_ports::TakenPorts;
 
 use super::Host;
 use super::files::Installed;
 use super::systemd;
-use crate::{cni, connectivity};
+use crate::{cni, connectivity, launch, ports};
 
 /// The binaries of the archive. All but the first are optional.
 const BINARIES: [&str; 4] = [ROUTER, cni::PLUGIN, PLUGIN, connectivity::BINARY];
@@ -39,6 +43,8 @@ const RUNTIME_DIRECTORY: &str = "/run/weft";
 /// How long a process may take to open or to close its socket.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_millis(50);
+/// How much of the end of a log is searched for its last line, in bytes.
+const LOG_TAIL: u64 = 4096;
 
 /// The two long-running processes of a host.
 #[derive(Clone)]
@@ -159,6 +165,30 @@ impl Service {
         let said = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "the router would not start: {}", last_words(&said));
         Ok(())
+    }
+
+    /// Checks the ports before a first launch, which would fail without the privileges to name their holder.
+    pub(super) fn check_ports_are_free(&self) -> Result<()> {
+        // The router itself reports an invalid configuration.
+        let Ok(config) = launch::configured(Some(&self.config)) else { return Ok(()) };
+        if TakenPorts::find(&config) != TakenPorts::default()
+            && let Some(port) = ports::in_use(&config).first()
+        {
+            bail!("{}; {}", port.message, port.remedy);
+        }
+        Ok(())
+    }
+
+    /// Returns why the last run of the router has failed; `None` if it has not, or has not said why.
+    pub(super) fn last_failure(&self) -> Option<String> {
+        if self.uses_systemd {
+            return systemd::last_failure(ROUTER);
+        }
+        let mut log = fs::File::open(self.log(ROUTER)).ok()?;
+        log.seek(SeekFrom::Start(log.metadata().ok()?.len().saturating_sub(LOG_TAIL))).ok()?;
+        let mut tail = Vec::new();
+        log.read_to_end(&mut tail).ok()?;
+        String::from_utf8_lossy(&tail).lines().last()?.strip_prefix("weft: ").map(str::to_owned)
     }
 
     fn launch(&self) -> Command {
@@ -313,8 +343,12 @@ fn running_binary(name: &str, socket: &Path) -> Option<PathBuf> {
 }
 
 /// Returns the process that listens on a socket; `None` if there is none.
-fn listener(name: &str, socket: &Path) -> Result<Option<Pid>> {
-    let Ok(stream) = UnixStream::connect(socket) else { return Ok(None) };
+pub(crate) fn listener(name: &str, socket: &Path) -> Result<Option<Pid>> {
+    let stream = match connect(socket) {
+        Ok(stream) => stream,
+        Err(Errno::EAGAIN) => bail!("{name} accepts no connections on {}; kill it", socket.display()),
+        Err(_) => return Ok(None),
+    };
     let pid = getsockopt(&stream, PeerCredentials).with_context(|| format!("cannot identify {name}"))?.pid();
     ensure!(pid > 0, "{name} runs in another PID namespace; stop it there");
     Ok(Some(Pid::from_raw(pid)))
@@ -358,7 +392,15 @@ fn detach(mut command: Command, log: &Path) -> Result<Child> {
 }
 
 pub(super) fn is_listening(socket: &Path) -> bool {
-    UnixStream::connect(socket).is_ok()
+    matches!(connect(socket), Ok(_) | Err(Errno::EAGAIN))
+}
+
+/// Connects without waiting, because the backlog of a hung process may be full. That is `EAGAIN`.
+fn connect(path: &Path) -> nix::Result<OwnedFd> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let stream = socket::socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
+    socket::connect(stream.as_raw_fd(), &UnixAddr::new(path)?)?;
+    Ok(stream)
 }
 
 /// Whether the router has started. It binds its socket first, and may fail after that.

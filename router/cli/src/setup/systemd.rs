@@ -122,6 +122,33 @@ pub(super) fn control(verb: &[&str], name: &str) -> Result<()> {
     })
 }
 
+/// Returns why the last run of a service has failed; `None` if it has not.
+pub(super) fn last_failure(name: &str) -> Option<String> {
+    let properties =
+        run(&["systemctl", "show", "--property=Result,ExecMainStatus,InvocationID", name]).ok()?;
+    let property = |key: &str| properties.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+    let result = property("Result").filter(|result| *result != "success")?;
+    let invocation = format!("_SYSTEMD_INVOCATION_ID={}", property("InvocationID")?);
+    let log = run(&["journalctl", &invocation, "--lines=20", "--output=cat"]).unwrap_or_default();
+    Some(match log.lines().rev().find_map(|line| line.strip_prefix("weft: ")) {
+        Some(reason) => reason.to_owned(),
+        None => format!("{result}, status {}; see `journalctl -u {name}`", property("ExecMainStatus")?),
+    })
+}
+
+/// Whether the router is a service whose user may not read a file. Only root can find that out.
+pub(super) fn is_denied(file: &Path) -> bool {
+    let file = file.to_string_lossy();
+    let is_unreadable =
+        ["setpriv", "--reuid", USER, "--regid", USER, "--init-groups", "test", "!", "-r", &file];
+    // A drop-in may have changed the user.
+    let has_own_user = || {
+        run(&["systemctl", "show", "--property=User", "--value", "weft"])
+            .is_ok_and(|user| user.trim() == USER)
+    };
+    is_running() && nix::unistd::geteuid().is_root() && run(&is_unreadable).is_ok() && has_own_user()
+}
+
 /// Stops a service, and keeps it from starting at boot.
 pub(super) fn disable(name: &str) -> Result<()> {
     if has_unit(name) {

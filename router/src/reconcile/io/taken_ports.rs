@@ -83,10 +83,12 @@ impl TakenPorts {
             problems.push(if is_missing(address) {
                 missing_address(ip, &host.setting(setting))
             } else {
-                Problem::error(Code::PortUnavailable, format!("{protocol} {port}"),
+                Problem::error(
+                    Code::PortUnavailable,
+                    format!("{protocol} {port}"),
                     format!("another process has bound {protocol} {port}, so {effect}"),
                     format!(
-                        "stop that process (find it with `ss -antup sport {port}`); the router then rebinds the port"
+                        "stop that process (see `ss -antup sport {port}`); the router then rebinds the port"
                     ),
                 )
             });
