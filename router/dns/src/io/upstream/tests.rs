@@ -18,7 +18,8 @@ fn message(flags: u8, records: u8) -> Vec<u8> {
 }
 
 async fn respond(resolver: &UdpSocket, flags: u8) {
-    let (_, client) = resolver.recv_from(&mut [0; 512]).await.unwrap();
+    let received = timeout(Duration::from_secs(30), resolver.recv_from(&mut [0; 512])).await;
+    let (_, client) = received.expect("a query arrives").unwrap();
     resolver.send_to(&message(flags, 0), client).await.unwrap();
 }
 
