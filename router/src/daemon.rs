@@ -560,7 +560,7 @@ impl Parts {
         let (local, remotes) = node.start(clock::now());
         let remotes = Remotes::new(remotes, local.links.mac);
         let found = dump.finish().await?;
-        let desired = DesiredKernel {
+        let mut desired = DesiredKernel {
             me,
             ports: config.ports,
             listen: config.listen,
@@ -571,6 +571,9 @@ impl Parts {
             remotes,
             native: native(config, me, resources.fastpath.native.neighbours()),
         };
+        if let Some(reason) = reconciler::disable_unguarded_vxlan(&mut resources.fastpath, &mut desired) {
+            node.handle_no_fastpath(reason, clock::now());
+        }
         let status = reconciler::apply_first(&mut resources.fastpath, &desired, found).await?;
         if !resources.has_containers {
             status.check(Component::Bridge).map_err(anyhow::Error::msg)?;

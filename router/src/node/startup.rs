@@ -46,4 +46,10 @@ impl Node {
     pub fn handle_nics(&mut self, nics: Nics) {
         self.local.vips.set_nics(Some(nics), None);
     }
+
+    /// Records that the kernel rules out fastpath for as long as this router runs.
+    pub(crate) fn handle_no_fastpath(&mut self, reason: &str, now: Instant) {
+        tracing::info!(reason, "fastpath is unavailable");
+        self.peers.network.forwarding.datapaths.handle_kernel(Err(reason.to_owned()), now);
+    }
 }

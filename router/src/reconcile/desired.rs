@@ -95,7 +95,7 @@ pub struct DesiredKernel {
     pub ports: Ports,
     /// The address to send VXLAN from and to listen on; `None` for all addresses.
     pub listen: Option<IpAddr>,
-    /// The VXLAN network identifier, the same on every host; `None` with `--no-fastpath`.
+    /// The VXLAN network identifier, the same on every host; `None` without fastpath.
     pub vni: Option<u32>,
     /// The subnets whose machines may open connections to containers through this host.
     pub routed_subnets: Vec<IpNet>,

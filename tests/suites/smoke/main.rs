@@ -8,6 +8,7 @@
 //! | `pods` | the CNI plugin |
 //! | `policy_file` | network policy |
 //! | `sites` | gateways between two sites |
+//! | `user_namespace` | a router without the real root |
 //!
 //! They are a binary of their own, so that `make test` need not compile the other scenarios. They use only the packages
 //! of `tests/setup.sh test`.
@@ -18,3 +19,4 @@ mod pods;
 mod policy_file;
 mod reach;
 mod sites;
+mod user_namespace;

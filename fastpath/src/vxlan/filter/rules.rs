@@ -129,11 +129,14 @@ pub(super) fn table(filter: &Filter) -> Table {
         ("input", input(filter)),
         ("forward", forward(filter)),
         (CONTAINER, container()),
-        (DISGUISED, disguised()),
         (inbound::CHAIN, filter.inbound.chain()),
     ];
-    let chains = chains.map(|(name, chain)| (name.to_owned(), chain));
-    with_counters(Table { flags: 0, chains: BTreeMap::from(chains), sets: sets(filter) })
+    let mut chains = BTreeMap::from(chains.map(|(name, chain)| (name.to_owned(), chain)));
+    // In a user namespace, a kernel may refuse the whole table for this chain, even if no rule leads to it.
+    if filter.vxlan_port.is_some() {
+        chains.insert(DISGUISED.to_owned(), disguised());
+    }
+    with_counters(Table { flags: 0, chains, sets: sets(filter) })
 }
 
 fn sets(filter: &Filter) -> BTreeMap<String, Set> {

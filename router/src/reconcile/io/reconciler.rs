@@ -37,6 +37,7 @@ use crate::reconcile::{Changed, DesiredKernel, Inspection, KernelReport, KernelS
 use drops::Drops;
 use entries::EntryUpkeep;
 use monitors::{Monitors, Wakeup};
+pub(crate) use tables::disable_unguarded_vxlan;
 
 /// The capacity of the channel to the event loop. When it is full, the reconciler waits.
 const ANSWERS: usize = 256;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use weft_fastpath::{
-    Component, Error, Fastpath, Grant, Problems, Stage, Teardown, check_bridge_netfilter, permits_tables,
-    policy_table,
+    Component, Error, Fastpath, Filter, Grant, Problems, Stage, Teardown, check_bridge_netfilter,
+    permits_tables, policy_table,
 };
 
 use crate::reconcile::{DesiredKernel, KernelStatus};
@@ -52,6 +52,26 @@ pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: 
 pub(super) fn write_address_sets(fastpath: &mut Fastpath, desired: &DesiredKernel) -> Result<(), Error> {
     let table = policy_table(&desired.local.links.bridge, &desired.local.enforcement);
     fastpath.firewall.converge(&table).map(drop)
+}
+
+/// Writes the source filter. If the kernel permits it only without the rules for VXLAN, removes VXLAN from `desired`
+/// and returns the reason. Any other failure is left for the reconciler to report and retry.
+pub(crate) fn disable_unguarded_vxlan(
+    fastpath: &mut Fastpath,
+    desired: &mut DesiredKernel,
+) -> Option<&'static str> {
+    let mut write_filter = |filter: Filter| {
+        let tables = desired.tables(&filter, None);
+        let mut filters = tables.iter().filter(|table| table.component == Component::SourceFilter);
+        filters.try_for_each(|table| fastpath.firewall.converge(table).map(drop))
+    };
+    let error = write_filter(desired.filter()).err()?;
+    if error.errno() != Some(libc::EPERM) {
+        return None;
+    }
+    write_filter(Filter { vxlan_port: None, ..desired.filter() }).ok()?;
+    desired.vni = None;
+    Some("its source filter needs nftables payload writes, which this kernel forbids in a user namespace")
 }
 
 /// Opens the ports whose rules are in effect, and records which policy sets the kernel enforces.
