@@ -1,11 +1,18 @@
-//! Shared by all demos: terminal output (headings, commands, their output, and check marks), and cleanup on exit.
+//! Shared by all demos: terminal output (headings, commands and check marks), the health check, and cleanup on exit.
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
-use weft_testbed::{Fabric, deadline, scenario};
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use weft_testbed::{Fabric, Host, deadline, scenario};
+
+/// The codes of the problems that a demo provokes when it stops a router or cuts a link.
+pub const OUTAGE: &[&str] =
+    &["peer-unreachable", "site-unreachable", "target-unreachable", "datapath-failed", "addresses-stranded"];
+/// How long a provoked problem may outlast its cause.
+const RECOVERY: Duration = Duration::from_secs(30);
 
 /// Runs a demo on a fresh underlay. The first step that fails ends it with an error.
 pub fn run(demo: impl FnOnce(&Fabric, &mut Narrator) -> Result<()>) -> ExitCode {
@@ -22,6 +29,28 @@ pub fn run(demo: impl FnOnce(&Fabric, &mut Narrator) -> Result<()>) -> ExitCode 
 fn failed(error: &anyhow::Error) -> ExitCode {
     eprintln!("\nthe demo failed: {error:#}");
     ExitCode::FAILURE
+}
+
+/// Checks that no router reports an error, once the problems with the `provoked` codes have ended.
+///
+/// # Errors
+/// When a router reports another error, or a provoked problem lasts.
+pub fn ensure_healthy(hosts: &[Host], provoked: &[&str]) -> Result<()> {
+    let is_provoked = |problem: &Value| provoked.iter().any(|code| problem["code"] == *code);
+    for host in hosts {
+        let status = host.wait_status("it has recovered", RECOVERY, |status| {
+            status["problems"].as_array().is_some_and(|problems| !problems.iter().any(is_provoked))
+        })?;
+        for problem in status["problems"].as_array().context("the status has no list of problems")? {
+            ensure!(
+                problem["severity"] != "error",
+                "{} reports an error: {}",
+                host.name(),
+                problem["message"]
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Narrates a demo on standard output at reading pace, in colour on a terminal.

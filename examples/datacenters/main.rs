@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use weft_examples::Narrator;
+use weft_examples::{Narrator, OUTAGE, ensure_healthy};
 use weft_testbed::traffic::{TcpFlow, carry, pattern, ping, wait_reaches};
 use weft_testbed::wan::{Sites, two_sites};
 use weft_testbed::{Fabric, deadline};
@@ -59,6 +59,7 @@ fn demo(fabric: &Fabric, narrator: &mut Narrator) -> Result<()> {
     narrator.step("Show the paths to the other site")?;
     narrator.command("east2", "weft status peers")?;
     narrator.answer(&hosts[1].expect(&["status", "peers"])?)?;
+    ensure_healthy(&hosts, &[])?;
 
     narrator.step("Change west's public address while traffic flows")?;
     let stream = TcpFlow::start(near, far, Duration::from_millis(10))?;
@@ -70,6 +71,7 @@ fn demo(fabric: &Fabric, narrator: &mut Narrator) -> Result<()> {
     let end = deadline::now();
     let pause = stream.finish()?.longest_gap(moved, end);
     ensure!(pause < Duration::from_secs(5), "nothing arrived for {pause:?}");
+    ensure_healthy(&hosts, OUTAGE)?;
     narrator.outcome(&format!(
         "the TCP connection between c2 and c4 survives, after a pause of {} ms",
         pause.as_millis()

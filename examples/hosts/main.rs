@@ -14,7 +14,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_examples::Narrator;
+use weft_examples::{Narrator, OUTAGE, ensure_healthy};
 use weft_testbed::traffic::{Echo, Flow, carry, pattern, ping, wait_reaches};
 use weft_testbed::{Container, Fabric, Host, deadline, host};
 
@@ -46,25 +46,25 @@ fn demo(fabric: &Fabric, narrator: &mut Narrator) -> Result<()> {
 }
 
 fn launch(hosts: &mut [Host], narrator: &mut Narrator) -> Result<()> {
-    narrator.step("Launch three routers with a shared secret")?;
+    narrator.step("Found a cluster on one host, and join two more")?;
     narrator.command("host1", "(umask 077; weft secret generate > /etc/weft/secret)  # copy it to all")?;
     let secret = hosts[0].expect(&["secret", "generate"])?;
-    let addresses: Vec<String> = hosts.iter().map(|host| host.address().to_string()).collect();
+    hosts.iter_mut().for_each(|host| host.set_secret(secret.trim()));
+    let (founder, others) = hosts.split_first_mut().context("there are no hosts")?;
     let launched = deadline::now();
-    for (index, host) in hosts.iter_mut().enumerate() {
-        let peers: Vec<&str> = addresses
-            .iter()
-            .enumerate()
-            .filter(|(other, _)| *other != index)
-            .map(|(_, one)| one.as_str())
-            .collect();
-        host.set_secret(secret.trim());
-        narrator.command(
-            host.name(),
-            &format!("weft launch --secret-file /etc/weft/secret {}", peers.join(" ")),
-        )?;
-        host.launch(&peers)?;
+    narrator.command("host1", "weft launch --secret-file /etc/weft/secret")?;
+    founder.launch(&[])?;
+    narrator.command("host1", "weft found")?;
+    let status = founder.found()?;
+    let cluster = status["cluster_id"].as_str().context("host1 has no cluster ID")?;
+    let address = founder.address().to_string();
+    let arguments = ["--cluster-id", cluster, &address];
+    for host in others {
+        let command = format!("weft launch --secret-file /etc/weft/secret {}", arguments.join(" "));
+        narrator.command(host.name(), &command)?;
+        host.launch(&arguments)?;
     }
+    narrator.line("   On real hosts, `weft init` and `weft join` do all this, and install a service.")?;
     host::settle(hosts)?;
     narrator.outcome(&format!(
         "the mesh is ready {:.1} s after the first launch",
@@ -141,6 +141,7 @@ fn show_status(hosts: &[Host], narrator: &mut Narrator) -> Result<()> {
         let status = host.status()?;
         ensure!(status["encryption"] == true && status["ready"] == true, "{status:#}");
     }
+    ensure_healthy(hosts, &[])?;
     narrator.outcome("ready, encrypted, all peers reachable")
 }
 
@@ -166,6 +167,7 @@ fn join_a_fourth(
         wait_reaches(container.netns(), other.address(), PING_TIMEOUT)?;
     }
     containers.push(container);
+    ensure_healthy(hosts, &[])?;
     narrator.outcome("given one peer, host4 discovered the other two, and c4 reaches all containers")
 }
 
@@ -189,6 +191,7 @@ fn kill_and_restart(hosts: &mut [Host], containers: &mut [Container], narrator: 
     narrator.command("host2", "weft attach c2    # again: idempotent")?;
     ensure!(hosts[1].attach(&mut containers[1])? == before, "c2 was given another address");
     narrator.answer(&format!("{before}/12"))?;
+    ensure_healthy(hosts, OUTAGE)?;
     narrator.outcome(&format!("c2 kept {before}; traffic was back {} ms after the launch", back.as_millis()))
 }
 
@@ -230,5 +233,6 @@ fn partition_and_heal(
     }
     let (from, to) = (&containers[0], &containers[3]);
     wait_reaches(from.netns(), to.address(), PING_TIMEOUT)?;
+    ensure_healthy(hosts, OUTAGE)?;
     narrator.outcome(&format!("healed: {} addresses, no duplicates, c1 reaches c4 again", given.len()))
 }
