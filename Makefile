@@ -3,7 +3,8 @@
 
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
-AS_ROOT := $(CARGO) --config 'target."cfg(unix)".runner = "$(CURDIR)/tests/as-root.sh"'
+# Tests and demos create network namespaces. WEFT_SUDO=no keeps them from using sudo for that.
+export WEFT_SUDO ?= yes
 # Builds, demos and tests share their dependencies, because `--workspace` enables the same features in all of them.
 BUILD := $(CARGO) build --workspace
 # The demos send little traffic, and optimising these crates would take a quarter of their first build.
@@ -11,7 +12,7 @@ UNOPTIMISED := fastpath gossip ipam nftables policy router sleeve testbed
 BUILD_DEMO := $(BUILD) $(UNOPTIMISED:%=--config profile.dev.package.weft-%.opt-level=0)
 # `faults` lets a test kill the CNI plugin at a step of its choice.
 TESTED := --workspace --features weft-cni/faults
-RUN_TESTS := MAKEFLAGS= RUST_LIB_BACKTRACE=0 $(AS_ROOT) test $(TESTED) --no-fail-fast
+RUN_TESTS := MAKEFLAGS= RUST_LIB_BACKTRACE=0 $(CARGO) test $(TESTED) --no-fail-fast
 IN_PARALLEL := --no-print-directory --keep-going --jobs=2
 # Tests on real hosts mostly wait, so more of them run at once than there are CPUs.
 THREADS ?= 10
@@ -19,12 +20,15 @@ THREADS ?= 10
 # The names of the test binaries of the crates in these directories.
 tests_in = $(basename $(notdir $(patsubst %/main.rs,%,$(wildcard $(1:=tests/*.rs) $(1:=tests/*/main.rs)))))
 PRODUCT := $(filter-out tests/%,$(dir $(wildcard */Cargo.toml */*/Cargo.toml)))
-SUITES := $(shell sed -n 's/^  { name = "\([a-z0-9_]*\)", path = "[^"]*" },$$/\1/p' tests/Cargo.toml)
+ALL_SUITES := $(shell sed -n 's/^  { name = "\([a-z0-9_]*\)", path = .*/\1/p' tests/Cargo.toml)
+# These three have targets of their own.
+SUITES := $(filter-out podman soak upgrade,$(ALL_SUITES))
 # The test binaries of `make test`, and those that `make test-all` adds: first the ones that mostly wait, then the CPU-bound ones.
 QUICK_ON_HOSTS := smoke $(call tests_in,$(PRODUCT))
 QUICK_OTHERS := architecture layers policies problems
 SLOW_ON_HOSTS := chaos cni e2e fault
 SLOW_OTHERS := $(filter-out $(QUICK_ON_HOSTS) $(QUICK_OTHERS) $(SLOW_ON_HOSTS),$(SUITES))
+ALL_TESTS := --lib --bins $(addprefix --test=,$(sort $(QUICK_ON_HOSTS) $(SUITES)))
 
 .PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
 
@@ -35,11 +39,11 @@ help:
 help-all:
 	@sed -n 's/^\([a-z0-9-]*\):.* ###* /\1\t/p' Makefile | expand -t 20
 
-demo: setup ## three hosts on this machine, from nothing to a healed partition
+demo: setup-demo ## three hosts on this machine, from nothing to a healed partition
 	$(BUILD_DEMO) --bin weft --bin hosts
 	@tests/as-root.sh $(TARGET)/debug/hosts
 
-demo-sites: setup ## two data centres on this machine, joined by gateways through NAT
+demo-sites: setup-demo-sites ## two data centres on this machine, joined by gateways through NAT
 	$(BUILD_DEMO) --bin weft --bin datacenters
 	@tests/as-root.sh $(TARGET)/debug/datacenters
 
@@ -52,22 +56,30 @@ build-release: setup ## optimised binaries in target/release
 # weft-bench, weft-cni and weft-docker have no library to test. Naming them gives dependencies the features that they have in the
 # whole workspace, so none is compiled again.
 UNIT := $(if $(CRATE),-p $(CRATE) -p weft-bench -p weft-cni -p weft-docker --lib,$(TESTED) --lib --bins)
-unit: setup-test ## unit and property tests; CRATE=weft-ipam for one library, ONLY=ring for some of its tests
-	$(AS_ROOT) test $(UNIT) --no-fail-fast -- --quiet $(ONLY)
+unit: setup ## unit and property tests; CRATE=weft-ipam for one library, ONLY=ring for some of its tests
+	$(CARGO) test $(UNIT) --no-fail-fast -- --quiet $(ONLY)
 
+NOT_RUN := $(abspath $(TARGET))/not-run.txt
 test: setup-test ## tier 1, minutes: unit tests, a few simulator seeds, and each main feature on real hosts
 	$(CARGO) build $(TESTED) --bin weft --bin weft-net
 	$(CARGO) test $(TESTED) --no-run --lib --bins $(addprefix --test=,$(QUICK_ON_HOSTS) $(QUICK_OTHERS) sim_world)
-	@$(MAKE) $(IN_PARALLEL) quick-others quick-on-hosts
+	@: >$(NOT_RUN)
+	@WEFT_NOT_RUN=$(NOT_RUN) $(MAKE) $(IN_PARALLEL) quick-others quick-on-hosts
+	@if [ -s $(NOT_RUN) ]; then \
+	  echo "No test failed, but $$(wc -l <$(NOT_RUN)) were not run. $(NOT_RUN) names them."; cut -f3 $(NOT_RUN) | sort | uniq -c; \
+	else echo "All tests ran and passed."; fi
 
-test-all: test ## tier 2, before a merge: also every real-host test and the long simulations
+test-all: setup-test-all test ## tier 2, before a merge: also every real-host test and the long simulations
 	@$(MAKE) --no-print-directory tested
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
+
+test-without-root: ### for root: `make test` as an ordinary user, with the same build
+	@WEFT_RUN_ALL= tests/without-root.sh $(MAKE) --no-print-directory test
 
 NIGHTLY := test-timed e2e-internet e2e-chaos e2e-soak fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
   e2e-package e2e-upgrade e2e-podman e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-conformance
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
-	@WEFT_TIMED=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
+	@WEFT_TIMED=1 WEFT_RUN_ALL=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 
 SCRIPTS = $$(git ls-files '*.sh') .ci/run packages/postinst packages/postrm packages/prerm tests/kernels/init tests/stand-ins/*
 check: setup-check ## format, vocabulary, lints, documentation, licences and bans
@@ -76,7 +88,7 @@ check: setup-check ## format, vocabulary, lints, documentation, licences and ban
 	shellcheck --severity=warning $(SCRIPTS)
 	$(CARGO) deny --log-level error check bans licenses sources
 	$(CARGO) clippy --quiet --workspace --all-targets -- -D warnings
-	$(CARGO) clippy --quiet --workspace --test upgrade --test podman --test soak -- -D warnings
+	$(CARGO) clippy --quiet --workspace --test '*' -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --quiet --workspace --document-private-items --no-deps
 	$(call reference_in,$(TARGET)/reference)
 	@diff -ru docs/reference $(TARGET)/reference || { echo 'docs/reference is stale: run `make reference`'; exit 1; }
@@ -95,7 +107,7 @@ docs: ## the guides and the reference as a searchable site, in target/site
 picture: build-release ### takes the README's screenshot of `weft map` again; needs root and Chromium
 	docs/map.sh $(TARGET)/release/weft $(CURDIR)/docs/map.png
 
-packages: build-release ## the Debian package, in target/packages
+packages: setup-package build-release ## the Debian package, in target/packages
 	@packages/build.sh
 
 # Each tier has two halves that run in parallel. The output of the second half is buffered and shown when it ends.
@@ -117,17 +129,18 @@ slow-others:
 	@$(call logged,RAYON_NUM_THREADS=1 $(RUN_TESTS) $(addprefix --test=,$(SLOW_OTHERS)) -- --quiet --test-threads=1)
 
 tested: setup-test-all
-	$(CARGO) build $(TESTED) --bin weft --bin weft-net --bin weft-kube --bin weft-docker --bin weft-connectivity --tests
+	$(CARGO) build $(TESTED) --bin weft --bin weft-net --bin weft-kube --bin weft-docker --bin weft-connectivity
+	$(CARGO) test $(TESTED) --no-run $(ALL_TESTS)
 	@PROGRAMS=$(TARGET)/debug examples/daemonset/build.sh
 
 test-timed: tested ### every test, one at a time, with wall-clock limits enforced; needs an idle machine
-	WEFT_TIMED=1 $(RUN_TESTS) --tests -- --test-threads=1 --show-output $(ONLY)
+	WEFT_TIMED=1 $(RUN_TESTS) $(ALL_TESTS) -- --test-threads=1 --show-output $(ONLY)
 
-image: setup ### the container image of the DaemonSet, and its SBOM: target/image/weft.tar and weft.cdx.json
+image: setup-package ### the container image of the DaemonSet, and its SBOM: target/image/weft.tar and weft.cdx.json
 	@examples/daemonset/build.sh
 
 # ARCHS=x86_64: only for this architecture.
-release: setup ### archives, packages and images for x86-64 and ARM64, in target/dist; docs/releasing.md
+release: setup-package ### archives, packages and images for x86-64 and ARM64, in target/dist; docs/releasing.md
 	@packages/release.sh $(ARCHS)
 
 reproducible: release ### rebuilds the release in another directory, and compares the two
@@ -139,7 +152,7 @@ e2e-archive: release setup-release ### the archive on Debian 12, on Debian 13, a
 e2e-arm64: release setup-release ### two hosts in an emulated ARM64 machine
 	@tests/release/arm64-hosts.sh
 
-unit-arm64: setup ### unit tests on an emulated ARM64 CPU
+unit-arm64: setup-package ### unit tests on an emulated ARM64 CPU
 	@tests/release/arm64-unit.sh
 
 # ONLY=datapath: the tests with this in their names. THREADS=1: one after the other.
@@ -148,7 +161,7 @@ e2e: tested ### end-to-end tests on real hosts: network namespaces joined by a r
 
 # SEED=1: selects the faults.
 e2e-internet: tested ### three sites for an hour on a WAN with random faults
-	WEFT_IN_FULL=1 WEFT_SEED=$(SEED) RUST_LIB_BACKTRACE=0 $(AS_ROOT) test $(TESTED) --test e2e -- --nocapture ::lasting_
+	WEFT_IN_FULL=1 WEFT_SEED=$(SEED) RUST_LIB_BACKTRACE=0 $(CARGO) test $(TESTED) --test e2e -- --nocapture ::lasting_
 
 # SEED=7: the first seed; by default, every run has new ones. MINUTES=0: only that seed.
 e2e-chaos: tested ### real routers under random faults, one seed after the other for an hour
@@ -166,12 +179,14 @@ e2e-upgrade: setup-test ### three hosts are upgraded from the baseline and rolle
 	baseline=$$(tests/upgrade/baseline.sh) && \
 	  WEFT_BASELINE_BIN=$$baseline/bin $(RUN_TESTS) --test=upgrade -- --test-threads=1 $(ONLY)
 
+# A runner for this triple takes precedence over that of .cargo/config.toml.
+HOST = $(shell rustc --print host-tuple)
 e2e-podman: tested ### Debian 13's Podman on two hosts, from `weft init` to `weft uninstall`
-	$(CARGO) --config 'target."cfg(unix)".runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "podman crun"]' \
+	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "podman crun"]' \
 	  test $(TESTED) --test=podman
 
 e2e-docker-13: tested ### the policy tests with Docker, on the Docker of Debian 13
-	$(CARGO) --config 'target."cfg(unix)".runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "docker.io docker-cli"]' \
+	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "docker.io docker-cli"]' \
 	  test $(TESTED) --test=e2e -- --test-threads=1 policy_docker
 
 # DEBIAN=12: only this release. QUICK=1: only the part that CI runs.
@@ -229,7 +244,8 @@ bench-internet: measured ### lossy, high-latency links, against wireguard-go and
 # HOSTS=10,300 MODE=plain ONLY=change,churn SECONDS=20: a part of it. docs/scalability.md has all variables.
 bench-scale: setup-test $(if $(PROGRAMS),,build-release) ### the cost of a full and busy cluster; fails if it grows with the cluster or misses a target
 	$(if $(PROGRAMS),,$(CARGO) build --release -p weft-kube)
-	@ulimit -n $$(ulimit -Hn) && RUST_LIB_BACKTRACE=0 $(AS_ROOT) test --quiet $(TESTED) --bench cluster -- \
+	@ulimit -n $$(ulimit -Hn) && RUST_LIB_BACKTRACE=0 $(CARGO) --config 'target.$(HOST).runner = "$(CURDIR)/tests/as-root.sh"' \
+	  test --quiet $(TESTED) --bench cluster -- \
 	  programs=$(abspath $(or $(PROGRAMS),$(TARGET)/release)) plot=$(abspath $(or $(PLOT),$(TARGET)/scalability.svg)) \
 	  hosts=$(HOSTS) containers=$(CONTAINERS) policies=$(POLICIES) mode=$(MODE) only=$(ONLY) seconds=$(SECONDS)
 
@@ -238,13 +254,13 @@ sim: ### how a mesh behaves as it grows, in virtual time; docs/scalability.md
 	$(CARGO) run --quiet --release -p weft-scale -- $(or $(SIZES),100 200)
 
 # SECONDS=300: how long for each target. TARGETS="node allocator": only these.
-fuzz: setup ### coverage-guided fuzzing of every decoder and of a whole node
+fuzz: setup-fuzz ### coverage-guided fuzzing of every decoder and of a whole node
 	@tests/fuzz/run.sh $(or $(SECONDS),300) $(TARGETS)
 
 # SECONDS=3600: how long. SEED=1: the first seed.
 fuzz-tenant: build-release tested ### a hostile tenant sends real routers policies, services, names and ports of any size
 	WEFT_BIN=$(TARGET)/release/weft WEFT_SECONDS=$(or $(SECONDS),3600) WEFT_SEED=$(SEED) RUST_LIB_BACKTRACE=0 \
-	  $(AS_ROOT) test $(TESTED) --test tenant -- --nocapture
+	  $(CARGO) test $(TESTED) --test tenant -- --nocapture
 
 check-features: setup ### the crates that a release builds alone, where no other crate enables the features that they need
 	$(CARGO) check --quiet -p weft-kube
@@ -258,17 +274,7 @@ check-workflows: ### the GitHub workflows; needs actionlint or micromamba
 audit: setup-check ### known vulnerabilities; needs the network
 	$(CARGO) deny check advisories
 
-setup:
-	@tests/setup.sh
+setup: setup-build
 
-setup-test:
-	@tests/setup.sh test
-
-setup-test-all:
-	@tests/setup.sh test-all
-
-setup-release:
-	@tests/setup.sh release
-
-setup-check:
-	@tests/setup.sh check
+setup-%:
+	@tests/setup.sh $*

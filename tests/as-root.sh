@@ -1,17 +1,25 @@
 #!/usr/bin/env bash
-# Runs a command that creates network namespaces: directly if we are root, else in a new user namespace, else through
-# sudo. Cargo uses it as the test runner, so that the build itself never needs root.
+# as-root.sh COMMAND...: runs a command that creates network namespaces: directly as root, else through sudo, else in a
+# new user namespace. It never asks for a password; setup.sh does that before the build.
+#   WEFT_SUDO=no   does not try sudo
 set -euo pipefail
-PATH="$PATH:/usr/sbin:/sbin"
-export PATH
+export PATH="$PATH:/usr/sbin:/sbin"
 
-if [ "$(id -u)" = 0 ]; then
+# Root in a container may lack the capabilities, so each way is tried out.
+if [ "$EUID" = 0 ] && unshare --net --mount true 2>/dev/null; then
   exec "$@"
 fi
-if unshare -Urnm true 2>/dev/null; then
-  # A /run of our own: namespaces are named under /run/netns, which belongs to the real root.
-  exec unshare -Urnm sh -c 'mount -t tmpfs tmpfs /run && mkdir /run/netns && exec "$@"' sh "$@"
+if [ "${WEFT_SUDO:-}" != no ] && sudo -n unshare --net --mount true </dev/null &>/dev/null; then
+  variables=(RUST_BACKTRACE RUST_LIB_BACKTRACE NO_COLOR "${!WEFT_@}")
+  IFS=,
+  exec sudo -n --preserve-env="${variables[*]}" env "PATH=$PATH" "$@"
 fi
-variables=(RUST_BACKTRACE RUST_LIB_BACKTRACE "${!WEFT_@}")
-IFS=,
-exec sudo --preserve-env="${variables[*]}" "$@"
+# A /run of our own: namespaces are named under /run/netns, which belongs to the real root.
+if unshare --map-root-user --net --mount mount -t tmpfs tmpfs /run 2>/dev/null; then
+  exec unshare --map-root-user --net --mount sh -ec '
+    mount -t tmpfs -o mode=755 tmpfs /run
+    if command -v ip >/dev/null; then ip link set lo up; fi
+    exec "$@"' sh "$@"
+fi
+echo "network namespaces need root, sudo or unprivileged user namespaces; a container needs --privileged" >&2
+exit 1

@@ -1,67 +1,157 @@
 #!/usr/bin/env bash
-# Installs missing build dependencies on Debian and its derivatives, and reports each. Elsewhere it lists them.
-# An argument adds what one part of the project needs:
+# setup.sh [PART]: checks what a part of the project needs, before anything is compiled: Linux, Rust, privileges and
+# programs. With apt it installs the missing packages, and reports each. Elsewhere it names them.
+#   demo         `make demo`; the default         build        only the compiler and libpcap
+#   demo-sites   `make demo-sites`                package      Debian packages and static binaries
 #   test         `make test`                      kernels      the virtual machine
 #   test-all     every real-host test             kubernetes   the real clusters
 #   check        `make check`                     bench        the benchmarks
 #   workflows    actionlint                       cross        builds for ARM64
 #   release      the tests of a release           docs         mdBook
+#   fuzz         libFuzzer
 set -euo pipefail
-for_all_tests=
-[ "${1:-}" != test-all ] || for_all_tests=yes
+here=$(dirname "$0")
+part=${1:-demo}
+PATH="$PATH:/usr/sbin:/sbin"
 
-declare -A package_of=(
-  [gcc]=gcc [g++]=g++ [pkg-config]=pkg-config [ip]=iproute2 [nft]=nftables [ping]=iputils-ping [make]=make [unshare]=util-linux
-  [conntrack]=conntrack
-  [dpkg-shlibdeps]=dpkg-dev
-)
-if [ "$for_all_tests" ]; then
-  # Pods: a real runtime, the reference plugins beside ours (portmap calls iptables), and an image from busybox.
-  package_of+=(
-    [containerd]=containerd [runc]=runc [jq]=jq [busybox]=busybox-static [iptables]=iptables [prlimit]=util-linux
-    [ethtool]=ethtool [dockerd]=docker.io [docker-compose]=docker-compose
-  )
+fail() { # MESSAGE
+  echo "setup: $1" >&2
+  exit 1
+}
+
+# This comes first, because the Bash of macOS is too old for the rest.
+[ "$(uname -s)" = Linux ] || fail "Weft needs Linux, and this is $(uname -s): use a virtual machine"
+
+oldest_rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$here/../Cargo.toml")
+if ! command -v cargo >/dev/null || ! rust=$(rustc --version | cut -d' ' -f2); then
+  [ -z "${SUDO_USER:-}" ] || echo "setup: if $SUDO_USER has Rust, run make without sudo; it calls sudo where needed" >&2
+  fail "no cargo or rustc: install Rust $oldest_rust or later from https://rustup.rs"
 fi
-case ${1:-} in
-  check) package_of+=([shellcheck]=shellcheck) ;;
-  test) package_of+=([iptables]=iptables) ;;
-  kernels)
-    package_of+=(
-      [qemu-system-x86_64]=qemu-system-x86 [busybox]=busybox-static [depmod]=kmod [xz]=xz-utils [ipvsadm]=ipvsadm [nc.openbsd]=netcat-openbsd
-    ) ;;
-  kubernetes)
-    package_of+=(
-      [containerd]=containerd [runc]=runc [jq]=jq [busybox]=busybox-static [iptables]=iptables [ipset]=ipset [curl]=curl [pkill]=procps
-      [nc.openbsd]=netcat-openbsd [openssl]=openssl [tcpdump]=tcpdump [dig]=bind9-dnsutils [mmdebstrap]=mmdebstrap
-      [/usr/lib/cni/loopback]=containernetworking-plugins
-    ) ;;
-  bench) package_of+=([ethtool]=ethtool [wg]=wireguard-tools) ;;
-  cross) package_of+=([aarch64-linux-gnu-gcc]=gcc-aarch64-linux-gnu [qemu-aarch64]=qemu-user) ;;
-  release) package_of+=([busybox]=busybox-static [mmdebstrap]=mmdebstrap [qemu-system-aarch64]=qemu-system-arm [depmod]=kmod) ;;
-esac
-missing=()
-[ "${1:-}" != cross ] || [ -e /usr/aarch64-linux-gnu/lib/libc.a ] || missing+=(libc6-dev-arm64-cross)
-for tool in "${!package_of[@]}"; do
-  PATH="$PATH:/usr/sbin:/sbin" command -v "$tool" >/dev/null || missing+=("${package_of[$tool]}")
-done
-[ -e /usr/include/pcap/pcap.h ] || missing+=(libpcap-dev)
-[[ ${1:-} != @(test-all|bench) ]] || [ -e /usr/lib/cni/portmap ] || missing+=(containernetworking-plugins)
-[ -e /usr/include/stdlib.h ] || missing+=(libc6-dev)
+printf '%s\n' "$oldest_rust" "$rust" | sort -c -V 2>/dev/null ||
+  fail "Rust $rust is too old: get $oldest_rust or later with \`rustup update\`, or from https://rustup.rs"
 
 as_root=()
-[ "$(id -u)" = 0 ] || as_root=(sudo)
-if [ "${#missing[@]}" -gt 0 ]; then
-  if ! command -v apt-get >/dev/null; then
-    echo "setup: please install: ${missing[*]}" >&2
-    exit 1
-  fi
-  echo "setup: installing Debian packages: ${missing[*]}"
+[ "$EUID" = 0 ] || as_root=(sudo)
+may_ask=yes
+
+# Whether `as_root` works. It asks for a password at most once, and only on a terminal.
+can_be_root() {
+  [ "$EUID" != 0 ] || return 0
+  [ "${WEFT_SUDO:-}" != no ] && command -v sudo >/dev/null || return 1
+  ! sudo -n true 2>/dev/null || return 0
+  [ -t 0 ] && [ "$may_ask" ] || return 1
+  may_ask=
+  echo "setup: sudo is for missing packages and network namespaces; press Ctrl-D to go on without it"
+  sudo -v
+}
+
+# Whether the part runs hosts in network namespaces. `make test` can do without.
+has_hosts=
+case $part in
+  demo | demo-sites | test | test-all | bench | kernels | kubernetes | release)
+    has_hosts=yes
+    if can_be_root && [ "$EUID" != 0 ] && [ -n "${MAKELEVEL:-}" ]; then
+      # sudo would forget the password during a long build. This ends with make.
+      while sleep 20 && kill -0 "$PPID"; do sudo -n -v; done &>/dev/null &
+    fi
+    ;;
+esac
+case $part in
+  demo | demo-sites | test | test-all | bench)
+    if command -v unshare >/dev/null && ! reason=$("$here/as-root.sh" true 2>&1); then
+      [ "$part" = test ] || fail "$reason"
+      has_hosts=
+    fi
+    ;;
+esac
+
+missing=()
+want() { # PROGRAM-OR-FILE=DEBIAN-PACKAGE...
+  local pair
+  for pair; do
+    [[ $pair == /* && -e ${pair%=*} ]] || command -v "${pair%=*}" >/dev/null || missing+=("${pair#*=}")
+  done
+}
+want_header() { # HEADER DEBIAN-PACKAGE
+  [ -e "/usr/include/$1" ] || cc -E - <<<"#include <$1>" &>/dev/null || missing+=("$2")
+}
+
+if [ "$part" != workflows ] && [ "$part" != docs ]; then
+  want cc=gcc
+  want_header stdlib.h libc6-dev
+  want_header pcap/pcap.h libpcap-dev
+fi
+missing_for_build=${#missing[@]}
+[ -z "$has_hosts" ] || want ip=iproute2 nft=nftables ping=iputils-ping unshare=util-linux
+case $part in
+  check) want shellcheck=shellcheck ;;
+  fuzz) want g++=g++ ;;
+  test) [ -z "$has_hosts" ] || want iptables-nft=iptables iptables-legacy=iptables ;;
+  test-all)
+    # Pods: a real runtime, the reference plugins beside ours (portmap calls iptables), and an image from busybox.
+    want containerd=containerd runc=runc jq=jq busybox=busybox-static iptables=iptables /usr/lib/cni/portmap=containernetworking-plugins
+    want conntrack=conntrack dpkg-shlibdeps=dpkg-dev prlimit=util-linux ethtool=ethtool dockerd=docker.io docker-compose=docker-compose
+    ;;
+  package)
+    command -v apt-get >/dev/null ||
+      fail "packages and static binaries are built with apt: use a Debian container, or \`make build-release\` for this distribution"
+    want dpkg-shlibdeps=dpkg-dev
+    ;;
+  kernels) want qemu-system-x86_64=qemu-system-x86 busybox=busybox-static depmod=kmod xz=xz-utils ipvsadm=ipvsadm nc.openbsd=netcat-openbsd ;;
+  kubernetes)
+    want containerd=containerd runc=runc jq=jq busybox=busybox-static iptables=iptables /usr/lib/cni/loopback=containernetworking-plugins
+    want conntrack=conntrack ipset=ipset curl=curl pkill=procps nc.openbsd=netcat-openbsd openssl=openssl tcpdump=tcpdump
+    want dig=bind9-dnsutils mmdebstrap=mmdebstrap
+    ;;
+  bench) want ethtool=ethtool wg=wireguard-tools /usr/lib/cni/portmap=containernetworking-plugins ;;
+  cross) want aarch64-linux-gnu-gcc=gcc-aarch64-linux-gnu qemu-aarch64=qemu-user /usr/aarch64-linux-gnu/lib/libc.a=libc6-dev-arm64-cross ;;
+  release) want busybox=busybox-static mmdebstrap=mmdebstrap qemu-system-aarch64=qemu-system-arm depmod=kmod ;;
+esac
+
+# The names that differ from Debian's, for the build, the demos, `make test` and `make check`. The rest needs Debian.
+declare -A renamed=(
+  [dnf/libc6-dev]=glibc-devel [pacman/libc6-dev]=glibc
+  [dnf/libpcap-dev]=libpcap-devel [pacman/libpcap-dev]=libpcap
+  [dnf/iputils-ping]=iputils [pacman/iputils-ping]=iputils
+  [dnf/g++]=gcc-c++ [pacman/g++]=gcc
+  [dnf/iproute2]=iproute
+  [dnf/iptables]="iptables-nft iptables-legacy"
+  [dnf/shellcheck]=ShellCheck
+)
+missing_in() { # PACKAGE-MANAGER
+  local package
+  for package in "${missing[@]}"; do echo "${renamed[$1/$package]:-$package}"; done | sort -u | paste -s -d' '
+}
+
+install_missing() {
+  command -v apt-get >/dev/null && can_be_root || return 1
+  echo "setup: installing Debian packages: $(missing_in apt)"
   "${as_root[@]}" apt-get update -qq
-  DEBIAN_FRONTEND=noninteractive "${as_root[@]}" apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+  "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+if [ ${#missing[@]} != 0 ] && ! install_missing; then
+  cat >&2 <<TEXT
+setup: packages are missing. Install them as root, with one of:
+  apt install $(missing_in apt)
+  dnf install $(missing_in dnf)
+  pacman -S $(missing_in pacman)
+TEXT
+  [ "$part" = test ] && [ "$missing_for_build" = 0 ] || exit 1
 fi
 
+require() { # NEED...
+  for need; do reason=$("$here/has.sh" "$need") || fail "$reason"; done
+}
+case $part in
+  demo) require namespaces ;;
+  demo-sites) require namespaces tun ;;
+  test-all) require namespaces root ;;
+  test) reason=$("$here/has.sh" namespaces) || echo "setup: only unit tests and simulations will run: $reason" >&2 ;;
+esac
+
 # Prometheus and promtool check the alerts in examples/monitoring. If the package were installed, it would start a server.
-if [ "$for_all_tests" ] && ! { command -v promtool && command -v prometheus; } >/dev/null && command -v apt-get >/dev/null; then
+if [ "$part" = test-all ] && ! { command -v promtool && command -v prometheus; } >/dev/null && command -v apt-get >/dev/null; then
   echo "setup: unpacking Prometheus and promtool from the Debian package prometheus"
   dir=$(mktemp -d)
   (
@@ -99,14 +189,9 @@ unpack() { # DIRECTORY FILE PACKAGE...
 
 # Firewalls, network managers and servers would take over this machine if they were installed. So they are only unpacked,
 # and tests run them in namespaces of their own (support/system.rs, support/unpacked.rs).
-if [ "$for_all_tests" ] && command -v apt-get >/dev/null; then
+if [ "$part" = test-all ] && command -v apt-get >/dev/null; then
   unpack /opt/weft-tests/system usr/sbin/firewalld firewalld ufw network-manager systemd udev dbus-daemon
   unpack /opt/weft-tests/lan usr/sbin/keepalived keepalived dnsmasq-base avahi-daemon mdns-scan cyclonedds-tools
-fi
-
-if ! command -v cargo >/dev/null; then
-  echo "setup: no cargo: install Rust from https://rustup.rs" >&2
-  exit 1
 fi
 
 # Installs a tool from conda-forge, and links it into Cargo's directory of binaries. Fails without micromamba.
@@ -118,17 +203,16 @@ from_conda() { # TOOL
     mkdir -p "$bin" && ln -sf "$prefix/bin/$1" "$bin/"
 }
 
-if [ "${1:-}" = workflows ] && ! command -v actionlint >/dev/null && ! from_conda actionlint; then
-  echo "setup: please install actionlint or micromamba" >&2
-  exit 1
+if [ "$part" = workflows ] && ! command -v actionlint >/dev/null && ! from_conda actionlint; then
+  fail "please install actionlint or micromamba"
 fi
 
-if [ "${1:-}" = docs ] && ! command -v mdbook >/dev/null && ! from_conda mdbook; then
+if [ "$part" = docs ] && ! command -v mdbook >/dev/null && ! from_conda mdbook; then
   echo "setup: building mdBook (a few minutes, once)"
   cargo install mdbook --version 0.5.2 --locked --quiet
 fi
 
-if [ "${1:-}" = check ]; then
+if [ "$part" = check ]; then
   for component in rustfmt clippy; do
     cargo "${component/rustfmt/fmt}" --version >/dev/null 2>&1 && continue
     echo "setup: installing the Rust component $component"

@@ -1,7 +1,6 @@
 //! Tests this crate against a real kernel. Each test runs in its own network namespaces.
 //!
-//! Creating namespaces needs root, or `unshare -Urnm`. Without that permission the tests fail with a message; they are
-//! never skipped.
+//! `tests/needs.txt` lists the privileges that they need.
 
 #![expect(clippy::unwrap_used, reason = "functions that the tests share are not `#[test]` functions")]
 

@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_socket_without_a_listener_means_no_router() {
-        for path in ["/no/such/dir/weft.sock", "/etc/passwd", "/etc/passwd/weft.sock"] {
+        for path in ["/no/such/dir/weft.sock", "/dev/null", "/dev/null/weft.sock"] {
             let error = Client::new(path).call(&Request::Status).unwrap_err();
             assert_eq!(error.code, ErrorCode::NoRouter, "{error}");
         }

@@ -1,0 +1,46 @@
+#!/usr/bin/env bash
+# runner.sh BINARY ARGUMENT...: Cargo's runner. It leaves out the tests whose needs (needs.txt) this machine does not meet,
+# and reports them as not run. Only a binary with needs runs under as-root.sh.
+#   WEFT_SUDO=yes       may use sudo, as `make` does
+#   WEFT_RUN_ALL=1      fails instead of leaving a test out
+#   WEFT_NOT_RUN=FILE   gets a line for each test that is left out: binary, test and reason, separated by tabs
+set -euo pipefail
+here=$(dirname "$0")
+export WEFT_SUDO=${WEFT_SUDO:-no}
+binary=$1
+name=$(basename "${binary%-*}")
+# `cargo run` and doc tests come here too.
+[[ $binary == */deps/* && " $* " != *" --list "* ]] || exec "$@"
+
+list() { # BINARY ARGUMENT...
+  "$@" --list | sed -n 's/: test$//p' | sort
+}
+
+declare -A reason_of
+wrapper=()
+while read -r _ need filter; do
+  mapfile -t tests < <(list "$binary" "$filter")
+  if [ ${#tests[@]} = 0 ]; then
+    echo "runner.sh: no test of $name has \`$filter\` in its name; correct tests/needs.txt" >&2
+    exit 1
+  fi
+  skips=("${tests[@]/#/--skip=}")
+  mapfile -t selected < <(comm -23 <(list "$@") <(list "$@" "${skips[@]}"))
+  [ ${#selected[@]} != 0 ] || continue
+
+  [ -n "${reason_of[$need]+known}" ] || reason_of[$need]=$("$here/has.sh" "$need") || [ $? = 1 ]
+  reason=${reason_of[$need]}
+  if [ -z "$reason" ]; then
+    wrapper=("$here/as-root.sh")
+    continue
+  fi
+  echo "not run: ${#selected[@]} of $name${filter:+ ($filter)}: $reason" >&2
+  [ -z "${WEFT_RUN_ALL:-}" ] || exit 1
+  for test in "${selected[@]}"; do
+    printf '%s\t%s\t%s\n' "$name" "$test" "$reason" >>"${WEFT_NOT_RUN:-/dev/null}"
+  done
+  set -- "$@" "${skips[@]}"
+done < <(grep "^$name " "$here/needs.txt")
+
+# With a terminal as its input, sudo would switch that to raw mode under the tests that run beside it.
+exec "${wrapper[@]}" "$@" </dev/null
