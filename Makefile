@@ -107,6 +107,9 @@ docs: ## the guides and the reference as a searchable site, in target/site
 picture: build-release ### takes the README's screenshot of `weft map` again; needs root and Chromium
 	docs/map.sh $(TARGET)/release/weft $(CURDIR)/docs/map.png
 
+archive: setup-package ## static binaries for hosts of this architecture, as one archive in target/dist
+	@ONLY_ARCHIVE=1 packages/release.sh $(or $(ARCHS),$$(uname -m))
+
 packages: setup-package build-release ## the Debian package, in target/packages
 	@packages/build.sh
 

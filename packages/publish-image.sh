@@ -11,7 +11,7 @@ trap 'rm -rf "$work"' EXIT
 
 manifest() { buildah --root "$work/root" --runroot "$work/run" --storage-driver vfs manifest "$@"; }
 manifest create weft
-for image in "$dist"/weft-image-*.tar.gz; do manifest add weft "docker-archive:$image"; done
+for image in "$dist"/weft-image-*.tgz; do manifest add weft "docker-archive:$image"; done
 manifest push --all --format v2s2 --digestfile "$work/digest" weft "docker://$repository:$version"
 
 pin="s#weft.invalid/weft:latest#$repository:$version@$(cat "$work/digest")#"

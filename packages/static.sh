@@ -1,6 +1,7 @@
 #!/bin/sh
 # static.sh [ARCH]: builds all binaries, optimised and statically linked, into target/static/ARCH/bin.
 # ARCH is x86_64 or aarch64, and defaults to this machine's.
+#   ONLY_ARCHIVE=1   leaves out weft-kube, and downloads no second compiler to make weft-net smaller
 set -eu
 root=$(cd "$(dirname "$0")/.." && pwd)
 arch=${1:-$(uname -m)}
@@ -18,14 +19,14 @@ build() { # TARGET PROFILE "PROGRAM..." FLAG...
 }
 echo "static.sh: building for $arch"
 build "$triple" release "weft weft-docker weft-connectivity" -p weft-cli -p weft-docker -p weft-connectivity
-build "$triple" cni weft-kube -p weft-kube
+[ -n "${ONLY_ARCHIVE:-}" ] || build "$triple" cni weft-kube -p weft-kube
 
 # The plugin is started for every pod, so it is built for size and with musl: 0.5 MB; with glibc it is three times that.
 musl=$arch-unknown-linux-musl
 largest=1000
 if has_target "$musl"; then
   (export RUSTFLAGS="$flags" && build "$musl" cni weft-net -p weft-cni)
-elif [ "$arch" = "$(uname -m)" ] && packages/musl.sh "$work/musl" 2>"$work/musl.log"; then
+elif [ -z "${ONLY_ARCHIVE:-}" ] && [ "$arch" = "$(uname -m)" ] && packages/musl.sh "$work/musl" 2>"$work/musl.log"; then
   (
     export RUSTFLAGS="$flags" RUSTC="$work/musl/rustc" RUSTC_BOOTSTRAP=1
     build "$musl" cni weft-net -p weft-cni -Z build-std=std,panic_abort -Z build-std-features=
@@ -50,7 +51,7 @@ libc=$(dpkg-query -S "$(realpath "$("$gcc" -print-file-name=libc.a)")" | sed 's/
 } >"$work/bin/libraries"
 
 # These licences require their texts to be distributed with the binaries.
-unpack musl-dev
+[ -z "$musl" ] || unpack musl-dev
 notice() { printf '\n======== %s\n\n' "$1" && cat "$2"; }
 {
   notice libpcap "$work/libpcap0.8-dev/usr/share/doc/libpcap0.8-dev/copyright"
@@ -66,7 +67,7 @@ notice() { printf '\n======== %s\n\n' "$1" && cat "$2"; }
   done
 } | gzip -9n >"$work/bin/third-party-licences.gz"
 
-if [ "$(du -k --apparent-size "$work/bin/weft-net" | cut -f1)" -gt "$largest" ]; then
+if [ -z "${ONLY_ARCHIVE:-}" ] && [ "$(du -k --apparent-size "$work/bin/weft-net" | cut -f1)" -gt "$largest" ]; then
   echo "static.sh: $work/bin/weft-net is larger than $largest KiB" >&2
   exit 1
 fi
