@@ -21,14 +21,7 @@ pub struct Journal;
 impl Write for Journal {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // The subscriber writes one whole line per call.
-        let plain = anstream::adapter::strip_str(&String::from_utf8_lossy(bytes)).to_string();
-        let line = plain.trim_end().chars().take(MAX_LENGTH).collect();
-        if let Ok(mut lines) = LINES.lock() {
-            if lines.len() == MAX_LINES {
-                lines.pop_front();
-            }
-            lines.push_back(line);
-        }
+        keep(&String::from_utf8_lossy(bytes));
         // The router outlives a closed terminal or pipe. `weft report` still has the line.
         let _ = io::stderr().write_all(bytes);
         Ok(bytes.len())
@@ -36,6 +29,17 @@ impl Write for Journal {
 
     fn flush(&mut self) -> io::Result<()> {
         io::stderr().flush()
+    }
+}
+
+fn keep(line: &str) {
+    let plain = anstream::adapter::strip_str(line).to_string();
+    let line = plain.trim_end().chars().take(MAX_LENGTH).collect();
+    if let Ok(mut lines) = LINES.lock() {
+        if lines.len() == MAX_LINES {
+            lines.pop_front();
+        }
+        lines.push_back(line);
     }
 }
 
@@ -52,7 +56,7 @@ mod tests {
     #[test]
     fn the_latest_lines_are_kept_and_the_oldest_go_first() {
         for number in 0..=MAX_LINES {
-            Journal.write_all(format!("\x1b[32mline\x1b[0m {number}\n").as_bytes()).unwrap();
+            keep(&format!("\x1b[32mline\x1b[0m {number}\n"));
         }
         let lines = recent();
         assert_eq!(lines.len(), MAX_LINES);
