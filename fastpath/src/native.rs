@@ -257,7 +257,7 @@ pub(crate) fn neighbours(table: &Table) -> BTreeSet<MacAddr> {
 }
 
 fn rule<const N: usize>(comment: &str, parts: [Vec<Expression>; N]) -> Rule {
-    Rule { expressions: parts.concat(), comment: comment.to_owned() }
+    Rule { expressions: parts.concat().into(), comment: comment.into() }
 }
 
 fn write(header: Header, offset: u32, length: u32) -> Expression {

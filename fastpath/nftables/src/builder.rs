@@ -68,7 +68,7 @@ impl IpVersion {
 
     /// Restricts a rule to packets of this version.
     pub fn restrict(self, rule: Rule) -> Rule {
-        Rule { expressions: [self.only(), rule.expressions].concat(), ..rule }
+        Rule { expressions: [&self.only(), &*rule.expressions].concat().into(), ..rule }
     }
 
     /// Loads the source address.
@@ -118,7 +118,7 @@ impl IpVersion {
 
 /// Returns a rule with a comment.
 pub fn rule(comment: &str, expressions: Vec<Expression>) -> Rule {
-    Rule { expressions, comment: comment.to_owned() }
+    Rule { expressions: expressions.into(), comment: comment.into() }
 }
 
 /// Returns a rule that accepts packets that match all conditions.

@@ -51,7 +51,7 @@ pub(crate) fn rule(message: &[u8], table: &str) -> Option<(String, Rule)> {
     let parts = || attributes(list).filter(|(kind, _)| *kind == NFTA_LIST_ELEM).map(|(_, part)| part);
     let expressions = parts().filter(|part| iptables_comment(part).is_none()).map(expression).collect();
     let comment = comment(message).or_else(|| parts().find_map(iptables_comment)).unwrap_or_default();
-    let rule = Rule { expressions, comment };
+    let rule = Rule { expressions, comment: comment.into() };
     Some((text(message, NFTA_RULE_CHAIN)?, rule))
 }
 

@@ -239,7 +239,7 @@ impl<'a> Batch<'a> {
                 message.put(NFTA_RULE_POSITION, &handle.to_be_bytes());
             }
             message.nest(NFTA_RULE_EXPRESSIONS, |list| {
-                for part in &rule.expressions {
+                for part in rule.expressions.iter() {
                     list.nest(NFTA_LIST_ELEM, |inside| expression(inside, part));
                 }
             });

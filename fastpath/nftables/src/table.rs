@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 use crate::builder::IpVersion;
 use crate::elements::Elements;
@@ -122,7 +123,7 @@ pub struct Chain {
 impl Chain {
     /// Whether adding this chain affects traffic at once: it has a hook, or a `ct` expression that enables conntrack.
     pub(crate) fn takes_effect(&self) -> bool {
-        let mut parts = self.rules.iter().flat_map(|rule| &rule.expressions);
+        let mut parts = self.rules.iter().flat_map(|rule| rule.expressions.iter());
         self.base.is_some() || parts.any(|part| matches!(part, Expression::Ct(_)))
     }
 }
@@ -145,10 +146,10 @@ pub struct Base {
 /// A rule. Its expressions are evaluated from left to right until one does not match.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Rule {
-    /// The expressions.
-    pub expressions: Vec<Expression>,
+    /// The expressions. Copies of a table share them.
+    pub expressions: Arc<[Expression]>,
     /// The purpose of the rule, shown by `nft list table`.
-    pub comment: String,
+    pub comment: Arc<str>,
 }
 
 /// One nftables expression. Loads write to the register, and matches read from it.

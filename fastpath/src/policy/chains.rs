@@ -150,7 +150,7 @@ impl<'a> Chains<'a> {
         let Some(policy) = self.each(selection).find(restricts) else { return Vec::new() };
         let verdict = deny(&format!("{DENIED_BY} {}", policy.name), direction, kind);
         let with_verdict =
-            |conditions| rule(&verdict.comment, [conditions, verdict.expressions.clone()].concat());
+            |conditions| rule(&verdict.comment, [conditions, verdict.expressions.to_vec()].concat());
         self.conditions.link_local(kind).into_iter().map(with_verdict).collect()
     }
 
@@ -229,7 +229,7 @@ impl<'a> Chains<'a> {
             );
             let is_selected = [kind.address(End::own(direction)), Expression::In(set)];
             for rule in &mut rules {
-                rule.expressions = [&is_selected, &rule.expressions[..]].concat();
+                rule.expressions = [&is_selected, &rule.expressions[..]].concat().into();
             }
             rules
         };

@@ -121,5 +121,5 @@ fn equal_except_marks(one: &Table, other: &Table) -> bool {
         let sets = table.sets.iter().filter(|(name, _)| *name != CURRENT);
         sets.map(|(name, set)| (name, set.kind(), (!set.is_dynamic()).then_some(&set.elements)))
     }
-    one.flags == other.flags && chains(one).eq(chains(other)) && sets(one).eq(sets(other))
+    one.flags == other.flags && sets(one).eq(sets(other)) && chains(one).eq(chains(other))
 }

@@ -141,7 +141,7 @@ fn rules_are_not_copied_for_each_container_with_other_policies() {
     let table = enforcement.packets_to_write().unwrap();
     let rules = table.chains.values().flat_map(|chain| &chain.rules);
     assert_eq!(
-        rules.filter(|rule| rule.comment == "all").count(),
+        rules.filter(|rule| &*rule.comment == "all").count(),
         4 * 200,
         "once for each family and direction"
     );
@@ -172,6 +172,6 @@ fn a_remote_backend_is_enforced_even_if_local_containers_share_a_chain() {
     assert_eq!(chain_of(1), chain_of(2));
     // A shared chain drops only packets to the containers that it was built for.
     let last = chain_of(3).rules.last().unwrap();
-    assert_eq!(last.comment, "isolated by all");
+    assert_eq!(&*last.comment, "isolated by all");
     assert!(!last.expressions.iter().any(|one| matches!(one, Expression::In(_))), "{last:?}");
 }

@@ -45,7 +45,7 @@ fn chain(table: &Table, name: &str, packet: &mut Packet, depth: usize) -> Verdic
     assert!(depth < 16, "the kernel allows no more jumps");
     'rules: for rule in &table.chains.get(name).unwrap_or_else(|| panic!("no chain {name}")).rules {
         let mut taken = [0; 64];
-        for part in &rule.expressions {
+        for part in rule.expressions.iter() {
             let holds = match part {
                 Expression::Accept => return Verdict::Goes,
                 Expression::Drop => return Verdict::Dropped,

@@ -156,7 +156,7 @@ impl Accept {
             Self::Replies => vec![Expression::Meta(Meta::InterfaceOut), name, Expression::Established],
         };
         expressions.extend([Expression::Counter, Expression::Accept]);
-        Rule { expressions, comment: mark(bridge) }
+        Rule { expressions: expressions.into(), comment: mark(bridge).into() }
     }
 
     /// Returns the rule as `iptables -S` prints it.
