@@ -384,8 +384,14 @@ impl Directory {
 
     /// Encodes all entries, prefixed with a checksum.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let body = codec::encode(&self.entries.values().collect::<Vec<_>>());
-        [&Blake2s256::digest(&body)[..], &body].concat()
+        // Each copy of a large directory would add a tenth to the router's memory.
+        let mut bytes = Vec::with_capacity(self.size);
+        bytes.resize(Blake2s256::output_size(), 0);
+        bytes.extend(codec::encode(&self.entries.len()));
+        self.entries.values().for_each(|entry| bytes.extend(codec::encode(entry)));
+        let (checksum, body) = bytes.split_at_mut(Blake2s256::output_size());
+        checksum.copy_from_slice(&Blake2s256::digest(body));
+        bytes
     }
 
     /// Loads the output of `encode`. Corrupt input is ignored entirely: anti-entropy restores the entries.

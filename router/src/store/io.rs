@@ -36,7 +36,7 @@ use crate::io::directory::CreatedDirectories;
 use crate::io::or_never;
 use crate::policy::JournalWrite;
 pub use seal::Corruption;
-use seal::{WRITER, seal, unseal, writer};
+use seal::{WRITER, header, unseal, writer};
 
 /// The largest file that is read, in bytes.
 const MAX_SIZE: u64 = 256 << 20;
@@ -186,7 +186,7 @@ impl Store {
     /// Returns `System` if a file operation fails. The previous state remains on disk.
     pub fn save(&self, bytes: &[u8]) -> Result<(), StoreError> {
         let [current, previous, new] = [CURRENT, PREVIOUS, NEW].map(|name| self.dir.join(name));
-        write(&new, &seal(bytes))?;
+        write(&new, &[&header(bytes), bytes])?;
         self.keep_damaged()?;
         match fs::rename(&current, &previous) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -213,7 +213,7 @@ impl Store {
     /// Replaces the identity key file or the peer records file. Unlike the state file, these have no backup copy.
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
         let new = self.dir.join(format!("{name}.new"));
-        write(&new, &seal(bytes))?;
+        write(&new, &[&header(bytes), bytes])?;
         fs::rename(&new, self.dir.join(name)).map_err(system("rename", &new))?;
         sync_directory(&self.dir)
     }
@@ -606,10 +606,10 @@ fn read_sealed(path: &Path) -> Result<Option<Result<Unsealed, Corruption>>, Stor
 }
 
 /// Writes a file with mode 0600, and fsyncs it.
-fn write(path: &Path, bytes: &[u8]) -> Result<(), StoreError> {
+fn write(path: &Path, parts: &[&[u8]]) -> Result<(), StoreError> {
     let write = || {
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        file.write_all(bytes)?;
+        parts.iter().try_for_each(|part| file.write_all(part))?;
         file.sync_all()
     };
     write().map_err(system("write", path))

@@ -71,7 +71,7 @@ impl Appender {
         if self.offset == 0 {
             let new = path.with_extension("new");
             // A partial snapshot would take the last space of a full disk from the state.
-            write(&new, &self.unwritten).inspect_err(|_| drop(fs::remove_file(&new)))?;
+            write(&new, &[&self.unwritten]).inspect_err(|_| drop(fs::remove_file(&new)))?;
             fs::rename(&new, path).map_err(system("rename", &new))?;
         } else {
             let file = OpenOptions::new().write(true).open(path).map_err(system("open", path))?;

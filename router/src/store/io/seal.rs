@@ -42,13 +42,17 @@ pub enum Corruption {
 
 /// Prepends the header to the bytes.
 pub(super) fn seal(bytes: &[u8]) -> Vec<u8> {
-    let mut file = Vec::with_capacity(HEADER + bytes.len());
+    [&header(bytes), bytes].concat()
+}
+
+/// Returns the header that precedes these bytes in a file.
+pub(super) fn header(bytes: &[u8]) -> Vec<u8> {
+    let mut file = Vec::with_capacity(HEADER);
     file.extend_from_slice(MAGIC);
     file.extend_from_slice(&FORMAT.to_le_bytes());
     file.extend(WRITER.bytes().chain(std::iter::repeat(0)).take(WRITER_LENGTH));
     file.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
     file.extend_from_slice(&checksum(&file, bytes));
-    file.extend_from_slice(bytes);
     file
 }
 

@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use weft_testbed::Directory;
 
+use super::seal::seal;
 use super::*;
 
 /// Opens a store. Retries, because a process that another test is spawning may briefly hold a copy of the last lock.
