@@ -115,9 +115,13 @@ impl RecordEntries {
 
     /// Returns the entries of one kind with their IDs, and skips the unreadable ones.
     pub fn readable<F: RecordEntry>(&self) -> impl Iterator<Item = (F::Id, F)> {
-        self.of_kind(F::KIND).filter_map(|entry| {
-            Some((codec::decode::<_, VALUE_LIMIT>(entry.id).ok()?, decode(entry.value).ok()?))
-        })
+        self.encoded::<F>().filter_map(|(id, value)| Some((id, decode(value).ok()?)))
+    }
+
+    /// Returns the IDs of one kind with their encoded values, and skips the unreadable IDs.
+    pub fn encoded<F: RecordEntry>(&self) -> impl Iterator<Item = (F::Id, &[u8])> {
+        self.of_kind(F::KIND)
+            .filter_map(|entry| Some((codec::decode::<_, VALUE_LIMIT>(entry.id).ok()?, entry.value)))
     }
 
     /// Returns the entries of all kinds, without decoding them.

@@ -8,18 +8,21 @@ use std::sync::Arc;
 use weft_api::{NAMES_LIMIT, parse_full_name, split_name};
 use weft_dns::Named;
 use weft_fastpath::MacAddr;
-use weft_gossip::PeerName;
 use weft_gossip::schema::Read;
+use weft_gossip::{PeerName, RecordEntries, RecordEntry};
 use weft_policy::PackedLabels;
 
-use super::entries::{ContainerDetails, ContainerNames, NotServing};
+use super::entries::{ContainerDetails, ContainerNames, NotServing, Registered};
 use super::names::{Names, registration};
+use crate::peers::entries::Endpoint;
 use crate::peers::network::Network;
 
 /// A container of any host that has a name or an id.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Listed {
     mac: MacAddr,
+    /// See [`hashes`]. While it stays the same, the container is not decoded again.
+    hash: u64,
     pub(crate) id: Option<String>,
     pub(crate) labels: PackedLabels,
     /// Shared with the DNS server.
@@ -29,6 +32,33 @@ pub(crate) struct Listed {
 }
 
 impl Listed {
+    /// Reads a container from the record of `peer`, which is untrusted input.
+    fn read(peer: PeerName, mac: MacAddr, hash: u64, network: &Network) -> Option<Self> {
+        let entries = network.mesh.record_entries(peer)?;
+        let (details, names) =
+            match (entries.get::<ContainerDetails>(&mac), entries.get::<ContainerNames>(&mac)) {
+                // Policies could select a container by the absence of labels or names that are only unreadable.
+                (Read::Unreadable, _) | (_, Read::Unreadable) | (Read::Absent, Read::Absent) => return None,
+                (details, names) => (details.readable(), names.readable()),
+            };
+        let names = names.iter().flat_map(|ContainerNames(names)| names).take(NAMES_LIMIT);
+        let names: Names = names.filter_map(|name| parse_full_name(name)).collect();
+        let (id, labels) = details.map(|details| (details.id, PackedLabels::new(&details.labels))).unzip();
+        Some(Self {
+            mac,
+            hash,
+            id,
+            labels: labels.unwrap_or_default(),
+            named: Arc::new(Named {
+                names: names.into_iter().collect(),
+                registration: registration(entries, mac),
+                addresses: network.endpoint(peer, mac)?.addresses.into_iter().collect(),
+                unreachable: is_unreachable(peer, network),
+            }),
+            can_serve: !entries.contains::<NotServing>(&mac),
+        })
+    }
+
     /// Whether VIPs may send new clients to the container.
     pub(crate) fn is_backend(&self) -> bool {
         self.can_serve && self.named.registration.health.is_ready()
@@ -67,14 +97,14 @@ impl NameIndex {
         let mut before: BTreeMap<MacAddr, Arc<Listed>> = before.map(|old| (old.mac, old)).collect();
         let mut difference = Difference::default();
         let mut after = Vec::new();
-        for new in listed(peer, network) {
-            match before.remove(&new.mac) {
-                Some(old) if *old == new => after.push(old),
+        for (mac, hash) in hashes(peer, network) {
+            match before.remove(&mac) {
+                Some(old) if old.hash == hash => after.push(old),
                 old => {
-                    let new = Arc::new(new);
+                    let new = Listed::read(peer, mac, hash, network).map(Arc::new);
                     difference.removed.extend(old);
-                    difference.added.push(Arc::clone(&new));
-                    after.push(new);
+                    difference.added.extend(new.clone());
+                    after.extend(new);
                 }
             }
         }
@@ -156,47 +186,28 @@ fn key(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
-/// Lists the containers on the host of `peer` (possibly this host) that have a name or an id.
-fn listed(peer: PeerName, network: &Network) -> Vec<Listed> {
+/// Whether no datapath reaches a peer. The gossip session does not count, because a host's kernel keeps forwarding while
+/// its router is stopped.
+fn is_unreachable(peer: PeerName, network: &Network) -> bool {
+    network.forwarding.datapaths.peer(peer).is_some_and(|peer| peer.choice().datapath.is_none())
+}
+
+/// Returns the containers on the host of `peer` (possibly this host), each with a hash of what [`Listed::read`] reads.
+fn hashes(peer: PeerName, network: &Network) -> BTreeMap<MacAddr, u64> {
+    fn include<F: RecordEntry<Id = MacAddr>>(entries: &RecordEntries, hashes: &mut BTreeMap<MacAddr, u64>) {
+        for (mac, value) in entries.encoded::<F>() {
+            hashes.entry(mac).and_modify(|hash| *hash = key((*hash, F::KIND, value)));
+        }
+    }
     let Some(entries) = network.mesh.record_entries(peer).filter(|_| !network.is_other_cluster(peer)) else {
-        return Vec::new();
+        return BTreeMap::new();
     };
-    // Reachability depends on the datapath, not on the gossip session, because a host's kernel keeps forwarding while
-    // its router is stopped.
-    let unreachable =
-        network.forwarding.datapaths.peer(peer).is_some_and(|peer| peer.choice().datapath.is_none());
-    // The entries of another router are untrusted input.
-    let mut all: BTreeMap<MacAddr, (Option<ContainerDetails>, Names)> = BTreeMap::new();
-    for (mac, details) in entries.readable::<ContainerDetails>() {
-        all.entry(mac).or_default().0 = Some(details);
-    }
-    for (mac, ContainerNames(names)) in entries.readable() {
-        all.entry(mac).or_default().1 =
-            names.iter().take(NAMES_LIMIT).filter_map(|name| parse_full_name(name)).collect();
-    }
-    let container = |(mac, (details, names)): (MacAddr, (Option<ContainerDetails>, Names))| {
-        // Policies could select a container by the absence of labels or names that are only unreadable.
-        if details.is_none() && entries.contains::<ContainerDetails>(&mac) {
-            return None;
-        }
-        if names.is_empty() && matches!(entries.get::<ContainerNames>(&mac), Read::Unreadable) {
-            return None;
-        }
-        let addresses = network.endpoint(peer, mac)?.addresses.into_iter().collect();
-        let names = names.into_iter().collect();
-        let (id, labels) = details.map(|details| (details.id, PackedLabels::new(&details.labels))).unzip();
-        Some(Listed {
-            mac,
-            id,
-            labels: labels.unwrap_or_default(),
-            named: Arc::new(Named {
-                names,
-                registration: registration(entries, mac),
-                addresses,
-                unreachable,
-            }),
-            can_serve: !entries.contains::<NotServing>(&mac),
-        })
-    };
-    all.into_iter().filter_map(container).collect()
+    let seed = u64::from(is_unreachable(peer, network));
+    let mut hashes = network.macs(peer).map(|mac| (mac, seed)).collect();
+    include::<Endpoint>(entries, &mut hashes);
+    include::<ContainerDetails>(entries, &mut hashes);
+    include::<ContainerNames>(entries, &mut hashes);
+    include::<Registered>(entries, &mut hashes);
+    include::<NotServing>(entries, &mut hashes);
+    hashes
 }

@@ -365,6 +365,11 @@ impl Network {
         endpoint.filter(|_| self.locator.locations.owner(mac) == Some(peer))
     }
 
+    /// Returns the MAC addresses that a router owns.
+    pub(crate) fn macs(&self, peer: PeerName) -> impl Iterator<Item = MacAddr> {
+        self.locator.locations.behind(peer)
+    }
+
     /// Returns all endpoints in the network, starting with the local ones.
     pub(crate) fn all_endpoints(&self) -> impl Iterator<Item = (PeerName, MacAddr, Endpoint)> {
         [self.mesh.own_record()].into_iter().chain(self.mesh.records()).flat_map(|record| {
