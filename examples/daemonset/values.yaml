@@ -29,11 +29,11 @@ nodeSelector:
 # Per container: the router, weft-kube (which caches every pod of the cluster), and the CNI plugin installer.
 resources:
   weft:
-    requests: {cpu: 50m, memory: 32Mi}
-    limits: {memory: 256Mi}
+    requests: {cpu: 100m, memory: 96Mi}
+    limits: {memory: 512Mi}
   kube:
-    requests: {cpu: 10m, memory: 16Mi}
-    limits: {memory: 128Mi}
+    requests: {cpu: 20m, memory: 32Mi}
+    limits: {memory: 192Mi}
   plugin:
     requests: {cpu: 1m, memory: 8Mi}
     limits: {memory: 64Mi}

@@ -149,8 +149,8 @@ spec:
               # NET_ADMIN: links, addresses and nftables. NET_RAW: capturing and injecting frames.
               add: [NET_ADMIN, NET_RAW]
           resources:
-            requests: {cpu: 50m, memory: 32Mi}
-            limits: {memory: 256Mi}
+            requests: {cpu: 100m, memory: 96Mi}
+            limits: {memory: 512Mi}
           # The health endpoints listen only on the node's loopback address.
           startupProbe:
             httpGet: {host: 127.0.0.1, port: 6782, path: /healthz}
@@ -185,8 +185,8 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
-            requests: {cpu: 10m, memory: 16Mi}
-            limits: {memory: 128Mi}
+            requests: {cpu: 20m, memory: 32Mi}
+            limits: {memory: 192Mi}
           volumeMounts:
             - {name: run, mountPath: /run/weft}
             - {name: state, mountPath: /var/lib/weft}
