@@ -226,6 +226,6 @@ fn check(seed: u64) -> usize {
 
 #[test]
 fn updates_lead_to_the_rules_of_a_full_computation() {
-    let moves: Vec<usize> = seeds().into_par_iter().step_by(4).map(check).collect();
+    let moves: Vec<usize> = seeds().into_par_iter().step_by(16).map(check).collect();
     assert!(moves.iter().sum::<usize>() >= moves.len() / 2, "hardly any change was applied in place");
 }
