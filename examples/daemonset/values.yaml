@@ -27,6 +27,7 @@ nodeSelector:
   kubernetes.io/os: linux
 
 # Per container: the router, weft-kube (which caches every pod of the cluster), and the CNI plugin installer.
+# The memory requests suit 300 nodes of 100 pods, and the limits 1,000 nodes: see docs/scalability.md.
 resources:
   weft:
     requests: {cpu: 100m, memory: 96Mi}
