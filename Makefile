@@ -76,7 +76,7 @@ test-all: setup-test-all test ## tier 2, before a merge: also every real-host te
 test-without-root: ### for root: `make test` as an ordinary user, with the same build
 	@WEFT_RUN_ALL= tests/without-root.sh $(MAKE) --no-print-directory test
 
-NIGHTLY := test-timed e2e-internet e2e-chaos e2e-soak fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
+NIGHTLY := test-timed e2e-internet e2e-chaos e2e-soak sim-membership fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
   e2e-package e2e-upgrade e2e-podman e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-conformance
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 WEFT_RUN_ALL=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
@@ -255,6 +255,9 @@ bench-scale: setup-test $(if $(PROGRAMS),,build-release) ### the cost of a full 
 # SIZES="100 1000": how many peers; 1,000 take a quarter of an hour.
 sim: ### how a mesh behaves as it grows, in virtual time; docs/scalability.md
 	$(CARGO) run --quiet --release -p weft-scale -- $(or $(SIZES),100 200)
+
+sim-membership: setup ### 1,000 histories with a hostile member, and 10,000 joins and removals
+	WEFT_SEEDS=1000 WEFT_JOINS=10000 $(CARGO) test -p weft-gossip --lib sim::tests::membership
 
 # SECONDS=300: how long for each target. TARGETS="node allocator": only these.
 fuzz: setup-fuzz ### coverage-guided fuzzing of every decoder and of a whole node

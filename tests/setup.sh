@@ -91,6 +91,7 @@ case $part in
     # Pods: a real runtime, the reference plugins beside ours (portmap calls iptables), and an image from busybox.
     want containerd=containerd runc=runc jq=jq busybox=busybox-static iptables=iptables /usr/lib/cni/portmap=containernetworking-plugins
     want conntrack=conntrack dpkg-shlibdeps=dpkg-dev prlimit=util-linux ethtool=ethtool dockerd=docker.io docker-compose=docker-compose
+    want ansible-playbook=ansible-core faketime=faketime
     ;;
   package)
     command -v apt-get >/dev/null ||

@@ -26,6 +26,7 @@ jobs:
           - e2e-soak
           - fuzz
           - fuzz-tenant
+          - sim-membership
           - bench-instructions
           - bench-scale
           - check-features audit

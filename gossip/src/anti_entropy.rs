@@ -17,6 +17,7 @@ use crate::connections::{Connections, SessionHandle};
 use crate::directory::Directory;
 use crate::event::ConnectionId;
 use crate::identity::Entropy;
+use crate::membership::Membership;
 use crate::peer::PeerName;
 use crate::wire::{Gossip, Hashes, Message};
 
@@ -39,11 +40,16 @@ const FANOUT: usize = 3;
 pub(crate) struct LocalState<'a> {
     pub(crate) directory: &'a Directory,
     pub(crate) cluster_entries: &'a ClusterEntries,
+    pub(crate) membership: &'a Membership,
 }
 
 impl LocalState<'_> {
     pub(crate) fn hashes(self) -> Hashes {
-        Hashes { directory: self.directory.hash(), cluster_entries: self.cluster_entries.hash() }
+        Hashes {
+            directory: self.directory.hash(),
+            cluster_entries: self.cluster_entries.hash(),
+            decisions: self.membership.hash(),
+        }
     }
 }
 
@@ -115,13 +121,17 @@ impl AntiEntropy {
         connections: &mut Connections,
         now: Instant,
     ) {
-        let (LocalState { directory, cluster_entries }, ours) = (known, known.hashes());
+        let LocalState { directory, cluster_entries, membership } = known;
+        let ours = known.hashes();
         match message {
             Message::Compare(theirs) => {
                 // The peer may have newer state, so schedule an exchange with it. If it repeats the same hashes, the
                 // last exchange did not help, so do not schedule another.
                 if theirs != ours && self.differed.replace((from.peer, theirs)) != Some((from.peer, theirs)) {
                     self.prefer(from.peer, now);
+                }
+                for ledger in membership.ledgers().iter().filter(|_| theirs.decisions != ours.decisions) {
+                    connections.send(from.connection, &Message::Ledger(ledger.ca, ledger.iter().collect()));
                 }
                 if theirs.cluster_entries != ours.cluster_entries {
                     let all = cluster_entries.snapshot();
@@ -143,6 +153,7 @@ impl AntiEntropy {
             | Message::Ping(_)
             | Message::Pong(_)
             | Message::Gossip(_)
+            | Message::Ledger(..)
             | Message::Relayed(_) => {}
         }
     }
@@ -213,7 +224,7 @@ impl AntiEntropy {
         Some(session)
     }
 
-    /// Notes that the exchange in progress has delivered new cluster entries.
+    /// Notes that the exchange in progress has delivered new decisions or cluster entries.
     pub(crate) fn note_change(&mut self) {
         if let Some(exchange) = &mut self.exchange {
             exchange.changed = true;

@@ -9,7 +9,7 @@ use crate::record_entries::RecordEntry;
 
 /// Identifies a cluster: 128 random bits, chosen when the cluster is founded and written as 32 hex digits.
 ///
-/// The ID is not a secret. It keeps two clusters apart even if they have the same secret, CA and address range.
+/// The ID is not a secret. It keeps two clusters apart even if they have the same secret and address range.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub(crate) [u8; 16]);
 

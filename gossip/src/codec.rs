@@ -4,6 +4,7 @@
 //! This module rejects both cases. The format is bincode's standard one (little endian, varints). A golden test
 //! detects format changes when bincode is upgraded.
 
+use blake2::{Blake2s256, Digest as _};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,12 @@ pub fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T
     let (value, used) = bincode::serde::decode_from_slice(bytes, config)
         .map_err(|error| DecodeError::Malformed(error.to_string()))?;
     if used == bytes.len() { Ok(value) } else { Err(DecodeError::Trailing(bytes.len() - used)) }
+}
+
+/// Returns the first 128 bits of the BLAKE2s hash.
+pub(crate) fn hash(bytes: &[u8]) -> u128 {
+    let digest: [u8; 32] = Blake2s256::digest(bytes).into();
+    u128::from_le_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
 }
 
 /// Opaque bytes that are copied as a block instead of element by element.

@@ -27,7 +27,7 @@ pub use view::{ConnectionState, ConnectionView};
 use crate::dialer::Key;
 use crate::error::{ConnectionError, Refusal};
 use crate::event::{Connected, ConnectionId, Input, Output};
-use crate::hello::{Introduction, SessionRefusal};
+use crate::hello::Introduction;
 use crate::liveness::{Liveness, VERIFY_TIMEOUT, Verdict};
 use crate::mesh::Counters;
 use crate::peer::{BootId, PeerName};
@@ -190,7 +190,7 @@ impl Connections {
     }
 
     /// Handles a refusal that the peer sends after this router has already accepted the session.
-    fn refused(&mut self, connection: ConnectionId, refusal: &SessionRefusal, now: Instant) {
+    fn refused(&mut self, connection: ConnectionId, refusal: &Refusal, now: Instant) {
         let Some(link) = self.links.get(&connection) else { return };
         self.connector.note_refusal(link.connected.remote, refusal, &mut self.reports, now);
         self.end(connection, &refusal.error(), now);
@@ -316,7 +316,7 @@ impl Connections {
     }
 
     /// Accepts or refuses an authenticated peer, or defers the decision while checking for a cloned identity.
-    /// `denial_reason` is set if the CA has not authorized the peer.
+    /// `denial_reason` is set if the peer is no member.
     pub(crate) fn evaluate(
         &mut self,
         id: ConnectionId,
@@ -332,7 +332,7 @@ impl Connections {
             return self.connector.refuse(id, &refusal, &mut self.reports, now);
         }
         if self.clones.contains(who.name(), who.boot, now) {
-            return self.connector.refuse(id, &SessionRefusal::of_clone(who.name()), &mut self.reports, now);
+            return self.connector.refuse(id, &Refusal::Clone(who.name()), &mut self.reports, now);
         }
         if self.peers.get(&who.name()).is_none_or(|peer| peer.boot == who.boot) {
             return self.open_session(id, &who, now);
@@ -439,7 +439,7 @@ impl Connections {
         }
         for (held, who) in self.connector.held(from.peer) {
             self.clones.insert(from.peer, who.boot);
-            self.connector.refuse(held, &SessionRefusal::of_clone(from.peer), &mut self.reports, now);
+            self.connector.refuse(held, &Refusal::Clone(from.peer), &mut self.reports, now);
         }
     }
 
@@ -485,19 +485,15 @@ impl Connections {
 
     /// Closes the sessions with a removed peer, and drops its dial targets.
     pub(crate) fn forget_peer(&mut self, peer: PeerName, dial_targets: &[Target], now: Instant) {
-        for connection in self.all_sessions(peer) {
-            self.end(connection, &ConnectionError::Removed, now);
-        }
+        self.close_sessions(peer, &ConnectionError::Removed, now);
         if let Some(attempt) = self.connector.dialer.forget_peer(peer, dial_targets, now) {
             self.end(attempt, &ConnectionError::Removed, now);
         }
     }
 
-    /// Closes the sessions with `peers`, and all handshakes in progress, which may still accept the retired secret.
-    pub(crate) fn close_after_retirement(&mut self, peers: &[PeerName], now: Instant) {
-        let sessions = peers.iter().flat_map(|peer| self.all_sessions(*peer));
-        for connection in self.connector.ids().chain(sessions).collect::<Vec<_>>() {
-            self.end(connection, &"the cluster secret was retired".into(), now);
+    pub(crate) fn close_sessions(&mut self, peer: PeerName, reason: &ConnectionError, now: Instant) {
+        for connection in self.all_sessions(peer) {
+            self.end(connection, reason, now);
         }
     }
 

@@ -99,6 +99,8 @@ pub(crate) struct Dialer {
     /// The number of dials in progress.
     attempts: usize,
     pub(crate) window: Window,
+    /// Whether no dial may start.
+    pub(crate) is_paused: bool,
     /// Peers that have a session.
     connected: BTreeSet<PeerName>,
 }
@@ -111,6 +113,7 @@ impl Dialer {
             waiting: Timers::default(),
             attempts: 0,
             window: Window::default(),
+            is_paused: false,
             connected: BTreeSet::new(),
         }
     }
@@ -136,6 +139,19 @@ impl Dialer {
         let rests = candidate.peer.is_some_and(|peer| self.connected.contains(&peer));
         if candidate.attempt.is_none() && !rests {
             self.waiting.set(key, Some(now));
+        }
+    }
+
+    /// Dials the candidates again that have refused this router's former keys or credentials.
+    pub(crate) fn retry_refused(&mut self, now: Instant) {
+        for (key, candidate) in self.candidates.iter_mut().filter(|(_, candidate)| !candidate.ourselves) {
+            let refusal = candidate
+                .error
+                .take_if(|error| matches!(error, ConnectionError::Secret | ConnectionError::Refused(_)));
+            if refusal.is_some() && self.waiting.get(key).is_some() {
+                candidate.backoff.reset();
+                self.waiting.set(key.clone(), Some(now));
+            }
         }
     }
 
@@ -226,7 +242,7 @@ impl Dialer {
 
     /// When the next dial is due; `None` while the dial window is full.
     pub(crate) fn due(&self) -> Option<Instant> {
-        self.waiting.next().filter(|_| self.attempts < self.window.size())
+        self.waiting.next().filter(|_| !self.is_paused && self.attempts < self.window.size())
     }
 
     /// When a candidate is dialled next.

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::identity::{Identity, Scheme};
+use crate::keyring::PublicKey;
 use crate::peer::{BootId, Incarnation, PeerName};
 use crate::record::{NAME_LIMIT, Record, Signature};
 use crate::wire::Update;
@@ -80,6 +81,10 @@ impl Signed {
         Self { record, signature }
     }
 
+    fn size(&self) -> usize {
+        300 + self.record.entries.size()
+    }
+
     /// Verifies the owner's signature and checks the limits of all fields.
     fn is_valid(&self, scheme: Scheme) -> bool {
         let record = &self.record;
@@ -102,8 +107,10 @@ pub(crate) struct Removal {
     /// The router that inherits what the removed peer owned. A peer that leaves without an heir names itself.
     pub(crate) heir: PeerName,
     /// The public key of the router that removed the peer, and its signature.
-    remover: [u8; 32],
+    pub(crate) remover: [u8; 32],
     remover_signature: Signature,
+    /// The signatures of the CA keys, if an admin has removed the peer.
+    approvals: Vec<(PublicKey, Signature)>,
     /// The sequence number of this removal. The removing router chooses one above all that it has seen.
     number: u64,
 }
@@ -119,8 +126,20 @@ impl Removal {
             heir,
             remover: *remover.signing_key(),
             remover_signature,
+            approvals: Vec::new(),
             number,
         }
+    }
+
+    /// Adds the signatures of an admin's secrets.
+    pub(crate) fn approved_by(self, secrets: &[Identity]) -> Self {
+        let bytes = Self::bytes(&self.signing_key, &self.fingerprint, self.heir);
+        let approvals = secrets.iter().map(|ca| (*ca.signing_key(), Signature::new(ca, &bytes))).collect();
+        Self { approvals, ..self }
+    }
+
+    pub(crate) fn approvers(&self) -> impl Iterator<Item = &PublicKey> {
+        self.approvals.iter().map(|(ca, _)| ca)
     }
 
     fn bytes(signing_key: &[u8; 32], fingerprint: &Fingerprint, heir: PeerName) -> Vec<u8> {
@@ -128,12 +147,11 @@ impl Removal {
     }
 
     fn is_valid(&self, scheme: Scheme) -> bool {
+        let bytes = Self::bytes(&self.signing_key, &self.fingerprint, self.heir);
         self.signature.verifies(scheme, &self.signing_key, &self.fingerprint.bytes())
-            && self.remover_signature.verifies(
-                scheme,
-                &self.remover,
-                &Self::bytes(&self.signing_key, &self.fingerprint, self.heir),
-            )
+            && self.remover_signature.verifies(scheme, &self.remover, &bytes)
+            && self.approvals.len() <= 2
+            && self.approvals.iter().all(|(ca, signature)| signature.verifies(scheme, ca, &bytes))
     }
 }
 
@@ -149,13 +167,6 @@ impl Entry {
         match self {
             Self::Record(signed) => signed.record.name,
             Self::Removed(removal) => PeerName::of_key(&removal.signing_key),
-        }
-    }
-
-    pub(crate) fn signing_key(&self) -> &[u8; 32] {
-        match self {
-            Self::Record(signed) => &signed.record.signing_key,
-            Self::Removed(removal) => &removal.signing_key,
         }
     }
 
@@ -187,8 +198,8 @@ impl Entry {
 
     /// Estimated size in bytes, computed without encoding.
     pub(crate) fn size(&self) -> usize {
-        let Self::Record(Signed { record, .. }) = self else { return 300 };
-        300 + record.entries.size()
+        let Self::Record(signed) = self else { return 400 };
+        signed.size()
     }
 }
 
@@ -217,6 +228,8 @@ pub enum MemberChange {
 pub(crate) struct Directory {
     scheme: Scheme,
     entries: BTreeMap<PeerName, Entry>,
+    /// The last records of the routers that are no members now, but may be again. They are saved, but not gossiped.
+    pub(crate) suspended: BTreeMap<PeerName, Signed>,
     /// The peers that are gateways.
     gateways: BTreeSet<PeerName>,
     /// The removed peers, ordered by removal number.
@@ -231,7 +244,16 @@ pub(crate) struct Directory {
 impl Directory {
     pub(crate) fn new(scheme: Scheme) -> Self {
         let (gateways, removals) = (BTreeSet::new(), BTreeSet::new());
-        Self { scheme, entries: BTreeMap::new(), gateways, removals, hash: 0, size: 0, member_change: None }
+        Self {
+            scheme,
+            entries: BTreeMap::new(),
+            suspended: BTreeMap::new(),
+            gateways,
+            removals,
+            hash: 0,
+            size: 0,
+            member_change: None,
+        }
     }
 
     /// Whether the peer's entry is missing or older than `stamp`.
@@ -309,9 +331,16 @@ impl Directory {
     }
 
     /// Replaces a peer's record with a removal (tombstone) and returns the removal; `None` if the peer has no record.
-    pub(crate) fn remove(&mut self, peer: PeerName, remover: &Identity, heir: PeerName) -> Option<Entry> {
+    pub(crate) fn remove(
+        &mut self,
+        peer: PeerName,
+        remover: &Identity,
+        secrets: &[Identity],
+        heir: PeerName,
+    ) -> Option<Entry> {
         let number = self.removals.last().map_or(0, |(last, _)| last.saturating_add(1));
-        let entry = Entry::Removed(Removal::new(self.signed(peer)?, remover, heir, number));
+        let entry =
+            Entry::Removed(Removal::new(self.last_record(peer)?, remover, heir, number).approved_by(secrets));
         self.keep(entry.clone());
         Some(entry)
     }
@@ -320,8 +349,30 @@ impl Directory {
         self.entries.values()
     }
 
+    /// Sets a peer's record aside, and returns it; `None` if there is none.
+    pub(crate) fn suspend(&mut self, peer: PeerName) -> Option<&Signed> {
+        let signed = self.signed(peer)?.clone();
+        self.forget(peer);
+        self.size += signed.size();
+        Some(self.suspended.entry(peer).or_insert(signed))
+    }
+
+    /// Takes the record of a suspended peer back. Returns whether it has.
+    pub(crate) fn restore(&mut self, peer: PeerName) -> bool {
+        self.suspended
+            .get(&peer)
+            .cloned()
+            .is_some_and(|signed| self.keep(Entry::Record(signed)) == Merge::Newer)
+    }
+
+    /// The record of a peer, suspended or not.
+    pub(crate) fn last_record(&self, peer: PeerName) -> Option<&Signed> {
+        self.signed(peer).or_else(|| self.suspended.get(&peer))
+    }
+
     /// Drops a peer's entry without leaving a tombstone.
     pub(crate) fn forget(&mut self, peer: PeerName) {
+        self.size -= self.suspended.remove(&peer).map_or(0, |signed| signed.size());
         if let Some(entry) = self.entries.remove(&peer) {
             self.size -= entry.size();
             self.hash ^= hash(peer, entry.stamp());
@@ -387,8 +438,11 @@ impl Directory {
         // Each copy of a large directory would add a tenth to the router's memory.
         let mut bytes = Vec::with_capacity(self.size);
         bytes.resize(Blake2s256::output_size(), 0);
-        bytes.extend(codec::encode(&self.entries.len()));
+        bytes.extend(codec::encode(&(self.entries.len() + self.suspended.len())));
         self.entries.values().for_each(|entry| bytes.extend(codec::encode(entry)));
+        self.suspended
+            .values()
+            .for_each(|signed| bytes.extend(codec::encode(&Entry::Record(signed.clone()))));
         let (checksum, body) = bytes.split_at_mut(Blake2s256::output_size());
         checksum.copy_from_slice(&Blake2s256::digest(body));
         bytes
@@ -408,8 +462,7 @@ impl Directory {
 }
 
 fn hash(name: PeerName, stamp: Stamp) -> u128 {
-    let digest: [u8; 32] = Blake2s256::digest(codec::encode(&(name, stamp))).into();
-    u128::from_le_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
+    codec::hash(&codec::encode(&(name, stamp)))
 }
 
 #[cfg(test)]
@@ -466,7 +519,7 @@ mod tests {
     fn a_removed_peer_returns_only_with_a_higher_incarnation() {
         let (mut one, mut two) = (directory(), directory());
         one.merge(signed(1, 3, 9));
-        let removal = one.remove(identity(1).name(), &identity(2), identity(2).name()).unwrap();
+        let removal = one.remove(identity(1).name(), &identity(2), &[], identity(2).name()).unwrap();
         assert_eq!(one.merge(signed(1, 3, 10)), Merge::Known);
         assert_eq!(two.merge(removal), Merge::Newer, "also where the peer was never known");
         assert_eq!(two.merge(signed(1, 3, 10)), Merge::Known);
@@ -478,7 +531,7 @@ mod tests {
         let mut one = directory();
         one.merge(signed(1, 3, 9));
         let Some(Entry::Removed(mut removal)) =
-            one.remove(identity(1).name(), &identity(2), identity(2).name())
+            one.remove(identity(1).name(), &identity(2), &[], identity(2).name())
         else {
             panic!()
         };
@@ -497,7 +550,7 @@ mod tests {
             secret[..8].copy_from_slice(&(number as u64).to_le_bytes());
             let peer = Identity::simulated(secret);
             assert_eq!(one.keep(Entry::Record(Signed::new(record(&peer), &peer))), Merge::Newer);
-            removals.extend(one.remove(peer.name(), &remover, remover.name()));
+            removals.extend(one.remove(peer.name(), &remover, &[], remover.name()));
         }
         assert_eq!(one.entries().count(), REMOVAL_LIMIT);
         removals.into_iter().rev().for_each(|removal| _ = two.keep(removal));
@@ -526,7 +579,7 @@ mod tests {
         for entry in [signed(1, 1, 1), signed(2, 1, 1)] {
             one.merge(entry);
         }
-        one.remove(identity(2).name(), &identity(1), identity(1).name());
+        one.remove(identity(2).name(), &identity(1), &[], identity(1).name());
         let (mut whole, mut damaged, mut bytes) = (directory(), directory(), one.encode());
         whole.load(&bytes);
         assert_eq!((whole.hash(), whole.records().count()), (one.hash(), 1));
@@ -542,7 +595,7 @@ mod tests {
         let mut removals = Vec::new();
         for (directory, remover) in [(&mut one, identity(2)), (&mut two, identity(3))] {
             directory.merge(signed(1, 1, 1));
-            removals.extend(directory.remove(identity(1).name(), &remover, remover.name()));
+            removals.extend(directory.remove(identity(1).name(), &remover, &[], remover.name()));
         }
         for removal in removals {
             one.merge(removal.clone());

@@ -1,6 +1,7 @@
 //! Why a dial, a handshake or a session has ended. The texts state facts; the application adds advice.
 
 use crate::hello::HelloError;
+use crate::membership::TokenRefusal;
 use crate::peer::PeerName;
 
 /// Why a dial or a handshake has failed, or a session has ended.
@@ -21,7 +22,7 @@ pub enum ConnectionError {
     /// The handshake could not be decrypted.
     #[error("the cluster secrets differ, or a message was corrupt")]
     Secret,
-    /// One router has refused the other, although both know the cluster secret.
+    /// One router has refused the other, although their handshake has succeeded.
     #[error("refused: {0}")]
     Refused(Refusal),
     /// The other side has closed the connection.
@@ -47,7 +48,7 @@ impl From<&str> for ConnectionError {
     }
 }
 
-/// Why a router refuses another that knows the cluster secret. Both routers get the same value, and the remote one may
+/// Why a router refuses another after their handshake. Both routers get the same value, and the remote one may
 /// have chosen its strings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -63,15 +64,28 @@ pub enum Refusal {
     /// These two routers belong to different clusters. They are sorted by nickname.
     #[error("{0} and {1} belong to different clusters, which cannot be joined")]
     OtherCluster(Party, Party),
-    /// The cluster's CA has not authorized the router with this public key.
-    #[error("the cluster's CA has not authorized the router {}", PeerName::of_key(.0))]
-    NotAuthorized([u8; 32]),
-    /// The cluster's CA has revoked this router.
-    #[error("the cluster's CA has revoked the router {0}")]
+    /// This router has neither the secret, nor an authorization, nor a ticket.
+    #[error("the router {0} is not a member of the cluster")]
+    NotAuthorized(PeerName),
+    /// An admin has locked this router out.
+    #[error("the router {0} was removed from the cluster")]
     Revoked(PeerName),
+    /// The router's token does not admit it.
+    #[error("{0}")]
+    Token(TokenRefusal),
     /// A reason of a later version of Weft, in that version's words.
     #[error("{0:.255}")]
     Unknown(String),
+}
+
+impl Refusal {
+    pub(crate) fn is_of_clone(&self) -> bool {
+        matches!(self, Self::Clone(_))
+    }
+
+    pub(crate) fn error(&self) -> ConnectionError {
+        ConnectionError::Refused(self.clone())
+    }
 }
 
 /// One of two routers that belong to different clusters.

@@ -74,11 +74,16 @@ pub enum Output {
     Lost { peer: PeerName, reason: ConnectionError },
     /// The cluster entries have changed, or the [`Stage`](crate::Stage) that is saved with them.
     ClusterEntriesChanged(Vec<EntryChange>),
+    /// The caller must persist [`Mesh::saved_membership`](crate::Mesh::saved_membership).
+    MembershipChanged,
+    /// The trusted keys have changed, and with them the pre-shared keys and who is an admin. The caller persists the
+    /// cluster entries.
+    KeysChanged,
     /// The router has founded or joined a cluster. The caller persists the ID.
     Joined { cluster: ClusterId },
     /// There is a new or changed record of this peer.
     RecordChanged { peer: PeerName },
-    /// The peer has left the mesh or was removed: its record is dropped, and its targets are vacant. Also reported for peers
+    /// The peer has left the mesh, was removed or is suspended, and its record is dropped. Also reported for peers
     /// that this router never knew, which have no nickname.
     Removed { peer: PeerName, nickname: Option<String> },
     /// The result of [`Mesh::reaches`](crate::Mesh::reaches) has changed for this peer.

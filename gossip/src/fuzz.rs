@@ -11,10 +11,11 @@ use crate::directory::Directory;
 use crate::event::{Connected, ConnectionId, Input, Output};
 use crate::hello::{Hello, Introduction};
 use crate::identity::{Entropy, Identity, Psk, Scheme};
+use crate::keyring::Keyring;
 use crate::mesh::{Mesh, MeshConfig};
 use crate::peer::{BootId, Incarnation};
 use crate::script::{ScriptedPeer, record};
-use crate::session::{Credentials, Role, Session};
+use crate::session::{Role, Session, SessionConfig};
 use crate::wire::Message;
 
 /// Fuzzes the plaintext hello.
@@ -50,9 +51,9 @@ pub fn session(bytes: &[u8]) {
     let Some((step, rest)) = bytes.split_first() else { return };
     let identity = Identity::simulated([7; 32]);
     let introduction = Introduction::new(&identity, &record(&identity), 1);
-    let credentials = Arc::new(Credentials { identity, psk: Psk::open(), hello: Hello::OURS, introduction });
+    let config = Arc::new(SessionConfig { identity, psk: Psk::open(), hello: Hello::OURS, introduction });
     for role in [Role::Initiator, Role::Responder] {
-        let mut session = Session::new(role, Arc::clone(&credentials), None, [3; 32]);
+        let mut session = Session::new(role, Arc::clone(&config), None, [3; 32]);
         let _ = rest.chunks(usize::from(*step).max(1)).try_for_each(|chunk| session.handle_bytes(chunk));
         while session.poll_received().is_some() {}
     }
@@ -76,8 +77,7 @@ pub fn insider(bytes: &[u8], start: Instant) {
 pub fn sample_messages(start: Instant) -> Vec<Vec<u8>> {
     let mut harness = Harness::new(start);
     let (peer, now) = (Identity::simulated([1; 32]).name(), harness.now);
-    let _ =
-        harness.mesh.set_cluster_entry(crate::ClusterEntry::new(&1, Some(&crate::SampleEntry(0)), 1), now);
+    let _ = harness.mesh.set_cluster_entry(crate::ClusterEntry::new(&1, Some(&crate::SampleEntry(0))), now);
     harness.mesh.set(&1, Some(&crate::SampleEntry(0)), now);
     harness.mesh.handle_timeout(now);
     harness.wait(Duration::from_secs(30));
@@ -124,8 +124,9 @@ impl Harness {
             nickname: "mesh".into(),
             site: "default".into(),
             gateway: None,
-            psk: Psk::open(),
-            ca: None,
+            keyring: Keyring::OPEN,
+            unix_time: Duration::ZERO,
+            membership: crate::SavedMembership::default(),
             addresses: vec![SocketAddr::from(([10, 0, 0, 2], 6783))],
             listen_port: 6783,
             discovery: true,
@@ -143,7 +144,7 @@ impl Harness {
         let identity = Identity::simulated([1; 32]);
         let mut peer = ScriptedPeer::new(
             &identity,
-            Psk::open(),
+            Keyring::OPEN,
             crate::RecordEntries::default(),
             &mut Entropy::seeded(8),
         );

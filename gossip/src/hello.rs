@@ -13,10 +13,10 @@
 
 mod schema;
 
-use crate::cluster_entries::ClusterEntry;
 use crate::cluster_id::ClusterId;
-use crate::error::{ConnectionError, Party, Refusal};
+use crate::error::{Party, Refusal};
 use crate::identity::{Identity, Scheme};
+use crate::membership::{Credentials, SignedDecision};
 use crate::peer::{BootId, PeerName};
 use crate::record::{Location, Record, Signature, keep_session};
 
@@ -24,7 +24,7 @@ use crate::record::{Location, Record, Signature, keep_session};
 pub(crate) const HELLO_LENGTH: usize = 12;
 const MAGIC: [u8; 4] = *b"WEFT";
 /// The version of the protocol that this build speaks.
-pub(crate) const VERSION: u16 = 11;
+pub(crate) const VERSION: u16 = 12;
 
 /// The plaintext hello: the protocol versions and features of one side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +115,8 @@ pub(crate) struct Introduction {
     pub(crate) site: String,
     pub(crate) gateway: Option<u16>,
     /// The sender's authorizations, one per CA key. The receiver may not have learned them by gossip yet.
-    pub(crate) authorizations: Vec<ClusterEntry>,
+    pub(crate) authorizations: Vec<SignedDecision>,
+    pub(crate) credentials: Credentials,
     /// The sender's cluster; `None` until it has founded or joined one.
     pub(crate) cluster_id: Option<ClusterId>,
     /// The sender's nickname, for error messages.
@@ -135,6 +136,7 @@ impl Introduction {
             site: record.site.clone(),
             gateway: record.gateway,
             authorizations: Vec::new(),
+            credentials: Credentials::of(record),
             cluster_id: None,
             nickname: record.nickname.clone(),
             is_alone: true,
@@ -153,28 +155,26 @@ impl Introduction {
         (&self.site, self.gateway)
     }
 
-    /// Returns the reason to refuse the peer `other`, if any. `denial` is set if it lacks CA authorization.
-    pub(crate) fn refusal_of(&self, other: &Self, denial: Option<Refusal>) -> Option<SessionRefusal> {
-        let refusal = |reason| Some(SessionRefusal { reason, cluster_id: self.cluster_id });
-        if other.name() == self.name() && other.boot == self.boot {
-            return refusal(Refusal::Ourselves);
-        }
+    /// Returns the reason to refuse the peer `other`, if any. `denial` is set if it is no member.
+    pub(crate) fn refusal_of(&self, other: &Self, denial: Option<Refusal>) -> Option<Refusal> {
         if other.name() == self.name() {
-            return Some(SessionRefusal::of_clone(other.name()));
+            return Some(if other.boot == self.boot {
+                Refusal::Ourselves
+            } else {
+                Refusal::Clone(other.name())
+            });
         }
-        if let Some(denial) = denial {
-            return refusal(denial);
+        let is_split = self.cluster_id.zip(other.cluster_id).is_some_and(|(ours, theirs)| ours != theirs);
+        if denial.is_some() && !is_split {
+            return denial;
         }
         if !keep_session(other.location(), self.location()) {
-            return refusal(Refusal::OtherSite(self.site.clone(), other.site.clone()));
-        }
-        if self.cluster_id? == other.cluster_id? {
-            return None;
+            return Some(Refusal::OtherSite(self.site.clone(), other.site.clone()));
         }
         let mut parties = [self.party(), other.party()];
         parties.sort();
         let [one, two] = parties;
-        refusal(Refusal::OtherCluster(one, two))
+        is_split.then_some(Refusal::OtherCluster(one, two))
     }
 
     fn party(&self) -> Party {
@@ -190,29 +190,6 @@ impl Introduction {
 /// Returns the bytes that an introduction's signature covers: a fixed label and the Noise public key.
 fn session_key(noise_key: &[u8; 32]) -> Vec<u8> {
     [b"weft session key", &noise_key[..]].concat()
-}
-
-/// The message that refuses a session.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SessionRefusal {
-    pub(crate) reason: Refusal,
-    /// The cluster of the refusing router, for which the refused one needs an authorization.
-    pub(crate) cluster_id: Option<ClusterId>,
-}
-
-impl SessionRefusal {
-    /// The refusal for a clone: a machine that uses the identity of a running router.
-    pub(crate) fn of_clone(name: PeerName) -> Self {
-        Self { reason: Refusal::Clone(name), cluster_id: None }
-    }
-
-    pub(crate) fn is_of_clone(&self) -> bool {
-        matches!(self.reason, Refusal::Clone(_))
-    }
-
-    pub(crate) fn error(&self) -> ConnectionError {
-        ConnectionError::Refused(self.reason.clone())
-    }
 }
 
 #[cfg(test)]

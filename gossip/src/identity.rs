@@ -27,6 +27,15 @@ pub(crate) enum Scheme {
 }
 
 impl Scheme {
+    /// Derives the keys of this scheme from 32 secret bytes.
+    pub(crate) fn identity(self, secret: [u8; 32]) -> Identity {
+        match self {
+            Self::Real => Identity::from_secret(secret),
+            #[cfg(feature = "sim")]
+            Self::Simulated => Identity::simulated(secret),
+        }
+    }
+
     /// Verifies a signature over `bytes` with the public `key`.
     pub(crate) fn verify(self, key: &[u8; 32], bytes: &[u8], signature: &[u8]) -> bool {
         match self {
@@ -136,9 +145,8 @@ impl fmt::Debug for Identity {
 pub struct Psk(Vec<[u8; 32]>);
 
 impl Psk {
-    /// Derives the key from the cluster secret. The secret must have high entropy, like those that Weft generates: the
-    /// derivation is a plain hash and does not slow down brute force.
-    pub fn derive(secret: &str) -> Self {
+    /// Derives the key from bytes with high entropy. The derivation is a plain hash and does not slow down brute force.
+    pub fn derive(secret: impl AsRef<[u8]>) -> Self {
         let hash = Blake2s256::new().chain_update(b"weft cluster secret").chain_update(secret);
         Self(vec![hash.finalize().into()])
     }
@@ -148,14 +156,10 @@ impl Psk {
         Self(vec![[0; 32]])
     }
 
-    /// How many keys may be valid at once.
-    pub const LIMIT: usize = 4;
-
     /// Adds the keys of `other` as accepted keys, for key rotation. The active key does not change.
     #[must_use]
     pub fn accepting(mut self, other: Self) -> Self {
         self.0.extend(other.0);
-        self.0.truncate(Self::LIMIT);
         self
     }
 

@@ -47,8 +47,10 @@ pub mod fuzz;
 pub mod golden;
 mod hello;
 mod identity;
+mod keyring;
 mod liveness;
 mod load;
+mod membership;
 mod mesh;
 pub mod noise;
 mod own_record;
@@ -72,9 +74,7 @@ pub mod io;
 #[cfg(feature = "sim")]
 pub mod sim;
 
-pub use cluster_entries::{
-    Author, ClusterEntries, ClusterEntry, EntryBatch, EntryChange, EntryError, Membership,
-};
+pub use cluster_entries::{Author, ClusterEntries, ClusterEntry, EntryBatch, EntryChange, EntryError};
 pub use cluster_id::{ClusterId, ClusterIdError};
 pub use connections::{ConnectionState, ConnectionView};
 pub use directory::MemberChange;
@@ -82,7 +82,11 @@ pub use error::{ConnectionError, Party, Refusal};
 pub use event::{Connected, ConnectionId, Input, Output, WRITE_REPORT_BYTES};
 pub use hello::HelloError;
 pub use identity::{Entropy, Identity, Psk};
-pub use mesh::{Counters, Mesh, MeshConfig, PeerSecret};
+pub use keyring::{ClusterKey, Keyring, PublicKey};
+pub use membership::{
+    Admission, SavedMembership, TokenId, TokenIdError, TokenKey, TokenRefusal, TokenTerms, span,
+};
+pub use mesh::{AdminError, Counters, Mesh, MeshConfig, TokenOptions, TokenView, WrongSecret};
 pub use peer::{BootId, Incarnation, PeerName, PeerNameError};
 pub use reachability::is_majority;
 pub use record::Record;

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `Connections`, `Connector` | the session with each peer; dials and handshakes in progress |
 //! | `Directory`, `ClusterEntries` | the latest record of each router; the cluster entries |
+//! | `Membership` | the admins' decisions about tokens and hosts |
 //! | `OwnRecord` | our own record entries, and when to publish them |
 //! | `Reachability` | which peers are reachable, and through which relays |
 //! | `AntiEntropy` | the anti-entropy schedule, and the records still to be fetched |
@@ -19,21 +20,24 @@
 //!
 //! The event handlers come first in this file, in the order of a received update. The application's API follows.
 
+mod admin;
 mod cluster;
 mod config;
 mod entries;
 mod former;
 mod gateways;
+mod keys;
 mod kinds;
+mod members;
 mod removal;
-pub(crate) mod secrets;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+pub use admin::{AdminError, TokenOptions, TokenView};
 pub use config::{Counters, MeshConfig};
-pub use secrets::PeerSecret;
+pub use keys::WrongSecret;
 
 use crate::anti_entropy::{AntiEntropy, LocalState, send_records};
 use crate::cluster_entries::ClusterEntries;
@@ -41,14 +45,16 @@ use crate::connections::{ConnectionView, Connections, Connector, Event, SessionH
 use crate::directory::{Directory, Entry, Merge, Signed, Stamp};
 use crate::event::{Connected, ConnectionId, Input, Output};
 use crate::hello::{Hello, Introduction};
-use crate::identity::Entropy;
+use crate::identity::{Entropy, Identity};
+use crate::keyring;
 use crate::load::Load;
+use crate::membership::{Membership, TokenId};
 use crate::own_record::OwnRecord;
 use crate::peer::PeerName;
 use crate::reachability::Reachability;
 use crate::record::Record;
 use crate::record_entries::{RecordEntries, RecordEntry};
-use crate::session::Credentials;
+use crate::session::SessionConfig;
 use crate::startup::CatchUp;
 use crate::target::Target;
 use crate::wire::{Content, Gossip, Hashes, Message, Relayed, Update};
@@ -62,6 +68,16 @@ pub struct Mesh {
     connections: Connections,
     directory: Directory,
     cluster_entries: ClusterEntries,
+    membership: Membership,
+    review: members::Review,
+    /// The last token that this run has issued.
+    last_token: Option<TokenId>,
+    /// The secrets with which this router signs for one call.
+    borrowed: Vec<Identity>,
+    /// Until when this router leaves inherited entries for a peer to sign.
+    adoption_wait: Option<Instant>,
+    /// Whether the router has started with a peer that is no admin.
+    was_among_members: bool,
     /// The peers that have introduced themselves as members of another cluster since their stored record arrived.
     foreign: BTreeSet<PeerName>,
     superseded: former::Superseded,
@@ -83,18 +99,25 @@ impl Mesh {
         let introduction = Introduction::new(&config.identity, &own.record, config.listen_port);
         let cluster_entries = ClusterEntries::new(
             config.identity.scheme(),
-            config.psk.clone(),
-            config.ca,
+            config.keyring,
             config.cluster_id,
             config.cluster_entries,
         );
-        let credentials =
-            Credentials { identity: config.identity, psk: config.psk, hello: Hello::OURS, introduction };
+        let membership =
+            Membership::new(config.identity.scheme(), config.membership, (config.unix_time, now));
+        let psk = keyring::psk(cluster_entries.authorities());
+        let session = SessionConfig { identity: config.identity, psk, hello: Hello::OURS, introduction };
         let mut mesh = Self {
             me: own.record.name,
-            connections: Connections::new(Connector::new(credentials, config.discovery, entropy)),
+            connections: Connections::new(Connector::new(session, config.discovery, entropy)),
             directory,
             cluster_entries,
+            membership,
+            review: members::Review::default(),
+            last_token: None,
+            borrowed: Vec::new(),
+            adoption_wait: None,
+            was_among_members: false,
             foreign: BTreeSet::new(),
             superseded: former::Superseded::default(),
             reachability: Reachability::new(&own.record),
@@ -110,8 +133,10 @@ impl Mesh {
         if mesh.records().next().is_some() || !config.targets.is_empty() {
             mesh.expect_peers(now);
         }
-        mesh.publish_proofs(now);
-        mesh.obey_ca(now);
+        mesh.follow_keys(now);
+        mesh.review_members(now);
+        let has_members = mesh.records().any(|record| !mesh.is_admin(record.name));
+        mesh.was_among_members = has_members;
         for peer in mesh.records().map(|record| record.name).collect::<Vec<_>>() {
             mesh.reachability.mark(peer);
             mesh.seek_session(peer, false, now);
@@ -145,7 +170,11 @@ impl Mesh {
     pub fn poll_timeout(&self) -> Option<Instant> {
         let anti_entropy = self.connections.sessions().next().map(|_| self.anti_entropy.due());
         let due = [self.connections.due(), self.own.due(), self.reachability.relayed.due(), anti_entropy];
-        due.into_iter().chain([self.catch_up.deadline()]).flatten().min().filter(|_| !self.has_left())
+        due.into_iter()
+            .chain([self.catch_up.deadline(), self.adoption_wait, self.next_expiry()])
+            .flatten()
+            .min()
+            .filter(|_| !self.has_left())
     }
 
     /// Returns the next network command or application event.
@@ -159,8 +188,11 @@ impl Mesh {
         if self.has_left() {
             return;
         }
-        self.reachability.update(&self.directory, &mut self.outputs, now);
         self.advance_startup(now);
+        self.adopt_entries(now);
+        self.review_members(now);
+        self.handle_events(now); // The review may have ended sessions.
+        self.reachability.update(&self.directory, &mut self.outputs, now);
         self.publish_record(now);
         self.connections.dial(now);
         self.handle_events(now); // Converts the sends and dials above into outputs.
@@ -172,6 +204,9 @@ impl Mesh {
                 Event::Message(from, _) if !self.connections.is_open(from.connection) => {}
                 Event::Message(from, Message::Gossip(gossip)) => self.take_gossip(from, gossip, now),
                 Event::Message(from, Message::Relayed(relayed)) => self.take_relayed(from, relayed, now),
+                Event::Message(from, Message::Ledger(ca, decisions)) => {
+                    self.take_ledger(from, &ca, &decisions)
+                }
                 Event::Message(from, message) => self.take_anti_entropy_message(from, message, now),
                 Event::Introduced(connection, who) => self.introduced(connection, *who, now),
                 Event::Opened(session, local) => self.opened(session, local, now),
@@ -203,7 +238,8 @@ impl Mesh {
         match gossip {
             Gossip::Entries(entries) => self.take_entries(from, entries, now),
             Gossip::Update(update) => self.take_update(from, update, now),
-            Gossip::ClusterEntries(batch) => self.take_cluster_entries(batch, false, now),
+            Gossip::ClusterEntries(batch) => self.take_cluster_entries(&batch, now),
+            Gossip::Decisions(decisions) => self.take_decisions(&decisions, false),
         }
     }
 
@@ -216,6 +252,7 @@ impl Mesh {
             match entry {
                 _ if !self.is_new(entry.name(), entry.stamp()) => self.notice_lost_state(from, &entry, now),
                 Entry::Record(signed) => self.take_record(from, signed, now),
+                Entry::Removed(ref removal) if !self.admits_removal(entry.name(), removal, now) => {}
                 Entry::Removed(_) => self.take_removal(from, entry, now),
             }
             if let Some(boot) = senders_boot {
@@ -230,7 +267,7 @@ impl Mesh {
         let Record { name, incarnation, boot, .. } = signed.record;
         let restarted = self.directory.stamp(name).is_none_or(|known| known.incarnation < incarnation);
         let superseded = self.superseded_by(&signed.record);
-        if self.keep_entry(Entry::Record(signed.clone())) {
+        if self.keep_entry(Entry::Record(signed.clone()), now) {
             if let Some(former) = superseded {
                 self.superseded.keep(former);
             }
@@ -247,7 +284,7 @@ impl Mesh {
         if !self.is_new(owner, Stamp::of_record(update.incarnation, update.version)) {
             return;
         }
-        match self.directory.apply(&update).map(|signed| self.merge(Entry::Record(signed))) {
+        match self.directory.apply(&update).map(|signed| self.merge(Entry::Record(signed), now)) {
             Some(Merge::Newer) => {
                 if from.peer == owner {
                     self.drop_former_records(owner);
@@ -263,18 +300,17 @@ impl Mesh {
     }
 
     /// Merges a whole entry into the directory, and returns whether it was stored.
-    fn keep_entry(&mut self, entry: Entry) -> bool {
-        let merged = self.merge(entry);
+    fn keep_entry(&mut self, entry: Entry, now: Instant) -> bool {
+        let merged = self.merge(entry, now);
         self.connections.reports.counters.records_refused += u64::from(merged == Merge::Refused);
         merged == Merge::Newer
     }
 
-    /// Stores an entry if its owner is authorized and has signed it.
-    fn merge(&mut self, entry: Entry) -> Merge {
-        if self.cluster_entries.authorizes(entry.signing_key()) {
-            self.directory.merge(entry)
-        } else {
-            Merge::Refused
+    /// Stores an entry if it is validly signed, and a record only if its owner belongs to the cluster.
+    fn merge(&mut self, entry: Entry, now: Instant) -> Merge {
+        match &entry {
+            Entry::Record(signed) if !self.admits_record(&signed.record, now) => Merge::Refused,
+            Entry::Record(_) | Entry::Removed(_) => self.directory.merge(entry),
         }
     }
 
@@ -314,12 +350,10 @@ impl Mesh {
         self.reachability.relayed.watch(peer, if is_dialled { now + DIAL_TIME } else { now });
     }
 
-    /// Applies a peer's removal if `may_be_removed` allows it. Otherwise anti-entropy delivers the removal again later.
+    /// Applies a peer's removal. Anti-entropy delivers one again that this router does not accept yet.
     fn take_removal(&mut self, from: SessionHandle, removal: Entry, now: Instant) {
         let (name, origin, last_known) = (removal.name(), removal.origin(), self.last_known(removal.name()));
-        let is_allowed =
-            origin == name || self.directory.record(name).is_none() || self.may_be_removed(name, now);
-        if is_allowed && self.keep_entry(removal.clone()) {
+        if self.keep_entry(removal.clone(), now) {
             if self.is_gateway() {
                 self.pass_on(origin, from.is_cross_site, Gossip::Entries(vec![removal]), now);
             }
@@ -350,10 +384,9 @@ impl Mesh {
         }
     }
 
-    /// Accepts or refuses an authenticated peer, after storing any CA authorization in the peer's introduction.
-    fn introduced(&mut self, connection: ConnectionId, mut who: Introduction, now: Instant) {
-        self.take_authorizations(&mut who, now);
-        let denial_reason = self.cluster_entries.denial_reason(who.signing_key());
+    /// Accepts or refuses an authenticated peer.
+    fn introduced(&mut self, connection: ConnectionId, who: Introduction, now: Instant) {
+        let denial_reason = self.admit(&who, now).err();
         if denial_reason.is_none() {
             self.compare_clusters(&who, now);
         }
@@ -398,12 +431,21 @@ impl Mesh {
     }
 
     fn take_anti_entropy_message(&mut self, from: SessionHandle, message: Message, now: Instant) {
-        let known = LocalState { directory: &self.directory, cluster_entries: &self.cluster_entries };
+        let known = LocalState {
+            directory: &self.directory,
+            cluster_entries: &self.cluster_entries,
+            membership: &self.membership,
+        };
         self.anti_entropy.handle_message(from, message, known, &mut self.connections, now);
     }
 
     fn hashes(&self) -> Hashes {
-        LocalState { directory: &self.directory, cluster_entries: &self.cluster_entries }.hashes()
+        LocalState {
+            directory: &self.directory,
+            cluster_entries: &self.cluster_entries,
+            membership: &self.membership,
+        }
+        .hashes()
     }
 
     fn is_gateway(&self) -> bool {

@@ -128,6 +128,24 @@ pub(crate) mod enveloped {
     }
 }
 
+/// Implements [`Schema`] for signed types, which travel as bytes in their frozen encoding.
+macro_rules! frozen {
+    ($($type:ty),+) => {$(
+        impl $crate::schema::Schema for $type {
+            type Wire = Vec<u8>;
+
+            fn to_wire(&self) -> Vec<u8> {
+                $crate::codec::encode(self)
+            }
+
+            fn from_wire(wire: Vec<u8>) -> Result<Self, $crate::schema::Unreadable> {
+                $crate::codec::decode::<Self, { $crate::wire::MESSAGE_LIMIT }>(&wire).map_err(|_| $crate::schema::Unreadable)
+            }
+        }
+    )+};
+}
+pub(crate) use frozen;
+
 impl<T: Schema> Schema for Option<T> {
     type Wire = Option<T::Wire>;
 

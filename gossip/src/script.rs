@@ -9,11 +9,13 @@ use std::sync::Arc;
 use crate::directory::{Entry, Signed};
 use crate::hello::{Hello, Introduction};
 use crate::identity::{Entropy, Identity, Psk};
+use crate::keyring::{self, Keyring};
+use crate::membership::Credentials;
 use crate::peer::{BootId, Incarnation};
 use crate::record::Record;
 use crate::record_entries::{RecordEntries, RecordEntry};
 use crate::schema::{Schema, Unreadable};
-use crate::session::{Credentials, Received, Role, Session};
+use crate::session::{Received, Role, Session, SessionConfig};
 use crate::wire::{Gossip, Message};
 
 /// A minimal record with no entries.
@@ -32,6 +34,13 @@ pub(crate) fn record(identity: &Identity) -> Record {
     }
 }
 
+/// Adds the proofs of these secrets to a record, and returns their pre-shared keys.
+pub(crate) fn make_admin(record: &mut Record, identity: &Identity, keyring: Keyring) -> Psk {
+    let authorities = keyring.authorities(identity.scheme());
+    record.entries.set(&(), Some(&Credentials::new(identity.signing_key(), &authorities, &[])));
+    keyring::psk(&authorities)
+}
+
 /// One end of a session with a mesh.
 pub struct ScriptedPeer {
     session: Session,
@@ -44,12 +53,13 @@ pub struct ScriptedPeer {
 
 impl ScriptedPeer {
     /// Starts a session as the initiator.
-    pub fn new(identity: &Identity, psk: Psk, entries: RecordEntries, entropy: &mut Entropy) -> Self {
-        let record = Record { entries, ..record(identity) };
+    pub fn new(identity: &Identity, keyring: Keyring, entries: RecordEntries, entropy: &mut Entropy) -> Self {
+        let mut record = Record { entries, ..record(identity) };
+        let psk = make_admin(&mut record, identity, keyring);
         let introduction = Introduction::new(identity, &record, 0);
         let entry = Entry::Record(Signed::new(record, identity));
-        let credentials = Credentials { identity: identity.clone(), psk, hello: Hello::OURS, introduction };
-        let session = Session::new(Role::Initiator, Arc::new(credentials), None, entropy.bytes());
+        let config = SessionConfig { identity: identity.clone(), psk, hello: Hello::OURS, introduction };
+        let session = Session::new(Role::Initiator, Arc::new(config), None, entropy.bytes());
         Self { session, entry, changes: 0, heard: Vec::new(), listens: false }
     }
 

@@ -24,8 +24,8 @@ use std::sync::Arc;
 
 use snow::TransportState;
 
-use crate::error::ConnectionError;
-use crate::hello::{HELLO_LENGTH, Hello, HelloError, Introduction, SessionRefusal};
+use crate::error::{ConnectionError, Refusal};
+use crate::hello::{HELLO_LENGTH, Hello, HelloError, Introduction};
 use crate::identity::{Identity, Psk};
 use crate::noise::{self, DecryptError, Handshake, Pattern, TAG};
 use crate::schema;
@@ -51,7 +51,7 @@ pub(crate) enum Role {
 
 /// The keys, hello and introduction shared by all sessions of a router.
 #[derive(Debug, Clone)]
-pub(crate) struct Credentials {
+pub(crate) struct SessionConfig {
     pub(crate) identity: Identity,
     pub(crate) psk: Psk,
     pub(crate) hello: Hello,
@@ -128,7 +128,7 @@ enum Expected {
 /// One session; the mesh owns it together with its connection.
 pub(crate) struct Session {
     role: Role,
-    credentials: Arc<Credentials>,
+    config: Arc<SessionConfig>,
     state: State,
     /// The negotiated protocol version; known after the hellos.
     pub(crate) version: u16,
@@ -147,17 +147,17 @@ impl Session {
     /// same channel `binding`; see [`Connected`](crate::Connected).
     pub(crate) fn new(
         role: Role,
-        credentials: Arc<Credentials>,
+        config: Arc<SessionConfig>,
         binding: Option<[u8; 32]>,
         seed: [u8; 32],
     ) -> Self {
         let outbox = match role {
-            Role::Initiator => credentials.hello.encode().to_vec(),
+            Role::Initiator => config.hello.encode().to_vec(),
             Role::Responder => Vec::new(),
         };
         Self {
             role,
-            credentials,
+            config,
             state: State::Hello { seed: Box::new(seed), binding },
             version: 0,
             id: 0,
@@ -221,7 +221,7 @@ impl Session {
     /// Accepts the peer. The next call of `handle_bytes` decrypts the bytes buffered so far.
     pub(crate) fn accept(&mut self) {
         if self.role == Role::Responder {
-            self.send(&Message::Introduction(self.credentials.introduction.clone()).encode());
+            self.send(&Message::Introduction(self.config.introduction.clone()).encode());
         }
         if let State::Deciding { sealer } = std::mem::replace(&mut self.state, State::Over) {
             self.state = State::Open { sealer };
@@ -229,7 +229,7 @@ impl Session {
     }
 
     /// Refuses the peer and sends it the reason.
-    pub(crate) fn refuse(&mut self, refusal: SessionRefusal) {
+    pub(crate) fn refuse(&mut self, refusal: Refusal) {
         self.send(&Message::Refused(refusal).encode());
         self.state = State::Over;
     }
@@ -276,7 +276,7 @@ impl Session {
             return Err(HelloError::Magic.into());
         }
         let Some(head) = bytes.first_chunk::<HELLO_LENGTH>() else { return Ok(None) };
-        let (ours, theirs) = (self.credentials.hello, Hello::decode(head)?);
+        let (ours, theirs) = (self.config.hello, Hello::decode(head)?);
         if self.role == Role::Responder {
             self.outbox.extend_from_slice(&ours.encode()); // Always reply, so the peer sees a version mismatch.
         }
@@ -284,7 +284,7 @@ impl Session {
         let initiator = self.role == Role::Initiator;
         let mut prologue = if initiator { [ours.encode(), *head] } else { [*head, ours.encode()] }.concat();
         prologue.extend(binding.iter().flatten());
-        let Credentials { identity, psk, .. } = &*self.credentials;
+        let SessionConfig { identity, psk, .. } = &*self.config;
         let mut handshake = Handshake::new(Pattern::Session, identity, psk, &prologue, initiator, seed);
         let expected = if initiator {
             let first = handshake.write(&[]);
@@ -337,7 +337,7 @@ impl Session {
         }
         let key = handshake.remote_key().ok_or(SessionError::Protocol("peer sent no static public key"))?;
         if matches!(expected, Expected::Second) {
-            let third = handshake.write(&schema::encode(&self.credentials.introduction));
+            let third = handshake.write(&schema::encode(&self.config.introduction));
             self.put(&third);
             let (sealer, id) = handshake.finish();
             self.id = id;
@@ -371,7 +371,7 @@ impl Session {
         key: &[u8; 32],
         introduction: Introduction,
     ) -> Result<(), SessionError> {
-        if !introduction.is_valid(self.credentials.identity.scheme(), key) {
+        if !introduction.is_valid(self.config.identity.scheme(), key) {
             return Err(SessionError::Protocol("invalid signature in the peer's introduction"));
         }
         self.state = State::Deciding { sealer };

@@ -15,10 +15,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use crate::cluster_entries::{ClusterEntry, EntryBatch, Membership};
+use crate::cluster_entries::EntryBatch;
 use crate::cluster_id::ClusterId;
 use crate::event::Output;
-use crate::identity::{Entropy, Identity, Psk};
+use crate::identity::{Entropy, Identity};
+use crate::keyring::Keyring;
+use crate::membership::SavedMembership;
 use crate::mesh::{Mesh, MeshConfig};
 use crate::peer::{BootId, Incarnation, PeerName};
 use crate::target::{DEFAULT_PORT, Target};
@@ -32,8 +34,8 @@ pub type NodeId = usize;
 pub struct NodeOptions {
     /// The nodes that it dials from the start.
     pub targets: Vec<NodeId>,
-    /// The key of its cluster.
-    pub psk: Psk,
+    /// The keys of its cluster.
+    pub keyring: Keyring,
     /// Whether it dials peers that it knows only from their records.
     pub discovery: bool,
     /// The node whose identity it copies, to simulate a cloned machine; `None` for its own identity.
@@ -42,8 +44,8 @@ pub struct NodeOptions {
     pub site: String,
     /// Whether it is a gateway.
     pub gateway: bool,
-    /// The public key of the CA that it trusts; see [`Sim::ca`].
-    pub ca: Option<[u8; 32]>,
+    /// The Unix time that its clock shows when the simulation starts.
+    pub clock: Duration,
     /// The cluster ID with which it starts.
     pub cluster_id: Option<ClusterId>,
 }
@@ -52,12 +54,12 @@ impl Default for NodeOptions {
     fn default() -> Self {
         Self {
             targets: Vec::new(),
-            psk: Psk::open(),
+            keyring: Keyring::OPEN,
             discovery: true,
             identity: None,
             site: "default".into(),
             gateway: false,
-            ca: None,
+            clock: Duration::from_secs(1_800_000_000),
             cluster_id: Some(Sim::CLUSTER),
         }
     }
@@ -69,6 +71,7 @@ struct Node {
     incarnation: Incarnation,
     directory: Vec<u8>,
     cluster_entries: EntryBatch,
+    membership: SavedMembership,
     mesh: Option<Mesh>,
     /// The mesh's next timeout.
     timer: Option<Instant>,
@@ -76,6 +79,7 @@ struct Node {
 
 /// The simulation.
 pub struct Sim {
+    start: Instant,
     now: Instant,
     entropy: Entropy,
     latency: RangeInclusive<Duration>,
@@ -96,6 +100,7 @@ impl Sim {
     /// Creates an empty simulation with a one-way latency of 0.5 to 1 ms. `start` may be any instant.
     pub fn new(seed: u64, start: Instant) -> Self {
         Self {
+            start,
             now: start,
             entropy: Entropy::seeded(seed),
             latency: Duration::from_micros(500)..=Duration::from_millis(1),
@@ -128,6 +133,7 @@ impl Sim {
             incarnation,
             directory: Vec::new(),
             cluster_entries: EntryBatch::default(),
+            membership: SavedMembership::default(),
             mesh: None,
             timer: None,
         });
@@ -165,8 +171,9 @@ impl Sim {
             nickname: format!("node{node}"),
             site: options.site.clone(),
             gateway: options.gateway.then_some(DEFAULT_PORT),
-            psk: options.psk.clone(),
-            ca: options.ca,
+            keyring: options.keyring,
+            unix_time: options.clock + (self.now - self.start),
+            membership: self.nodes[node].membership.clone(),
             addresses: vec![Self::address(node)],
             listen_port: DEFAULT_PORT,
             discovery: options.discovery,
@@ -182,17 +189,6 @@ impl Sim {
 
     /// The cluster of all nodes.
     pub const CLUSTER: ClusterId = ClusterId::from_bytes([0xc1; 16]);
-
-    /// The simulated CA, which can authorize and revoke nodes in clusters that trust its key.
-    pub fn ca() -> Identity {
-        Identity::simulated([0xa5; 32])
-    }
-
-    /// Returns the CA's signed authorization or revocation of a node.
-    pub fn membership_entry(&self, node: NodeId, authorizes: bool) -> ClusterEntry {
-        let membership = if authorizes { Membership::Authorized } else { Membership::Revoked };
-        membership.of(self.identity(node).signing_key(), &Self::ca(), Self::CLUSTER)
-    }
 
     /// The current virtual time.
     pub fn now(&self) -> Instant {
@@ -239,10 +235,10 @@ impl Sim {
 
     /// Ends a node's process as `kill -9` does: its connections are reset.
     pub fn kill(&mut self, node: NodeId) {
-        if let Some(mesh) = &self.nodes[node].mesh {
+        if let Some(mesh) = self.nodes[node].mesh.take() {
             self.nodes[node].cluster_entries = mesh.cluster_entries().snapshot();
+            self.nodes[node].membership = mesh.saved_membership();
         }
-        self.nodes[node].mesh = None;
         self.plan_timer(node);
         for (wire, end) in self.network.wires_of(node) {
             self.close(wire, end, "connection reset");
@@ -358,6 +354,8 @@ impl Sim {
                 report @ (Output::Established { .. }
                 | Output::Lost { .. }
                 | Output::ClusterEntriesChanged(_)
+                | Output::MembershipChanged
+                | Output::KeysChanged
                 | Output::Joined { .. }
                 | Output::RecordChanged { .. }
                 | Output::Removed { .. }

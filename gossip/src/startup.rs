@@ -95,7 +95,7 @@ pub(crate) enum Evidence {
     NoCluster,
     /// All entries of a peer have arrived. `is_founded` says that the peer is a member of a cluster with an ID.
     PeerEntries { is_founded: bool },
-    /// The router has founded the cluster, or has all entries that its CA has listed.
+    /// The router has founded the cluster.
     Founded,
 }
 

@@ -8,7 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::cluster_entries::EntryBatch;
 use crate::codec;
 use crate::directory::{Entry, Stamp};
-use crate::hello::{Introduction, SessionRefusal};
+use crate::error::Refusal;
+use crate::hello::Introduction;
+use crate::keyring::PublicKey;
+use crate::membership::SignedDecision;
 use crate::peer::{Incarnation, PeerName};
 use crate::reachability::RELAY_LIMIT;
 use crate::record::Signature;
@@ -40,6 +43,7 @@ pub(crate) enum Gossip {
     Entries(Vec<Entry>),
     Update(Update),
     ClusterEntries(EntryBatch),
+    Decisions(Vec<SignedDecision>),
 }
 
 /// The hashes of the state that anti-entropy compares.
@@ -47,10 +51,12 @@ pub(crate) enum Gossip {
 pub(crate) struct Hashes {
     pub(crate) directory: u128,
     pub(crate) cluster_entries: u128,
+    pub(crate) decisions: u128,
 }
 
 /// The payload of a relayed message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a message lives only while it is handled")]
 pub(crate) enum Content {
     /// A reachability probe.
     Probe,
@@ -86,11 +92,12 @@ impl Relayed {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
     Introduction(#[serde(with = "enveloped")] Introduction),
-    Refused(#[serde(with = "enveloped")] SessionRefusal),
+    Refused(#[serde(with = "enveloped")] Refusal),
     Ping(u64),
     Pong(u64),
     Gossip(Gossip),
-    /// Starts an anti-entropy exchange. The receiver replies with its summary, and its cluster entries if they differ.
+    /// Starts an anti-entropy exchange. The receiver replies with its summary, after its decisions and cluster
+    /// entries if they differ.
     Compare(Hashes),
     /// The peer name and stamp of each entry in the sender's directory; empty if both directories have the same hash.
     Summary(Vec<(PeerName, Stamp)>),
@@ -99,6 +106,8 @@ pub(crate) enum Message {
     /// Announces the sender's new hashes after an anti-entropy exchange. A receiver with other hashes starts its own.
     Synced(Hashes),
     Relayed(Relayed),
+    /// All decisions that the sender has of this CA key. The receiver replies with those that are missing.
+    Ledger(PublicKey, Vec<SignedDecision>),
 }
 
 impl Message {
@@ -155,7 +164,7 @@ mod tests {
             // Each message has an empty list, whose length is the byte at this offset.
             for (message, offset) in [
                 (Message::Gossip(Gossip::Entries(Vec::new())), 2),
-                (Message::Gossip(Gossip::ClusterEntries(EntryBatch::default())), 7),
+                (Message::Gossip(Gossip::ClusterEntries(EntryBatch::default())), 6),
                 (Message::Summary(Vec::new()), 1),
                 (Message::Want(Vec::new()), 1),
                 (Message::Relayed(path), 1),

@@ -3,7 +3,6 @@
 //! Each flag is parsed and validated by a `FromStr` type in `config/`. Constraints that span several flags are checked
 //! by [`Ports::new`], and by the CLI when it builds a [`Config`].
 
-mod ca;
 mod init;
 mod ipv6;
 mod limits;
@@ -22,17 +21,16 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::TokenError;
 use weft_fastpath::PortLimits;
-use weft_gossip::{ClusterId, Target};
+use weft_gossip::{ClusterId, ClusterKey, Keyring, Target};
 use weft_sleeve::rate::Rate;
 
-pub use ca::{CaPublicKey, CaSetting};
 pub use init::Init;
 pub use ipv6::{Ipv6Addresses, Ipv6Prefix};
 pub use limits::{Capture, Cipher, LogFormat, MetricsAddress, Mtu, Vni};
 pub use names::{InterfaceName, Nickname};
 pub use ports::Ports;
 pub use range::Range;
-pub use secret::Secret;
+pub use secret::{format_keys, parse_keyring};
 pub use settings::KernelConfig;
 pub(crate) use settings::Settings;
 
@@ -60,12 +58,8 @@ pub struct Config {
     pub vni: Vni,
     /// The cluster to join; `None` leaves it to the saved state or to the first member that the router meets.
     pub cluster_id: Option<ClusterId>,
-    /// The cluster secret; `None` lets every router join.
-    pub secret: Option<Secret>,
-    /// The public key of the CA that authorizes routers; `None` lets any router with the secret join.
-    pub ca: Option<CaPublicKey>,
-    /// Whether the CA is turned off on purpose, with `--ca none`.
-    pub is_ca_off: bool,
+    /// The content of the secret file; `None` lets every router join.
+    pub secret: Option<Keyring>,
     /// The trusted underlay subnets. Two hosts may exchange unencrypted frames if each lists the other's subnet.
     pub trusted_subnets: Vec<IpNet>,
     /// The subnets whose machines may open connections to containers through this host.
@@ -128,6 +122,15 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the cluster's keys.
+    pub fn keyring(&self) -> Keyring {
+        self.secret.unwrap_or(Keyring::OPEN)
+    }
+
+    pub(crate) fn has_secret(&self) -> bool {
+        self.keyring().keys().any(|key| key != ClusterKey::OPEN)
+    }
+
     /// Returns the container address ranges: IPv4, and IPv6 if it is enabled.
     pub fn ranges(&self) -> impl Iterator<Item = IpNet> {
         let range6 = self.range.and_then(|range| self.ipv6?.of(range));
@@ -144,11 +147,7 @@ impl Config {
             ("ports", format!("mesh {mesh}, VXLAN {vxlan}")),
             ("vni", self.vni.get().to_string()),
             ("cluster_id", self.cluster_id.map_or_else(|| "none".to_owned(), |id| id.to_string())),
-            (
-                "secret",
-                if self.secret.as_ref().is_some_and(Secret::has_key) { "set" } else { "none" }.to_owned(),
-            ),
-            ("ca", self.ca.map_or_else(|| "none".to_owned(), |ca| ca.to_string())),
+            ("secret", if self.has_secret() { "set" } else { "none" }.to_owned()),
             ("trusted_subnets", list(&self.trusted_subnets)),
             ("routed_subnets", list(&self.routed_subnets)),
             ("range", self.range.map_or_else(|| "none".to_owned(), |range| range.to_string())),

@@ -88,7 +88,7 @@ pub fn run(config: Config, source: ConfigSource) -> anyhow::Result<()> {
     capabilities::restrict(&paths.map(|path| path.as_path()).collect::<Vec<_>>())
         .context("cannot drop unused capabilities")?;
     check(&config)?;
-    let mut reloader = Reloader { config, source, problem: None };
+    let mut reloader = Reloader::new(config, source);
     while matches!(run_once(&mut reloader)?, StopReason::PortFreed) {}
     Ok(())
 }
@@ -229,7 +229,10 @@ impl Daemon {
     async fn serve(&mut self, hangups: &mut Signal, reloader: &mut Reloader) -> anyhow::Result<StopReason> {
         let mut watchdog = Watchdog::new();
         let mut port_freed = std::pin::pin!(self.taken.freed());
+        let mut secret_checks = tokio::time::interval(reload::SECRET_INTERVAL);
+        secret_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            self.node.set_clock(clock::unix_time(), clock::now());
             self.execute();
             self.handle_timers();
             if self.must_stop {
@@ -242,6 +245,9 @@ impl Daemon {
                 Some(()) = hangups.recv(), if !self.leaving => {
                     watchdog.allow_for_disk();
                     reloader.reload(&mut self.node);
+                }
+                _ = secret_checks.tick(), if reloader.config.managed && !self.leaving => {
+                    reloader.follow_secret(&mut self.node);
                 }
                 event = self.events.recv(), if self.data.is_some() => {
                     let first = event.ok_or_else(|| died("the data plane"))?;
@@ -592,7 +598,7 @@ impl Parts {
             let config = DataplaneConfig {
                 me,
                 noise_key,
-                psk: settings::psk(config),
+                psk: node.psk().clone(),
                 interface: resources.fastpath.bridge().capture(),
                 mtu: node.mtu(),
                 capture: capture_mode(config),
@@ -607,7 +613,7 @@ impl Parts {
             data.send(Command::UplinkRate(rate))?;
         }
         if let Err(error) = protection::record(config) {
-            tracing::error!(%error, "cannot record whether the next launch needs a secret or a CA");
+            tracing::error!(%error, "cannot record whether the next launch needs a secret");
         }
         node.handle_kernel(KernelReport::Applied(status), clock::now());
         Ok(Self { node, desired, prober, data, events })

@@ -5,7 +5,7 @@ pub mod kinds;
 use std::collections::BTreeSet;
 
 use weft_api::{Code, Problem, Remedy};
-use weft_gossip::{ClusterEntry, EntryChange, Membership, PeerName};
+use weft_gossip::{ClusterEntry, EntryChange, PeerName};
 
 use crate::containers::entries::Reservation;
 use crate::peers::network::Network;
@@ -31,15 +31,6 @@ pub fn name(entry: &ClusterEntry) -> String {
         format!("route/{address}/{length}/{peer}")
     } else if let Some(address) = entry.id::<Reservation>() {
         format!("static-ip/{address}")
-    } else if let Some((router, membership)) = entry.read::<Membership>() {
-        let kind = if membership.readable() == Some(Membership::Authorized) {
-            "authorization"
-        } else {
-            "revocation"
-        };
-        format!("{kind}/{}", PeerName::of_key(&router))
-    } else if entry.is_checkpoint() {
-        "checkpoint".to_owned()
     } else {
         format!("unknown/{}", entry.kind())
     }
@@ -64,21 +55,24 @@ pub(crate) fn conflict(entry: &ClusterEntry) -> Option<String> {
     })
 }
 
-/// Reports entries that are unreadable or lack the CA's signature, a map that is nearly full, and conflicts.
+/// Reports entries that are unreadable or lack the current secret's signature, a map that is nearly full, and conflicts.
 pub(crate) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
     let entries = network.mesh.cluster_entries();
     let host = network.host(network.mesh.name());
-    let signed = if entries.has_ca() { " with the CA's --key-file" } else { "" };
-    let renew = format!("`{}`{signed}", host.weft(["entries", "renew"]));
-    let awaiting =
-        entries.in_force().filter(|entry| !entry.is_tombstone() && entries.awaits_signature(entry));
+    let renew = "`weft entries renew` on an admin";
+    let awaiting = entries.in_force().filter(|entry| !entry.is_tombstone() && !entries.is_trusted(entry));
     let unsigned = match awaiting.count() {
         0 => None,
-        1 => Some("1 cluster entry is in force, but awaits the signature of the CA".to_owned()),
-        count => Some(format!("{count} cluster entries are in force, but await the signature of the CA")),
+        1 => Some("1 cluster entry is in force, but only an earlier secret has signed it".to_owned()),
+        count => {
+            Some(format!("{count} cluster entries are in force, but only an earlier secret has signed them"))
+        }
     };
     let unsigned = unsigned.map(|text| {
-        let advice = format!("review `{}`, then run {renew}", host.weft(["entries"]));
+        let advice = format!(
+            "start an admin. If that does not help, apply again what `{}` lists, and run {renew}",
+            host.weft(["entries"])
+        );
         Problem::warning(Code::EntriesUnsigned, "entries", text, advice)
     });
     let full = (entries.percent_full() >= NEARLY_FULL).then(|| {
@@ -92,12 +86,10 @@ pub(crate) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
         let text = conflict(entry)?;
         let remedy =
             match unreachable_peer(network) {
-                _ if entries.has_ca() => {
-                    Remedy::new("apply or remove it again as it should be, with the CA's --key-file")
-                }
                 Some(peer) => Remedy::new(format!(
                     "{peer} may have a later change, so solve the problem about it first"
                 )),
+                None if !network.mesh.can_sign() => Remedy::new("see the status of an admin"),
                 None => Remedy::new("repeat the discarded change, or keep the one in force")
                     .with(host.weft(["entries", "keep", &name(entry)])),
             };
@@ -125,9 +117,9 @@ pub(crate) fn log(change: &EntryChange, nickname: impl Fn(PeerName) -> String) {
         EntryChange::Conflict(entry) => tracing::warn!("{}", conflict(entry).unwrap_or_default()),
         EntryChange::Voided { entry, by } => tracing::info!(
             entry = name(entry),
-            nickname = by.map(&nickname),
-            peer = by.map(tracing::field::display),
-            "cluster entry discarded by a renewal"
+            nickname = nickname(*by),
+            peer = %by,
+            "cluster entry discarded by a renewal or a new secret"
         ),
     }
 }

@@ -85,7 +85,11 @@ impl Node {
         let settings = Arc::new(config.settings());
         let observed = Observations::new(state.launch.incarnation);
         let peers = PeersConfig {
-            mesh: MeshConfig { cluster_entries: std::mem::take(&mut state.cluster_entries), ..config.mesh },
+            mesh: MeshConfig {
+                cluster_entries: std::mem::take(&mut state.cluster_entries),
+                membership: std::mem::take(&mut state.membership),
+                ..config.mesh
+            },
             mesh_entropy: config.mesh_entropy,
             datapaths: config.datapaths,
             sleeve_entropy: config.sleeve_entropy,
@@ -217,7 +221,9 @@ impl Node {
                 AttachRequest::pod(add, self.mtu().into(), &self.local.settings),
                 now,
             ),
-            _ => Calls { peers, local, updates, observed, durability, call: &call, now }.execute(),
+            _ => {
+                Calls { peers, local, updates, observed, durability, call: &call, now }.execute(&call.request)
+            }
         };
         match result {
             Ok(Success::Now(response)) => self.outputs.push_back(Output::Reply(call.id, Ok(response))),
@@ -467,6 +473,9 @@ impl Node {
     fn propagate_cluster_changes(&mut self, changes: &ClusterChanges, now: Instant) {
         if !changes.peers.is_empty() || changes.targets {
             self.peers.addresses.peers_changed(&changes.peers, &self.peers.network.mesh, now);
+        }
+        if changes.keys {
+            self.local.containers.set_encrypted(!self.peers.network.mesh.psk().is_open());
         }
         self.local.containers.follow_mtu(&changes.peers, &mut self.peers.network, now);
         self.local.follow_leases(changes, &mut self.peers, now);

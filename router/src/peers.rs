@@ -10,15 +10,16 @@ pub(crate) mod network;
 mod ping;
 mod removals;
 mod schema;
+mod tokens;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weft_api::{ApiError, Response};
+use weft_api::ApiError;
 use weft_fastpath::{MacAddr, ProbeDatapath};
-use weft_gossip::{ClusterEntry, Entropy, Membership, Mesh, MeshConfig, PeerName, Target, TransportKind};
+use weft_gossip::{Entropy, Mesh, MeshConfig, PeerName, Target, TransportKind};
 use weft_ipam::{Allocator, AllocatorConfig, Snapshot};
 use weft_sleeve::dataplane::Command;
 use weft_sleeve::handshake::{HandshakeConfig, Handshakes};
@@ -26,7 +27,7 @@ use weft_sleeve::handshake::{HandshakeConfig, Handshakes};
 use crate::api::Call;
 use crate::config::Settings;
 use addresses::Addresses;
-use datapath::{Datapaths, Size};
+use datapath::Size;
 use entries::{HostInstallation, RemoveAfter, Software};
 pub use launch::Launch;
 use network::{Forwarding, Network, naming};
@@ -79,16 +80,12 @@ pub(crate) struct Peers {
 impl Peers {
     /// Creates the peer state from the configuration and the state that the previous run saved.
     pub(crate) fn new(settings: Arc<Settings>, config: PeersConfig, now: Instant) -> Self {
-        let datapaths = Datapaths::new(config.datapaths);
-        let handshakes = HandshakeConfig {
-            identity: config.mesh.identity.clone(),
-            psk: config.mesh.psk.clone(),
-            incarnation: config.mesh.incarnation,
-            boot: config.mesh.boot,
-            suites: datapaths.config().suites,
-        };
-        let handshakes = Handshakes::new(handshakes, config.sleeve_entropy);
+        let MeshConfig { incarnation, boot, .. } = config.mesh;
+        let identity = config.mesh.identity.clone();
         let mut mesh = Mesh::new(config.mesh, config.mesh_entropy, now);
+        let suites = config.datapaths.suites;
+        let handshakes = HandshakeConfig { identity, psk: mesh.psk().clone(), incarnation, boot, suites };
+        let handshakes = Handshakes::new(handshakes, config.sleeve_entropy);
         mesh.vacate_targets(config.launch.vacant_targets.iter().filter_map(|target| target.parse().ok()));
         mesh.recall_gateways(&config.launch.gateways, now);
         mesh.set(&(), config.remove_after.map(RemoveAfter).as_ref(), now);
@@ -107,7 +104,7 @@ impl Peers {
         if owners.any(|owner| owner != settings.me) {
             mesh.expect_peers(now);
         }
-        let forwarding = Forwarding::new(&mesh, datapaths, handshakes);
+        let forwarding = Forwarding::new(&mesh, config.datapaths, handshakes);
         let mut network =
             Network::new(Arc::clone(&settings), mesh, forwarding, config.launch.launched_with, now);
         let addresses = Addresses::new(allocator, &mut network, now);
@@ -160,59 +157,18 @@ impl Peers {
         Ok(())
     }
 
-    /// Finds a peer by name or nickname among the known peers and the owners of addresses.
-    fn resolve(&self, name: &str) -> Result<PeerName, ApiError> {
-        naming::resolve(&self.network.mesh, name, self.addresses.owners())
-    }
-
-    /// Returns the public key of a peer.
-    pub(crate) fn key(&self, name: Option<&str>) -> Result<Response, ApiError> {
-        let record = match name.filter(|name| !self.settings.is_me(name)) {
-            None => self.network.mesh.own_record(),
-            Some(name) => self.network.mesh.record(self.resolve(name)?).ok_or_else(|| {
-                ApiError::failed(format!(
-                    "the public key of {name} is no longer known; pass the public key instead of the name"
-                ))
-            })?,
-        };
-        Ok(Response::Done(vec![hex::encode(record.signing_key)]))
+    /// Finds a router, which may be this one, by name or nickname.
+    pub(crate) fn resolve(&self, name: &str) -> Result<PeerName, ApiError> {
+        naming::resolve(&self.network.mesh, name, &[])
     }
 
     /// Starts a ping of a peer, given by name or nickname, over its current datapath. Returns the request to send.
     pub(crate) fn ping(&mut self, call: &Call, name: &str, now: Instant) -> Result<Output, ApiError> {
-        if self.settings.is_me(name) {
+        let peer = self.resolve(name)?;
+        if peer == self.settings.me {
             return Err(ApiError::failed(format!("cannot ping {name}: it is this host")));
         }
-        self.pings.begin(call.id, self.resolve(name)?, &self.network, call.request.timeout(), now)
-    }
-
-    /// Applies the CA's decision to authorize or revoke a router. Inherits the addresses of a revoked router.
-    pub(crate) fn decide_membership(
-        &mut self,
-        entry: &ClusterEntry,
-        key: &[u8; 32],
-        membership: Membership,
-        now: Instant,
-    ) -> Result<Response, ApiError> {
-        let (peer, authorizes) = (PeerName::of_key(key), membership == Membership::Authorized);
-        if !authorizes && !self.network.mesh.cluster_entries().has_ca() {
-            let text = "this cluster has no CA (--ca), so no peer can be revoked; `weft peer remove` removes a \
-                        peer that will not come back";
-            return Err(ApiError::failed(text));
-        }
-        let who = format!("{} ({peer})", self.network.nickname(peer));
-        let mesh = &mut self.network.mesh;
-        mesh.set_cluster_entry(entry.clone(), now)
-            .map_err(|error| ApiError::failed(network::refusals::explain_entry_error(&error)))?;
-        if mesh.cluster_entries().awaits_signature(entry) {
-            return Ok(Response::Done(vec![format!("authorized {who} for a CA key that is not in use yet")]));
-        }
-        tracing::info!(%peer, authorizes, "the CA has authorized or revoked a router");
-        if !authorizes && peer != self.settings.me {
-            self.addresses.inherit(peer, now);
-        }
-        let verb = if authorizes { "authorized" } else { "revoked" };
-        Ok(Response::Done(vec![format!("{verb} {who}")]))
+        self.pings.begin(call.id, peer, &self.network, call.request.timeout(), now)
     }
 }
 

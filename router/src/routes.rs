@@ -66,6 +66,7 @@ impl Distance {
 struct PeerInputs {
     distance: Distance,
     is_gateway: bool,
+    is_admin: bool,
     advertised: Vec<SocketAddr>,
     underlay: Option<IpAddr>,
     bridge: BTreeSet<IpAddr>,
@@ -77,6 +78,7 @@ impl PeerInputs {
         Some(Self {
             distance: Distance { round_trip: Duration::ZERO, ..Distance::to(peer, network) },
             is_gateway: record.gateway.is_some(),
+            is_admin: network.mesh.is_admin(peer),
             advertised: record.addresses(),
             underlay: network.forwarding.datapaths.peer(peer).and_then(|path| path.profile().address),
             bridge: network.endpoint(peer, bridge_mac(peer)).unwrap_or_default().addresses,
@@ -228,8 +230,7 @@ impl Routes {
             // A LAN usually holds hosts of its own site. The kernel exempts their addresses from the route.
             let neighbours = if network.is_in_other_site(*peer) { &neighbours[..] } else { &[] };
             for (index, (subnet, entry)) in subnets.iter().enumerate() {
-                let is_approved =
-                    !mesh.cluster_entries().has_ca() || approvals.contains(&(*peer, id_of(*subnet)));
+                let is_approved = mesh.is_admin(*peer) || approvals.contains(&(*peer, id_of(*subnet)));
                 match admission::check(*subnet, ranges, neighbours) {
                     Err(objection) => self.refused.push((*peer, *subnet, objection)),
                     Ok(()) if index >= admission::LIMIT => {
@@ -350,8 +351,7 @@ impl Routes {
             let setting = host.setting("routed-subnets");
             let remedy = match objection {
                 Objection::Unapproved => {
-                    let approve = self.settings.host.weft(["route", &subnet.to_string(), &peer.to_string()]);
-                    format!("if {name} should get the traffic for this subnet, run `{approve}` with the CA's --key-file")
+                    format!("if {name} should get the traffic for this subnet, run `weft route {subnet} {peer}` on an admin")
                 }
                 Objection::CutOff => {
                     format!("check the cable and the address of that NIC on {name}; if the subnet has moved, restart its router")

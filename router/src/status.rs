@@ -61,11 +61,13 @@ impl Overview<'_> {
             peer: ThisPeer {
                 name: self.settings.me.to_string(),
                 nickname: self.settings.nickname.clone(),
+                role: self.network.role(self.settings.me),
                 incarnation: self.observed.incarnation,
                 site: self.settings.site.clone(),
                 gateway: self.settings.gateway,
             },
             encryption: !self.network.mesh.psk().is_open(),
+            rotating: self.network.mesh.psk().is_rotating(),
             targets: self.network.mesh.targets().iter().map(ToString::to_string).collect(),
             connections: status::connections(self.network, self.now),
             peers: status::peers(self.network, &self.observed.data, self.now),

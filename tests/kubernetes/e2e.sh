@@ -123,6 +123,7 @@ faults() {
   holds "the machine comes back under its old name and joins" returned
   holds "after ${REPLACED:-3} replaced machines nothing is lost" replaced "${REPLACED:-3}"
   [ "$mode" != encrypted ] || holds "a routed machine and the pods of every node reach each other" routed_machine
+  [ "$mode" != encrypted ] || holds "all routers follow a replaced Secret, without a restart or a lost ping" replaced_secret
   [ "$mode" != clear ] || holds "an unencrypted cluster gets its first secret, and pods go on talking" first_secret
 }
 

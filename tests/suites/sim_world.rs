@@ -13,7 +13,8 @@ use rayon::prelude::*;
 use weft_tests::world::{
     Policies, Sabotage, Shape, blocked_udp, booted_alone, deleted_node_and_partition, detour_appears_late,
     partition_beyond_remove_after, relays_fail_in_turn, removed_while_running, replaced_machines,
-    replaced_plain_hosts, restarted_with_stale_records, run, sites_apart_for_minutes,
+    replaced_plain_hosts, restarted_with_stale_records, rolled_back_beside_one_member, run,
+    sites_apart_for_minutes,
 };
 
 #[global_allocator]
@@ -157,6 +158,11 @@ fn duplicates_are_settled_for_the_older_lease_within_five_seconds_of_contact() -
 #[test]
 fn a_cached_lease_that_has_ended_costs_no_container_its_address() -> Result<()> {
     restarted_with_stale_records().map_err(|error| anyhow!(error))
+}
+
+#[test]
+fn an_admin_that_is_rolled_back_learns_what_it_has_granted_to_its_only_member() -> Result<()> {
+    rolled_back_beside_one_member().map_err(|error| anyhow!(error))
 }
 
 #[test]

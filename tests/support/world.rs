@@ -16,7 +16,7 @@
 //!  recovery.rs             convergence after the last fault
 //!  scenario.rs             generates and runs a world from a seed;  figures.rs: measures healthy worlds
 //!  secrecy.rs              forward secrecy: records traffic, then compromises a host
-//!  features.rs             draws sites, a CA (administrator.rs), native routing (native.rs) and container IPv6
+//!  features.rs             draws sites, members (administrator.rs), native routing (native.rs) and container IPv6
 //!  sites.rs                gateways and addresses;  nat.rs, quic.rs, wan.rs: what lies between the sites
 //!  duplicates.rs           a host is removed while it runs, and its addresses are used twice
 //!  fleet.rs                hosts and Kubernetes nodes that are replaced
@@ -81,7 +81,7 @@ use traffic::Traffic;
 use workload::Operation;
 
 pub use alone::{Sabotage, booted_alone};
-pub use duplicates::{removed_while_running, restarted_with_stale_records};
+pub use duplicates::{removed_while_running, restarted_with_stale_records, rolled_back_beside_one_member};
 pub use figures::blocked_udp;
 pub use fleet::{
     deleted_node_and_partition, partition_beyond_remove_after, replaced_machines, replaced_plain_hosts,
@@ -110,8 +110,8 @@ struct World {
     sites: Rc<Sites>,
     nat: Nat,
     hosts: Vec<Host>,
-    /// The peers for which the CA has signed an authorization.
-    authorized: BTreeSet<PeerName>,
+    /// The peers for which a token was issued.
+    invited: BTreeSet<PeerName>,
     containers: Vec<Container>,
     /// Pending API calls, with the host that received each.
     calls: BTreeMap<CallId, (HostId, Operation)>,
@@ -143,7 +143,7 @@ impl World {
             nat: Nat::new(Rc::clone(&sites), !seed),
             sites,
             hosts,
-            authorized: BTreeSet::new(),
+            invited: BTreeSet::new(),
             containers: Vec::new(),
             calls: BTreeMap::new(),
             last_call: 0,
@@ -314,6 +314,8 @@ impl World {
             Mesh::Established { .. }
             | Mesh::Lost { .. }
             | Mesh::ClusterEntriesChanged(_)
+            | Mesh::MembershipChanged
+            | Mesh::KeysChanged
             | Mesh::Joined { .. }
             | Mesh::RecordChanged { .. }
             | Mesh::Removed { .. }

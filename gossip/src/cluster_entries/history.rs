@@ -4,7 +4,7 @@
 //! its key that its router had seen. A write that loses, and is not in the winner's vector, was concurrent. The winner
 //! then lists it as *discarded* until the next write of that key. A concurrent write of the same value loses nothing.
 //!
-//! The router adds the history when an entry is submitted, so the CA's signature does not cover it.
+//! Any router merges histories, so an entry's signature covers only its author.
 
 use std::collections::{BTreeMap, BTreeSet};
 

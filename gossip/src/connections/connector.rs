@@ -13,15 +13,14 @@ use std::time::{Duration, Instant};
 use super::accept_limiter::AcceptLimiter;
 use super::refusals::Refusals;
 use super::{Event, Reports};
-use crate::cluster_id::ClusterId;
 use crate::dialer::{Dialer, Key};
 use crate::error::{ConnectionError, Refusal};
 use crate::event::{Connected, ConnectionId, Output};
-use crate::hello::{Introduction, SessionRefusal};
+use crate::hello::Introduction;
 use crate::identity::{Entropy, Psk};
 use crate::peer::PeerName;
 use crate::record::Record;
-use crate::session::{Credentials, Received, Role, Session, SessionError};
+use crate::session::{Received, Role, Session, SessionConfig, SessionError};
 use crate::target::Target;
 use crate::timers::Timers;
 use crate::wire::Message;
@@ -50,14 +49,12 @@ pub(super) struct PendingConnection {
 
 /// All dials and handshakes of a router.
 pub(crate) struct Connector {
-    credentials: Arc<Credentials>,
+    config: Arc<SessionConfig>,
     pub(crate) entropy: Entropy,
     /// Whether to dial peers learned by gossip, in addition to the configured targets.
     discovery: bool,
     pub(crate) dialer: Dialer,
     pub(crate) refusals: Refusals,
-    /// The cluster named in the latest refusal.
-    pub(crate) refusing_cluster: Option<ClusterId>,
     limiter: AcceptLimiter,
     dials: BTreeMap<ConnectionId, Dial>,
     handshakes: BTreeMap<ConnectionId, PendingConnection>,
@@ -67,14 +64,13 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    pub(crate) fn new(credentials: Credentials, discovery: bool, entropy: Entropy) -> Self {
+    pub(crate) fn new(config: SessionConfig, discovery: bool, entropy: Entropy) -> Self {
         Self {
-            dialer: Dialer::new(credentials.identity.name()),
-            credentials: Arc::new(credentials),
+            dialer: Dialer::new(config.identity.name()),
+            config: Arc::new(config),
             entropy,
             discovery,
             refusals: Refusals::default(),
-            refusing_cluster: None,
             limiter: AcceptLimiter::default(),
             dials: BTreeMap::new(),
             handshakes: BTreeMap::new(),
@@ -85,11 +81,11 @@ impl Connector {
 
     /// The introduction that this router sends in new sessions.
     pub(crate) fn introduction(&self) -> &Introduction {
-        &self.credentials.introduction
+        &self.config.introduction
     }
 
     pub(crate) fn introduction_mut(&mut self) -> &mut Introduction {
-        &mut Arc::make_mut(&mut self.credentials).introduction
+        &mut Arc::make_mut(&mut self.config).introduction
     }
 
     pub(super) fn set_alone(&mut self, is_alone: bool) {
@@ -98,9 +94,13 @@ impl Connector {
         }
     }
 
+    pub(crate) fn psk(&self) -> &Psk {
+        &self.config.psk
+    }
+
     /// Sets the pre-shared keys of new sessions.
     pub(crate) fn set_psk(&mut self, psk: Psk) {
-        Arc::make_mut(&mut self.credentials).psk = psk;
+        Arc::make_mut(&mut self.config).psk = psk;
     }
 
     /// Registers the addresses in a peer's record for dialling. If the peer has `restarted`, its backoff is reset.
@@ -148,11 +148,11 @@ impl Connector {
         };
         self.dialer.answered(&dial.key, connected.remote);
         let offset = self.dialer.secret_offset(&dial.key);
-        let mut credentials = Arc::clone(&self.credentials);
+        let mut config = Arc::clone(&self.config);
         if offset > 0 {
-            Arc::make_mut(&mut credentials).psk = self.credentials.psk.rotated(offset);
+            Arc::make_mut(&mut config).psk = self.config.psk.rotated(offset);
         }
-        let mut session = Session::new(Role::Initiator, credentials, connected.binding, self.entropy.bytes());
+        let mut session = Session::new(Role::Initiator, config, connected.binding, self.entropy.bytes());
         out.flush(id, &mut session);
         self.handshakes
             .insert(id, PendingConnection { connected, session, dial: Some(dial), since: now, held: None });
@@ -171,8 +171,8 @@ impl Connector {
             out.counters.half_open_refused += 1;
             return None;
         }
-        let credentials = Arc::clone(&self.credentials);
-        let session = Session::new(Role::Responder, credentials, connected.binding, self.entropy.bytes());
+        let config = Arc::clone(&self.config);
+        let session = Session::new(Role::Responder, config, connected.binding, self.entropy.bytes());
         let id = self.begin(now + HANDSHAKE_TIMEOUT);
         self.handshakes
             .insert(id, PendingConnection { connected, session, dial: None, since: now, held: None });
@@ -191,7 +191,7 @@ impl Connector {
         bytes: &[u8],
         out: &mut Reports,
         now: Instant,
-    ) -> Option<SessionRefusal> {
+    ) -> Option<Refusal> {
         let pending = self.handshakes.get_mut(&id)?;
         let mut refused = None;
         let result = pending.session.handle_bytes(bytes);
@@ -289,13 +289,7 @@ impl Connector {
     }
 
     /// Sends the reason for a refusal, and closes the connection.
-    pub(super) fn refuse(
-        &mut self,
-        id: ConnectionId,
-        refusal: &SessionRefusal,
-        out: &mut Reports,
-        now: Instant,
-    ) {
+    pub(super) fn refuse(&mut self, id: ConnectionId, refusal: &Refusal, out: &mut Reports, now: Instant) {
         let Some(pending) = self.handshakes.get_mut(&id) else { return };
         pending.session.refuse(refusal.clone());
         out.flush(id, &mut pending.session);
@@ -303,14 +297,14 @@ impl Connector {
     }
 
     /// Closes a connection after either side has refused the other.
-    fn end_refused(&mut self, id: ConnectionId, refusal: &SessionRefusal, out: &mut Reports, now: Instant) {
+    fn end_refused(&mut self, id: ConnectionId, refusal: &Refusal, out: &mut Reports, now: Instant) {
         let Some(pending) = self.handshakes.get_mut(&id) else { return };
         let remote = pending.connected.remote;
-        if let Some(dial) = pending.dial.take_if(|_| refusal.reason == Refusal::Ourselves) {
+        if let Some(dial) = pending.dial.take_if(|_| *refusal == Refusal::Ourselves) {
             out.counters.ourselves += 1;
             self.dialer.ourselves(&dial.key, now);
         }
-        let is_curable = !matches!(refusal.reason, Refusal::Ourselves | Refusal::Clone(_));
+        let is_curable = !matches!(refusal, Refusal::Ourselves | Refusal::Clone(_));
         if let Some(dial) = pending.dial.as_ref().filter(|_| is_curable) {
             self.dialer.expect_soon(&dial.key, now);
         }
@@ -322,16 +316,15 @@ impl Connector {
     pub(super) fn note_refusal(
         &mut self,
         remote: SocketAddr,
-        refusal: &SessionRefusal,
+        refusal: &Refusal,
         out: &mut Reports,
         now: Instant,
     ) {
-        self.refusing_cluster = refusal.cluster_id.or(self.refusing_cluster);
         out.counters.clones += u64::from(refusal.is_of_clone());
-        if matches!(refusal.reason, Refusal::OtherCluster(..) | Refusal::OtherSite(..)) {
-            self.refusals.insert(remote.ip(), refusal.reason.clone(), now);
+        if matches!(refusal, Refusal::OtherCluster(..) | Refusal::OtherSite(..)) {
+            self.refusals.insert(remote.ip(), refusal.clone(), now);
         }
-        if refusal.reason != Refusal::Ourselves {
+        if *refusal != Refusal::Ourselves {
             self.report(remote, refusal.error(), out, now);
         }
     }
@@ -385,7 +378,7 @@ impl Connector {
                     self.handshake_ended(id, now);
                     self.end(id, &"handshake timed out after 5 s".into(), out, now);
                 }
-                Some(Some(who)) => self.refuse(id, &SessionRefusal::of_clone(who.name()), out, now),
+                Some(Some(who)) => self.refuse(id, &Refusal::Clone(who.name()), out, now),
             }
         }
     }

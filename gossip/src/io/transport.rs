@@ -210,6 +210,8 @@ impl Transport {
             report @ (Output::Established { .. }
             | Output::Lost { .. }
             | Output::ClusterEntriesChanged(_)
+            | Output::MembershipChanged
+            | Output::KeysChanged
             | Output::Joined { .. }
             | Output::RecordChanged { .. }
             | Output::Removed { .. }

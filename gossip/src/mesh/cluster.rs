@@ -32,9 +32,13 @@ impl Mesh {
     /// Advances the start-up state machine, and publishes the stage.
     pub(super) fn advance_startup(&mut self, now: Instant) {
         let stage = self.cluster_entries.stage();
-        // With a CA, one peer cannot prove that this router was removed while it was down.
-        let needs_all_peers = self.cluster_entries.has_ca() && stage == Stage::Member;
+        // One member cannot prove that this router was removed while it was down.
+        let needs_all_peers = self.was_among_members;
         self.catch_up = self.catch_up.advance(self.anti_entropy.completed > 0, needs_all_peers, now);
+        // `weft join` hands over its token just after the start, and every dial before that would be refused.
+        let introduction = self.connections.connector.introduction();
+        let is_stranger = introduction.credentials.is_empty() && !stage.has_entries();
+        self.connections.connector.dialer.is_paused = is_stranger && self.catch_up.is_waiting();
         if stage == Stage::New && self.finds_no_cluster() {
             self.cluster_entries.note(Evidence::NoCluster);
             self.outputs.push_back(Output::ClusterEntriesChanged(Vec::new()));
@@ -74,6 +78,7 @@ impl Mesh {
     pub(super) fn set_cluster_id(&mut self, id: ClusterId, now: Instant) {
         self.connections.connector.introduction_mut().cluster_id = Some(id);
         self.cluster_entries.join(id);
+        self.membership.cluster = Some(id);
         self.set(&(), Some(&id), now);
     }
 

@@ -1,10 +1,13 @@
 //! The configuration and the counters of a mesh.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use crate::cluster_entries::EntryBatch;
 use crate::cluster_id::ClusterId;
-use crate::identity::{Identity, Psk};
+use crate::identity::Identity;
+use crate::keyring::Keyring;
+use crate::membership::SavedMembership;
 use crate::peer::{BootId, Incarnation};
 use crate::target::Target;
 
@@ -25,10 +28,10 @@ pub struct MeshConfig {
     pub gateway: Option<u16>,
     /// The cluster that this router belongs to; with `None`, it joins the cluster of the first member that it meets.
     pub cluster_id: Option<ClusterId>,
-    /// The cluster's pre-shared key.
-    pub psk: Psk,
-    /// The public key of the CA that authorizes routers. With `None`, any router with the pre-shared key may join.
-    pub ca: Option<[u8; 32]>,
+    /// The cluster's keys.
+    pub keyring: Keyring,
+    /// The time since the Unix epoch.
+    pub unix_time: Duration,
     /// The addresses to advertise. If empty, the router advertises its sessions' local IP addresses with `listen_port`.
     pub addresses: Vec<SocketAddr>,
     /// The TCP port this router listens on.
@@ -39,6 +42,8 @@ pub struct MeshConfig {
     pub targets: Vec<Target>,
     /// The cluster entries saved by the previous run.
     pub cluster_entries: EntryBatch,
+    /// The decisions and tickets saved by the previous run.
+    pub membership: SavedMembership,
     /// The output of [`Mesh::directory`](crate::Mesh::directory) from the previous run; may be empty or corrupt.
     pub directory: Vec<u8>,
 }

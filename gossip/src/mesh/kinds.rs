@@ -1,9 +1,8 @@
 //! Reads an entry of any of the kinds that the mesh itself defines.
 
 use super::former::Recovering;
-use super::secrets::SecretProofs;
-use crate::cluster_entries::{Checkpoint, Membership};
 use crate::cluster_id::ClusterId;
+use crate::membership::Credentials;
 use crate::record::{MeshAddresses, NoSession};
 use crate::record_entries::{RawEntry, RecordEntry};
 use crate::schema::Unreadable;
@@ -15,9 +14,7 @@ impl RawEntry<'_> {
         Some(match self.kind {
             MeshAddresses::KIND => self.reencode::<MeshAddresses>(),
             NoSession::KIND => self.reencode::<NoSession>(),
-            Membership::KIND => self.reencode::<Membership>(),
-            Checkpoint::KIND => self.reencode::<Checkpoint>(),
-            SecretProofs::KIND => self.reencode::<SecretProofs>(),
+            Credentials::KIND => self.reencode::<Credentials>(),
             Stage::KIND => self.reencode::<Stage>(),
             Recovering::KIND => self.reencode::<Recovering>(),
             ClusterId::KIND => self.reencode::<ClusterId>(),

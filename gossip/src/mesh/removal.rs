@@ -4,8 +4,8 @@
 use std::time::Instant;
 
 use super::Mesh;
-use crate::cluster_entries::Membership;
-use crate::directory::{Entry, MemberChange};
+use crate::directory::{Entry, MemberChange, Removal, Signed};
+use crate::membership::Ledger;
 use crate::peer::PeerName;
 use crate::wire::Gossip;
 use crate::{Output, Target};
@@ -19,7 +19,9 @@ pub(super) struct LastKnown {
 
 impl Mesh {
     pub(super) fn last_known(&self, peer: PeerName) -> LastKnown {
-        let Some(record) = self.directory.record(peer) else { return LastKnown::default() };
+        let Some(Signed { record, .. }) = self.directory.last_record(peer) else {
+            return LastKnown::default();
+        };
         LastKnown {
             nickname: Some(record.nickname.clone()),
             dial_targets: record.dial_targets(&self.own.record.site),
@@ -54,22 +56,44 @@ impl Mesh {
     /// Removes a peer from the whole mesh, with this router as its heir. The peer can rejoin only with a higher
     /// incarnation. Does nothing unless [`Self::may_be_removed`].
     pub fn remove(&mut self, peer: PeerName, now: Instant) {
-        if peer == self.me || !self.may_be_removed(peer, now) {
-            return;
-        }
-        let last_known = self.last_known(peer);
-        if let Some(removal) = self.directory.remove(peer, &self.own.identity, self.me) {
-            self.pass_on(self.me, true, Gossip::Entries(vec![removal]), now);
-            self.forget_peer(peer, last_known, now);
+        if peer != self.me && self.may_be_removed(peer, self.me, now) {
+            self.write_tombstone(peer, now);
         }
         self.advance(now);
     }
 
-    /// Whether this router accepts the removal of `peer`. Without a CA, any router with the cluster secret may remove
-    /// a peer. With a CA, this router must reach a majority and have lost the peer for 30 s, so that neither a single
-    /// router nor a minority partition can remove a running peer.
-    pub fn may_be_removed(&self, peer: PeerName, now: Instant) -> bool {
-        !self.cluster_entries.has_ca() || self.reachability.is_lost_to_majority(&self.directory, peer, now)
+    pub(super) fn write_tombstone(&mut self, peer: PeerName, now: Instant) {
+        let last_known = self.last_known(peer);
+        if let Some(removal) = self.directory.remove(peer, &self.own.identity, &self.signers(), self.me) {
+            self.pass_on(self.me, true, Gossip::Entries(vec![removal]), now);
+            self.forget_peer(peer, last_known, now);
+        }
+    }
+
+    /// Whether this router would accept it if `remover` removed `peer`. An admin may remove any peer. For a member, this
+    /// router must reach a majority and have lost the peer for 30 s, so that neither one member nor a minority
+    /// partition can remove a running peer.
+    pub fn may_be_removed(&self, peer: PeerName, remover: PeerName, now: Instant) -> bool {
+        let is_admin = if remover == self.me { self.can_sign() } else { self.is_admin(remover) };
+        is_admin
+            || self.record(peer).is_none()
+            || self.reachability.is_lost_to_majority(&self.directory, peer, now)
+    }
+
+    /// Whether a received tombstone has an authorized author. One that replaces no record only keeps old records out.
+    pub(super) fn admits_removal(&self, peer: PeerName, removal: &Removal, now: Instant) -> bool {
+        let remover = PeerName::of_key(&removal.remover);
+        if remover == peer || self.directory.last_record(peer).is_none() {
+            return true;
+        }
+        let is_member = self.directory.record(remover).is_some()
+            || self
+                .membership
+                .ledgers()
+                .iter()
+                .any(|ledger| ledger.authorizing_token(&removal.remover).is_some());
+        removal.approvers().any(|ca| self.membership.ledger(ca).is_some())
+            || is_member && self.may_be_removed(peer, remover, now)
     }
 
     /// The peers that have left, were removed or were revoked, each with its heir. A peer without an heir is its own.
@@ -78,10 +102,9 @@ impl Mesh {
             Entry::Removed(removal) => Some((entry.name(), removal.heir)),
             Entry::Record(_) => None,
         });
-        let decisions =
-            self.cluster_entries.readable::<Membership>().filter(|_| self.cluster_entries.has_ca());
-        let revoked = decisions.filter(|(_, membership)| *membership == Membership::Revoked);
-        tombstones.chain(revoked.map(|(key, _)| PeerName::of_key(&key)).map(|peer| (peer, peer)))
+        let revoked = self.membership.ledgers().iter().flat_map(Ledger::revoked).map(PeerName::of_key);
+        tombstones
+            .chain(revoked.filter(|peer| self.directory.entry(*peer).is_none()).map(|peer| (peer, peer)))
     }
 
     /// Whether a peer has written its own tombstone, as opposed to being removed or revoked.
@@ -95,7 +118,8 @@ impl Mesh {
     /// A refused clone gossips nothing, because the identity stays with the original.
     pub fn leave(&mut self, heir: Option<PeerName>, now: Instant) {
         if !self.is_refused_as_clone()
-            && let Some(removal) = self.directory.remove(self.me, &self.own.identity, heir.unwrap_or(self.me))
+            && let Some(removal) =
+                self.directory.remove(self.me, &self.own.identity, &[], heir.unwrap_or(self.me))
         {
             self.pass_on(self.me, true, Gossip::Entries(vec![removal]), now);
         }

@@ -7,7 +7,12 @@ use crate::connections::ConnectionState;
 use crate::fuzz::Harness;
 use crate::identity::Identity;
 use crate::peer::Incarnation;
-use crate::record::tests::record;
+
+fn record(identity: &Identity) -> Record {
+    let mut record = crate::record::tests::record(identity);
+    crate::script::make_admin(&mut record, identity, crate::Keyring::OPEN);
+    record
+}
 
 fn entry(record: Record, signer: &Identity) -> Gossip {
     Gossip::Entries(vec![Entry::Record(Signed::new(record, signer))])
@@ -42,6 +47,17 @@ fn a_peer_is_reported_once_its_record_is_known() {
     let order: Vec<_> = reports.map(|report| format!("{report:?}")).collect();
     assert!(order[0].starts_with("RecordChanged") && order[1].starts_with("Established"), "{order:?}");
     assert!(harness.mesh.has_session(identity(1).name()));
+}
+
+#[test]
+fn a_record_without_credentials_of_its_own_is_refused() {
+    let mut harness = Harness::new(origin());
+    let bare = crate::record::tests::record(&identity(5));
+    let copied = Record { entries: record(&identity(1)).entries, ..bare.clone() };
+    for stranger in [bare, copied] {
+        harness.say(&Message::Gossip(entry(stranger, &identity(5))));
+        assert!(harness.mesh.record(identity(5).name()).is_none());
+    }
 }
 
 #[test]

@@ -18,7 +18,7 @@ pub struct Introduction {
     pub site: String,
     #[prost(uint32, optional, tag = "6")]
     pub gateway: Option<u32>,
-    /// Cluster entries in their frozen encoding.
+    /// Decisions in their frozen encoding.
     #[prost(bytes, repeated, tag = "7")]
     pub authorizations: Vec<Vec<u8>>,
     #[prost(bytes, optional, tag = "8")]
@@ -27,16 +27,16 @@ pub struct Introduction {
     pub nickname: String,
     #[prost(bool, tag = "10")]
     pub is_alone: bool,
+    #[prost(message, optional, tag = "11")]
+    pub credentials: Option<Credentials>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SessionRefusal {
-    #[prost(bytes, optional, tag = "1")]
-    pub cluster_id: Option<Vec<u8>>,
     /// The reason in words, for a router that does not know its case.
     #[prost(string, tag = "2")]
     pub text: String,
-    #[prost(oneof = "Reason", tags = "3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "Reason", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub reason: Option<Reason>,
 }
 
@@ -50,10 +50,18 @@ pub enum Reason {
     OtherSite(Sites),
     #[prost(message, tag = "6")]
     OtherCluster(Parties),
-    #[prost(bytes, tag = "7")]
-    NotAuthorized(Vec<u8>),
+    #[prost(fixed64, tag = "7")]
+    NotAuthorized(u64),
     #[prost(fixed64, tag = "8")]
     Revoked(u64),
+    #[prost(uint64, tag = "9")]
+    TokenExpired(u64),
+    #[prost(uint64, tag = "10")]
+    TokenNotYetValid(u64),
+    #[prost(string, tag = "11")]
+    TokenUsed(String),
+    #[prost(message, tag = "12")]
+    TokenRevoked(()),
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -89,9 +97,19 @@ pub struct MeshAddresses {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct SecretProofs {
+pub struct Credentials {
     #[prost(bytes, repeated, tag = "1")]
-    pub proofs: Vec<Vec<u8>>,
+    pub credentials: Vec<Vec<u8>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SavedMembership {
+    #[prost(bytes, repeated, tag = "1")]
+    pub decisions: Vec<Vec<u8>>,
+    #[prost(bytes, repeated, tag = "2")]
+    pub tickets: Vec<Vec<u8>>,
+    #[prost(bytes, repeated, tag = "3")]
+    pub expired: Vec<Vec<u8>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -99,25 +117,4 @@ pub struct Stage {
     /// 1: new, 2: provisional, 3: joining, 4: member.
     #[prost(uint32, tag = "1")]
     pub stage: u32,
-}
-
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct Membership {
-    /// 1: authorized, 2: revoked. Routers refuse every other value, so there will be none.
-    #[prost(uint32, tag = "1")]
-    pub decision: u32,
-}
-
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct Checkpoint {
-    #[prost(message, repeated, tag = "1")]
-    pub keys: Vec<EntryKey>,
-}
-
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct EntryKey {
-    #[prost(uint32, tag = "1")]
-    pub kind: u32,
-    #[prost(bytes, tag = "2")]
-    pub id: Vec<u8>,
 }

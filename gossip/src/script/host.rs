@@ -9,17 +9,17 @@ use crate::cluster_id::ClusterId;
 use crate::codec::Blob;
 use crate::directory::{Entry, Signed};
 use crate::hello::{Hello, Introduction};
-use crate::identity::{Entropy, Identity, Psk};
-use crate::mesh::secrets::{SecretProofs, proofs};
+use crate::identity::{Entropy, Identity};
+use crate::keyring::Keyring;
 use crate::peer::PeerName;
 use crate::record::{MeshAddresses, Record};
 use crate::record_entries::{Changes, EntryKey, RawEntry};
-use crate::session::{Credentials, Received, Role, Session};
+use crate::session::{Received, Role, Session, SessionConfig};
 use crate::wire::{Gossip, Message, Update};
 
 /// The keys and the record of a scripted host.
 pub struct ScriptedHost {
-    credentials: Arc<Credentials>,
+    config: Arc<SessionConfig>,
     sessions: u64,
     signed: Signed,
     unpublished: Changes,
@@ -28,18 +28,18 @@ pub struct ScriptedHost {
 }
 
 impl ScriptedHost {
-    /// Creates a member of a cluster that listens at `address`. Its keys and its nickname follow from `number`.
-    pub fn new(number: u64, address: SocketAddr, cluster: ClusterId, psk: Psk) -> Self {
+    /// Creates an admin of a cluster that listens at `address`. Its keys and its nickname follow from `number`.
+    pub fn new(number: u64, address: SocketAddr, cluster: ClusterId, keyring: Keyring) -> Self {
         let identity = Identity::from_secret(Entropy::seeded(number).bytes());
         let mut record = Record { nickname: format!("scripted{number}"), ..super::record(&identity) };
         record.entries.set(&(), Some(&MeshAddresses(vec![address])));
         record.entries.set(&(), Some(&cluster));
-        record.entries.set(&(), Some(&SecretProofs(proofs(&psk, &record))));
+        let psk = super::make_admin(&mut record, &identity, keyring);
         let mut introduction = Introduction::new(&identity, &record, address.port());
         introduction.cluster_id = Some(cluster);
         let signed = Signed::new(record, &identity);
-        let credentials = Arc::new(Credentials { identity, psk, hello: Hello::OURS, introduction });
-        Self { credentials, sessions: 0, signed, unpublished: Changes::new(), delta: Vec::new() }
+        let config = Arc::new(SessionConfig { identity, psk, hello: Hello::OURS, introduction });
+        Self { config, sessions: 0, signed, unpublished: Changes::new(), delta: Vec::new() }
     }
 
     /// The record as last published.
@@ -65,7 +65,7 @@ impl ScriptedHost {
         }
         record.version += 1;
         let Record { name: owner, incarnation, version, .. } = record;
-        self.signed = Signed::new(record, &self.credentials.identity);
+        self.signed = Signed::new(record, &self.config.identity);
         let signature = self.signed.signature;
         let update = Update { owner, incarnation, base: version - 1, version, changes, signature };
         self.delta = Message::Gossip(Gossip::Update(update)).encode();
@@ -76,8 +76,8 @@ impl ScriptedHost {
     pub fn session(&mut self, has_dialled: bool) -> ScriptedSession {
         let role = if has_dialled { Role::Initiator } else { Role::Responder };
         self.sessions += 1;
-        let seed = self.credentials.identity.subkey(&self.sessions.to_be_bytes());
-        let session = Session::new(role, Arc::clone(&self.credentials), None, seed);
+        let seed = self.config.identity.subkey(&self.sessions.to_be_bytes());
+        let session = Session::new(role, Arc::clone(&self.config), None, seed);
         ScriptedSession { session, sent: None }
     }
 }

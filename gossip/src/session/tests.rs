@@ -26,12 +26,12 @@ fn session(role: Role, secret: u8, psk: Psk) -> Session {
 }
 
 fn session_with(role: Role, secret: u8, psk: Psk, hello: Hello) -> Session {
-    Session::new(role, credentials(secret, psk, hello), None, [secret + 100; 32])
+    Session::new(role, config(secret, psk, hello), None, [secret + 100; 32])
 }
 
-fn credentials(secret: u8, psk: Psk, hello: Hello) -> Arc<Credentials> {
+fn config(secret: u8, psk: Psk, hello: Hello) -> Arc<SessionConfig> {
     let identity = Identity::from_secret([secret; 32]);
-    Arc::new(Credentials { identity, psk, hello, introduction: introduction(secret) })
+    Arc::new(SessionConfig { identity, psk, hello, introduction: introduction(secret) })
 }
 
 fn pair() -> (Session, Session) {
@@ -108,7 +108,7 @@ fn another_secret_is_refused_and_both_ends_say_so() {
 #[test]
 fn a_session_does_not_pass_from_one_connection_to_another() {
     let begin = |role, secret, binding| {
-        Session::new(role, credentials(secret, Psk::open(), Hello::OURS), binding, [secret; 32])
+        Session::new(role, config(secret, Psk::open(), Hello::OURS), binding, [secret; 32])
     };
     for (near, far) in [
         (None, None),
@@ -127,7 +127,7 @@ fn a_session_does_not_pass_from_one_connection_to_another() {
 #[test]
 fn a_refusal_arrives_with_its_reason() {
     let (mut one, mut two) = pair();
-    let refusal = SessionRefusal::of_clone(crate::PeerName::from_u64(1));
+    let refusal = Refusal::Clone(crate::PeerName::from_u64(1));
     for _ in 0..3 {
         if let Some(bytes) = one.take_output() {
             two.handle_bytes(&bytes).unwrap();

@@ -1,15 +1,15 @@
 //! Multi-node scenarios: mesh formation, partitions, healing and access control.
 
-mod ca;
 mod clusters;
 mod former;
 mod measurements;
+mod membership;
 mod sites;
 
 use super::*;
 use crate::connections::ConnectionState;
 use crate::script::SampleEntry;
-use crate::{ConnectionError, Refusal};
+use crate::{ClusterEntry, ConnectionError, Refusal};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -65,7 +65,7 @@ fn lost(reports: &[(NodeId, Output)]) -> Vec<NodeId> {
 }
 
 fn set_value(sim: &mut Sim, at: NodeId, value: Option<u64>) {
-    let entry = ClusterEntry::new(&0, value.map(SampleEntry).as_ref(), 0);
+    let entry = ClusterEntry::new(&0, value.map(SampleEntry).as_ref());
     sim.act(at, |mesh, now| mesh.set_cluster_entry(entry, now)).unwrap();
 }
 
@@ -461,7 +461,8 @@ fn frames_take_relays_that_can_reach_both_ends() {
 fn a_wrong_secret_or_a_self_dial_gives_no_session() {
     let mut sim = sim(17);
     let first = sim.add(towards(&[0]));
-    let second = sim.add(NodeOptions { psk: Psk::derive("another"), ..towards(&[0]) });
+    let second =
+        sim.add(NodeOptions { keyring: Keyring::new(crate::ClusterKey::Secret([1; 32])), ..towards(&[0]) });
     sim.run_for(10 * SECOND);
     let view = sim.mesh(first).connections().next().unwrap();
     assert_eq!((view.state, sim.mesh(first).counters().ourselves), (ConnectionState::Failed, 1));

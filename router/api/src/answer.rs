@@ -42,8 +42,17 @@ pub enum Response {
     PolicyVerdict(PolicyVerdict),
     /// The connections most recently denied by policy, oldest first.
     Denied(Vec<DeniedConnection>),
-    /// The cluster entries, and what a signature must name.
+    /// The cluster entries.
     ClusterEntries(crate::EntryState),
+    /// A new join token.
+    Token(crate::IssuedToken),
+    /// The join tokens, oldest first.
+    Tokens(Vec<crate::ListedToken>),
+    /// The router has a valid token.
+    Joined {
+        /// Whether an admin has authorized the router, so that it stays after the token has expired.
+        authorized: bool,
+    },
     /// The result of a CNI `ADD`.
     CniAttached(Box<CniAttached>),
     /// The ids of the Docker containers that may not query every resolver, of those that a heartbeat has asked about.

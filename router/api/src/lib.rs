@@ -43,6 +43,7 @@ mod entries;
 mod error;
 mod http;
 mod lan;
+mod membership;
 mod names;
 pub mod netns;
 mod policy;
@@ -63,6 +64,7 @@ pub use docker::{DockerHeartbeat, IgnoredOption};
 pub use entries::{EntryState, ListedEntry};
 pub use error::{ApiError, ErrorCode};
 pub use lan::{Egress, FixedAddress, PodAddresses, PodEgress, Published, Route, ServiceAddress, Vips};
+pub use membership::{IssuedToken, JoinedHost, ListedToken, Role, Sensitive, TokenState};
 pub use names::{
     DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, NAMES_LIMIT, Registration, RuntimeNames, best_name_first,
     container_name, default_name, dns_name, full_name, parse_full_name, split_name,

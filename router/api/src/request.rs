@@ -11,7 +11,7 @@ use weft_policy::ContainerLabels;
 
 use crate::{
     ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerHeartbeat, Namespace, PodAddresses,
-    PolicyUpdate, Problem, Registration, SentPolicies, ServiceAddress,
+    PolicyUpdate, Problem, Registration, Sensitive, SentPolicies, ServiceAddress,
 };
 
 /// Longest timeout of any request, in milliseconds: one hour.
@@ -42,8 +42,8 @@ pub enum Request {
         /// The addresses, exactly as they were given to `PeerAdd`.
         peers: Vec<String>,
     },
-    /// Remove a peer that a majority of all routers has lost, and inherit its addresses. Answered with
-    /// `Response::Done`, or `NotNow` without a majority.
+    /// Inherit a peer's addresses. An admin also locks a member out; otherwise a majority of all routers must have lost
+    /// the peer. Answered with `Response::Done`, or `NotNow` without that majority.
     PeerRemove {
         /// The peer's name or nickname.
         name: String,
@@ -57,16 +57,46 @@ pub enum Request {
         /// The names of the peers to remove.
         names: Vec<String>,
     },
-    /// Get a peer's public key, which the CA needs to authorize or revoke the peer. Answered with `Response::Done`,
-    /// containing 64 hex digits.
-    PeerKey {
-        /// The peer's name or nickname; `None` for this router.
-        name: Option<String>,
+    /// Resolve a nickname; answered with `Response::Done`, whose line is the peer name.
+    PeerResolve {
+        /// The peer's name or nickname.
+        name: String,
     },
-    /// Write cluster entries, all or none: policies and VIPs, or one peer's membership. If the cluster has a CA, they
-    /// must carry its signature. Answered with `Response::Done` once they are in effect on this host.
+    /// Authorize the hosts that have joined with a valid token; answered with `Response::Done`.
+    #[serde(deserialize_with = "no_fields")]
+    PeerAuthorize,
+    /// Issue a join token; answered with `Response::Token`.
+    TokenIssue {
+        /// How long it is valid, in milliseconds.
+        ttl_ms: u64,
+        /// Whether it admits more than one host.
+        reusable: bool,
+        /// Whether the client hands the secret over with it.
+        admin: bool,
+    },
+    /// The tokens that are open, or with which a host has joined; answered with `Response::Tokens`.
+    #[serde(deserialize_with = "no_fields")]
+    TokenList,
+    /// Close a token; answered with `Response::Done`.
+    TokenRevoke {
+        /// The token's ID.
+        id: String,
+    },
+    /// Present a token to the peers; answered with `Response::Joined`. It can be repeated until the router is authorized.
+    Join {
+        /// As in [`IssuedToken::keys`](crate::IssuedToken::keys).
+        keys: Vec<Sensitive>,
+    },
+    /// Execute a request as an admin. The router forgets the secret afterwards.
+    WithSecret {
+        /// The content of an admin's secret file.
+        secret: Sensitive,
+        /// The request.
+        request: Box<Self>,
+    },
+    /// Sign and write cluster entries, all or none. Answered with `Response::Done` once they are in effect on this host.
     SetClusterEntries {
-        /// The encoded entries, as printed by `--print`.
+        /// The encoded entries, in hex.
         entries: Vec<String>,
     },
     /// Check that no entry that was written on this host has lost against a concurrent write, as far as this host knows
@@ -75,19 +105,13 @@ pub enum Request {
         /// The entries, as they were submitted.
         entries: Vec<String>,
     },
-    /// Get the cluster ID and the version that a signed entry must name. A router that finds no cluster founds one.
-    /// Answered with `Response::ClusterEntries`, without entries.
-    PrepareSignature {
-        /// Whether the entry authorizes a router. Only then may the cluster be one that refuses this router.
-        authorizes: bool,
-    },
     /// List the cluster entries in force; answered with `Response::ClusterEntries`.
     #[serde(deserialize_with = "no_fields")]
     ClusterEntries,
-    /// Replace all cluster entries in one step. Answered with `Response::Done`, or `NotNow` while a peer is lost.
+    /// Sign the cluster entries again. Answered with `Response::Done`, or `NotNow` while a peer is lost.
     RenewClusterEntries {
-        /// The encoded entries, and their checkpoint last.
-        entries: Vec<String>,
+        /// The entries to discard, as `KIND/ID`.
+        without: Vec<String>,
         /// Whether to proceed even if a peer is unreachable, and may hold changes that are then lost.
         force: bool,
     },
@@ -386,6 +410,7 @@ impl Request {
             | Self::Ping { timeout_ms, .. }
             | Self::Prime { timeout_ms } => *timeout_ms,
             Self::CniAdd(add) => add.timeout_ms,
+            Self::WithSecret { request, .. } => return request.timeout(),
             Self::CniInstalled => 0,
             Self::CniStatus { .. } => 1_000,
             Self::PeerRemove { .. } => 5_000,

@@ -18,6 +18,9 @@ pub struct Status {
     pub peer: ThisPeer,
     /// Whether a cluster secret is set.
     pub encryption: bool,
+    /// Whether the router still accepts the secret that a rotation replaces.
+    #[serde(default)]
+    pub rotating: bool,
     /// The addresses that the router is configured to dial, as `HOST:PORT`.
     pub targets: Vec<String>,
     /// One entry for each session and for each address that is being dialled.
@@ -102,6 +105,8 @@ pub struct ThisPeer {
     pub name: String,
     /// The router's human-readable name.
     pub nickname: String,
+    /// Whether the router has the secret.
+    pub role: crate::Role,
     /// The number of times the router has been started.
     pub incarnation: u64,
     /// The name of the router's site (data centre).
@@ -169,10 +174,12 @@ pub enum DialError {
     NoGateway,
     /// Two machines have the same identity.
     Cloned,
-    /// The CA has not authorized one of the routers.
+    /// One of the routers is no member.
     NotAuthorized,
-    /// The CA has revoked one of the routers.
+    /// One of the routers is locked out.
     Revoked,
+    /// The token of one of the routers is expired, used or revoked, or a clock is wrong.
+    InvalidToken,
     /// A code of a later version.
     #[serde(other)]
     Unknown,
@@ -194,6 +201,8 @@ pub struct Peer {
     pub nickname: String,
     /// The name of the peer's site (data centre).
     pub site: String,
+    /// Whether the peer has the secret.
+    pub role: crate::Role,
     /// The version of Weft that the peer runs.
     pub version: Option<String>,
     /// Whether this router currently has a path to the peer.

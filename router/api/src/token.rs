@@ -1,4 +1,4 @@
-//! The text encoding of keys and cluster entries that users copy: a type prefix, hex digits and a checksum.
+//! The text encoding of keys and tokens that users copy: a type prefix, hex digits and a checksum.
 //!
 //! ```text
 //!  weft-secret-4f1c…92d07a33e1b5
@@ -21,13 +21,9 @@ pub struct TokenError(String);
 pub enum Token {
     /// The cluster secret.
     Secret,
-    /// The CA's signing key.
-    CaKey,
-    /// The CA's public key, which every router is configured with.
-    CaPublicKey,
-    /// A signed cluster entry.
-    ClusterEntry,
-    /// What a new host needs to join a cluster, including the secret.
+    /// The public key of the cluster secret, which a member has in its place.
+    Member,
+    /// What a new host needs to join a cluster.
     Join,
 }
 
@@ -35,9 +31,7 @@ impl Token {
     const fn prefix(self) -> &'static str {
         match self {
             Self::Secret => "weft-secret-",
-            Self::CaKey => "weft-ca-key-",
-            Self::CaPublicKey => "weft-ca-",
-            Self::ClusterEntry => "weft-entry-",
+            Self::Member => "weft-member-",
             Self::Join => "weft-join-",
         }
     }
@@ -47,9 +41,7 @@ impl Token {
     const fn described(self) -> (&'static str, &'static str) {
         match self {
             Self::Secret => ("secret", "weft secret generate"),
-            Self::CaKey => ("CA key", "weft ca generate"),
-            Self::CaPublicKey => ("CA public key", "weft ca public"),
-            Self::ClusterEntry => ("signed cluster entry", "--print"),
+            Self::Member => ("member key", "weft join"),
             Self::Join => ("join token", "weft token"),
         }
     }
@@ -64,9 +56,9 @@ impl Token {
         text.strip_prefix(self.prefix()).is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
     }
 
-    /// Returns `text` without the digits of the secrets, CA keys and join tokens in it.
+    /// Returns `text` without the digits of the secrets, member keys and join tokens in it.
     pub fn redact(text: &str) -> String {
-        [Self::Secret, Self::CaKey, Self::Join].into_iter().fold(text.to_owned(), |text, token| {
+        [Self::Secret, Self::Member, Self::Join].into_iter().fold(text.to_owned(), |text, token| {
             let mut parts = text.split(token.prefix());
             let mut redacted = parts.next().unwrap_or_default().to_owned();
             for part in parts {
@@ -120,16 +112,14 @@ impl Token {
 mod tests {
     use super::*;
 
-    const ALL: [Token; 5] =
-        [Token::Secret, Token::CaKey, Token::CaPublicKey, Token::ClusterEntry, Token::Join];
+    const ALL: [Token; 3] = [Token::Secret, Token::Member, Token::Join];
 
     #[test]
-    fn only_what_is_secret_is_redacted() {
+    fn every_token_is_redacted_and_no_path() {
         for token in ALL {
             let text = format!("invalid '{}' in /etc/weft-secret-backup", token.write(&[7; 32]));
-            let is_public = matches!(token, Token::CaPublicKey | Token::ClusterEntry);
             let hidden = format!("invalid '{}…' in /etc/weft-secret-backup", token.prefix());
-            assert_eq!(Token::redact(&text), if is_public { text } else { hidden });
+            assert_eq!(Token::redact(&text), hidden);
         }
     }
 

@@ -9,7 +9,9 @@ use clap::{Arg, Args as Group, Parser, Subcommand, ValueEnum};
 use weft_gossip::Target;
 
 use super::value::{AddressArgument, ContainerName, Id, Label, Subnet, Timeout};
-pub(super) use cluster::{Egress, EntriesCommand, PolicyCommand, Publish, Renew, Route, Signing};
+pub(super) use cluster::{
+    Egress, EntriesCommand, NewToken, PolicyCommand, Publish, Renew, Route, Signing, TokenCommand,
+};
 pub(super) use launch::{Launch, RouterFlags};
 use weft_router::config::{InterfaceName, Nickname};
 
@@ -66,7 +68,7 @@ On a host that is set up, this installs this build and applies changed flags.";
 
 /// Hides the less common flags of `weft launch` in the help of `weft init` and `weft join`.
 fn hide_uncommon(arg: Arg) -> Arg {
-    let common = ["token", "nickname", "range", "trusted_subnets", "site", "gateway"];
+    let common = ["token", "peers", "secret_file", "nickname", "range", "trusted_subnets", "site", "gateway"];
     let is_common = common.contains(&arg.get_id().as_str());
     arg.hide(!is_common)
 }
@@ -76,8 +78,13 @@ pub(super) enum Command {
     /// Found an encrypted cluster, and run the router as a service
     #[command(after_help = SETUP_FOOTER, mut_args(hide_uncommon))]
     Init(Box<Launch>),
-    /// Print the token with which other hosts join
-    Token,
+    /// Print a token with which one host joins within an hour
+    Token {
+        #[command(subcommand)]
+        command: Option<TokenCommand>,
+        #[command(flatten)]
+        new: NewToken,
+    },
     /// Join a cluster, and run the router as a service
     #[command(after_help = SETUP_FOOTER, mut_args(hide_uncommon))]
     Join {
@@ -170,7 +177,7 @@ pub(super) enum Command {
     Publish(Publish),
     /// Give containers a fixed egress IP (SNAT), with failover
     Egress(Egress),
-    /// List the routed subnets, or approve one with the CA key
+    /// List the routed subnets, or approve that of a member
     Route(Route),
     /// Install or remove the CNI plugin on this host
     #[command(subcommand)]
@@ -196,13 +203,10 @@ pub(super) enum Command {
         #[command(flatten)]
         router: RouterFlags,
     },
-    /// Generate a cluster secret
+    /// Generate or rotate the cluster secret
     #[command(subcommand)]
     Secret(SecretCommand),
-    /// Manage the cluster's certificate authority (CA) key
-    #[command(subcommand)]
-    Ca(CaCommand),
-    /// List or renew the cluster's policies, VIPs and revocations
+    /// List or renew the cluster's policies, VIPs and static IPs
     Entries {
         #[command(subcommand)]
         command: Option<EntriesCommand>,
@@ -260,12 +264,10 @@ pub(super) enum PeerCommand {
     Add(PeerAdd),
     /// Stop dialling these addresses; open connections are kept
     Forget(PeerForget),
-    /// Remove a dead peer permanently and reclaim its addresses
+    /// Lock a host out, and reclaim its addresses
     Remove(PeerRemove),
-    /// Authorize routers to join a cluster that has a CA
-    Authorize(MembershipChange),
-    /// Revoke routers permanently and reclaim their addresses
-    Revoke(MembershipChange),
+    /// Authorize the hosts that have joined while there is no admin
+    Authorize(Signing),
     /// List known peers (same as 'status peers')
     List,
 }
@@ -309,30 +311,16 @@ pub(super) struct PeerForget {
 #[derive(Debug, Group)]
 pub(super) struct PeerRemove {
     /// Peer name or nickname
-    #[arg(value_name = "NAME", required_unless_present = "silent")]
+    #[arg(value_name = "NAME", required_unless_present = "unreachable")]
     pub names: Vec<Nickname>,
-    /// Remove all unreachable peers of this site
+    /// Remove all unreachable peers of this site, and lock out the members that have left
     #[arg(long, conflicts_with = "names")]
-    pub silent: bool,
-    /// Remove without a majority, and even a reachable peer
+    pub unreachable: bool,
+    /// Remove without a majority, and even a host that runs
     #[arg(long)]
     pub force: bool,
-}
-
-#[derive(Debug, Group)]
-pub(super) struct MembershipChange {
-    /// CA private key file; '-' for stdin. Not needed for entries signed with --print
-    #[arg(long, value_name = "FILE")]
-    pub key_file: Option<PathBuf>,
-    /// Print the signed entry instead of submitting it; pass it to this command on any host
-    #[arg(long, requires = "key_file")]
-    pub print: bool,
-    /// Sign for this cluster, without asking a router
-    #[arg(long, value_name = "ID", requires = "key_file")]
-    pub cluster_id: Option<weft_gossip::ClusterId>,
-    /// Router name, nickname or public key, or an entry signed with --print [default for authorize: this router]
-    #[arg(value_name = "ROUTER")]
-    pub routers: Vec<String>,
+    #[command(flatten)]
+    pub signing: Signing,
 }
 
 #[derive(Debug, Group)]
@@ -475,24 +463,11 @@ pub(super) struct Wait {
 pub(super) enum SecretCommand {
     /// Print a new 256-bit secret
     Generate,
-}
-
-#[derive(Debug, Subcommand)]
-pub(super) enum CaCommand {
-    /// Print a new CA private key; store it outside the cluster
-    Generate,
-    /// Print the CA public key, for 'weft launch --ca'
-    Public {
-        /// CA private key file; '-' for stdin
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
-    },
-    /// Submit cluster entries that were signed offline with --print
-    Submit {
-        /// File of signed entries; '-' for stdin
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
-        /// Submit a renewal even if a peer is unreachable
+    /// Start to replace a stolen or lost secret; this host becomes an admin
+    Rotate,
+    /// Finish a rotation, and shut out the hosts that lack the new secret
+    Retire {
+        /// Go on even if some hosts have only the old secret
         #[arg(long)]
         force: bool,
     },

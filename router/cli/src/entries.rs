@@ -1,20 +1,19 @@
-//! `weft entries`: lists the cluster entries, and renews them after a change of the CA key or a compromise.
-//!
-//! The client decodes the entries itself, so what it shows is what it signs.
+//! `weft entries`: lists the cluster entries, ends their conflicts, and frees the room of deleted ones.
 
 use std::collections::BTreeSet;
 
 use serde::Serialize;
-use weft_api::{DEFAULT_POLICY_SET, EntryState, Request, Response};
+use weft_api::{Request, Response};
+use weft_gossip::ClusterEntry;
 use weft_gossip::schema::Read;
-use weft_gossip::{ClusterEntry, Membership, RecordEntry};
 use weft_router::containers::entries::Reservation;
 use weft_router::entries::name;
 use weft_router::policy::entries::PolicySet;
+use weft_router::routes::entries::RouteApproval;
 use weft_router::vip::entries::{Egress, Published};
 
 use super::args::{EntriesCommand, Renew};
-use super::{Context, cluster_entry, error::CliError, secret::read_ca_key, table::Table};
+use super::{Context, error::CliError, table::Table};
 use crate::exit_code::ExitCode;
 
 /// An entry that has a value, as it is shown.
@@ -23,11 +22,9 @@ struct Row {
     /// `KIND/ID`.
     name: String,
     value: String,
-    /// The nickname of the host on which the entry was written or last renewed.
+    /// The nickname of the host on which the entry was written.
     author: String,
     awaits_signature: bool,
-    #[serde(skip)]
-    entry: ClusterEntry,
 }
 
 impl Row {
@@ -40,54 +37,37 @@ pub(super) fn run(context: &mut Context<'_>, command: Option<EntriesCommand>) ->
     match command {
         None => list(context),
         Some(EntriesCommand::Renew(arguments)) => renew(context, &arguments),
-        Some(EntriesCommand::Keep { name }) => {
-            let response = context.call(&Request::KeepClusterEntry { name })?;
+        Some(EntriesCommand::Keep { name, signing }) => {
+            let response = context.call(&signing.read()?.wrap(Request::KeepClusterEntry { name }))?;
             context.show(response)
         }
     }
 }
 
 fn list(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
-    let (state, rows, _) = fetch(context)?;
-    let EntryState { cluster_id, next_version, .. } = state;
+    let (cluster_id, rows) = fetch(context)?;
     if context.json {
-        let document =
-            serde_json::json!({ "cluster_id": cluster_id, "next_version": next_version, "entries": rows });
+        let document = serde_json::json!({ "cluster_id": cluster_id, "entries": rows });
         return context.output.json(&document).map(|()| ExitCode::Done);
     }
     let cluster = cluster_id.map_or_else(|| "no cluster yet".to_owned(), |id| format!("cluster {id}"));
     let status = |row: &Row| if row.awaits_signature { "awaits signature" } else { "in force" };
     let table = table(rows.iter().map(|row| (row, status(row))));
-    context.output.text(&format!("{cluster}, next entry version {next_version}\n{table}"))?;
+    context.output.text(&format!("{cluster}\n{table}"))?;
     Ok(ExitCode::Done)
 }
 
 fn renew(context: &mut Context<'_>, arguments: &Renew) -> Result<ExitCode, CliError> {
-    let ca = arguments.key_file.as_deref().map(read_ca_key).transpose()?;
-    let cluster = ca.as_ref().map(|ca| cluster_entry::prepare(context, ca, false)).transpose()?;
-    let (state, rows, has_had_policies) = fetch(context)?;
+    let (_, rows) = fetch(context)?;
     if let Some(name) = arguments.without.iter().find(|name| !rows.iter().any(|row| row.is_named(name))) {
         return Err(anyhow::anyhow!("no cluster entry is called {name}; `weft entries` lists them").into());
     }
-    // A revocation by the current key is final.
-    let is_final = |row: &Row| state.ca.is_some() && !row.awaits_signature && row.is_named("revocation");
-    let is_kept = |row: &&Row| is_final(row) || !arguments.without.iter().any(|name| row.is_named(name));
-    let kept =
-        survivors(rows.iter().filter(is_kept).map(|row| row.entry.clone()).collect(), has_had_policies);
-    let entries = ClusterEntry::renewal(kept, state.next_version).into_iter().map(|entry| {
-        match ca.as_ref().zip(cluster) {
-            Some((ca, (cluster, _))) => cluster_entry::encode(&entry.signed(ca, cluster)),
-            None => cluster_entry::encode(&entry),
-        }
-    });
-    let entries = entries.collect();
-    let verb = if ca.is_some() { "signed" } else { "kept" };
-    let table = table(rows.iter().map(|row| (row, if is_kept(&row) { verb } else { "discarded" })));
-    if arguments.print {
-        context.output.progress(table.trim_end());
-        return context.show(Response::Done(entries));
-    }
-    context.call(&Request::RenewClusterEntries { entries, force: arguments.force })?;
+    let is_kept = |row: &&Row| !arguments.without.iter().any(|name| row.is_named(name));
+    let without = rows.iter().filter(|row| !is_kept(row)).map(|row| row.name.clone()).collect();
+    context.call(
+        &arguments.signing.read()?.wrap(Request::RenewClusterEntries { without, force: arguments.force }),
+    )?;
+    let table = table(rows.iter().map(|row| (row, if is_kept(&row) { "kept" } else { "discarded" })));
     if context.json {
         let (kept, discarded): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(is_kept);
         let names = |rows: Vec<&Row>| rows.into_iter().map(|row| row.name.clone()).collect::<BTreeSet<_>>();
@@ -98,36 +78,23 @@ fn renew(context: &mut Context<'_>, arguments: &Renew) -> Result<ExitCode, CliEr
     Ok(ExitCode::Done)
 }
 
-/// Completes the entries to keep. A cluster that has had policies keeps a tombstone if no set is left, because routers
-/// tell "no policies" from "never had a policy" by it.
-fn survivors(mut kept: Vec<ClusterEntry>, has_had_policies: bool) -> Vec<ClusterEntry> {
-    if has_had_policies && kept.iter().all(|entry| entry.kind() != PolicySet::KIND) {
-        kept.push(ClusterEntry::new::<PolicySet>(&DEFAULT_POLICY_SET.to_owned(), None, 0));
-    }
-    kept
-}
-
-/// Fetches the entries. Also returns whether the cluster has ever had a policy set.
-fn fetch(context: &Context<'_>) -> Result<(EntryState, Vec<Row>, bool), CliError> {
-    let Response::ClusterEntries(mut state) = context.call(&Request::ClusterEntries)? else {
+/// Fetches the cluster ID and the entries.
+fn fetch(context: &Context<'_>) -> Result<(Option<String>, Vec<Row>), CliError> {
+    let Response::ClusterEntries(state) = context.call(&Request::ClusterEntries)? else {
         return Err(CliError::Unexpected);
     };
-    let (mut rows, mut has_had_policies) = (Vec::new(), false);
-    for listed in std::mem::take(&mut state.entries) {
-        let entry = cluster_entry::decode(&listed.entry).ok_or(CliError::Unexpected)?;
-        has_had_policies |= entry.kind() == PolicySet::KIND;
-        if !entry.is_tombstone() {
-            rows.push(Row {
-                name: name(&entry),
-                value: summary(&entry)
-                    .unwrap_or_else(|| format!("unreadable, {} bytes", entry.encode().len())),
-                author: listed.author,
-                awaits_signature: listed.awaits_signature,
-                entry,
-            });
-        }
+    let mut rows = Vec::new();
+    for listed in state.entries {
+        let bytes = hex::decode(&listed.entry).map_err(|_| CliError::Unexpected)?;
+        let entry = ClusterEntry::decode(&bytes).ok_or(CliError::Unexpected)?;
+        rows.push(Row {
+            name: name(&entry),
+            value: summary(&entry).unwrap_or_else(|| format!("unreadable, {} bytes", bytes.len())),
+            author: listed.author,
+            awaits_signature: listed.awaits_signature,
+        });
     }
-    Ok((state, rows, has_had_policies))
+    Ok((state.cluster_id, rows))
 }
 
 /// Summarizes the value of an entry; `None` if this version cannot read it.
@@ -142,8 +109,8 @@ fn summary(entry: &ClusterEntry) -> Option<String> {
         Some(address.to_string())
     } else if let Some((_, Read::Present(Reservation { name, .. }))) = entry.read() {
         Some(name)
-    } else if let Some((_, Read::Present(Membership::Revoked))) = entry.read() {
-        Some("revoked".to_owned())
+    } else if let Some((_, Read::Present(RouteApproval))) = entry.read() {
+        Some("approved".to_owned())
     } else {
         None
     }
@@ -165,15 +132,7 @@ mod tests {
     use super::*;
 
     fn set(name: &str) -> ClusterEntry {
-        ClusterEntry::new(&name.to_owned(), Some(&PolicySet("[]".to_owned())), 0)
-    }
-
-    #[test]
-    fn a_renewal_does_not_hide_that_the_cluster_has_had_policies() {
-        assert_eq!(survivors(Vec::new(), false), []);
-        assert_eq!(survivors(vec![set("web")], true), [set("web")]);
-        let left = survivors(Vec::new(), true);
-        assert!(matches!(&left[..], [entry] if entry.is_tombstone() && entry.kind() == PolicySet::KIND));
+        ClusterEntry::new(&name.to_owned(), Some(&PolicySet("[]".to_owned())))
     }
 
     #[test]
@@ -183,7 +142,6 @@ mod tests {
             value: String::new(),
             author: String::new(),
             awaits_signature: false,
-            entry: set("web"),
         };
         assert!(row.is_named("policy") && row.is_named("policy/web"));
         assert!(!row.is_named("policy/we") && !row.is_named("pol") && !row.is_named(""));

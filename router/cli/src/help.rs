@@ -8,7 +8,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Set-up", &["init", "token", "join", "launch", "cni", "reset", "uninstall"]),
     ("Addressing", &["expose", "hide", "egress", "route", "ipam", "prime", "found"]),
     ("Troubleshooting", &["events", "capture", "map", "connectivity-test", "report"]),
-    ("Security", &["secret", "ca", "entries"]),
+    ("Security", &["secret", "entries"]),
     ("Other", &["completions", "version"]),
 ];
 

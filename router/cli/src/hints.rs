@@ -38,11 +38,7 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
     ),
     ("weft", "connectivity", "`weft connectivity-test` checks a Kubernetes cluster"),
     ("weft", "genkey genpsk keygen", "`weft secret generate` creates a cluster secret"),
-    (
-        "weft",
-        "pubkey",
-        "hosts share one secret from `weft secret generate`, and exchange public keys automatically",
-    ),
+    ("weft", "pubkey", "hosts join with `weft token`, and exchange public keys automatically"),
     (
         "weft",
         "logs log",
@@ -94,6 +90,10 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
         "rm del delete",
         "`weft policy remove --policy NAME` removes one policy, and `weft policy remove` the whole set",
     ),
+    ("peer", "revoke expel ban", "`weft peer remove HOST` on an admin locks a host out"),
+    ("remove", "--silent", "use --unreachable"),
+    ("token", "new create generate", "`weft token` alone prints a new token"),
+    ("token", "rm remove delete", "`weft token revoke ID` closes a token"),
     ("secret", "new create gen", "`weft secret generate` creates a cluster secret"),
     (
         "capture",
@@ -186,6 +186,7 @@ mod tests {
     fn every_command_in_a_hint_exists() {
         let quoted = KNOWN_WORDS.iter().chain(weave::WORDS).flat_map(|(_, _, hint)| hint.split('`'));
         for line in quoted.filter(|line| line.starts_with("weft ")) {
+            let line = line.replace("revoke ID", "revoke 5f1c09a2b7e4-3");
             if let Err(error) = command().try_get_matches_from(line.split(' ')) {
                 assert_eq!(error.kind(), ErrorKind::DisplayHelp, "{line}: {error}");
             }

@@ -11,20 +11,20 @@ use std::{
 
 use anyhow::Context as _;
 use tracing_subscriber::filter::Targets;
-use weft_gossip::TransportKind;
+use weft_gossip::{Keyring, TransportKind};
 
 use super::{args::Launch, error::CliError, log, ports};
 use crate::config_file::{ConfigFile, Reader};
 use crate::exit_code::ExitCode;
 use weft_router::config::{
-    CaSetting, Config, ConfigError, Ipv6Addresses, Ipv6Prefix, Nickname, Ports, Range, Secret,
+    Config, ConfigError, Ipv6Addresses, Ipv6Prefix, Nickname, Ports, Range, parse_keyring,
 };
 use weft_router::daemon::{self, ConfigSource};
 use weft_router::store::io as store;
 
 pub(super) use reload::{Invocation, RELOADABLE};
 
-/// The value of `--secret-file` or `--ca` that turns the protection off.
+/// The value of `--secret-file` that turns the protection off.
 pub(super) const NONE: &str = "none";
 /// Maximum size of the secret file in bytes. A larger file was probably specified by mistake.
 const SECRET_FILE_LIMIT: u64 = 4096;
@@ -67,7 +67,7 @@ pub(super) fn run(
     let secret = environment_secret()?;
     let secret_file = arguments.secret_file.clone().filter(|path| path != Path::new(NONE));
     let files = invocation.config_path.iter().chain(&secret_file).cloned().collect();
-    let exposed = secret_file.filter(|path| is_world_readable(path));
+    let exposed = secret_file.clone().filter(|path| is_world_readable(path));
     let (config, filter) = config(*arguments, socket, secret.clone())?;
     if config.secret.is_none() && std::env::var_os("WEAVE_PASSWORD").is_some_and(|value| !value.is_empty()) {
         return Err(CliError::Usage(super::hints::weave::PASSWORD_IGNORED.to_owned()));
@@ -84,7 +84,7 @@ pub(super) fn run(
     // A port in use ends only a first launch. By then, the router has dropped the capabilities to find its holder.
     let is_first = matches!(store::identity(&config.state_dir), Ok(None));
     let ports_in_use = if is_first { ports::in_use(&config) } else { Vec::new() };
-    let Err(error) = daemon::run(config, ConfigSource { files, read: Box::new(read) }) else {
+    let Err(error) = daemon::run(config, ConfigSource { files, secret_file, read: Box::new(read) }) else {
         return Ok(ExitCode::Done);
     };
     let is_port =
@@ -129,16 +129,14 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         ports: Ports::new(router.port, router.vxlan_port)?,
         vni: launch.vni,
         secret: match (launch.secret_file, secret) {
-            (Some(path), _) if path == Path::new(NONE) => Some(Secret::new(NONE)?),
+            (Some(path), _) if path == Path::new(NONE) => Some(Keyring::OPEN),
             (Some(path), _) => Some(read_secret(&path)?),
             (None, Some(secret)) => {
-                Some(Secret::new(&secret).map_err(|error| ConfigError(format!("WEFT_SECRET: {error}")))?)
+                Some(parse_keyring(&secret).map_err(|error| ConfigError(format!("WEFT_SECRET: {error}")))?)
             }
             (None, None) => None,
         },
         cluster_id: launch.cluster_id,
-        ca: launch.ca.and_then(|ca| ca.0),
-        is_ca_off: launch.ca == Some(CaSetting(None)),
         trusted_subnets: launch.trusted_subnets.iter().map(ipnet::IpNet::trunc).collect(),
         limits: weft_fastpath::PortLimits {
             multicast: launch.multicast_limit,
@@ -223,7 +221,7 @@ fn is_world_readable(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & 0o004 != 0)
 }
 
-fn read_secret(path: &Path) -> Result<Secret, CliError> {
+fn read_secret(path: &Path) -> Result<Keyring, CliError> {
     let shown = path.display();
     let mut text = String::new();
     let file = fs::File::open(path).map_err(|error| {
@@ -242,7 +240,7 @@ fn read_secret(path: &Path) -> Result<Secret, CliError> {
             "the secret file {shown} is longer than {SECRET_FILE_LIMIT} bytes"
         )));
     }
-    Secret::new(&text).map_err(|error| CliError::Usage(format!("invalid secret file {shown}: {error}")))
+    parse_keyring(&text).map_err(|error| CliError::Usage(format!("invalid secret file {shown}: {error}")))
 }
 
 #[cfg(test)]
@@ -252,7 +250,7 @@ mod tests {
     use super::*;
     use crate::args::{Args, Command};
     use weft_api::Token;
-    use weft_router::config::{CaPublicKey, Capture, Cipher, Init, LogFormat};
+    use weft_router::config::{Capture, Cipher, Init, LogFormat};
     use weft_router::store::io::protection;
 
     fn parse(flags: &[&str], secret: Option<&str>) -> Result<Config, CliError> {
@@ -288,15 +286,13 @@ mod tests {
     #[test]
     fn every_flag_changes_its_setting() {
         let flags = "--nickname h --listen 10.0.0.1 --port 7000 --vxlan-port 4789 \
-            --trusted-subnets 10.0.0.0/8,fd00::1/64 --range none --init consensus=3 --no-fastpath --ca OP \
+            --trusted-subnets 10.0.0.0/8,fd00::1/64 --range none --init consensus=3 --no-fastpath \
             --cipher aes-256-gcm \
             --capture pcap --threads 4 --mtu 1400 --no-dns --no-discovery --resume --site west --gateway --bridge br9 \
             --state-dir /s --socket /x.sock --metrics none --log weft=debug --log-format json \
             host2 host2:6783 [fd00::2]:7000 quic://far";
-        let flags = flags.replace("OP", &Token::CaPublicKey.write(&[9; 32]));
         let config = parse(&flags.split_whitespace().collect::<Vec<_>>(), None).unwrap();
         assert_eq!(config.listen.unwrap().to_string(), "10.0.0.1");
-        assert_eq!(config.ca, Some(CaPublicKey([9; 32])));
         assert_eq!(config.ports, Ports { mesh: 7000, vxlan: 4789 });
         assert_eq!(config.trusted_subnets, ["10.0.0.0/8".parse().unwrap(), "fd00::/64".parse().unwrap()]);
         assert_eq!(config.range, None);
@@ -380,8 +376,8 @@ mod tests {
         let flag = ["--nickname", "h", "--secret-file", path.to_str().unwrap()];
         let [one, two] = [1, 2].map(|number| Token::Secret.write(&[number; 32]));
         fs::write(&path, format!("{one}\n")).unwrap();
-        assert_eq!(parse(&flag, Some(&two)).unwrap().secret, Secret::new(&one).ok());
-        assert_eq!(parse(&flag[..2], Some(&format!(" {two} "))).unwrap().secret, Secret::new(&two).ok());
+        assert_eq!(parse(&flag, Some(&two)).unwrap().secret, parse_keyring(&one).ok());
+        assert_eq!(parse(&flag[..2], Some(&format!(" {two} "))).unwrap().secret, parse_keyring(&two).ok());
         for bad in ["", "thought up"] {
             let error = parse(&flag[..2], Some(bad)).unwrap_err();
             assert_eq!(error.exit_code(), ExitCode::Usage);
@@ -398,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn state_that_was_made_with_a_secret_or_a_ca_needs_it_or_the_word_none() {
+    fn state_that_was_made_with_a_secret_needs_it_or_the_word_none() {
         let dir = weft_testbed::Directory::new();
         let config = |flags: &str, secret: Option<&str>| {
             let flags = format!("--nickname h --state-dir {} {flags}", dir.path().display());
@@ -407,13 +403,11 @@ mod tests {
         let refusal = |flags| protection::check(&config(flags, None)).err().map(|error| error.0);
         assert_eq!(refusal(""), None);
 
-        let ca = format!("--ca {}", Token::CaPublicKey.write(&[9; 32]));
-        protection::record(&config(&ca, Some(&Token::Secret.write(&[1; 32])))).unwrap();
-        assert!(refusal(&ca).unwrap().contains("`--secret-file none`"));
-        assert!(refusal("--secret-file none").unwrap().contains("`--ca none`"));
-        assert_eq!(refusal("--secret-file none --ca none"), None);
+        protection::record(&config("", Some(&Token::Secret.write(&[1; 32])))).unwrap();
+        assert!(refusal("").unwrap().contains("`--secret-file none`"));
+        assert_eq!(refusal("--secret-file none"), None);
 
-        protection::record(&config("--secret-file none --ca none", None)).unwrap();
+        protection::record(&config("--secret-file none", None)).unwrap();
         assert_eq!(refusal(""), None);
     }
 
@@ -437,7 +431,6 @@ mod tests {
             "--threads 0",
             "--mtu 10",
             "--trusted-subnets x",
-            "--ca x",
             "--listen host1",
             "--metrics x",
             "--bridge a/b",

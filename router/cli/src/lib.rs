@@ -32,7 +32,6 @@ mod ipam;
 mod launch;
 mod log;
 mod map;
-mod membership;
 mod outage;
 mod output;
 mod peer;
@@ -66,6 +65,7 @@ use config_file::{ConfigFile, Reader};
 use error::CliError;
 pub use exit_code::ExitCode;
 use output::Output;
+pub use setup::fuzz_token;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
@@ -120,6 +120,9 @@ impl Context<'_> {
             | Response::PolicyVerdict(_)
             | Response::Denied(_)
             | Response::ClusterEntries(_)
+            | Response::Token(_)
+            | Response::Tokens(_)
+            | Response::Joined { .. }
             | Response::RestrictedDns(_)
             | Response::CniAttached(_) => Err(CliError::Unexpected),
         }?;
@@ -234,7 +237,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
         args::Command::Join { token, flags } => {
             setup::run(&mut context, config, Some(&token), &arguments, &flags.router)
         }
-        args::Command::Token => setup::token(&mut context, config),
+        args::Command::Token { command, new } => setup::token(&mut context, command, &new),
         args::Command::Uninstall { consent, router } => {
             setup::uninstall(&mut context, config, consent, &router)
         }
@@ -283,8 +286,9 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
         args::Command::ConnectivityTest { arguments } => connectivity::run(json, &arguments),
         args::Command::Reset { consent, router } => reset::run(&mut context, consent, &router),
         args::Command::Secret(args::SecretCommand::Generate) => secret::generate(&mut context),
+        args::Command::Secret(args::SecretCommand::Rotate) => setup::rotate(&mut context),
+        args::Command::Secret(args::SecretCommand::Retire { force }) => setup::retire(&mut context, force),
         args::Command::Entries { command } => entries::run(&mut context, command),
-        args::Command::Ca(command) => secret::ca(&mut context, &command),
         args::Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut command(), "weft", &mut script);

@@ -1,17 +1,18 @@
 //! `weft peer`: adds, forgets, removes and lists peers.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weft_api::{
-    ApiError, Code, Connection, ConnectionState, DialError, ErrorCode, Request, Response, Status,
+    ApiError, Code, Connection, ConnectionState, DialError, ErrorCode, Request, Response, Role, Status,
 };
-use weft_gossip::Target;
+use weft_gossip::{Target, is_majority};
 
 use super::{
     Context,
     args::{PeerAdd, PeerCommand, PeerForget, PeerRemove, Section},
     error::CliError,
-    membership, status,
+    status,
 };
 use crate::exit_code::ExitCode;
 use weft_router::io::clock;
@@ -26,8 +27,10 @@ pub(super) fn run(context: &mut Context<'_>, command: PeerCommand) -> Result<Exi
         PeerCommand::Add(arguments) => add(context, &arguments),
         PeerCommand::Forget(arguments) => forget(context, &arguments),
         PeerCommand::Remove(arguments) => remove(context, &arguments),
-        PeerCommand::Authorize(arguments) => membership::change(context, &arguments, true),
-        PeerCommand::Revoke(arguments) => membership::change(context, &arguments, false),
+        PeerCommand::Authorize(signing) => {
+            let response = context.call(&signing.read()?.wrap(Request::PeerAuthorize))?;
+            context.show(response)
+        }
         PeerCommand::List => status::run(context, Some(Section::Peers)),
     }
 }
@@ -56,6 +59,13 @@ pub(super) fn add(context: &mut Context<'_>, arguments: &PeerAdd) -> Result<Exit
     };
     let message = errors.into_iter().map(|error| error.message).collect::<Vec<_>>().join("; ");
     Err(ApiError { code: worst, message }.into())
+}
+
+pub(super) fn tokens(context: &Context<'_>) -> Result<Vec<weft_api::ListedToken>, CliError> {
+    let Response::Tokens(tokens) = context.call(&Request::TokenList)? else {
+        return Err(CliError::Unexpected);
+    };
+    Ok(tokens)
 }
 
 pub(super) fn status(context: &Context<'_>) -> Result<Status, CliError> {
@@ -128,25 +138,62 @@ pub(super) fn forget(context: &mut Context<'_>, arguments: &PeerForget) -> Resul
 }
 
 pub(super) fn remove(context: &mut Context<'_>, arguments: &PeerRemove) -> Result<ExitCode, CliError> {
+    let key_file = arguments.signing.read()?;
     let mut names: Vec<String> = arguments.names.iter().map(ToString::to_string).collect();
-    if arguments.silent {
-        let Status { peer: me, peers, ipam, .. } = status(context)?;
-        let is_known = |name: &String| *name == me.name || peers.iter().any(|peer| peer.name == *name);
-        names.extend(ipam.owners.into_iter().map(|owner| owner.peer).filter(|owner| !is_known(owner)));
-        names.extend(
-            peers.into_iter().filter(|peer| !peer.reachable && peer.site == me.site).map(|peer| peer.name),
-        );
+    if arguments.unreachable {
+        names.extend(unreachable(context, arguments)?);
     }
     if names.is_empty() {
         return Err(ApiError::failed("no peer was removed: all peers of this site are reachable").into());
     }
     let mut lines = Vec::new();
-    for name in names {
-        if let Response::Done(done) = context.call(&Request::PeerRemove { name, force: arguments.force })? {
+    // A later failure must not hide which hosts are locked out already.
+    let result = names.into_iter().try_for_each(|name| {
+        if let Response::Done(done) =
+            context.call(&key_file.wrap(Request::PeerRemove { name, force: arguments.force }))?
+        {
             lines.extend(done);
         }
+        Ok(())
+    });
+    if !lines.is_empty() {
+        context.show(Response::Done(lines))?;
     }
-    context.show(Response::Done(lines))
+    result.map(|()| ExitCode::Done)
+}
+
+/// Returns the unreachable peers of this site, and the hosts without a record that own addresses or could come back.
+fn unreachable(context: &Context<'_>, arguments: &PeerRemove) -> Result<BTreeSet<String>, CliError> {
+    let Status { peer: me, peers, ipam, problems, .. } = status(context)?;
+    let reachable = 1 + peers.iter().filter(|peer| peer.reachable).count();
+    // A lockout needs no vote, so an admin that is cut off could lock out its whole cluster.
+    if !arguments.force && !is_majority(reachable, 1 + peers.len()) {
+        return Err(CliError::Api(ApiError::not_now(format!(
+            "no peer was removed: this router reaches only {reachable} of {} routers, itself included, which is no \
+             majority. If the hosts are gone for good, use --force on one host only",
+            1 + peers.len()
+        ))));
+    }
+    let mut names: BTreeSet<String> = ipam.owners.into_iter().map(|owner| owner.peer).collect();
+    if me.role == Role::Admin || arguments.signing.key_file.is_some() {
+        let (of_admins, of_members): (Vec<_>, Vec<_>) =
+            tokens(context)?.into_iter().partition(|token| token.role == Role::Admin);
+        let admins: BTreeSet<_> =
+            of_admins.iter().flat_map(|token| &token.hosts).map(|host| &host.name).collect();
+        let members = of_members.into_iter().flat_map(|token| token.hosts).map(|host| host.name);
+        names.extend(members.filter(|name| !admins.contains(name)));
+    }
+    names.retain(|name| *name != me.name && peers.iter().all(|peer| peer.name != *name));
+    // A suspended host may be running, in any site.
+    for problem in
+        problems.iter().filter(|problem| matches!(problem.code, Code::SecretMismatch | Code::NotAuthorized))
+    {
+        names.retain(|name| !problem.peers.contains(name));
+    }
+    names.extend(
+        peers.into_iter().filter(|peer| !peer.reachable && peer.site == me.site).map(|peer| peer.name),
+    );
+    Ok(names)
 }
 
 fn addresses(peers: &[Target]) -> Vec<String> {

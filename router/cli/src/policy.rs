@@ -5,7 +5,7 @@ mod file;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
-use weft_api::{DEFAULT_POLICY_SET, DeniedConnection, ErrorCode, PolicyView, Request, Response};
+use weft_api::{DEFAULT_POLICY_SET, DeniedConnection, PolicyView, Request, Response};
 use weft_policy::{Manifest, Object};
 
 use super::args::{PolicyCommand, Signing};
@@ -74,14 +74,11 @@ fn apply(
         1 => format!("1 policy{of_set} applied to the cluster"),
         more => format!("{more} policies{of_set} applied to the cluster"),
     }];
-    if signing.print {
-        manifest.notes().iter().for_each(|note| context.output.progress(note));
-    }
     lines.extend(manifest.notes());
     let mut change = Change::new();
     if set == DEFAULT_POLICY_SET {
         if prunes {
-            change.extend(current(context, set, signing)?.0.into_iter().map(|id| (id, None)));
+            change.extend(current(context, set)?.0.into_iter().map(|id| (id, None)));
         }
         for policy in &manifest.policies {
             change.insert(
@@ -105,9 +102,7 @@ fn remove(
     let is_default = set == DEFAULT_POLICY_SET;
     let (mut ids, mut kept) = match (is_default, policies.is_empty()) {
         (false, true) => (BTreeSet::new(), Vec::new()),
-        // Single policies of the default set can be removed by a signature that is made without a router.
-        (true, false) if signing.print => (policies.iter().map(|policy| id_of(policy)).collect(), Vec::new()),
-        _ => current(context, set, signing)?,
+        _ => current(context, set)?,
     };
     let mut change = Change::new();
     let mut lines = Vec::new();
@@ -138,21 +133,13 @@ fn id_of(policy: &str) -> String {
 }
 
 /// Fetches the IDs of a set's cluster entries, and the policies of a named set.
-fn current(
-    context: &Context<'_>,
-    set: &str,
-    signing: &Signing,
-) -> Result<(BTreeSet<String>, Vec<Object>), CliError> {
-    match context.client.call(&Request::PolicySet { name: set.to_owned() }) {
-        Ok(Response::PolicySet { entries, policies }) => Ok((entries, policies)),
-        Ok(_) => Err(CliError::Unexpected),
-        Err(mut error) => {
-            if signing.print && error.code == ErrorCode::NoRouter {
-                error.message.push_str("; without one, use a set with a --name as a whole, or remove single policies of the default set");
-            }
-            Err(error.into())
-        }
-    }
+fn current(context: &Context<'_>, set: &str) -> Result<(BTreeSet<String>, Vec<Object>), CliError> {
+    let Response::PolicySet { entries, policies } =
+        context.call(&Request::PolicySet { name: set.to_owned() })?
+    else {
+        return Err(CliError::Unexpected);
+    };
+    Ok((entries, policies))
 }
 
 /// Returns the value of the entry that holds these policies; `None` if there are none.
@@ -168,9 +155,7 @@ fn submit(
     lines: Vec<String>,
     signing: &Signing,
 ) -> Result<ExitCode, CliError> {
-    let Some(submitted) = cluster_entry::make(context, signing, &Vec::from_iter(change))? else {
-        return Ok(ExitCode::Done);
-    };
+    let submitted = cluster_entry::submit(context, signing, &Vec::from_iter(change))?;
     let lagging = cluster_entry::lagging_hosts(context)?;
     let messages = submitted.verify(context)?;
     context.show(Response::Done([lines, messages, lagging].concat()))

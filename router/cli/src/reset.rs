@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use weft_api::{ApiError, Attachment, ErrorCode, Request, Response};
+use weft_api::{ApiError, Attachment, ErrorCode, Request, Response, Role, Status};
 
 use super::{
     Context,
@@ -23,6 +23,9 @@ use weft_router::daemon;
 
 /// Maximum time for the router to exit after leaving the cluster.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+const LAST_ADMIN: &str = "warning: this is the last admin. Without one, hosts, policies and VIPs cannot be changed. \
+    Make another first, with `weft token --admin`, or run `weft secret rotate` on a member afterwards.";
 
 pub(super) fn run(
     context: &mut Context<'_>,
@@ -72,6 +75,10 @@ pub(super) fn leave(
 
 /// Lists the containers that would be detached, and asks for confirmation, unless a flag of `command` has given it.
 pub(super) fn confirm(context: &mut Context<'_>, consent: Consent, command: &str) -> Result<bool, CliError> {
+    let status = context.client.call(&Request::Status);
+    if matches!(&status, Ok(Response::Status(status)) if is_last_admin(status)) {
+        context.output.error(LAST_ADMIN);
+    }
     if consent.yes || consent.force {
         return Ok(true);
     }
@@ -81,7 +88,7 @@ pub(super) fn confirm(context: &mut Context<'_>, consent: Consent, command: &str
              `weft {command} --yes`"
         )));
     }
-    let question = match context.client.call(&Request::Status) {
+    let question = match status {
         Ok(Response::Status(status)) => prompt(&status.peer.nickname, &status.attachments),
         // Without a router, the command refuses to touch a host that has state, and tells the user what to do.
         Err(error) if error.code == ErrorCode::NoRouter => return Ok(true),
@@ -91,6 +98,13 @@ pub(super) fn confirm(context: &mut Context<'_>, consent: Consent, command: &str
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).context("cannot read the confirmation from stdin")?;
     Ok(matches!(answer.trim(), "y" | "yes"))
+}
+
+/// Whether members would be left without an admin that runs.
+fn is_last_admin(status: &Status) -> bool {
+    status.peer.role == Role::Admin
+        && status.peers.iter().any(|peer| peer.role == Role::Member)
+        && !status.peers.iter().any(|peer| peer.role == Role::Admin && peer.reachable)
 }
 
 fn prompt(host: &str, attachments: &[Attachment]) -> String {

@@ -1,4 +1,4 @@
-//! `weft route`: lists the subnet routes, and approves announcements in a cluster with a CA.
+//! `weft route`: lists the subnet routes, and approves the announcements of members.
 
 use weft_api::{Request, Response, Status};
 use weft_gossip::PeerName;
@@ -14,32 +14,24 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Route) -> Result<ExitCo
         let status = status::get(context)?;
         return vip::list(context, &serde_json::json!({ "routes": status.routes }), &text(&status));
     };
-    if arguments.signing.key_file.is_none() {
-        let advice =
-            "specify the CA private key with --key-file; without a CA, `routed-subnets` needs no approval";
-        return Err(CliError::Usage(advice.to_owned()));
-    }
     let subnet = subnet.trunc();
     let approval = ((peer_name(context, host)?, id_of(subnet)), (!arguments.remove).then_some(RouteApproval));
-    let Some(submitted) = cluster_entry::make(context, &arguments.signing, &[approval])? else {
-        return Ok(ExitCode::Done);
-    };
+    let submitted = cluster_entry::submit(context, &arguments.signing, &[approval])?;
     let verb = if arguments.remove { "may no longer" } else { "may" };
     let mut lines = vec![format!("{host} {verb} announce {subnet}")];
     lines.extend(submitted.verify(context)?);
     context.show(Response::Done(lines))
 }
 
-/// Resolves a nickname. A peer name needs no router, so that the CA can sign offline.
+/// Resolves a nickname. A peer name may be of a host that is gone.
 fn peer_name(context: &Context<'_>, host: &str) -> Result<PeerName, CliError> {
     if let Ok(name) = host.parse() {
         return Ok(name);
     }
-    let Response::Done(lines) = context.call(&Request::PeerKey { name: Some(host.to_owned()) })? else {
+    let Response::Done(lines) = context.call(&Request::PeerResolve { name: host.to_owned() })? else {
         return Err(CliError::Unexpected);
     };
-    let key = lines.first().and_then(|line| <[u8; 32]>::try_from(hex::decode(line).ok()?).ok());
-    key.map(|key| PeerName::of_key(&key)).ok_or(CliError::Unexpected)
+    lines.concat().parse().map_err(|_| CliError::Unexpected)
 }
 
 fn text(status: &Status) -> String {

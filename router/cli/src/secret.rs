@@ -1,4 +1,4 @@
-//! `weft secret generate` and `weft ca`: generate keys from the kernel's random number generator.
+//! Generates a cluster secret, and reads the one that `--key-file` lends to a router.
 
 use std::{
     fs::File,
@@ -8,11 +8,10 @@ use std::{
 
 use anyhow::Context as _;
 use rand::{TryRng, rngs::SysRng};
-use weft_gossip::Identity;
+use weft_api::{Request, Sensitive, Token};
 
-use super::{Context, args::CaCommand, error::CliError};
+use super::{Context, args::Signing, error::CliError};
 use crate::exit_code::ExitCode;
-use weft_api::Token;
 
 /// Maximum number of bytes read from a key file.
 const KEY_FILE_LIMIT: u64 = 4096;
@@ -20,49 +19,44 @@ const KEY_FILE_LIMIT: u64 = 4096;
 /// Prints a new cluster secret.
 pub(super) fn generate(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
     let secret = Token::Secret.write(&random::<32>()?);
-    print(context, "secret", &secret)
+    if context.json {
+        context.output.json(&serde_json::json!({ "secret": secret }))?;
+    } else {
+        context.output.text(&format!("{secret}\n"))?;
+    }
+    Ok(ExitCode::Done)
 }
 
-/// Runs a subcommand of `weft ca`.
-pub(super) fn ca(context: &mut Context<'_>, command: &CaCommand) -> Result<ExitCode, CliError> {
-    match command {
-        CaCommand::Generate => {
-            let key = Token::CaKey.write(&random::<32>()?);
-            print(context, "ca_key", &key)
-        }
-        CaCommand::Public { file } => {
-            let public = Token::CaPublicKey.write(read_ca_key(file)?.signing_key());
-            print(context, "ca", &public)
-        }
-        CaCommand::Submit { file, force } => super::cluster_entry::submit(context, file, *force),
+/// The content of `--key-file`; `None` without that flag.
+pub(super) struct KeyFile(pub(super) Option<String>);
+
+impl Signing {
+    /// Reads the key file; `-` is stdin.
+    pub(super) fn read(&self) -> Result<KeyFile, CliError> {
+        let Some(file) = &self.key_file else { return Ok(KeyFile(None)) };
+        let text = if file == Path::new("-") {
+            io::read_to_string(io::stdin().take(KEY_FILE_LIMIT))
+        } else {
+            File::open(file).and_then(|file| io::read_to_string(file.take(KEY_FILE_LIMIT)))
+        };
+        Ok(KeyFile(Some(text.with_context(|| format!("cannot read the secret from {}", file.display()))?)))
     }
 }
 
-/// Reads the CA private key from a file; `-` is stdin.
-pub(super) fn read_ca_key(file: &Path) -> Result<Identity, CliError> {
-    let shown = file.display();
-    let mut text = String::new();
-    let read = if file == Path::new("-") {
-        io::stdin().take(KEY_FILE_LIMIT).read_to_string(&mut text)
-    } else {
-        File::open(file).and_then(|file| file.take(KEY_FILE_LIMIT).read_to_string(&mut text))
-    };
-    read.with_context(|| format!("cannot read the CA key from {shown}"))?;
-    let key = Token::CaKey.read_key(text.trim());
-    Ok(Identity::from_secret(key.map_err(|error| anyhow::anyhow!("{shown}: {error}"))?))
+impl KeyFile {
+    /// Adds the secret to a request that needs an admin.
+    pub(super) fn wrap(&self, request: Request) -> Request {
+        match &self.0 {
+            Some(secret) => {
+                Request::WithSecret { secret: Sensitive(secret.clone()), request: Box::new(request) }
+            }
+            None => request,
+        }
+    }
 }
 
 pub(super) fn random<const N: usize>() -> anyhow::Result<[u8; N]> {
     let mut bytes = [0; N];
     SysRng.try_fill_bytes(&mut bytes).context("cannot get random bytes from the kernel")?;
     Ok(bytes)
-}
-
-fn print(context: &mut Context<'_>, name: &str, text: &str) -> Result<ExitCode, CliError> {
-    if context.json {
-        context.output.json(&serde_json::json!({ name: text }))?;
-    } else {
-        context.output.text(&format!("{text}\n"))?;
-    }
-    Ok(ExitCode::Done)
 }

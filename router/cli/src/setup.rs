@@ -5,8 +5,7 @@
 //! ```
 //!
 //! Every step converges: it changes only what differs from this build and these flags, and a failed call takes its
-//! changes back. The config file holds the cluster ID before the router first starts, and only the call that has
-//! generated the ID founds the cluster.
+//! changes back. Only the call that has generated a cluster ID founds a cluster alone. With peers, `weft init` generates none.
 
 mod cluster;
 mod docker;
@@ -14,6 +13,8 @@ mod files;
 mod plan;
 mod podman;
 mod rollout;
+mod rotation;
+mod running;
 mod secrets;
 mod service;
 mod settings;
@@ -22,14 +23,12 @@ mod token;
 mod uninstall;
 
 use std::ffi::OsString;
-use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, anyhow, ensure};
-use weft_api::{Command, Remedy};
-use weft_router::config::ConfigError;
+use weft_api::{Command, Remedy, Request};
+use weft_gossip::Keyring;
+use weft_router::config::{ConfigError, parse_keyring};
 use weft_router::daemon;
 use weft_router::store::io::{self as store, Condition};
 
@@ -40,14 +39,16 @@ use cluster::Answer;
 use config_file::{ConfigFile, Reader};
 use docker::Docker;
 use files::Installed;
-use plan::{Plan, STALE_TOKEN};
+use plan::{History, Plan, STALE_TOKEN};
 use rollout::Rollout;
+pub(super) use rotation::{retire, rotate};
 use secrets::Offer;
 use service::Service;
 pub(super) use service::listener;
 use settings::Settings;
 use token::JoinToken;
-pub(super) use token::print as token;
+pub(super) use token::command::run as token;
+pub use token::fuzz_token;
 pub(super) use uninstall::run as uninstall;
 
 /// The text of a new config file, which explains the common settings and sets none.
@@ -68,6 +69,10 @@ const HOW_TO_JOIN: [&str; 4] = [
 struct Host {
     path: PathBuf,
     config: ConfigFile,
+    /// The settings of `config` that a running router has from its flags or its environment.
+    flags: Settings,
+    /// The secret that it has from its environment.
+    secret: Option<String>,
 }
 
 impl Host {
@@ -80,7 +85,7 @@ impl Host {
         } else {
             ConfigFile::default()
         };
-        Ok(Self { path, config })
+        Ok(Self { path, config, flags: Settings::default(), secret: None })
     }
 
     /// Reads the config file for a command that changes the host. No other such command runs until it ends.
@@ -110,22 +115,70 @@ impl Host {
         self.setting("secret-file").map_or_else(|| self.directory().join("secret"), PathBuf::from)
     }
 
-    /// Returns the content of the secret file; `None` if it does not exist yet.
-    fn secrets(&self) -> anyhow::Result<Option<String>> {
-        let path = self.secret_file();
-        if path == Path::new(NONE) {
-            return Ok(Some(NONE.to_owned()));
-        }
-        match fs::read_to_string(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            read => read.map(Some).with_context(|| format!("cannot read the secret file {}", path.display())),
-        }
+    /// Returns where a secret goes, also if the host has none so far.
+    fn writable_secret_file(&self) -> PathBuf {
+        Some(self.secret_file())
+            .filter(|file| file != Path::new(NONE))
+            .unwrap_or_else(|| self.directory().join("secret"))
     }
 
-    /// Returns when the secret file was last written, since the Unix epoch; zero if there is none.
-    fn secrets_written(&self) -> Duration {
-        let written = fs::metadata(self.secret_file()).and_then(|file| file.modified()).ok();
-        written.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default()
+    /// Returns the content of the secret file; `None` if it does not exist yet.
+    fn keyring(&self) -> anyhow::Result<Option<Keyring>> {
+        let path = self.secret_file();
+        let text = match &self.secret {
+            Some(secret) => Some(secret.clone()),
+            None if path == Path::new(NONE) => Some(NONE.to_owned()),
+            None => files::read(&path)?,
+        };
+        text.as_deref()
+            .map(parse_keyring)
+            .transpose()
+            .with_context(|| format!("invalid secret file {}", path.display()))
+    }
+
+    /// Returns the text of the config file or of the template, with the flags of a running router.
+    fn text(&self) -> anyhow::Result<String> {
+        self.flags.edit(&files::read(&self.path)?.unwrap_or_else(|| TEMPLATE.to_owned()))
+    }
+
+    /// Returns the settings of the running router, however it was launched; or those of the config file.
+    fn running(context: &Context<'_>) -> Result<Self, CliError> {
+        let Some(launched) = running::launched(&context.socket)? else {
+            return Self::read(context.config.as_deref());
+        };
+        let mut host = Self::read(Some(&launched.config))?;
+        host.flags = launched.settings.changes_to(&host.config);
+        if host.setting("secret-file").is_none() && host.flags.get("secret-file").is_none() {
+            host.secret = launched.secret;
+            if host.secret.is_none() && !peer::status(context)?.encryption {
+                host.flags.set("secret-file", NONE.to_owned());
+            }
+        }
+        host.config =
+            ConfigFile::parse(&host.text()?, Reader::Client).map_err(|(_, error)| anyhow!(error))?;
+        Ok(host)
+    }
+
+    fn check_is_unmanaged(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.setting("managed") != Some("true"),
+            "the DaemonSet runs this router; change its ConfigMap or its Secret"
+        );
+        Ok(())
+    }
+
+    /// Saves what only the running router has, so that a failed change can go back to it.
+    fn save_flags(&mut self, installed: &mut Installed) -> anyhow::Result<()> {
+        let file = self.writable_secret_file();
+        if let Some(secret) = &self.secret {
+            installed.put(&file, secret.as_bytes(), 0o600)?;
+            self.flags.set("secret-file", file.display().to_string());
+        }
+        if self.flags.iter().next().is_none() {
+            return Ok(());
+        }
+        installed.put(&self.path, self.text()?.as_bytes(), 0o644)?;
+        installed.commit()
     }
 }
 
@@ -136,7 +189,7 @@ pub(super) fn start_advice() -> Remedy {
         Remedy::new("the kubelet starts it again; `kubectl logs` of this pod shows why it does not answer")
     } else if systemd::is_running() && systemd::has_unit("weft") && is_set_up("secret-file") {
         Remedy::new("start it").with(Command::local(["systemctl", "start", "weft"]))
-    } else if is_set_up("cluster-id") {
+    } else if is_set_up("cluster-id") || is_set_up("secret-file") {
         Remedy::new("start it again").with(Command::local(["weft", "init"]))
     } else if Path::new(DAEMONSET_CONFLIST).exists() {
         Remedy::new("look at Weft's pod on this Kubernetes node; without one, start the router as before")
@@ -178,23 +231,34 @@ pub(super) fn run(
     router: &RouterFlags,
 ) -> Result<ExitCode, CliError> {
     let token = token.map(|token| JoinToken::read(token, context.output)).transpose()?;
-    let (host, mut installed) = Host::lock(config)?;
-    let host = &host;
-    let mut plan = Plan::new(host, token.as_ref(), Settings::given(arguments)?)?;
-    if plan.is_first {
-        check_is_unused(context, router)?;
+    let (mut host, mut installed) = Host::lock(config)?;
+    if host.setting("cluster-id").is_none() {
+        let running = Host::running(context)?;
+        running.check_is_unmanaged()?;
+        if running.path != host.path {
+            return Err(anyhow!(
+                "a router runs with another config file; add `--config {}`",
+                running.path.display()
+            )
+            .into());
+        }
+        host = running;
     }
+    let history = history(context, &host, &router.state_dir)?;
+    let mut plan = Plan::new(&host, &history, token.as_ref(), Settings::given(arguments)?)?;
+    host.save_flags(&mut installed)?;
+    let host = &host;
     let has_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
     let service = Service::new(host, &context.socket)?;
     let had_its_ports = cluster::check_ports(context).is_ok();
     let mut rollout = Rollout::new(&service);
     let answer = rollout.apply(host, &plan, &mut installed).map_err(CliError::from);
     let answer = answer.and_then(|()| match &token {
-        None => cluster::found(context, plan.is_first),
-        Some(_) => cluster::join(context, &plan),
+        None => cluster::found(context, &plan),
+        Some(token) => cluster::join(context, &plan, token),
     });
     let answer = answer.and_then(|answer| match answer {
-        Answer::Pending(_) if plan.offer == Offer::Unrelated => Err(anyhow!(
+        Answer::Pending(_) if token.is_some() && plan.offer == Offer::Unrelated => Err(anyhow!(
             "no peer answers that has the token's secret; repeat this when one runs, unless {STALE_TOKEN}"
         )
         .into()),
@@ -207,6 +271,9 @@ pub(super) fn run(
         Ok(answer) => answer,
         Err(error) => {
             let outcome = if plan.is_first {
+                if !has_bridge && peer::status(context).is_ok_and(|status| cluster::is_connected(&status)) {
+                    let _ = context.call(&Request::Reset { force: true }); // The peers would wait for it.
+                }
                 let undone = undo(&service, installed, router, has_bridge);
                 undone.map(|()| "this host is unchanged").context("run `weft uninstall --force`")
             } else {
@@ -221,11 +288,11 @@ pub(super) fn run(
 
     let mut lines = Vec::new();
     let pending = match answer {
-        Answer::Member(line) => {
+        Answer::Member(said) => {
             if token.is_some() && plan.is_first && plan.has_guessed_peers {
                 plan.keep_peers(host, peer::status(context)?.targets)?;
             }
-            lines.push(line);
+            lines.extend(said);
             None
         }
         Answer::Pending(error) => Some(error),
@@ -249,6 +316,9 @@ pub(super) fn run(
     } else if !plan.is_first {
         lines.extend(changes);
     } else if token.is_none() && pending.is_none() && !context.json {
+        if let Some((file, _)) = &plan.secret {
+            lines.push(format!("this host is an admin; back up its secret, {}", file.display()));
+        }
         lines.extend(HOW_TO_JOIN.map(str::to_owned));
     }
     if context.json {
@@ -261,19 +331,23 @@ pub(super) fn run(
     pending.map_or(Ok(ExitCode::Done), |error| Err(CliError::Api(error)))
 }
 
-/// Checks that no router of another cluster runs on this host, or has left its state there.
-fn check_is_unused(context: &Context<'_>, router: &RouterFlags) -> anyhow::Result<()> {
-    let advice = "`weft reset` makes it leave its cluster";
-    ensure!(!service::is_listening(&context.socket), "a router already runs on this host; {advice}");
-    match store::inspect(&router.state_dir)? {
-        Condition::Empty => Ok(()),
-        Condition::InUse(pid) => Err(anyhow!("a router already runs on this host (pid {pid}); {advice}")),
-        Condition::Intact | Condition::Damaged(_) => Err(anyhow!(
-            "{} holds the state of an earlier router; start that router again, or discard the state with \
-             `weft reset --force`",
-            router.state_dir.display()
-        )),
+/// Finds out what the router of this host has done so far. `state_dir` is that of the command line.
+fn history(context: &Context<'_>, host: &Host, state_dir: &Path) -> anyhow::Result<History> {
+    let dir = host.setting("state-dir").map_or(state_dir, Path::new);
+    if store::inspect(dir)? == Condition::Empty {
+        return Ok(History { state: None, is_connected: false });
     }
+    ensure!(
+        service::is_listening(&context.socket)
+            || host.setting("secret-file").or(host.setting("cluster-id")).is_some(),
+        "{} holds the state of a router whose settings are unknown; start that router and repeat this with its \
+         --socket, or discard the state with `weft reset --force`",
+        dir.display()
+    );
+    // The router itself reports a state that it cannot read.
+    let state = store::load(dir).ok().and_then(|loaded| loaded.state(dir).ok()).unwrap_or_default();
+    let is_connected = peer::status(context).is_ok_and(|status| cluster::is_connected(&status));
+    Ok(History { state: Some(state), is_connected })
 }
 
 /// Takes a failed first call back. A bridge that existed before stays, because containers may be using it.

@@ -54,7 +54,7 @@ fn malformed_arguments_are_usage_errors_in_one_line() {
         "peer forget host:x",
         "forget",
         "peer remove",
-        "rmpeer a --silent",
+        "rmpeer a --unreachable",
         "attach",
         "attach pid:x",
         "attach --address 10.32.0.0/99 c1",
@@ -78,6 +78,10 @@ fn malformed_arguments_are_usage_errors_in_one_line() {
         "ipam lookup 10.32.0.1/12",
         "prime --timeout -1",
         "reset --hard",
+        "token --ttl soon",
+        "token --admin list",
+        "token revoke",
+        "token revoke host2",
         "completions tcsh9",
     ] {
         let (code, message) = weft(line);
@@ -89,13 +93,13 @@ fn malformed_arguments_are_usage_errors_in_one_line() {
 #[test]
 fn a_command_line_without_a_command_prints_the_usage() {
     // A flag before the command, or its environment variable, changes nothing.
-    for line in ["", "peer", "ipam", "secret", "ca", "cni", "-o json", "--socket /x peer"] {
+    for line in ["", "peer", "ipam", "secret", "cni", "-o json", "--socket /x peer"] {
         let (stdout, stderr) = (Printed::default(), Printed::default());
         let mut output = Output::into(stdout.clone(), stderr.clone());
         let arguments = std::iter::once("weft").chain(line.split_whitespace()).map(OsString::from);
         assert_eq!(run(arguments, &mut output).unwrap(), ExitCode::Usage, "weft {line}");
         assert!(stderr.text().contains("Usage: weft") && stderr.text().contains("Commands:"));
-        assert_eq!(stderr.text().contains("Remove a dead peer"), line.contains("peer"), "weft {line}");
+        assert_eq!(stderr.text().contains("Lock a host out"), line.contains("peer"), "weft {line}");
         assert_eq!(stdout.text(), "");
     }
 }
@@ -116,7 +120,7 @@ fn without_a_router_every_request_exits_with_3() {
         "peer forget host2",
         "forget host2",
         "peer remove --force host2",
-        "peer remove --silent --force",
+        "peer remove --unreachable --force",
         "rmpeer 1111222233334444",
         "peer list",
         "status --watch",
@@ -136,6 +140,10 @@ fn without_a_router_every_request_exits_with_3() {
         "ipam release --id a",
         "ipam lookup --id a",
         "prime --timeout 100ms",
+        "token",
+        "token --ttl 10m --reusable --admin",
+        "token list",
+        "token revoke 5f1c09a2b7e4-3",
         "entries",
         "entries renew",
         "entries keep policy/web",
@@ -252,40 +260,6 @@ fn each_secret_has_256_new_random_bits() {
 }
 
 #[test]
-fn the_ca_signs_without_a_router() {
-    let dir = weft_testbed::Directory::new();
-    let file = dir.path().join("ca");
-    let (code, key) = weft("ca generate");
-    assert_eq!(code, ExitCode::Done);
-    std::fs::write(&file, &key).unwrap();
-    let (code, public) = weft(&format!("ca public {}", file.display()));
-    assert!(
-        code == ExitCode::Done && public.trim_end().parse::<weft_router::config::CaPublicKey>().is_ok(),
-        "{public}"
-    );
-    let router = "ab".repeat(32);
-    let sign = format!("{NO_ROUTER} peer authorize --print --key-file {} {router}", file.display());
-    let (code, error) = weft(&sign);
-    assert!(code == ExitCode::NoRouter && error.contains("--cluster-id"), "{error}");
-    let (code, signed) = weft(&format!("{sign} --cluster-id {}", "cd".repeat(16)));
-    assert!(code == ExitCode::Done && signed.starts_with("weft-entry-"), "{signed}");
-    let (code, error) = weft(&format!("{NO_ROUTER} peer authorize {signed}"));
-    assert_eq!(code, ExitCode::NoRouter, "what is signed needs no key: {error}");
-    for (line, reason) in [
-        (format!("peer revoke {signed}"), "does not match this command"),
-        (format!("peer authorize {router}"), "--key-file"),
-        ("peer revoke".to_owned(), "specify the router"),
-        (format!("peer authorize --print {router}"), "--key-file"),
-    ] {
-        let (code, error) = weft(&line);
-        assert!(code == ExitCode::Usage && error.contains(reason), "weft {line}: {error}");
-    }
-    std::fs::write(&file, public).unwrap();
-    let (code, error) = weft(&format!("peer authorize --print --key-file {} {router}", file.display()));
-    assert!(code == ExitCode::Failed && error.contains("weft ca generate"), "{error}");
-}
-
-#[test]
 fn a_usage_error_is_one_line_with_the_tip() {
     let (_, message) = weft("staus");
     assert_eq!(message, "unknown command 'staus'; did you mean `weft status`?");
@@ -315,6 +289,7 @@ fn typos_and_commands_of_other_tools_get_a_hint() {
         ("-o json sysdump", "weft report"),
         ("atach web", "weft attach"),
         ("doc", "weft doctor"),
+        ("peer revoke host2", "weft peer remove HOST"),
         ("peer ad host2", "weft peer add"),
         ("attach c1 c2", "weft attach c2"),
         ("policy delete web", "weft policy remove --policy NAME"),

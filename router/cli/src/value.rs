@@ -145,11 +145,11 @@ impl FromStr for Timeout {
     }
 }
 
-/// The value of `--remove-after`, from one second to one year: `90s`, `30m`, `12h` or `7d`.
+/// The value of `--remove-after` or `--ttl`, from one second to one year: `90s`, `30m`, `12h` or `7d`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RemoveAfter(pub(crate) Duration);
+pub(crate) struct Lifetime(pub(crate) Duration);
 
-impl FromStr for RemoveAfter {
+impl FromStr for Lifetime {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
@@ -232,10 +232,10 @@ mod tests {
     #[test]
     fn remove_after_accepts_days() {
         for (text, seconds) in [("90s", 90), ("30m", 1_800), ("12h", 43_200), ("7d", 604_800)] {
-            assert_eq!(text.parse::<RemoveAfter>().unwrap().0.as_secs(), seconds);
+            assert_eq!(text.parse::<Lifetime>().unwrap().0.as_secs(), seconds);
         }
         for text in ["", "0", "500ms", "366d", "1w", "1.5h"] {
-            assert!(text.parse::<RemoveAfter>().is_err(), "{text}");
+            assert!(text.parse::<Lifetime>().is_err(), "{text}");
         }
     }
 

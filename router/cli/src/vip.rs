@@ -37,12 +37,8 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
         SocketAddr::new(line.address, line.port) == at && line.protocol.eq_ignore_ascii_case(protocol.name())
     };
     let shown = port(at, &protocol.name().to_lowercase());
-    let is_unknown =
-        to.is_none() && !arguments.signing.print && !status::get(context)?.published.iter().any(is_it);
-    let Some(submitted) = cluster_entry::make(context, &arguments.signing, &[((at, protocol), to.clone())])?
-    else {
-        return Ok(ExitCode::Done);
-    };
+    let is_unknown = to.is_none() && !status::get(context)?.published.iter().any(is_it);
+    let submitted = cluster_entry::submit(context, &arguments.signing, &[((at, protocol), to.clone())])?;
     let mut lines = Vec::new();
     if let Some(entries::Published { name, port, is_local }) = to {
         let host = wait_for(context, |status| status.published.into_iter().find(is_it)?.host)?;
@@ -70,15 +66,11 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
     if new.is_none() && !arguments.remove {
         return Err(CliError::Usage(format!("missing egress IP, as in `weft egress {name} 192.0.2.51`")));
     }
-    let is_unknown = new.is_none()
-        && !arguments.signing.print
-        && status::get(context)?.egress.iter().all(|line| line.name != name);
+    let is_unknown = new.is_none() && status::get(context)?.egress.iter().all(|line| line.name != name);
     let versions = address.map_or(vec![false, true], |address| vec![address.is_ipv6()]);
     let values: Vec<_> =
         versions.into_iter().map(|is_ipv6| ((name.clone(), is_ipv6), new.map(entries::Egress))).collect();
-    let Some(submitted) = cluster_entry::make(context, &arguments.signing, &values)? else {
-        return Ok(ExitCode::Done);
-    };
+    let submitted = cluster_entry::submit(context, &arguments.signing, &values)?;
     let mut lines = Vec::new();
     if let Some(address) = new {
         let host =

@@ -27,6 +27,7 @@ use super::{
     pool::Pool,
     published::{AllocatorEntries, AllocatorSummary, Goal},
     queries::{Answers, Progress, Queries},
+    ring::Ring,
     sharing::{self, Sharing},
 };
 
@@ -61,6 +62,8 @@ pub struct Allocator {
     needed_until: Option<Instant>,
     /// The ring and this router's published segments; `None` before ring bootstrap.
     ownership: Option<Ownership>,
+    /// The segments of other owners in the records of this router's earlier runs.
+    recalled: Ring,
     pool: Pool,
     queries: Queries,
     answers: Answers,
@@ -83,6 +86,7 @@ impl Allocator {
             election: Election::new(me, nickname, &config, now),
             needed_until: None,
             ownership: None,
+            recalled: Ring::default(),
             pool: Pool::new(config.range),
             queries: Queries::default(),
             answers: Answers::default(),
@@ -168,6 +172,17 @@ impl Allocator {
         }
         if self.members.set(name, member) {
             self.next_check = self.next_check.min(now + SHORT_INTERVAL);
+            self.due = now;
+        }
+    }
+
+    /// Learns from a record of an earlier run what this router has granted. After its state was lost or rolled back, it
+    /// would not believe the member that has received the addresses.
+    pub fn recall(&mut self, former: AllocatorEntries, now: Instant) {
+        let AllocatorEntries { summary, mut segments, .. } = former;
+        if summary.range == self.config.range {
+            segments.retain(|segment| segment.assignment.owner != self.me);
+            self.recalled.merge(&segments);
             self.due = now;
         }
     }
@@ -379,7 +394,7 @@ impl Allocator {
     /// Merges the peers' published segments into the ring, and republishes those that no record lists.
     fn follow_records(&mut self) {
         let Some(ownership) = &mut self.ownership else { return };
-        self.changes.may_save |= ownership.follow(&self.members, self.config.has_ca);
+        self.changes.may_save |= ownership.follow(&self.members, &self.recalled.segments());
         ownership.update_reminders(&self.members);
     }
 

@@ -17,8 +17,6 @@ pub struct AllocatorConfig {
     /// The number of routers, including this one, of which a majority founds a cluster. `None` counts this router and
     /// its configured peers, or all known routers if there are more.
     pub voters: Option<usize>,
-    /// Whether the cluster has a CA, in which case no single peer is trusted.
-    pub has_ca: bool,
 }
 
 /// Why an allocator call failed. A failed call leases no address.

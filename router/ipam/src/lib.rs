@@ -40,7 +40,7 @@
 //! use weft_ipam::{Allocator, AllocatorConfig, IpamError};
 //!
 //! let range = "10.32.0.0/24".parse()?;
-//! let config = AllocatorConfig { range, voters: Some(1), has_ca: false };
+//! let config = AllocatorConfig { range, voters: Some(1) };
 //! let mut now = Instant::now();
 //! let mut allocator = Allocator::new(config, PeerName::from_u64(1), "host1".into(), 0, now);
 //!

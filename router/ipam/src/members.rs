@@ -13,6 +13,8 @@ use super::{published::AllocatorEntries, ring::Segment};
 pub struct Member {
     /// The router's human-readable name.
     pub nickname: String,
+    /// Whether the router has the cluster secret, so that its word alone changes the ring.
+    pub is_admin: bool,
     /// Since when the router has been continuously reachable; `None` if it is unreachable.
     pub reachable_since: Option<Instant>,
     /// The IPAM entries in the router's record.

@@ -11,8 +11,8 @@
 //! stronger heir does not acknowledge, and the heir learns that assignment instead. The heir uses a segment only when
 //! all routers that have not departed, reachable or not, have acknowledged it.
 //!
-//! Without a CA, every declaration is trusted. With a CA, one malicious router must not be able to steal addresses,
-//! so a member's address changes owner only if that member, or a majority of the cluster, declares the change.
+//! One member must not be able to steal addresses, so an address changes owner only if its owner or a majority of the
+//! cluster declares the change. An admin's word is enough, except in favour of another member, which may have misled it.
 
 use std::collections::BTreeSet;
 
@@ -36,8 +36,7 @@ pub(super) struct Ownership {
     ring: Ring,
     declaration: Ring,
     reminders: Vec<Segment>,
-    /// Segments that this router publishes to correct other routers' outdated ownership claims. Only used in a cluster
-    /// with a CA.
+    /// Segments that this router publishes to correct other routers' outdated ownership claims.
     corrections: Vec<Segment>,
 }
 
@@ -64,9 +63,10 @@ impl Ownership {
         all.segments()
     }
 
-    /// Merges the segments that the members of our cluster publish. Returns whether the ring changed.
-    pub(super) fn follow(&mut self, members: &Members, has_ca: bool) -> bool {
-        let mut updates: Vec<(PeerName, &Segment)> = Vec::new();
+    /// Merges the segments that the members of our cluster publish, and those that this router has `recalled`.
+    /// Returns whether the ring changed.
+    pub(super) fn follow(&mut self, members: &Members, recalled: &[Segment]) -> bool {
+        let mut updates: Vec<_> = recalled.iter().map(|segment| (self.me, segment)).collect();
         for (author, member) in members.iter().filter(|(_, member)| member.is_of(self.cluster)) {
             let newer =
                 member.entries.segments.iter().filter(|segment| !self.ring.newer_in(segment).is_empty());
@@ -81,7 +81,13 @@ impl Ownership {
                 let owner = current.filter(|ours| !ours.is_pending()).map(|ours| ours.assignment.owner);
                 let is_protected =
                     owner.is_some_and(|owner| owner == self.me || members.get(owner).is_some());
-                if !has_ca || !is_protected || owner == Some(author) || self.majority_declares(&part, members)
+                let is_admin = |router| members.get(router).is_some_and(|member| member.is_admin);
+                let next = part.assignment.owner;
+                let is_vouched = is_admin(author) && (next == self.me || is_admin(next));
+                if is_vouched
+                    || !is_protected
+                    || owner == Some(author)
+                    || self.majority_declares(&part, members)
                 {
                     self.accept(part, current);
                     changed = true;
@@ -92,10 +98,20 @@ impl Ownership {
             self.ring.compact(self.me);
             self.declaration.merge(&self.ring.segments_of(self.me));
         }
-        if has_ca {
-            self.update_corrections(members);
-        }
+        self.declare_again(recalled, members);
+        self.update_corrections(members);
         changed
+    }
+
+    /// Declares the recalled grants again, because a router that has missed one may believe only the grantor.
+    fn declare_again(&mut self, recalled: &[Segment], members: &Members) {
+        for grant in recalled.iter().filter(|segment| !segment.is_pending()) {
+            let Some(owner) = members.get(grant.assignment.owner) else { continue };
+            let is_vouched = owner.is_admin && self.is_confirmed(grant, members);
+            if !is_vouched && self.ring.newer_in(grant).is_empty() {
+                self.declaration.merge(&[*grant]);
+            }
+        }
     }
 
     /// Replaces the `current` assignment of some addresses with a later one.
@@ -115,13 +131,18 @@ impl Ownership {
     }
 
     /// Finds outdated ownership claims in the peers' records, and collects the newer segments for publication. A router
-    /// that was removed while offline gives up its addresses only if a majority publishes their new owner.
+    /// that was removed while offline gives up its addresses to a member only if a majority publishes that.
     fn update_corrections(&mut self, members: &Members) {
         self.corrections.clear();
         for (name, member) in members.reachable_in(self.cluster) {
             for claimed in member.entries.segments.iter().filter(|segment| segment.assignment.owner == name) {
                 let ours = self.ring.segments_in(claimed.span).into_iter();
-                self.corrections.extend(ours.filter(|ours| ours.assignment.beats(&claimed.assignment)));
+                let newer = ours.filter(|ours| ours.assignment.beats(&claimed.assignment));
+                self.corrections.extend(
+                    newer.filter(|ours| {
+                        members.get(ours.assignment.owner).is_none_or(|owner| !owner.is_admin)
+                    }),
+                );
             }
         }
     }

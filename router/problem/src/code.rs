@@ -101,8 +101,12 @@ codes! {
     EntryUnreadable = "entry-unreadable" [],
     /// Another router answers, but has no cluster secret in common with this one.
     SecretMismatch = "secret-mismatch" [],
-    /// The cluster's CA has not authorized this router or one that it dials, or has revoked it.
+    /// This host or a peer is no member: it was removed, or its token is expired, used or revoked.
     NotAuthorized = "not-authorized" [],
+    /// This host has joined, but no admin has seen that yet. Its membership ends when its token expires.
+    AuthorizationPending = "authorization-pending" [],
+    /// No admin is reachable. All keeps running, but hosts, policies and VIPs cannot be changed.
+    NoAdmin = "no-admin" [],
     /// This router is alone in its cluster, and meets the routers of another. Clusters cannot be merged.
     StrayHost = "stray-host" [commands],
     /// A router of another cluster dials this one, or answers its dials. No frames pass between the two.
@@ -129,8 +133,8 @@ codes! {
     UplinkCongested = "uplink-congested" [],
     /// Routers without a secret can join, and frames are unencrypted.
     NoSecret = "no-secret" [],
-    /// This router still accepts an old cluster secret.
-    RotationUnfinished = "rotation-unfinished" [commands],
+    /// The cluster secret is being replaced, and the old one is still accepted.
+    RotationUnfinished = "rotation-unfinished" [],
 
     // Addresses.
     /// A new cluster gives out no address until a majority of its configured peers are connected.
@@ -150,9 +154,9 @@ codes! {
     DuplicateMac = "duplicate-mac" [],
 
     // Cluster entries and network policies.
-    /// Cluster entries are in force that the current CA key has not signed.
+    /// Cluster entries are in force that the current secret has not signed.
     EntriesUnsigned = "entries-unsigned" [],
-    /// The cluster entries are close to their size limit, at which changes to policies and VIPs are refused.
+    /// The cluster entries, or the tokens and hosts, are close to their size limit, at which more are refused.
     EntriesFull = "entries-full" [],
     /// Two hosts have changed the same policy, VIP or static IP at the same time, and one change was discarded.
     EntryConflict = "entry-conflict" [commands],
@@ -219,8 +223,8 @@ codes! {
     EgressWithoutRoute = "egress-without-route" [commands],
 
     // Routed subnets.
-    /// A host announces a subnet that this router does not route to it, because of what it covers, or because the CA
-    /// has not approved it.
+    /// A host announces a subnet that this router does not route to it, because of what it covers, or because no admin
+    /// has approved it.
     RouteRefused = "route-refused" [],
 
     // Test packets.

@@ -27,6 +27,9 @@ pub struct State {
     pub policies: Option<SavedPolicies>,
     #[prost(message, optional, tag = "7")]
     pub vips: Option<Vips>,
+    /// A `SavedMembership` message of `weft_gossip`.
+    #[prost(bytes, tag = "8")]
+    pub membership: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -141,6 +144,8 @@ pub struct HostState {
     pub has_docker_networks: bool,
     #[prost(string, optional, tag = "7")]
     pub boot: Option<String>,
+    #[prost(bytes, optional, tag = "8")]
+    pub former_bridge_mac: Option<Vec<u8>>,
     #[prost(uint32, optional, tag = "30")]
     pub mtu: Option<u32>,
 }

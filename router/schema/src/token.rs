@@ -9,8 +9,8 @@ pub struct JoinToken {
     pub cluster: Vec<u8>,
     #[prost(message, repeated, tag = "2")]
     pub secrets: Vec<Secret>,
-    #[prost(uint64, tag = "3")]
-    pub secrets_written: u64,
+    #[prost(bytes, repeated, tag = "3")]
+    pub keys: Vec<Vec<u8>>,
     #[prost(message, repeated, tag = "4")]
     pub settings: Vec<Setting>,
     #[prost(message, repeated, tag = "5")]
@@ -21,7 +21,7 @@ pub struct JoinToken {
 #[derive(Clone, PartialEq, Message)]
 #[prost(skip_debug)]
 pub struct Secret {
-    #[prost(oneof = "SecretKind", tags = "1, 2")]
+    #[prost(oneof = "SecretKind", tags = "1, 2, 3")]
     pub kind: Option<SecretKind>,
 }
 
@@ -33,6 +33,8 @@ pub enum SecretKind {
     Key(Vec<u8>),
     #[prost(message, tag = "2")]
     Open(()),
+    #[prost(bytes, tag = "3")]
+    Public(Vec<u8>),
 }
 
 /// A key of the config file, with the words of its value.
@@ -54,4 +56,7 @@ pub struct Peer {
     pub address: Vec<u8>,
     #[prost(bool, tag = "2")]
     pub is_gateway: bool,
+    /// Empty for the site of the issuer.
+    #[prost(string, tag = "3")]
+    pub site: String,
 }

@@ -52,11 +52,6 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Whether `name` is the peer name or the nickname of this router.
-    pub(crate) fn is_me(&self, name: &str) -> bool {
-        name == self.nickname || name == self.me.to_string()
-    }
-
     /// Returns the smallest MTU, in bytes, with which the containers keep all their addresses.
     pub(crate) fn smallest_mtu(&self) -> u32 {
         if self.ipv6.is_some() { Ipv6Addresses::SMALLEST_MTU } else { *Mtu::VALID.start() }

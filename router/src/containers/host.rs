@@ -7,6 +7,8 @@ use std::time::Instant;
 
 use ipnet::Ipv4Net;
 use weft_api::CniLease;
+use weft_fastpath::MacAddr;
+use weft_gossip::PeerName;
 use weft_ipam::arbiter::LeaseList;
 
 use super::arguments::{assignable, optional};
@@ -37,9 +39,17 @@ pub struct HostState {
     pub mtu: Option<u32>,
     /// The kernel boot id at the time the leases were granted, used to detect a reboot.
     pub(crate) boot: Option<String>,
+    /// The MAC address that the bridge had before this host lost its identity.
+    pub(crate) former_bridge_mac: Option<MacAddr>,
 }
 
 impl HostState {
+    /// Remembers the bridge's MAC address if another identity than `me` has set it.
+    pub(crate) fn note_bridge(&mut self, found: Option<MacAddr>, me: PeerName) {
+        let former = found.filter(|mac| *mac != MacAddr::from_peer(me.as_u64()));
+        self.former_bridge_mac = former.or(self.former_bridge_mac);
+    }
+
     /// Returns the host's address on the bridge, which is the gateway of containers.
     pub(crate) fn gateway(&self) -> Option<Ipv4Addr> {
         self.exposed.first().map(Ipv4Net::addr)

@@ -23,6 +23,8 @@ pub struct KernelFindings {
     pub interfaces: BTreeSet<String>,
     /// The addresses of the host itself on the bridge.
     pub exposed: Vec<Ipv4Net>,
+    /// The MAC address of the bridge, which the last router on this host has derived from its name.
+    pub bridge_mac: Option<MacAddr>,
 }
 
 impl Containers {

@@ -26,11 +26,11 @@ impl Containers {
 
     /// Takes the later names from a record of an earlier run of this router.
     pub(crate) fn recover_names(&mut self, former: &RecordEntries, addresses: &mut Addresses, now: Instant) {
-        self.recover(&[former], |_| true, addresses, now);
+        self.recover(former, |_| true, addresses, now);
     }
 
-    /// Looks for lost names in the records of silent peers, if one of those has `changed`. A host that has lost its
-    /// identity too finds its former record among them. Such a record never replaces names that this router knows.
+    /// Looks for lost names in the record of this host's former identity, if that has `changed`. Any member can copy a
+    /// lease, so the record must be of the router that has set up the bridge. It never replaces known names.
     pub(crate) fn recover_names_of_former_peer(
         &mut self,
         changed: &BTreeSet<PeerName>,
@@ -38,25 +38,26 @@ impl Containers {
         addresses: &mut Addresses,
         now: Instant,
     ) {
-        if changed.iter().any(|peer| !mesh.reaches(*peer)) && self.lacks_names() {
-            let silent = mesh.records().filter(|record| !mesh.reaches(record.name));
-            let records: Vec<_> = silent.map(|record| &record.entries).collect();
-            self.recover(&records, Attachment::is_adopted, addresses, now);
+        let former = changed
+            .iter()
+            .filter(|peer| Some(MacAddr::from_peer(peer.as_u64())) == self.host.former_bridge_mac);
+        if let Some(record) = former.filter(|peer| !mesh.reaches(**peer)).find_map(|peer| mesh.record(*peer))
+        {
+            self.recover(&record.entries, Attachment::is_adopted, addresses, now);
         }
     }
 
     fn recover(
         &mut self,
-        records: &[&RecordEntries],
+        record: &RecordEntries,
         may_change: impl Fn(&Attachment) -> bool,
         addresses: &mut Addresses,
         now: Instant,
     ) {
         let mut restored = Vec::new();
         for attachment in self.attachments.values_mut().filter(|one| may_change(one)) {
-            let found = records.iter().filter_map(|record| Former::find(record, attachment));
-            let latest = found.max_by_key(|former| former.naming.at);
-            let Some(former) = latest.filter(|former| Some(former.naming.at) > attachment.named_at) else {
+            let found = Former::find(record, attachment);
+            let Some(former) = found.filter(|former| Some(former.naming.at) > attachment.named_at) else {
                 continue;
             };
             if attachment.is_adopted() {

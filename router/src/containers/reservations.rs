@@ -159,7 +159,7 @@ impl Reservations {
 }
 
 fn set_reservation(address: Ipv4Addr, reservation: Option<&Reservation>, mesh: &mut Mesh, now: Instant) {
-    if let Err(reason) = mesh.set_cluster_entry(ClusterEntry::new(&address, reservation, 0), now) {
+    if let Err(reason) = mesh.set_cluster_entry(ClusterEntry::new(&address, reservation), now) {
         tracing::warn!(%address, %reason, "failed to update a static IP reservation");
     }
 }

@@ -1,15 +1,20 @@
-//! Reloads the configuration on SIGHUP.
+//! Reloads the configuration on SIGHUP, and follows the Secret of a DaemonSet.
 
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use weft_api::{Code, Problem};
-use weft_gossip::TransportKind;
+use weft_gossip::{Keyring, TransportKind};
 
-use super::settings::{plaintext, psk};
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, parse_keyring};
 use crate::io::clock;
 use crate::node::Node;
 use crate::store::io::protection;
+
+/// How often a managed router reads its secret file, which the kubelet replaces without a signal.
+pub(super) const SECRET_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a replaced Secret stays valid at most. A kubelet needs up to 90 s to deliver the new one.
+const OVERLAP: Duration = Duration::from_secs(180);
 
 /// A valid configuration that was read while the router runs.
 #[derive(Debug)]
@@ -24,6 +29,8 @@ pub struct Reloaded {
 pub struct ConfigSource {
     /// The files that `read` opens. The router keeps the capabilities that it needs for them.
     pub files: Vec<PathBuf>,
+    /// The secret file among them.
+    pub secret_file: Option<PathBuf>,
     /// Reads the configuration again. If it fails, it must have changed nothing.
     pub read: Box<dyn FnMut() -> Result<Reloaded, ConfigError>>,
 }
@@ -33,9 +40,57 @@ pub(super) struct Reloader {
     pub(super) config: Config,
     pub(super) source: ConfigSource,
     pub(super) problem: Option<Problem>,
+    /// When the router stops accepting a Secret that was replaced in one step.
+    overlap_end: Option<Instant>,
 }
 
 impl Reloader {
+    pub(super) fn new(config: Config, source: ConfigSource) -> Self {
+        Self { config, source, problem: None, overlap_end: None }
+    }
+
+    /// Applies a changed secret file, and retires a replaced secret once no running peer needs it.
+    pub(super) fn follow_secret(&mut self, node: &mut Node) {
+        const SUBJECT: &str = "secret";
+        let Some(path) = self.source.secret_file.as_ref().filter(|path| path.is_file()) else { return };
+        let text = std::fs::read_to_string(path).map_err(|error| ConfigError(error.to_string()));
+        match text.and_then(|text| parse_keyring(&text)) {
+            Ok(keyring) => {
+                self.problem.take_if(|problem| problem.subject == SUBJECT);
+                self.set_secret(Some(keyring), node);
+            }
+            Err(error) => {
+                let text =
+                    format!("the Secret weft is invalid, so this router keeps the previous one: {error}");
+                let remedy = "correct the Secret before a router restarts";
+                self.problem = Some(Problem::error(Code::ConfigNotApplied, SUBJECT, text, remedy));
+            }
+        }
+        let now = clock::now();
+        if self.overlap_end.take_if(|end| *end <= now || !node.needs_previous_secret(now)).is_some() {
+            node.set_keyring(self.config.keyring(), now);
+        }
+        node.show_config(&self.config, self.problem.clone());
+    }
+
+    fn set_secret(&mut self, secret: Option<Keyring>, node: &mut Node) {
+        let before = self.config.keyring();
+        if std::mem::replace(&mut self.config.secret, secret) == secret {
+            return;
+        }
+        if let Err(error) = protection::record(&self.config) {
+            tracing::error!(%error, "cannot record whether the next launch needs a secret");
+        }
+        let mut keyring = self.config.keyring();
+        // The nodes get a new Secret at different times, so one step becomes the two of a rotation.
+        let is_replaced = keyring.previous.is_none() && before.keys().all(|key| key != keyring.current);
+        self.overlap_end = (self.config.managed && is_replaced).then(|| clock::now() + OVERLAP);
+        if self.overlap_end.is_some() {
+            keyring.previous = Some(before.current);
+        }
+        node.set_keyring(keyring, clock::now());
+    }
+
     /// Reads the configuration and applies it, unless it is invalid.
     pub(super) fn reload(&mut self, node: &mut Node) {
         self.problem = match (self.source.read)() {
@@ -65,14 +120,8 @@ impl Reloader {
     }
 
     fn apply(&mut self, Config { secret, mut peers, .. }: Config, node: &mut Node) {
+        self.set_secret(secret, node);
         let config = &mut self.config;
-        if secret != config.secret {
-            config.secret = secret;
-            if let Err(error) = protection::record(config) {
-                tracing::error!(%error, "cannot record whether the next launch needs a secret");
-            }
-            node.set_psk(psk(config), plaintext(config), clock::now());
-        }
         // QUIC targets wait for the restart that makes this router a gateway.
         peers.retain(|peer| config.gateway || peer.transport() == TransportKind::Tcp);
         if peers != config.peers {

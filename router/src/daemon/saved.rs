@@ -33,17 +33,20 @@ pub(super) async fn restore(
         state.cluster_entries = EntryBatch::lost();
     }
     let mut node_config = node_config(config, identity.clone(), &state, kernel)?;
+    let found = kernel_findings(&resources.fastpath).await?;
+    // This must be on disk before the reconciler gives the bridge a new MAC address.
+    state.host.note_bridge(found.bridge_mac, identity.name());
     // Save the new incarnation before contacting any peer, so that it is never reused. If the save fails, start
     // anyway: a reused incarnation is raised through gossip, as after restoring a snapshot.
     let is_saved = store.save(&state.encode()).is_ok();
-    log_start(config, &node_config, &state);
+    let incarnation = state.launch.incarnation;
 
-    let found = kernel_findings(&resources.fastpath).await?;
     node_config.datapaths.sleeve = config.sleeve.then_some(resources.listen.port());
     node_config.mesh.directory = store.directory();
     node_config.policies =
         PolicyStart { awaits_kubernetes: config.managed, stamp: resources.fastpath.firewall.stamp() };
     let mut node = Node::new(node_config, state, clock::now());
+    log_start(config, identity.name(), incarnation, node.psk());
     node.set_clock(clock::unix_time(), clock::now());
     node.restore_pods(&store.pods());
     node.adopt_kernel(&found, clock::now());
@@ -67,6 +70,7 @@ async fn kernel_findings(fastpath: &Fastpath) -> anyhow::Result<KernelFindings> 
     });
     Ok(KernelFindings {
         exposed: exposed.collect(),
+        bridge_mac: interfaces.get(fastpath.bridge().as_str()).and_then(|link| link.mac),
         links: fastpath.attached_links().await?.into_iter().collect(),
         interfaces: interfaces.into_keys().collect(),
     })

@@ -15,7 +15,8 @@ use weft_sleeve::io::capture::CaptureMode;
 use weft_sleeve::io::dataplane;
 use weft_sleeve::suite::{Suite, Suites};
 
-use crate::config::{Capture, Cipher, Config, ConfigError, KernelConfig, Secret};
+use crate::config::{Capture, Cipher, Config, ConfigError, KernelConfig};
+use crate::io::clock;
 use crate::node::NodeConfig;
 use crate::peers::datapath::{DatapathConfig, Plaintext};
 use crate::peers::network::without_secret;
@@ -42,14 +43,14 @@ pub(super) fn next_state(config: &Config, loaded: &Loaded) -> Result<State, Conf
     Ok(state)
 }
 
-pub(super) fn log_start(config: &Config, node: &NodeConfig, state: &State) {
-    let encrypted = !node.mesh.psk.is_open();
+pub(super) fn log_start(config: &Config, me: PeerName, incarnation: u64, psk: &Psk) {
+    let encrypted = !psk.is_open();
     tracing::info!(
-        version = env!("CARGO_PKG_VERSION"), peer = %node.mesh.identity.name(), nickname = %config.nickname,
-        incarnation = state.launch.incarnation, encrypted, "router starts"
+        version = env!("CARGO_PKG_VERSION"), peer = %me, nickname = %config.nickname,
+        incarnation, encrypted, "router starts"
     );
     if !encrypted {
-        tracing::warn!("{}: anyone who reaches the mesh port can join", without_secret(&node.mesh.psk));
+        tracing::warn!("{}: anyone who reaches the mesh port can join", without_secret(psk));
     }
 }
 
@@ -88,19 +89,6 @@ pub(super) fn native(config: &Config, me: PeerName, neighbours: BTreeSet<MacAddr
     let interface = config.native_routing.as_ref()?.to_string();
     let new = NativeRouting::new(interface, config.range?, MacAddr::vxlan_of(me.as_u64()));
     Some(NativeRouting { neighbours, ..new })
-}
-
-/// Returns the pre-shared key of the cluster secret, or that of an open cluster.
-pub(super) fn psk(config: &Config) -> Psk {
-    config.secret.as_ref().map_or_else(Psk::open, Secret::psk)
-}
-
-/// Returns the underlay addresses with which frames may be unencrypted.
-pub(super) fn plaintext(config: &Config) -> Plaintext {
-    match psk(config).is_open() {
-        true => Plaintext::Everywhere,
-        false => Plaintext::Within(config.trusted_subnets.clone()),
-    }
 }
 
 /// Returns 256 random bits from the operating system.
@@ -169,8 +157,9 @@ pub(super) fn node_config(
         boot: BootId(u64::from_le_bytes(first(random()))),
         nickname: config.nickname.to_string(),
         site: config.site.to_string(),
-        psk: psk(config),
-        ca: config.ca.map(|ca| ca.0),
+        keyring: config.keyring(),
+        unix_time: clock::unix_time(),
+        membership: weft_gossip::SavedMembership::default(),
         addresses: config.listen.map(|ip| SocketAddr::new(ip, config.ports.mesh)).into_iter().collect(),
         listen_port: config.ports.mesh,
         gateway: config.gateway.then_some(config.ports.mesh),
@@ -179,17 +168,15 @@ pub(super) fn node_config(
         cluster_entries: weft_gossip::EntryBatch::default(),
         directory: Vec::new(),
     };
-    let ipam = config.range.map(|range| weft_ipam::AllocatorConfig {
-        range,
-        voters: config.init.voters.map(NonZero::get),
-        has_ca: config.ca.is_some(),
-    });
+    let ipam = config
+        .range
+        .map(|range| weft_ipam::AllocatorConfig { range, voters: config.init.voters.map(NonZero::get) });
     let datapaths = DatapathConfig {
         sleeve: config.sleeve.then_some(config.ports.mesh),
         fastpath: config.fastpath.then_some(config.ports.vxlan),
         vni: config.vni.get(),
         mtu: u16::try_from(kernel.mtu).unwrap_or(u16::MAX),
-        plaintext: plaintext(config),
+        plaintext: Plaintext::Within(config.trusted_subnets.clone()),
         suites: suites(config.cipher),
     };
     Ok(NodeConfig {

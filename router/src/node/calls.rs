@@ -13,11 +13,13 @@ use weft_api::{
     ApiError, CniLease, CniName, ContainerLabels, DockerHeartbeat, PodAddresses, PolicyUpdate, Problem,
     Request, Response, SentPolicies, ServiceAddress, Vips, selectable_labels,
 };
+use weft_gossip::TokenOptions;
 use weft_sleeve::dataplane::Command;
 
 use super::local::LocalHost;
 use super::{Deferred, Output};
 use crate::api::{Call, Failure, done};
+use crate::config::parse_keyring;
 use crate::containers::arguments::{assignable, optional, with_length_of};
 use crate::containers::attachments::{Attachment, LinkKey};
 use crate::containers::names;
@@ -68,10 +70,10 @@ pub(super) struct Calls<'a> {
 }
 
 impl Calls<'_> {
-    /// Tries to execute the call.
-    pub(super) fn execute(mut self) -> Attempt {
-        use Success::{Now, PassedOn, Saved};
-        match &self.call.request {
+    /// Tries to execute the call's request.
+    pub(super) fn execute(&mut self, request: &Request) -> Attempt {
+        use Success::{Now, PassedOn};
+        match request {
             Request::Status => Ok(Now(Response::Status(Box::new(self.overview().status())))),
             Request::Endpoints => Ok(Now(Response::Endpoints(self.overview().endpoints()))),
             Request::Report => Ok(self.request_counters(Document::Report)),
@@ -82,14 +84,21 @@ impl Calls<'_> {
             Request::Ping { peer, .. } => Ok(PassedOn(self.peers.ping(self.call, peer, self.now)?.into())),
             Request::PeerAdd { peers, replace } => self.add_targets(peers, *replace),
             Request::PeerForget { peers } => self.forget_targets(peers),
-            Request::PeerRemove { name, force } => self.peers.remove(name, *force, self.now).map(Saved),
+            Request::PeerRemove { name, force } => self.decide(|peers, now| peers.remove(name, *force, now)),
             Request::PeerRemoveLost { names } => self.remove_lost_peers(names),
-            Request::PeerKey { name } => Ok(Now(self.peers.key(name.as_deref())?)),
+            Request::PeerResolve { name } => {
+                Ok(Now(Response::Done(vec![self.peers.resolve(name)?.to_string()])))
+            }
+            Request::PeerAuthorize => self.decide(Peers::authorize_pending),
+            Request::TokenIssue { ttl_ms, reusable, admin } => self.issue_token(*ttl_ms, *reusable, *admin),
+            Request::TokenList => Ok(Now(self.peers.list_tokens())),
+            Request::TokenRevoke { id } => self.decide(|peers, now| peers.revoke_token(id, now)),
+            Request::Join { keys } => self.decide(|peers, now| peers.join(keys, now)),
+            Request::WithSecret { secret, request } => self.execute_with(&secret.0, request),
             Request::SetClusterEntries { entries } => self.set_cluster_entries(entries),
             Request::VerifyClusterEntries { entries } => self.verify_cluster_entries(entries),
-            Request::PrepareSignature { authorizes } => self.prepare_signature(*authorizes),
             Request::ClusterEntries => self.list_cluster_entries(),
-            Request::RenewClusterEntries { entries, force } => self.renew_cluster_entries(entries, *force),
+            Request::RenewClusterEntries { without, force } => self.renew_cluster_entries(without, *force),
             Request::KeepClusterEntry { name } => self.keep_cluster_entry(name),
             Request::Attach(_) | Request::CniAdd(_) => reject("only `Node` can attach a container"),
             Request::Detach { id, netns, netns_inode } => self.detach(id.clone(), netns, *netns_inode),
@@ -153,6 +162,31 @@ impl Calls<'_> {
     }
 
     // Calls that manage peers.
+
+    /// Executes a request with a secret that the router does not keep.
+    fn execute_with(&mut self, secret: &str, request: &Request) -> Attempt {
+        let keyring =
+            parse_keyring(secret).map_err(|error| ApiError::usage(format!("--key-file: {error}")))?;
+        self.peers
+            .network
+            .mesh
+            .borrow_secrets(keyring)
+            .map_err(|error| ApiError::failed(format!("--key-file: {error}")))?;
+        let result = self.execute(request);
+        self.peers.network.mesh.return_secrets();
+        result
+    }
+
+    /// Changes who belongs to the cluster, and replies once that is on disk.
+    fn decide(&mut self, change: impl FnOnce(&mut Peers, Instant) -> Result<Response, Failure>) -> Attempt {
+        let response = change(self.peers, self.now)?;
+        Ok(self.save(response))
+    }
+
+    fn issue_token(&mut self, ttl_ms: u64, is_reusable: bool, is_admin: bool) -> Attempt {
+        let options = TokenOptions { ttl: Duration::from_millis(ttl_ms), is_reusable, is_admin };
+        self.decide(|peers, now| peers.issue_token(options, now))
+    }
 
     fn found(&mut self, force: bool) -> Attempt {
         let founded = self.peers.found_on_request(force, self.now)?;

@@ -2,40 +2,28 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::time::Duration;
 
-use weft_api::{ApiError, EntryState, ListedEntry, Response, Token, parse_full_name};
-use weft_gossip::schema::Read;
-use weft_gossip::{ClusterEntry, ClusterId, EntryError, Stage};
+use weft_api::{ApiError, EntryState, ListedEntry, Response, parse_full_name};
+use weft_gossip::{AdminError, ClusterEntry, EntryError};
 
 use super::calls::{Attempt, Calls, Success};
 use crate::api::{Failure, done};
 use crate::entries::{self, author, conflict, unreachable_peer};
 use crate::peers::network::joining;
-use crate::peers::network::refusals::explain_entry_error;
 use crate::policy::entries::PolicySet;
 use crate::reconcile::Pending;
 use crate::routes::entries::RouteApproval;
 use crate::vip::entries::{Egress, Published};
 
-/// How long a router without a cluster dials its targets before a signature founds one.
-const SEARCH_TIME: Duration = Duration::from_secs(3);
-
 impl Calls<'_> {
     /// Validates a change of cluster entries as a whole, and gossips it.
     pub(super) fn set_cluster_entries(&mut self, texts: &[String]) -> Attempt {
         let entries = decode(texts)?;
-        if let [entry] = &entries[..]
-            && let Some((key, Read::Present(membership))) = entry.read()
-        {
-            let decided = self.peers.decide_membership(entry, &key, membership, self.now)?;
-            return Ok(self.save(decided));
-        }
+        self.check_is_admin()?;
         self.wait_for_sync()?;
         let mut policies = BTreeMap::new();
         let mut lines = Vec::new();
         for entry in &entries {
-            self.peers.network.mesh.cluster_entries().check_signer(entry).map_err(refused)?;
             if let Some((id, set)) = entry.read::<PolicySet>() {
                 policies.insert(id, set.into_result().map_err(|_| unreadable())?);
             } else if let Some(((address, _), to)) = entry.read::<Published>() {
@@ -87,63 +75,23 @@ impl Calls<'_> {
         Ok(lines)
     }
 
-    /// Returns the cluster and the version that a signature must name. An authorization needs no version.
-    pub(super) fn prepare_signature(&mut self, authorizes: bool) -> Attempt {
-        let mesh = &self.peers.network.mesh;
-        let cluster = match (mesh.cluster_id(), mesh.refusing_cluster()) {
-            (Some(id), _) => id,
-            (None, Some(id)) if authorizes => id,
-            (None, Some(_)) => return Err(refused(EntryError::NoCluster)),
-            (None, None) => self.found_for_signature()?,
-        };
-        if !authorizes {
-            self.wait_for_sync()?;
-        }
-        Ok(Success::Saved(self.entry_state(Some(cluster), Vec::new())))
-    }
-
-    /// Founds a cluster, after giving the dial targets time to show that there is one already.
-    fn found_for_signature(&mut self) -> Result<ClusterId, Failure> {
-        self.peers.check_may_found()?;
-        let mesh = &mut self.peers.network.mesh;
-        let targets = mesh.targets();
-        if targets.is_empty() || self.now >= self.call.since + SEARCH_TIME {
-            return Ok(self.peers.found(self.now).0);
-        }
-        if self.now == self.call.since {
-            mesh.add_targets(targets, self.now);
-        }
-        Err(Failure::NotYet("the router is still looking for its cluster".to_owned()))
-    }
-
     pub(super) fn list_cluster_entries(&self) -> Attempt {
         self.wait_for_sync()?;
         let mesh = &self.peers.network.mesh;
         let listed = |entry: &ClusterEntry| ListedEntry {
-            entry: Token::ClusterEntry.write(&entry.encode()),
+            entry: hex::encode(entry.encode()),
             author: author(entry),
-            awaits_signature: mesh.cluster_entries().awaits_signature(entry),
+            awaits_signature: !mesh.cluster_entries().is_trusted(entry),
         };
-        let entries = mesh.cluster_entries().renewable().map(listed).collect();
-        Ok(Success::Now(self.entry_state(mesh.cluster_id(), entries)))
+        let entries =
+            mesh.cluster_entries().in_force().filter(|entry| !entry.is_tombstone()).map(listed).collect();
+        let cluster_id = mesh.cluster_id().map(|id| id.to_string());
+        Ok(Success::Now(Response::ClusterEntries(EntryState { cluster_id, entries })))
     }
 
-    fn entry_state(&self, cluster: Option<ClusterId>, entries: Vec<ListedEntry>) -> Response {
-        let mesh = &self.peers.network.mesh;
-        let replica = mesh.cluster_entries();
-        Response::ClusterEntries(EntryState {
-            cluster_id: cluster.map(|id| id.to_string()),
-            ca: replica.ca().map(|key| Token::CaPublicKey.write(key)),
-            next_version: replica.next_version(),
-            is_new: replica.stage() == Stage::Member
-                && replica.iter().next().is_none()
-                && mesh.records().next().is_none(),
-            entries,
-        })
-    }
-
-    /// Replaces all cluster entries. Unless `force` is set, it waits for every peer, whose changes would be lost.
-    pub(super) fn renew_cluster_entries(&mut self, texts: &[String], force: bool) -> Attempt {
+    /// Signs the cluster entries again. Unless `force` is set, it waits for every peer, whose changes would be lost.
+    pub(super) fn renew_cluster_entries(&mut self, without: &[String], force: bool) -> Attempt {
+        self.check_is_admin()?;
         let lost = unreachable_peer(&self.peers.network).map(str::to_owned);
         let mesh = &mut self.peers.network.mesh;
         let unsynced = || joining::first_silent(mesh).filter(|_| !mesh.startup().stage.has_entries());
@@ -153,15 +101,16 @@ impl Calls<'_> {
                  use --force"
             )));
         }
-        let entries = decode(texts)?;
-        mesh.renew_cluster_entries(&entries, self.now).map_err(refused)?;
-        tracing::info!(entries = entries.len() - 1, "renewed the cluster entries");
+        mesh.renew_cluster_entries(|entry| !without.contains(&entries::name(entry)), self.now)
+            .map_err(refused)?;
+        tracing::info!("renewed the cluster entries");
         Ok(Success::applied(done()))
     }
 
     /// Ends the conflict about one entry, by writing it again as it is in force. The write could outrank a change that
     /// this router has not seen, so it waits for every peer. Without a conflict, it writes nothing.
     pub(super) fn keep_cluster_entry(&mut self, name: &str) -> Attempt {
+        self.check_is_admin()?;
         self.wait_for_sync()?;
         let network = &mut self.peers.network;
         let replica = network.mesh.cluster_entries();
@@ -174,10 +123,6 @@ impl Calls<'_> {
         if conflict(&entry).is_none() {
             return Ok(Success::Now(Response::Done(vec![format!("nothing to do: {name} has no conflict")])));
         }
-        if replica.has_ca() {
-            let text = format!("only the CA can write {name}: apply or remove it again with --key-file");
-            return Err(ApiError::failed(text).into());
-        }
         if let Some(silent) = unreachable_peer(network) {
             return Err(Failure::NotYet(format!(
                 "{silent} does not answer, and may have a later change: start its router, or remove the peer"
@@ -185,6 +130,15 @@ impl Calls<'_> {
         }
         network.mesh.set_cluster_entry(entry, self.now).map_err(refused)?;
         Ok(Success::applied(Response::Done(vec![format!("kept {name} as it is in force")])))
+    }
+
+    fn check_is_admin(&self) -> Result<(), Failure> {
+        let network = &self.peers.network;
+        if network.mesh.can_sign() {
+            Ok(())
+        } else {
+            Err(network.admin_failure(AdminError::NotAdmin, self.now))
+        }
     }
 
     fn wait_for_sync(&self) -> Result<(), Failure> {
@@ -197,7 +151,7 @@ impl Calls<'_> {
 
 fn decode(texts: &[String]) -> Result<Vec<ClusterEntry>, ApiError> {
     let decode = |text: &String| {
-        let bytes = Token::ClusterEntry.read(text).map_err(|error| ApiError::usage(error.to_string()))?;
+        let bytes = hex::decode(text).map_err(|_| unreadable())?;
         ClusterEntry::decode(&bytes).ok_or_else(unreadable)
     };
     texts.iter().map(decode).collect()
@@ -207,7 +161,12 @@ fn unreadable() -> ApiError {
     ApiError::usage("this cluster entry was created by another version of Weft")
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
 fn refused(error: EntryError) -> Failure {
-    ApiError::failed(explain_entry_error(&error)).into()
+    let advice = match error {
+        EntryError::NotAdmin | EntryError::Malformed => "",
+        EntryError::Full => ": `weft entries renew` frees the room of deleted ones",
+        EntryError::VersionsExhausted => ": treat the secret as stolen, and run `weft secret rotate`",
+        EntryError::Rotating => ": finish that as `weft status` says, then try again",
+    };
+    ApiError::failed(format!("{error}{advice}")).into()
 }

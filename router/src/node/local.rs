@@ -242,6 +242,9 @@ impl LocalHost {
         if let Some(former) = &changes.former_leases {
             self.containers.recover_leases(former, &mut peers.addresses, now);
         }
+        for former in &changes.earlier_records {
+            peers.addresses.recall(former, &peers.network.mesh, now);
+        }
         self.recover_names(changes, peers, now);
         peers.addresses.follow_leases(&mut peers.network, now);
         peers.addresses.abandon(&changes.abandoned, now);

@@ -3,18 +3,30 @@
 use std::time::Instant;
 
 use weft_api::Problem;
-use weft_gossip::{Psk, Target};
+use weft_gossip::{Keyring, Psk, Target};
 
 use super::Node;
 use crate::config::Config;
-use crate::peers::datapath::Plaintext;
+use crate::peers::Electorate;
 
 impl Node {
-    /// Replaces the cluster secrets, and with them the addresses to which frames may be sent unencrypted.
-    pub fn set_psk(&mut self, psk: Psk, plaintext: Plaintext, now: Instant) {
-        self.local.containers.set_encrypted(!psk.is_open());
-        self.peers.network.set_psk(psk, plaintext, now);
+    /// Replaces the cluster's keys. Traffic continues with every peer that one of them admits.
+    pub fn set_keyring(&mut self, keyring: Keyring, now: Instant) {
+        self.peers.network.mesh.set_keyring(keyring, now);
         self.last_input = Some(now);
+    }
+
+    /// Returns the pre-shared keys with which the data plane starts.
+    pub fn psk(&self) -> &Psk {
+        self.peers.network.mesh.psk()
+    }
+
+    /// Whether a reachable peer lacks the current key, or this router is cut off and would retire the old key with
+    /// stale entries.
+    pub(crate) fn needs_previous_secret(&self, now: Instant) -> bool {
+        let network = &self.peers.network;
+        !Electorate::new(&network.mesh, None).is_majority_reachable()
+            || network.peers_with_previous_key(now).iter().any(|peer| network.mesh.reaches(peer.name))
     }
 
     /// Replaces the configured peers. Targets from `weft peer add` stay; with `resume`, all targets do.

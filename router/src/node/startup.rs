@@ -22,9 +22,10 @@ impl Node {
         self.overview(now).metrics()
     }
 
-    /// Sets the Unix time, which dates new leases. Call it before [`Self::start`], and again to follow a clock step.
+    /// Sets the Unix time, for leases and tokens. Call it before [`Self::start`], and again to follow a clock step.
     pub fn set_clock(&mut self, unix_time: Duration, now: Instant) {
         self.local.containers.set_clock(unix_time, now);
+        self.peers.network.mesh.set_clock(unix_time, now);
     }
 
     /// Corrects the saved state with what the kernel has. Call it before [`Self::start`].

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weft_api::{Attach, Code, ErrorCode, Request};
 use weft_fastpath::{AttachedLink, BridgeName, Component, PortId};
-use weft_gossip::{BootId, Connected, Entropy, Identity, Incarnation, MeshConfig, Psk};
+use weft_gossip::{BootId, Connected, Entropy, Identity, Incarnation, Keyring, MeshConfig};
 use weft_ipam::AllocatorConfig;
 use weft_sleeve::suite::Suites;
 
@@ -95,8 +95,9 @@ impl Bench {
             boot: BootId(1),
             nickname: "here".into(),
             site: "default".into(),
-            psk: Psk::open(),
-            ca: None,
+            keyring: Keyring::OPEN,
+            unix_time: Duration::ZERO,
+            membership: weft_gossip::SavedMembership::default(),
             addresses: Vec::new(),
             listen_port: 6783,
             gateway: None,
@@ -108,7 +109,7 @@ impl Bench {
         let range = "10.32.0.0/24".parse().unwrap();
         let config = NodeConfig {
             mesh: adjust(mesh),
-            ipam: Some(AllocatorConfig { range, voters: Some(electors.unwrap_or(1)), has_ca: false }),
+            ipam: Some(AllocatorConfig { range, voters: Some(electors.unwrap_or(1)) }),
             remove_after: None,
             ipv6,
             datapaths: datapath::DatapathConfig {
@@ -446,6 +447,7 @@ fn attaching_again_answers_the_same_and_other_addresses_are_refused() {
 mod docker;
 mod host;
 mod leases;
+mod membership;
 mod names;
 mod pod_updates;
 mod pods;

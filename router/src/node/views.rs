@@ -27,6 +27,7 @@ impl Node {
             attachments: self.local.containers.iter().cloned().collect(),
             host: self.local.containers.host().clone(),
             cluster_entries: self.peers.network.mesh.cluster_entries().snapshot(),
+            membership: self.peers.network.mesh.saved_membership(),
             policies: Some(self.local.policies.saved()),
             vips: self.local.vips.kubernetes().clone(),
         }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use weft_api::ApiError;
-use weft_gossip::{ClusterId, Mesh, PeerName};
+use weft_gossip::{ClusterId, Mesh, PeerName, RecordEntries};
 use weft_ipam::{Allocator, AllocatorEntries, IpamError, Member};
 
 use super::network::Network;
@@ -101,6 +101,15 @@ impl Addresses {
         let changed = network.take_changed_leases();
         if let Some(allocator) = &mut self.allocator {
             allocator.follow_leases(network.arbiter(), changed, now);
+        }
+    }
+
+    /// Tells the allocator what a record of an earlier run of this router has granted.
+    pub(crate) fn recall(&mut self, former: &RecordEntries, mesh: &Mesh, now: Instant) {
+        let former =
+            AllocatorEntries::read(former).filter(|former| former.summary.cluster == mesh.cluster_id());
+        if let Some((allocator, former)) = self.allocator.as_mut().zip(former) {
+            allocator.recall(former, now);
         }
     }
 
@@ -225,6 +234,7 @@ impl Addresses {
 fn member(mesh: &Mesh, peer: PeerName, now: Instant) -> Option<Member> {
     let record = mesh.record(peer).filter(|_| !mesh.is_of_other_cluster(peer))?;
     Some(Member {
+        is_admin: mesh.is_admin(record.name),
         nickname: record.nickname.clone(),
         reachable_since: mesh.reaches(peer).then_some(now),
         entries: AllocatorEntries::read(&record.entries)?,

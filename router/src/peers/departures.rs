@@ -1,7 +1,7 @@
 //! The calls and timers that make a router depart: `weft peer remove`, Kubernetes, `--remove-after` and `weft reset`.
 //!
 //! Each ends in a tombstone that names an heir. A router writes its own tombstone when it is reset. Any other needs a
-//! majority (see `removals`), or `--force`.
+//! majority (see `removals`), or an admin that locks a member out or uses `--force`.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -10,6 +10,8 @@ use weft_api::{ApiError, Response};
 use weft_gossip::PeerName;
 use weft_ipam::Allocator;
 
+use super::network::naming;
+use super::tokens::describe_closure;
 use super::{Electorate, Peers};
 use crate::api::{Call, Failure};
 
@@ -24,29 +26,26 @@ impl Peers {
     /// Handles `weft peer remove`. Refuses to remove a peer that may still be running and allocating addresses.
     pub(crate) fn remove(&mut self, name: &str, force: bool, now: Instant) -> Result<Response, Failure> {
         let refuse = |text: String| Err(ApiError::failed(text).into());
-        if self.settings.is_me(name) {
-            return refuse(format!("{name} is this peer; to leave the cluster, run `weft reset`"));
-        }
         if self.network.is_catching_up() && self.electorate().reachable > 1 {
             return Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()));
         }
-        let (peer, mesh) = (self.resolve(name)?, &self.network.mesh);
-        let (site, has_ca) =
-            (mesh.record(peer).map(|record| record.site.as_str()), mesh.cluster_entries().has_ca());
-        if has_ca && mesh.reaches(peer) {
+        let mesh = &self.network.mesh;
+        let members = self.members();
+        let owners = self.addresses.owners().map(|owner| (owner, owner.to_string()));
+        let peer = naming::resolve(mesh, name, &Vec::from_iter(owners.chain(members.iter().cloned())))?;
+        if peer == self.settings.me {
+            return refuse(format!("{name} is this peer; to leave the cluster, run `weft reset`"));
+        }
+        if mesh.reaches(peer) && !mesh.can_sign() {
             return refuse(format!(
-                "{name} is reachable, and only the CA can revoke it: `weft peer revoke {name}`"
+                "{name} is reachable, and this host is not an admin: {}",
+                self.network.admin_advice(now)
             ));
         }
-        let removed = Response::Done(vec![self.removal_line(peer)]);
-        // With a CA, the other routers accept a tombstone only from a majority, so `--force` cannot skip the vote.
-        if force && !(has_ca && site.is_some()) {
-            self.evict(peer, now);
-            return Ok(removed);
-        }
-        if mesh.reaches(peer) {
+        if mesh.reaches(peer) && !force {
             return refuse(format!("{name} is reachable: stop it first, or use --force"));
         }
+        let site = mesh.record(peer).map(|record| record.site.as_str());
         if let Some(site) = site.filter(|site| !force && self.network.unreachable_sites().contains_key(site))
         {
             return refuse(format!(
@@ -54,8 +53,54 @@ impl Peers {
                  use --force only if that host is gone for good"
             ));
         }
+        let listed = members.into_iter().find(|(member, _)| *member == peer).map(|(_, nickname)| nickname);
+        let nickname = mesh.record(peer).map(|record| record.nickname.clone()).or(listed);
+        let is_known = site.is_some() || mesh.suspended().any(|record| record.name == peer);
+        let member = nickname.filter(|_| !mesh.is_admin(peer));
+        let how_to_lock_out = match member {
+            Some(nickname) if mesh.can_sign() => return self.lock_out(peer, &nickname, now),
+            Some(_) => format!("it can come back; to lock it out, {}", self.network.admin_advice(now)),
+            None => self.network.why_an_admin_returns(),
+        };
+        let removed = Response::Done(vec![self.removal_line(peer), how_to_lock_out]);
+        // The other routers accept a member's tombstone only from a majority, so `--force` cannot skip the vote there.
+        if force && (mesh.can_sign() || !is_known) {
+            self.evict(peer, now);
+            return Ok(removed);
+        }
         self.removals.request(peer, &mut self.network.mesh, now);
-        if self.remove_by_vote(peer, now) { Ok(removed) } else { Err(self.no_majority(name)) }
+        if self.remove_by_vote(peer, now) { Ok(removed) } else { Err(self.no_majority(name, now)) }
+    }
+
+    /// Returns the hosts that can be locked out even without a record: the suspended ones, and all that have joined.
+    fn members(&self) -> Vec<(PeerName, String)> {
+        let mesh = &self.network.mesh;
+        let (of_admins, of_members): (Vec<_>, Vec<_>) =
+            mesh.tokens().into_iter().partition(|token| token.terms.is_admin);
+        let admins: BTreeSet<_> =
+            of_admins.iter().flat_map(|token| &token.hosts).map(|(peer, _)| peer).collect();
+        let joined =
+            of_members.into_iter().flat_map(|token| token.hosts).filter(|(peer, _)| !admins.contains(peer));
+        joined.chain(mesh.suspended().map(|record| (record.name, record.nickname.clone()))).collect()
+    }
+
+    fn lock_out(&mut self, peer: PeerName, nickname: &str, now: Instant) -> Result<Response, Failure> {
+        let network = &mut self.network;
+        let tokens = network.mesh.lock_out(peer, now).map_err(|error| network.admin_failure(error, now))?;
+        tracing::info!(%peer, nickname, "peer locked out");
+        self.addresses.inherit(peer, now);
+        let mut lines = vec![format!("removed {} ({peer}), and locked it out", nickname.escape_debug())];
+        let shared = network.mesh.tokens().into_iter().filter(|view| {
+            (view.terms.is_reusable || view.terms.is_admin) && tokens.contains(&view.terms.id)
+        });
+        lines.extend(shared.flat_map(|view| describe_closure(&view)));
+        lines.extend(network.mesh.admins_with_newer_key().next().map(|admin| {
+            format!(
+                "{} has a newer secret, for which this does not count: repeat the command there",
+                admin.nickname
+            )
+        }));
+        Ok(Response::Done(lines))
     }
 
     /// Removes each peer in `names` that a majority has lost. On the first attempt (`is_first`), also starts a liveness
@@ -69,8 +114,9 @@ impl Peers {
         let gone: Result<Vec<PeerName>, _> = names.iter().map(|name| name.parse()).collect();
         let mut lines = Vec::new();
         for peer in gone.map_err(|error| ApiError::usage(error.to_string()))? {
-            if self.network.mesh.record(peer).is_none() && !self.addresses.owners().any(|owner| owner == peer)
-            {
+            let mesh = &self.network.mesh;
+            let known = mesh.records().chain(mesh.suspended()).map(|record| record.name);
+            if !known.chain(self.addresses.owners()).any(|known| known == peer) {
                 continue;
             }
             if is_first {
@@ -80,7 +126,11 @@ impl Peers {
             self.removals.request(peer, &mut self.network.mesh, now);
             lines.extend(self.remove_by_vote(peer, now).then_some(line));
         }
-        if lines.is_empty() { Err(self.no_majority(&names.join(", "))) } else { Ok(Response::Done(lines)) }
+        if lines.is_empty() {
+            Err(self.no_majority(&names.join(", "), now))
+        } else {
+            Ok(Response::Done(lines))
+        }
     }
 
     /// Describes the removal of a peer. Its nickname is known only beforehand.
@@ -98,12 +148,12 @@ impl Peers {
     }
 
     /// Explains why a vote has not removed a peer.
-    fn no_majority(&self, name: &str) -> Failure {
+    fn no_majority(&self, name: &str, now: Instant) -> Failure {
         let electorate @ Electorate { size, reachable } = self.electorate();
-        let (duration, alternative) = if self.network.mesh.cluster_entries().has_ca() {
-            (" for 30 s", "the CA can revoke it with `weft peer revoke`")
+        let (duration, alternative) = if self.network.mesh.can_sign() {
+            ("", "use --force on one host only".to_owned())
         } else {
-            ("", "use --force on one host only")
+            (" for 30 s", self.network.admin_advice(now))
         };
         let reason = if electorate.is_majority_reachable() {
             format!("a majority of the {size} routers must have lost it{duration}")

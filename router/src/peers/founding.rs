@@ -31,15 +31,6 @@ impl Peers {
         }]))
     }
 
-    /// Checks that this router may found a cluster without `weft found`. One that has lost its state only joins.
-    pub(crate) fn check_may_found(&self) -> Result<(), Failure> {
-        if !self.network.mesh.startup().stage.may_vote() {
-            let advice = self.network.founding_advice();
-            return Err(Failure::NotYet(format!("this host has lost its state: {advice}")));
-        }
-        Ok(())
-    }
-
     /// Founds a cluster on this router alone, unless it belongs to one, and takes every address that has no owner.
     /// Returns the ID of the cluster and the number of these addresses.
     pub(crate) fn found(&mut self, now: Instant) -> (ClusterId, u64) {

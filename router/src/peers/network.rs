@@ -13,6 +13,7 @@ mod forwarding;
 pub(crate) mod joining;
 mod locations;
 mod locator;
+mod membership;
 pub(crate) mod naming;
 pub(crate) mod refusals;
 mod secrets;
@@ -57,6 +58,10 @@ pub(crate) struct ClusterChanges {
     pub(crate) gateways: bool,
     /// Whether the cluster entries have changed.
     pub(crate) cluster_entries: bool,
+    /// Whether the decisions about tokens and hosts have changed, or this router's ticket.
+    pub(crate) membership: bool,
+    /// Whether the trusted keys have changed.
+    pub(crate) keys: bool,
     /// The writes, conflicts and renewals behind that change.
     pub(crate) changed_entries: Vec<EntryChange>,
     /// The leases of a run of this router that its state file does not know.
@@ -70,7 +75,7 @@ pub(crate) struct ClusterChanges {
 impl ClusterChanges {
     /// Whether the state file must be written.
     pub(crate) fn must_be_saved(&self) -> bool {
-        self.cluster_entries || self.joined || self.gateways
+        self.cluster_entries || self.joined || self.gateways || self.membership || self.keys
     }
 }
 
@@ -213,6 +218,8 @@ impl Network {
                 self.cluster_changes.changed_entries.extend(changes);
                 self.cluster_changes.cluster_entries = true;
             }
+            Mesh::MembershipChanged => self.cluster_changes.membership = true,
+            Mesh::KeysChanged => self.keys_changed(now),
             Mesh::Joined { cluster } => self.joined(cluster, now),
             Mesh::Refused { remote, reason } => {
                 tracing::warn!(%remote, reason = self.explain(&reason), "connection refused");
@@ -308,13 +315,14 @@ impl Network {
         self.cluster_changes.peers.insert(peer);
     }
 
-    /// Forgets a peer that was removed from the cluster.
+    /// Forgets a peer that was removed from the cluster, or is suspended.
     fn removed(&mut self, peer: PeerName, nickname: Option<&str>, now: Instant) {
-        tracing::info!(%peer, nickname, "peer removed");
+        let is_suspended = self.mesh.suspended().any(|record| record.name == peer);
+        tracing::info!(%peer, nickname, "peer {}", if is_suspended { "suspended" } else { "removed" });
         self.unreadable_kinds.remove(&peer);
         self.forwarding.forget(peer, &mut self.mesh, now);
         // A router that leaves by itself disconnects its containers.
-        if !self.mesh.has_left_by_itself(peer) {
+        if !is_suspended && !self.mesh.has_left_by_itself(peer) {
             self.cluster_changes.abandoned.extend(self.locator.arbiter.listed_by(peer));
         }
         self.locator.arbitrate(peer, &mut self.mesh, now);
@@ -437,7 +445,9 @@ impl Network {
         if peer == self.settings.me {
             return self.settings.nickname.clone();
         }
-        self.mesh.record(peer).map_or_else(|| peer.to_string(), |record| record.nickname.clone())
+        let record =
+            self.mesh.record(peer).or_else(|| self.mesh.suspended().find(|record| record.name == peer));
+        record.map_or_else(|| peer.to_string(), |record| record.nickname.clone())
     }
 }
 

@@ -103,12 +103,14 @@ impl Removals {
     /// Publishes a vote for each proposed peer that this router has lost, and withdraws all other votes.
     fn vote(&mut self, mesh: &mut Mesh, now: Instant) {
         self.requested.retain(|_, until| now < *until);
+        let me = mesh.name();
         let requested = self.requested.keys().map(|peer| (*peer, Duration::ZERO));
-        let ours = requested.chain(self.overdue(now)).map(|proposal| (proposal, true));
-        let theirs = self.proposals.values().flatten().map(|proposal| (*proposal, false));
+        let ours = requested.chain(self.overdue(now)).map(|proposal| (proposal, me));
+        let theirs = self.proposals.iter().flat_map(|(by, all)| all.iter().map(|proposal| (*proposal, *by)));
         let mut votes = BTreeMap::new();
-        for ((peer, silence), is_proposal) in ours.chain(theirs) {
-            if has_lost(mesh, peer, silence, now) {
+        for ((peer, silence), proposer) in ours.chain(theirs) {
+            if has_lost(mesh, peer, silence, now) && mesh.may_be_removed(peer, proposer, now) {
+                let is_proposal = proposer == me;
                 let incarnation = mesh.record(peer).map(|record| record.incarnation);
                 let vote = votes.entry(peer).or_insert(RemovalVote { is_proposal, incarnation, silence });
                 if !vote.is_proposal {
@@ -151,13 +153,10 @@ impl Removals {
     }
 }
 
-/// Whether this router has not reached a peer for `silence`, and would accept its removal.
+/// Whether this router has not reached a peer for `silence`.
 fn has_lost(mesh: &Mesh, peer: PeerName, silence: Duration, now: Instant) -> bool {
     // A router that started after the peer was lost only allows its first dial to succeed. Otherwise a fleet that
     // replaces its hosts quickly would never have a majority.
     let silence = if mesh.lost_since(peer).is_some() { silence } else { silence.min(VOTE_INTERVAL) };
-    peer != mesh.name()
-        && !mesh.reaches(peer)
-        && mesh.silent_for(peer, now) >= silence
-        && (mesh.record(peer).is_none() || mesh.may_be_removed(peer, now))
+    peer != mesh.name() && !mesh.reaches(peer) && mesh.silent_for(peer, now) >= silence
 }

@@ -251,7 +251,7 @@ impl PolicySets {
 
 /// Hashes the bytes of the entries, so that the result does not depend on what this version can read.
 fn hash<'a>(entries: impl Iterator<Item = &'a ClusterEntry>) -> PolicyHash {
-    let hasher = entries.fold(Blake2s256::new(), |hasher, entry| hasher.chain_update(entry.content()));
+    let hasher = entries.fold(Blake2s256::new(), |hasher, entry| hasher.chain_update(entry.encode()));
     let digest: [u8; 32] = hasher.finalize().into();
     u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
 }

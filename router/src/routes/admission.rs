@@ -36,7 +36,7 @@ pub(super) enum Objection {
     Neighbour(IpAddr),
     #[error("a host can announce at most {LIMIT} subnets")]
     TooMany,
-    #[error("the CA has not approved it")]
+    #[error("no admin has approved it")]
     Unapproved,
     #[error("its NIC in that subnet is down")]
     CutOff,

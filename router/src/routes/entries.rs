@@ -45,7 +45,7 @@ impl Schema for RoutedSubnet {
     }
 }
 
-/// A cluster entry: this router may announce this subnet. Only a cluster with a CA requires it.
+/// A cluster entry: this router may announce this subnet. An admin needs none.
 #[derive(Debug)]
 pub struct RouteApproval;
 

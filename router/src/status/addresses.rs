@@ -128,6 +128,7 @@ impl Overview<'_> {
         owners.retain(|owner, _| {
             *owner != self.settings.me
                 && self.network.mesh.record(*owner).is_none()
+                && self.network.mesh.suspended().all(|record| record.name != *owner)
                 && !allocator.has_departed(*owner)
         });
         if owners.is_empty() {

@@ -37,7 +37,8 @@ impl Overview<'_> {
         lines.extend([addresses, self.encryption_line()]);
         lines.extend(self.network.split_problem().map(Finding::from));
         lines.extend(self.observed.reload_problem.clone().map(Finding::from));
-        lines.extend(self.network.rotation_problem().map(Finding::from));
+        lines.extend(self.network.rotation_problem(self.now).map(Finding::from));
+        lines.extend(self.network.membership_problems(self.now).map(Finding::from));
         lines.extend(self.unusable_addresses().map(Finding::from));
         lines.extend(self.containers.duplicate_problems(self.network, is_full).map(Finding::from));
         lines.extend(self.docker.line(self.containers, &self.settings.host, self.now));

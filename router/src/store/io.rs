@@ -271,7 +271,7 @@ impl Store {
     ///
     /// Returns `System` if a file cannot be removed.
     pub fn erase(self) -> Result<(), StoreError> {
-        for name in FILES.into_iter().chain([protection::SECRET, protection::CA, LOCK]) {
+        for name in FILES.into_iter().chain([protection::SECRET, LOCK]) {
             remove(&self.dir.join(name))?;
         }
         // This may fail: the directory may be a mount point or contain other files.

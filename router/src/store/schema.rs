@@ -30,6 +30,7 @@ impl Schema for State {
             attachments: self.attachments.to_wire(),
             host: Some(self.host.to_wire()),
             cluster_entries: codec::encode(&self.cluster_entries),
+            membership: weft_gossip::schema::encode(&self.membership),
             policies: self.policies.to_wire(),
             vips: Some(wire::Vips { services, egress }),
         }
@@ -46,6 +47,7 @@ impl Schema for State {
             host: required(wire.host)?,
             cluster_entries: codec::decode::<_, LIMIT>(&wire.cluster_entries).map_err(|_| Unreadable)?,
             policies: Schema::from_wire(wire.policies)?,
+            membership: weft_gossip::schema::decode(&wire.membership, LIMIT)?,
             vips: Vips { services, egress },
         })
     }
@@ -150,6 +152,7 @@ impl Schema for HostState {
             to_replace: self.to_replace.to_wire(),
             has_docker_networks: self.has_docker_networks,
             boot: self.boot.clone(),
+            former_bridge_mac: self.former_bridge_mac.map(MacAddr::octets).to_wire(),
             mtu: self.mtu,
         }
     }
@@ -165,6 +168,7 @@ impl Schema for HostState {
             to_replace: Schema::from_wire(wire.to_replace)?,
             has_docker_networks: wire.has_docker_networks,
             boot: wire.boot,
+            former_bridge_mac: Option::from_wire(wire.former_bridge_mac)?.map(MacAddr::new),
             mtu: wire.mtu,
         })
     }

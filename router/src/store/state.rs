@@ -4,8 +4,8 @@
 //! and `io.rs` writes the bytes.
 
 use weft_api::Vips;
-use weft_gossip::EntryBatch;
 use weft_gossip::schema::{self, Unreadable};
+use weft_gossip::{EntryBatch, SavedMembership};
 
 use crate::containers::HostState;
 use crate::containers::attachments::Attachment;
@@ -28,6 +28,8 @@ pub struct State {
     pub host: HostState,
     /// The cluster entries.
     pub cluster_entries: EntryBatch,
+    /// Who belongs to the cluster, and this router's ticket.
+    pub membership: SavedMembership,
     /// The network policies of Kubernetes, and what the router knows about the policy sets.
     pub policies: Option<SavedPolicies>,
     /// The VIPs that Kubernetes has requested.

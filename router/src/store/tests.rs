@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use weft_api::{PodEgress, PodName, ServiceAddress, Vips};
 use weft_fastpath::MacAddr;
 use weft_gossip::schema::Schema;
-use weft_gossip::{ClusterId, EntryBatch, PeerName};
+use weft_gossip::{ClusterId, EntryBatch, PeerName, SavedMembership};
 use weft_ipam::Snapshot;
 use weft_ipam::arbiter::{Lease, Lessee, Timestamp};
 use weft_schema::ipam as wire;
@@ -29,7 +29,7 @@ const KUBERNETES: &str = r#"{
 "peers":{"groups":[0],"blocks":[{"net":"10.0.0.0/8","except":["10.1.0.0/16"]}]},
 "ports":[{"protocol":"TCP","first":80,"last":81,"at":0}]}]}],"problems":["one"],"too_large":["two"]}"#;
 
-/// A state of version 0.1 in which no field has its default value.
+/// A state of version 0.1 in which no field has its default value, except the membership. `golden` covers that.
 fn filled() -> State {
     let lease = |lessee| Lease { since: Timestamp(1_800_000_000_000), lessee, has_yielded: true };
     let host = HostState {
@@ -46,6 +46,7 @@ fn filled() -> State {
         to_replace: vec!["10.32.0.4/24".parse().unwrap()],
         has_docker_networks: true,
         boot: Some("boot".into()),
+        former_bridge_mac: None,
     };
     let launch = Launch {
         gateways: Vec::new(),
@@ -68,6 +69,7 @@ fn filled() -> State {
         attachments: vec![attachment()],
         host,
         cluster_entries: EntryBatch::lost(),
+        membership: SavedMembership::default(),
         policies: Some(policies),
         vips: vips(),
     }
@@ -211,7 +213,7 @@ fn an_unknown_field_is_skipped_in_every_message() {
 fn an_unreadable_part_is_refused_although_the_previous_generation_is_readable() {
     let bytes = filled().encode();
     let unknown_protocol = append(&bytes, &[3, 16, 5], &[0x08, 33]);
-    let unknown_stage = append(&bytes, &[], &[0x2a, 7, 0, 0, 0, 0, 0, 9, 0]);
+    let unknown_stage = append(&bytes, &[], &[0x2a, 5, 0, 0, 0, 9, 0]);
     for later in [unknown_protocol, unknown_stage] {
         let dir = Directory::new();
         let (store, _) = Store::open(dir.path()).unwrap();

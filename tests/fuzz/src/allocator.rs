@@ -32,9 +32,9 @@ fn name(peer: u8) -> PeerName {
     PeerName::from_u64(u64::from(peer) + 1)
 }
 
-fn make(me: u8, has_ca: bool, now: Instant) -> Allocator {
+fn make(me: u8, now: Instant) -> Allocator {
     let range = "10.32.0.0/26".parse().expect("a range");
-    let config = AllocatorConfig { range, voters: Some(1), has_ca };
+    let config = AllocatorConfig { range, voters: Some(1) };
     Allocator::new(config, name(me), format!("host{me}"), 5, now)
 }
 
@@ -45,12 +45,14 @@ struct Harness {
     heard: BTreeMap<u8, AllocatorEntries>,
     /// One bit for each peer that is reachable.
     reachable: u8,
+    /// One bit for each peer that is an admin.
+    admins: u8,
 }
 
 impl Harness {
     fn new(me: u8) -> Self {
         let now = super::start();
-        Self { allocator: make(me, false, now), now, heard: BTreeMap::new(), reachable: 0b1111 }
+        Self { allocator: make(me, now), now, heard: BTreeMap::new(), reachable: 0b1111, admins: 0b1111 }
     }
 
     /// Passes the peers' state to the allocator and steps it until it settles.
@@ -58,6 +60,7 @@ impl Harness {
         for (peer, said) in &self.heard {
             let member = Member {
                 nickname: format!("host{peer}"),
+                is_admin: self.admins & 1 << peer != 0,
                 reachable_since: (self.reachable & 1 << peer != 0).then_some(self.now),
                 entries: said.clone(),
             };
@@ -94,9 +97,10 @@ impl Harness {
         self.advance();
     }
 
-    fn restart(&mut self, has_ca: bool) {
+    fn restart(&mut self, admins: u8) {
+        self.admins = admins;
         let saved = self.allocator.snapshot();
-        self.allocator = make(0, has_ca, self.now);
+        self.allocator = make(0, self.now);
         self.allocator.restore(saved).expect("what it has saved can be used again");
     }
 }
@@ -114,7 +118,7 @@ pub(super) fn drive(bytes: &[u8]) {
                 .set_startup(Startup { catch_up: CatchUp::Done, ..Startup::default() }, harness.now),
             4 => harness.request(rest),
             5 => harness.reachable = rest.first().copied().unwrap_or(0),
-            6 => harness.restart(!rest.is_empty()),
+            6 => harness.restart(rest.first().copied().unwrap_or(0b1111)),
             _ => harness.wait(Duration::from_millis(rest.first().map_or(5, |tens| u64::from(*tens) * 20))),
         }
         harness.advance();

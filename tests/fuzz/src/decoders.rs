@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use weft_api::{Attach, Request};
+use weft_api::{Attach, Request, Sensitive};
 use weft_dns::{Named, Reply, Scope, Transport, Zone};
 use weft_gossip::golden::Golden;
 use weft_gossip::{PeerName, RawEntry, fuzz as gossip};
@@ -190,8 +190,8 @@ pub(super) fn requests() -> Vec<Vec<u8>> {
         Request::PeerForget { peers: vec!["host".into()] },
         Request::PeerRemove { name: "host1".into(), force: true },
         Request::PeerRemoveLost { names: vec!["8c1f0a3be27d9954".into()] },
-        Request::PeerKey { name: None },
-        Request::SetClusterEntries { entries: vec!["weft-entry-00".into()] },
+        Request::PeerResolve { name: "host2".into() },
+        Request::SetClusterEntries { entries: vec!["00".into()] },
         Request::Stop,
         Request::Expose { cidr: Some("10.32.0.1/12".into()) },
         Request::IpamAllocate { id: "a".into(), cidr: Some("10.32.0.0/24".into()), timeout_ms: 100 },
@@ -200,6 +200,10 @@ pub(super) fn requests() -> Vec<Vec<u8>> {
         Request::IpamLookup { id: "a".into(), cidr: None },
         Request::Prime { timeout_ms: 100 },
         Request::CniGc { network: "weft".into(), valid: Vec::new() },
+        Request::TokenIssue { ttl_ms: 1_000, reusable: true, admin: false },
+        Request::TokenRevoke { id: "5f1c09a2b7e4-3".into() },
+        Request::Join { keys: vec![Sensitive("00".into())] },
+        Request::WithSecret { secret: Sensitive("none".into()), request: Box::new(Request::PeerAuthorize) },
         Request::CniInstalled,
         Request::CniStatus { addresses: true },
         Request::Reset { force: true },

@@ -16,7 +16,7 @@ use weft_gossip::fuzz as gossip;
 /// A target's name, its body, and the generator of its seed corpus.
 pub type Target = (&'static str, fn(&[u8]), fn() -> Vec<Vec<u8>>);
 
-/// Every target.
+/// Every target except `token`, which `weft-cli` has.
 pub const TARGETS: &[Target] = &[
     ("hello", gossip::hello, decoders::hellos),
     ("message", gossip::message, sample_messages),

@@ -10,8 +10,8 @@ use weft_fastpath::ProbeEvent;
 use weft_fastpath::{BridgeName, Component, MacAddr, Nic};
 use weft_gossip::golden::Golden;
 use weft_gossip::{
-    BootId, Connected, ConnectionId, Entropy, Identity, Incarnation, Input, Mesh, MeshConfig,
-    Output as Wants, Psk, RecordEntry, Target, schema,
+    BootId, Connected, ConnectionId, Entropy, Identity, Incarnation, Input, Keyring, Mesh, MeshConfig,
+    Output as Wants, RecordEntry, Target, schema,
 };
 use weft_ipam::AllocatorConfig;
 use weft_router::api::CallId;
@@ -48,8 +48,9 @@ fn mesh_config(number: u8, targets: Vec<Target>) -> MeshConfig {
         boot: BootId(u64::from(number)),
         nickname: format!("host{number}"),
         site: "default".into(),
-        psk: Psk::open(),
-        ca: None,
+        keyring: Keyring::OPEN,
+        unix_time: Duration::ZERO,
+        membership: weft_gossip::SavedMembership::default(),
         addresses: vec![address(number)],
         listen_port: 6783,
         gateway: None,
@@ -75,7 +76,7 @@ fn config() -> NodeConfig {
     let range = "10.32.0.0/24".parse().expect("a range");
     NodeConfig {
         mesh: mesh_config(1, Vec::new()),
-        ipam: Some(AllocatorConfig { range, voters: Some(1), has_ca: false }),
+        ipam: Some(AllocatorConfig { range, voters: Some(1) }),
         remove_after: None,
         ipv6: None,
         datapaths: datapaths(),
@@ -235,6 +236,8 @@ impl World {
             Wants::Established { .. }
             | Wants::Lost { .. }
             | Wants::ClusterEntriesChanged(_)
+            | Wants::MembershipChanged
+            | Wants::KeysChanged
             | Wants::Joined { .. }
             | Wants::RecordChanged { .. }
             | Wants::ReachabilityChanged { .. }

@@ -117,14 +117,38 @@ exchanged() { # IMAGE.tar SILENCE LOST: replaces the running build with this one
   arrived "${@:2}"
 }
 
-secret() { # LINE...: what the routers find in their file when they start again
+secret() { # LINE...: replaces the Secret
   ours create secret generic weft --from-literal=secret="$(printf '%s\n' "$@")" --dry-run=client -o yaml | kubectl apply -f -
-  ours rollout restart daemonset/weft && rolled_out
 }
 
-first_secret() { # in two rounds, as docs/key-rotation.md says. From then on, pods need their routers
+all_use() { # SECRET: does every router use it, and no other? --key-file takes only the current secret
+  local node
+  for node in $(nodes); do
+    ours exec -i "$(router "$node")" -c weft -- weft peer authorize --key-file - <<<"$1" &&
+      jq -ne 'input | all(.problems[]; .code != "rotation-unfinished" and .code != "secret-mismatch")' \
+        <<<"$(weft "$node" status -o json)" || return 1
+  done
+}
+
+router_ids() { ours get pods -o 'jsonpath={.items[*].status.containerStatuses[?(@.name=="weft")].containerID}'; }
+
+replaced_secret() { # each kubelet delivers it at a time of its own
+  local new before figure followed=0
+  new=$("$programs/weft" secret generate)
+  before=$(router_ids)
+  traffic
+  secret "$new" && soon all_use "$new" || followed=1
+  figure=$(arrived 1 0) && [ $followed = 0 ] && [[ $figure = *", 0 pings lost"* ]] && [ "$(router_ids)" = "$before" ] &&
+    ours delete "$(router node2)" && rolled_out && soon all_use "$new" && soon pod near ping -c 1 -W 1 "$(address far)"
+  local result=$?
+  echo "$figure"
+  return $result
+}
+
+first_secret() { # the restart is for the setting that names the file. From then on, pods need their routers
   local mode=encrypted new
   new=$("$programs/weft" secret generate)
   traffic
-  manifest | kubectl apply -f - && secret "$new" none && secret "$new" && soon all_on sleeve && arrived 1 300
+  manifest | kubectl apply -f - && secret "$new" none && ours rollout restart daemonset/weft && rolled_out &&
+    secret "$new" && soon all_use "$new" && soon all_on sleeve && arrived 1 300
 }

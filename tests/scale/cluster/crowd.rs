@@ -10,7 +10,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
-use weft_gossip::{DEFAULT_PORT, PeerName, Psk, ScriptedSession};
+use weft_api::Token;
+use weft_gossip::{ClusterKey, DEFAULT_PORT, Keyring, PeerName, ScriptedSession};
 use weft_testbed::{Host, Netns};
 
 use crate::api_server::ApiServer;
@@ -45,7 +46,8 @@ impl Crowd {
         let cluster = router.status()?["cluster_id"].as_str().context("there is no cluster")?.parse()?;
         let followed = router.peer_name()?.parse()?;
         for number in 0..hosts {
-            let mut record = HostRecord::new(number, cluster, Psk::derive(&router.secret()));
+            let secret = ClusterKey::Secret(Token::Secret.read_key(&router.secret())?);
+            let mut record = HostRecord::new(number, cluster, Keyring::new(secret));
             if let Some(api) = &self.api {
                 let own = record.gossip.record();
                 api.put_node(&own.nickname, record.address, &own.name.to_string());

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use serde::Serialize;
 use weft_gossip::schema::{Message, Schema as _};
-use weft_gossip::{ClusterId, DEFAULT_PORT, Psk, RawEntry, RecordEntry as _, ScriptedHost, Stage, codec};
+use weft_gossip::{ClusterId, DEFAULT_PORT, Keyring, RawEntry, RecordEntry as _, ScriptedHost, Stage, codec};
 use weft_mac::MacAddr;
 use weft_schema::{Kind, ipam, record as wire};
 
@@ -35,9 +35,9 @@ pub(crate) struct HostRecord {
 }
 
 impl HostRecord {
-    pub(crate) fn new(number: u32, cluster: ClusterId, psk: Psk) -> Self {
+    pub(crate) fn new(number: u32, cluster: ClusterId, keyring: Keyring) -> Self {
         let address = Ipv4Addr::from(FIRST_HOST.to_bits() + number);
-        let gossip = ScriptedHost::new(number.into(), (address, DEFAULT_PORT).into(), cluster, psk);
+        let gossip = ScriptedHost::new(number.into(), (address, DEFAULT_PORT).into(), cluster, keyring);
         let owner = gossip.record().name.as_u64();
         let first = FIRST_BLOCK.to_bits() + number * BLOCK;
         let free = (first + 1..first + BLOCK).map(Ipv4Addr::from).collect();

@@ -25,21 +25,21 @@ pub(crate) fn copy_archive(machine: &Machine, binaries: &str) -> Result<()> {
         .map(drop)
 }
 
-fn follow(page: &str, heading: &str, hosts: usize) -> Result<()> {
-    let steps = page::section(page, heading)?;
+fn follow(page: &str, headings: &[&str], hosts: usize) -> Result<()> {
+    let steps = headings.iter().map(|heading| page::section(page, heading)).collect::<Result<Vec<_>>>()?;
     scenario(|fabric| {
         let machines = Machine::several(fabric, hosts)?;
         machines.iter().try_for_each(|machine| copy_archive(machine, "weft"))?;
-        steps.iter().try_for_each(|step| step.follow(&machines))
+        steps.iter().flatten().try_for_each(|step| step.follow(&machines))
     })
 }
 
 #[test]
 fn every_command_of_the_first_steps_works_and_prints_what_the_page_shows() -> Result<()> {
-    follow("docs/getting-started.md", "# Getting started", 3)
+    follow("docs/getting-started.md", &["# Getting started"], 3)
 }
 
 #[test]
 fn the_readme_alone_sets_up_containers_that_reach_each_other_by_name() -> Result<()> {
-    follow("README.md", "### Linux hosts", 3)
+    follow("README.md", &["### Linux hosts", "### Remove a host"], 3)
 }

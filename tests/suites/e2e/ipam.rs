@@ -244,10 +244,10 @@ fn status_counts_the_addresses_of_silent_hosts_and_one_command_removes_them() ->
         hosts[0].wait_reaches(&["host2"], Duration::from_secs(5))?;
         let problem = weft_tests::problems::wait_problem(&hosts[0], weft_api::Code::AddressesStranded)?;
         ensure!(problem.peers.len() == 2, "{problem:?}");
-        let refused = hosts[0].weft(&["peer", "remove", "--silent"])?;
+        let refused = hosts[0].weft(&["peer", "remove", "--unreachable"])?;
         ensure!(refused.code == 4 && refused.stderr.contains("2 of 4 routers"), "{refused:?}");
-        hosts[0].expect(&["peer", "remove", "--silent", "--force"])?;
-        ensure!(hosts[0].weft(&["peer", "remove", "--silent"])?.code == 1, "nothing is left to remove");
+        hosts[0].expect(&["peer", "remove", "--unreachable", "--force"])?;
+        ensure!(hosts[0].weft(&["peer", "remove", "--unreachable"])?.code == 1, "nothing is left to remove");
         let living = BTreeSet::from(["host1", "host2"]);
         hosts[1]
             .wait_status("two owners", Duration::from_secs(5), |status| owners(status) == living)

@@ -24,19 +24,13 @@ fn named(fabric: &Fabric, host: &Host, name: &str) -> Result<Container> {
 }
 
 /// Applies a set that isolates the containers with this name.
-fn apply_set(
-    fabric: &Fabric,
-    host: &Host,
-    set: &str,
-    name: &str,
-    more: &[&str],
-) -> Result<weft_tests::Outcome> {
+fn apply_set(fabric: &Fabric, host: &Host, set: &str, name: &str) -> Result<weft_tests::Outcome> {
     let file = fabric.home().join(format!("{set}.yaml"));
     std::fs::write(
         &file,
         WEB.replace("{matchLabels: {name: web}}", &format!("{{matchLabels: {{name: {name}}}}}")),
     )?;
-    host.weft(&[&["policy", "apply", "--name", set, &file.display().to_string()], more].concat())
+    host.weft(&["policy", "apply", "--name", set, &file.display().to_string()])
 }
 
 /// Waits until a host has the policies with these names, and no others.
@@ -105,12 +99,12 @@ fn a_host_that_was_offline_has_the_policies_for_its_first_container_and_revives_
         let mut hosts = fabric.hosts(3)?;
         host::mesh(&mut hosts, &[])?;
         let other = named(fabric, &hosts[0], "other")?;
-        apply_set(fabric, &hosts[1], "old", "db", &[])?.success("apply")?;
+        apply_set(fabric, &hosts[1], "old", "db")?.success("apply")?;
         hosts[1].expect(&["publish", "10.99.0.50:80", "db:80"])?;
         hosts[1].expect(&["egress", "db", "10.99.0.51"])?;
         wait_policies(&hosts[2], &["old:web"])?;
         hosts[2].terminate()?;
-        apply_set(fabric, &hosts[1], "new", "web", &[])?.success("apply")?;
+        apply_set(fabric, &hosts[1], "new", "web")?.success("apply")?;
         hosts[1].expect(&["policy", "remove", "--name", "old"])?;
         hosts[1].expect(&["publish", "--remove", "10.99.0.50:80"])?;
         hosts[1].expect(&["reset", "--yes"])?;
@@ -141,14 +135,14 @@ fn a_host_that_was_offline_has_the_policies_for_its_first_container_and_revives_
 fn the_halves_of_a_broken_network_keep_their_policies_and_agree_afterwards() -> Result<()> {
     scenario(|fabric| {
         let (hosts, [web, front, other]) = two_hosts(fabric)?;
-        apply_set(fabric, &hosts[0], "both", "db", &[])?.success("apply")?;
+        apply_set(fabric, &hosts[0], "both", "db")?.success("apply")?;
         wait_policies(&hosts[1], &["both:web"])?;
         fabric.cut(&hosts[0], &hosts[1])?;
         // Versions count changes, so the second change on one side outranks the first on the other.
-        apply_set(fabric, &hosts[0], "both", "other", &[])?.success("apply")?;
-        apply_set(fabric, &hosts[0], "left", "db", &[])?.success("apply")?;
-        apply_set(fabric, &hosts[1], "both", "front", &[])?.success("apply")?;
-        apply_set(fabric, &hosts[1], "both", "web", &[])?.success("apply")?;
+        apply_set(fabric, &hosts[0], "both", "other")?.success("apply")?;
+        apply_set(fabric, &hosts[0], "left", "db")?.success("apply")?;
+        apply_set(fabric, &hosts[1], "both", "front")?.success("apply")?;
+        apply_set(fabric, &hosts[1], "both", "web")?.success("apply")?;
         fabric.heal()?;
         hosts.iter().try_for_each(|host| wait_policies(host, &["both:web", "left:web"]))?;
         wait_reaches(web.netns(), other.address(), SOON)?;
@@ -183,7 +177,7 @@ fn different_policies_survive_a_partition_and_the_loser_of_a_conflict_is_reporte
             });
             std::fs::write(&file, policy.to_string())?;
             host.expect(&["policy", "apply", &file.display().to_string()])?;
-            apply_set(fabric, host, "both", backend, &[])?.success("apply")?;
+            apply_set(fabric, host, "both", backend)?.success("apply")?;
         }
         fabric.heal()?;
         for host in &hosts {
@@ -208,43 +202,6 @@ fn different_policies_survive_a_partition_and_the_loser_of_a_conflict_is_reporte
         wait_ended(&hosts[0], Code::EntryConflict)?;
         ensure!(hash.is_string() && hosts[0].status()?["policies"]["hash"] == hash, "a policy has changed");
         Ok(())
-    })
-}
-
-#[test]
-fn with_a_ca_only_signed_changes_count() -> Result<()> {
-    scenario(|fabric| {
-        let (mut hosts, laptop) = (fabric.hosts(1)?, fabric.host("laptop")?);
-        let [key, wrong, signed] =
-            ["key", "wrong", "signed"].map(|name| fabric.home().join(name).display().to_string());
-        for file in [&key, &wrong] {
-            std::fs::write(file, laptop.expect(&["ca", "generate"])?)?;
-        }
-        hosts[0].set_secret("words");
-        hosts[0].launch(&["--ca", laptop.expect(&["ca", "public", &key])?.trim()])?;
-        hosts[0].wait_ready()?;
-        let host = &hosts[0];
-        for refused in [
-            apply_set(fabric, host, "a", "web", &[])?,
-            apply_set(fabric, host, "a", "web", &["--key-file", &wrong])?,
-            host.weft(&["egress", "web", "10.99.0.51"])?,
-        ] {
-            ensure!(refused.code == 1 && refused.stderr.contains("--key-file"), "{refused:?}");
-        }
-        let sign_for = |cluster: &str| -> Result<()> {
-            let flags = ["--key-file", &key, "--print", "--cluster-id", cluster];
-            Ok(std::fs::write(&signed, apply_set(fabric, &laptop, "a", "web", &flags)?.success("sign")?)?)
-        };
-        sign_for(&"0".repeat(32))?;
-        let foreign = host.weft(&["ca", "submit", &signed])?;
-        ensure!(foreign.code == 1 && foreign.stderr.contains("signed for the cluster"), "{foreign:?}");
-        sign_for(host.status()?["cluster_id"].as_str().context("signing founds a cluster")?)?;
-        host.expect(&["ca", "submit", &signed])?;
-        wait_policies(host, &["a:web"])?;
-        host.expect(&["policy", "remove", "a", "--key-file", &key])?;
-        let replayed = host.weft(&["ca", "submit", &signed])?;
-        ensure!(replayed.code == 1 && replayed.stderr.contains("newer"), "{replayed:?}");
-        wait_policies(host, &[])
     })
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weft_api::{Client, Request, SentPolicies};
-use weft_gossip::{BootId, ClusterEntry, Entropy, Identity, Incarnation, Mesh, MeshConfig, Psk};
+use weft_gossip::{BootId, ClusterEntry, Entropy, Identity, Incarnation, Keyring, Mesh, MeshConfig};
 use weft_policy::Policies;
 use weft_router::policy::entries::PolicySet;
 use weft_router::store::io::Store;
@@ -34,8 +34,9 @@ fn write_policy(host: &Host, spec: &Value) -> Result<()> {
         boot: BootId(1),
         nickname: "later".into(),
         site: "default".into(),
-        psk: Psk::open(),
-        ca: None,
+        keyring: Keyring::OPEN,
+        unix_time: weft_router::io::clock::unix_time(),
+        membership: state.membership.clone(),
         addresses: Vec::new(),
         listen_port: 6783,
         gateway: None,
@@ -48,7 +49,7 @@ fn write_policy(host: &Host, spec: &Value) -> Result<()> {
     let set = PolicySet(
         json!([{"kind": "NetworkPolicy", "namespace": "", "name": "web", "spec": spec}]).to_string(),
     );
-    mesh.set_cluster_entry(ClusterEntry::new(&PolicySet::id_of("", "web"), Some(&set), 0), deadline::now())?;
+    mesh.set_cluster_entry(ClusterEntry::new(&PolicySet::id_of("", "web"), Some(&set)), deadline::now())?;
     state.cluster_entries = mesh.cluster_entries().snapshot();
     Ok(store.save(&state.encode())?)
 }

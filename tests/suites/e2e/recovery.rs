@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::policies::file::{WEB, apply, two_hosts};
 use weft_tests::traffic::{reaches, wait_reaches};
@@ -52,6 +52,53 @@ fn names_come_back_after_a_lost_state_a_lost_identity_and_starts_without_a_peer(
             wait_known(&hosts[1], "web")?;
         }
         Ok(())
+    })
+}
+
+/// Any member can copy a lease from another's record. This test copies it from the host veth instead.
+#[test]
+fn recovery_takes_no_name_from_a_strangers_record() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(3)?;
+        host::mesh(&mut hosts, &[])?;
+        // Of two equal leases, that of the lower peer name wins.
+        hosts.sort_by_cached_key(|host| host.peer_name().ok());
+        let [owner, stranger, witness] = &mut hosts[..] else { anyhow::bail!("three hosts") };
+        let [mut web, mut copy] = [fabric.container("web")?, fabric.container("copy")?];
+        let address = owner.attach_with(&mut web, &["--id", "web", "--name", "web"])?;
+        wait_known(witness, "web")?;
+        stranger.allocated("synced")?;
+        let veths: Value = serde_json::from_str(&owner.netns().ip("-json link show master weft type veth")?)?;
+        let mut veths = veths.as_array().into_iter().flatten();
+        let veth =
+            veths.find(|veth| veth["ifalias"].to_string().contains("/link@")).context("no host veth")?;
+        let [name, mac, group, alias] = ["ifname", "address", "group", "ifalias"].map(|key| &veth[key]);
+        let inner_mac = &owner.status()?["attachments"][0]["mac"];
+        let netns = copy.netns().name();
+
+        stranger.terminate()?;
+        std::fs::remove_file(stranger.state_dir().join("directory"))?;
+        shell(stranger, CUT)?;
+        let forge = format!(
+            "set -e; ip link add {name} address {mac} group {group} type veth peer name eth0 address {inner_mac} netns {netns}
+            ip link set {name} alias {alias} master weft up
+            ip -n {netns} addr add {address}/12 dev eth0; ip -n {netns} link set eth0 up"
+        );
+        shell(stranger, &forge)?;
+        let peer = witness.address().to_string();
+        stranger.launch(&[&peer])?;
+        stranger
+            .wait_status("it has adopted the copy", LIMIT, |status| status["attachments"][0].is_object())?;
+        stranger.attach_with(&mut copy, &["--id", "web", "--name", "renamed"])?;
+        stranger.attach_with(&mut fabric.container("marker")?, &["--name", "marker"])?;
+        shell(stranger, HEAL)?;
+        wait_known(witness, "marker")?;
+        stranger.kill()?;
+
+        owner.kill()?;
+        std::fs::remove_dir_all(owner.state_dir())?;
+        owner.launch(&[&peer])?;
+        wait_open_as(owner, "web").map(drop)
     })
 }
 

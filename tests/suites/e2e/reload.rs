@@ -31,7 +31,7 @@ fn reload(host: &mut Host, name: &str, text: &str) -> Result<()> {
 }
 
 /// Sends SIGHUP, and waits until the router has handled it.
-pub(super) fn hang_up(host: &mut Host) -> Result<()> {
+fn hang_up(host: &mut Host) -> Result<()> {
     let count =
         |log: String| log.matches("configuration reloaded").count() + log.matches("reload failed").count();
     let before = count(host.log()?);
@@ -89,18 +89,6 @@ fn rotate(scheme: &str, settings: impl Fn(&Host) -> String) -> Result<()> {
         }
         reload(&mut hosts[3], "secret", &new)?;
         wait_reaches(pairs[3].0, pairs[3].1, SOON).map(drop)
-    })
-}
-
-#[test]
-fn the_remedy_finishes_a_rotation() -> Result<()> {
-    scenario(|fabric| {
-        let mut host = fabric.host("host1")?;
-        let [old, new] = [host.expect(&["secret", "generate"])?, host.expect(&["secret", "generate"])?];
-        launch(&mut host, &format!("{new}\n{old}"), "")?;
-        host.wait_answers()?;
-        fs::write(file(&host, "secret"), new)?;
-        problems::follow_remedy(&host, &[], Code::RotationUnfinished).map(drop)
     })
 }
 

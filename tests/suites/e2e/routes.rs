@@ -252,32 +252,24 @@ fn a_connection_between_two_lans_survives_the_power_loss_of_the_next_hop() -> Re
 }
 
 #[test]
-fn a_route_needs_the_approval_of_the_ca_which_cannot_allow_the_default_route() -> Result<()> {
+fn a_members_route_needs_the_approval_of_an_admin_who_cannot_allow_the_default_route() -> Result<()> {
     scenario(|fabric| {
-        let mut host = fabric.host("host1")?;
-        host.set_secret(SECRET);
-        let key = fabric.home().join("ca.key");
-        std::fs::write(&key, host.expect(&["ca", "generate"])?)?;
-        let key = key.to_str().context("a path of ours")?;
-        let public = host.expect(&["ca", "public", key])?;
-        let launch =
-            |host: &mut Host, subnets| host.launch(&["--ca", public.trim(), "--routed-subnets", subnets]);
-        launch(&mut host, "192.0.2.0/24")?;
-        host.wait_answers()?;
-        host.expect(&["peer", "authorize", "--key-file", key])?;
-        ensure!(wait_problem(&host, Code::RouteRefused)?.subject == "192.0.2.0/24");
-        wait_routes(&host, &[])?;
-        host.expect(&["route", "192.0.2.0/24", "host1", "--key-file", key])?;
-        wait_ended(&host, Code::RouteRefused)?;
-        wait_routes(&host, &["192.0.2.0/24"])?;
-        host.expect(&["route", "192.0.2.0/24", "host1", "--remove", "--key-file", key])?;
-        wait_routes(&host, &[])?;
+        let [admin, member] = &crate::membership::cluster(fabric, "")?;
+        let host = admin.host();
+        member.weft("init --routed-subnets 192.0.2.0/24")?;
+        ensure!(wait_problem(host, Code::RouteRefused)?.subject == "192.0.2.0/24");
+        wait_routes(host, &[])?;
+        admin.weft("route 192.0.2.0/24 host2")?;
+        wait_ended(host, Code::RouteRefused)?;
+        wait_routes(host, &["192.0.2.0/24"])?;
+        admin.weft("route 192.0.2.0/24 host2 --remove")?;
+        wait_routes(host, &[])?;
 
-        host.expect(&["route", "0.0.0.0/0", "host1", "--key-file", key])?;
-        host.terminate()?;
-        launch(&mut host, "0.0.0.0/0")?;
-        host.wait_answers()?;
-        ensure!(wait_problem(&host, Code::RouteRefused)?.message.contains("default route"));
-        wait_routes(&host, &[])
+        admin.weft("route 0.0.0.0/0 host2")?;
+        member.weft("init --routed-subnets 0.0.0.0/0")?;
+        host.wait_status("the refusal", SOON, |status| {
+            status["problems"].to_string().contains("default route")
+        })?;
+        wait_routes(host, &[])
     })
 }

@@ -18,7 +18,7 @@ const TRACES: &str = "find /etc /run /usr/local/bin /var/lib /var/log -name '*we
 const IDENTITY: &str = "cat /etc/weft/weft.toml /etc/weft/secret /var/lib/weft/lock";
 
 /// Runs the binary under test, which is not installed yet, and checks its exit code. Returns all that it has printed.
-fn weft(machine: &Machine, arguments: &str, input: &str, code: i32) -> Result<String> {
+pub(crate) fn weft(machine: &Machine, arguments: &str, input: &str, code: i32) -> Result<String> {
     let outcome = machine.run(&format!("./weft {arguments}"), input)?;
     ensure!(outcome.code == code, "weft {arguments} should exit with {code}: {outcome:?}");
     Ok(outcome.stdout + &outcome.stderr)
@@ -37,25 +37,31 @@ fn follow_remedy(machine: &Machine, code: Code) -> Result<()> {
     Ok(())
 }
 
-fn refused(machine: &Machine, arguments: &str, input: &str, code: i32, reason: &str) -> Result<()> {
+pub(crate) fn refused(
+    machine: &Machine,
+    arguments: &str,
+    input: &str,
+    code: i32,
+    reason: &str,
+) -> Result<()> {
     let said = weft(machine, arguments, input, code)?;
     ensure!(said.contains(reason), "weft {arguments} should say {reason:?}: {said}");
     Ok(())
 }
 
 /// Runs `weft init` or `weft join`, and returns whether it says that it has changed the host.
-fn changes(machine: &Machine, command: &str, input: &str) -> Result<bool> {
+pub(crate) fn changes(machine: &Machine, command: &str, input: &str) -> Result<bool> {
     let printed = machine.run(&format!("{command} -o json"), input)?.success(command)?;
     serde_json::from_str::<serde_json::Value>(&printed)?["changed"].as_bool().context(printed)
 }
 
-fn check_is_clean(machine: &Machine) -> Result<()> {
+pub(crate) fn check_is_clean(machine: &Machine) -> Result<()> {
     let traces = shell(machine, TRACES)?;
     ensure!(traces.is_empty(), "{} still has\n{traces}", machine.host().name());
     Ok(())
 }
 
-fn stop_router(machine: &Machine) -> Result<()> {
+pub(crate) fn stop_router(machine: &Machine) -> Result<()> {
     shell(machine, "kill $(cat /var/lib/weft/lock)")?;
     let has_ended = || {
         Ok(machine.run("flock --nonblock /var/lib/weft/lock true && ! pgrep -r D,R,S weft", "")?.code == 0)
@@ -89,9 +95,12 @@ fn the_commands_can_be_repeated_reveal_no_secret_and_are_undone_by_uninstall() -
             ensure!(shell(host, "stat -c %a /etc/weft/secret")? == "600\n");
             printed += &shell(host, "cat /var/log/weft.log /etc/weft/weft.toml; ps axeww; weft report")?;
         }
-        let secret = shell(&hosts[1], "cat /etc/weft/secret")?;
+        let secret = shell(&hosts[0], "cat /etc/weft/secret")?;
         let digits = &secret.trim_start_matches("weft-secret-")[..32];
-        ensure!(token.contains(digits) && !printed.contains(digits), "the secret is revealed:\n{printed}");
+        ensure!(
+            !printed.contains(digits) && !printed.contains(token.trim()),
+            "a secret is revealed:\n{printed}"
+        );
 
         stop_router(&hosts[1])?;
         refused(&hosts[1], "status", "", 3, "`weft init`")?;
@@ -192,7 +201,7 @@ fn joining_again_spreads_a_rotation_and_a_stale_token_harms_nothing() -> Result<
         // Edits the secret file of host1, and returns its token.
         let step = |edit: &str| {
             shell(&hosts[0], &format!("sed -i \"{edit}\" /etc/weft/secret; kill -HUP $({PID})"))?;
-            weft(&hosts[0], "token", "", 0)
+            shell(&hosts[0], "weft token --admin")
         };
         let follow = |token: &str| {
             ensure!(changes(&hosts[1], "./weft join -", token)?);
@@ -206,7 +215,7 @@ fn joining_again_spreads_a_rotation_and_a_stale_token_harms_nothing() -> Result<
             Ok(())
         };
         weft(&hosts[0], "init", "", 0)?;
-        let old = weft(&hosts[0], "token", "", 0)?;
+        let old = shell(&hosts[0], "weft token --admin")?;
         weft(&hosts[1], "join -", &old, 0)?;
         let pid = shell(&hosts[1], PID)?;
 
@@ -216,7 +225,7 @@ fn joining_again_spreads_a_rotation_and_a_stale_token_harms_nothing() -> Result<
         let is_spread = || Ok(hosts[0].run("./weft status -o json", "")?.stdout.contains("no peer needs it"));
         deadline::until_true("host2 uses the new secret", SOON, is_spread)?;
         follow(&step("2d")?)?;
-        ignore(&both, 0)?;
+        ensure!(!changes(&hosts[1], "./weft join -", &both)?, "the retired secret is back");
         ignore(&old, 1)?;
         ensure!(shell(&hosts[1], PID)? == pid, "a rotation has restarted the router");
 

@@ -145,6 +145,34 @@ pub fn restarted_with_stale_records() -> Result<(), String> {
     world.create(&[RESTARTED; USABLE])
 }
 
+/// An admin and one member are no majority against each other. The admin is rolled back to before it granted addresses.
+///
+/// # Errors
+/// When the two do not agree on the owners again.
+pub fn rolled_back_beside_one_member() -> Result<(), String> {
+    const ADMIN: HostId = 0;
+    const MEMBER: HostId = 1;
+    let mut world = machines(2, RANGE);
+    world.power_on(ADMIN);
+    world.create(&[ADMIN])?;
+    let backup = world.hosts[ADMIN].disk.state().ok_or("nothing was saved")?.to_vec();
+    let launch = &mut world.hosts[MEMBER].launch;
+    launch.peers = vec![ADMIN];
+    launch.features.has_members = true;
+    launch.features.is_member = true;
+    world.power_on(MEMBER);
+    world.invite(MEMBER);
+    world.create(&[MEMBER])?;
+    world.recover(TIMEOUT)?;
+
+    world.rules.excused = vec![ADMIN];
+    world.stop(ADMIN, true);
+    world.hosts[ADMIN].lose_state();
+    world.hosts[ADMIN].disk.overwrite(backup);
+    world.recover(TIMEOUT)?;
+    world.check_members()
+}
+
 impl World {
     /// Starts one container on each of these hosts, one after the other.
     pub(super) fn create(&mut self, hosts: &[HostId]) -> Result<(), String> {

@@ -279,6 +279,16 @@ impl World {
         self.note(format!("host{host} has left the cluster"));
         self.calls
             .retain(|_, (asked, operation)| *asked != host || !matches!(operation, Operation::Reset(_)));
+        let hears = |other: HostId| {
+            other != host
+                && self.hosts[other].router.is_some()
+                && self.network.paths.passes(host, other, Traffic::Tcp)
+        };
+        // No peer gets its tombstone, so the administrator has to remove it.
+        if !(0..self.hosts.len()).any(hears) {
+            let name = self.hosts[host].name.to_string();
+            self.repeat(Operation::RemovePeer { by: (host + 1) % self.hosts.len(), name });
+        }
         self.stop(host, true);
         self.reinstall(host);
         self.end_containers(host);
@@ -291,6 +301,7 @@ impl World {
         // The others have forgotten the old peer, and with it the address.
         self.hosts[host].launch.peers = (0..self.hosts.len()).filter(|other| *other != host).collect();
         self.hosts[host].reinstall(format!("host{host}.{replaced}"), key(host, replaced));
+        self.invite(host);
     }
 }
 

@@ -1,11 +1,11 @@
-//! The optional features of a router: sites, a CA, native routing and IPv6 for containers.
+//! The optional features of a router: sites, members, native routing and IPv6 for containers.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::rc::Rc;
 
 use rand::RngExt as _;
 use rand::rngs::StdRng;
-use weft_gossip::{DEFAULT_PORT, Identity, Target};
+use weft_gossip::{ClusterKey, DEFAULT_PORT, Keyring, Target};
 use weft_router::config::Ipv6Addresses;
 
 use super::events::HostId;
@@ -13,6 +13,7 @@ use super::router::Launch;
 use super::sites::Sites;
 use super::unlike::Unlike;
 
+const SECRET: [u8; 32] = [0xca; 32];
 const CONTAINER_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x32, 0, 0, 0, 0, 0, 0);
 
 /// The features of one router. The default has none.
@@ -21,7 +22,10 @@ pub(super) struct Features {
     pub(super) sites: Rc<Sites>,
     /// The router's place in `sites`.
     pub(super) host: HostId,
-    pub(super) has_ca: bool,
+    /// Whether hosts join with tokens. Otherwise all are launched as admins.
+    pub(super) has_members: bool,
+    /// Whether this router has only the public key.
+    pub(super) is_member: bool,
     pub(super) native_routing: bool,
     pub(super) container_ipv6: bool,
     pub(super) unlike: Unlike,
@@ -33,16 +37,23 @@ impl Features {
         Self {
             sites: Rc::new(if has_sites { Sites::draw(hosts, rng) } else { Sites::default() }),
             host: 0,
-            has_ca: rng.random_ratio(1, 4),
+            has_members: !rng.random_ratio(1, 4),
+            is_member: false,
             native_routing: rng.random(),
             container_ipv6: rng.random_ratio(1, 3),
             unlike: Unlike::default(),
         }
     }
 
-    /// The features of one of the cluster's hosts. A few hosts do without native routing.
+    /// The features of one of the cluster's hosts. A few hosts do without native routing, and a few are further admins.
     pub(super) fn of(&self, host: HostId, rng: &mut StdRng) -> Self {
-        Self { host, native_routing: self.native_routing && rng.random_ratio(7, 8), ..self.clone() }
+        let is_member = self.has_members && host != 0 && rng.random_ratio(3, 4);
+        Self {
+            host,
+            is_member,
+            native_routing: self.native_routing && rng.random_ratio(7, 8),
+            ..self.clone()
+        }
     }
 
     pub(super) fn site(&self) -> String {
@@ -77,9 +88,13 @@ impl Launch {
         addresses.map(|address| Target::quic(SocketAddr::new(address, DEFAULT_PORT)).to_string())
     }
 
-    /// The key of the CA.
-    pub(super) fn ca(&self) -> Identity {
-        self.identity([0xca; 32])
+    /// The content of the secret file.
+    pub(super) fn keyring(&self) -> Keyring {
+        match (self.secret, self.features.is_member) {
+            (false, _) => Keyring::OPEN,
+            (true, false) => Keyring::new(ClusterKey::Secret(SECRET)),
+            (true, true) => Keyring::new(ClusterKey::Public(*self.identity(SECRET).signing_key())),
+        }
     }
 
     pub(super) fn container_ipv6(&self) -> Option<Ipv6Addresses> {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
-use weft_api::{ContainerLabels, DOCKER_NETNS, Request, Token};
+use weft_api::{ContainerLabels, DOCKER_NETNS, Request};
 use weft_fastpath::{BridgeName, Enforcement, PortId};
 use weft_gossip::ClusterEntry;
 use weft_nftables::state;
@@ -125,7 +125,7 @@ impl World {
         }
     }
 
-    /// Applies a new set on a random host, or removes one. A set is never changed, so no conflict can loosen it.
+    /// Applies a new set on a random admin, or removes one. A set is never changed, so no conflict can loosen it.
     fn change_policies(&mut self) {
         if self.now() >= self.faults.until {
             return;
@@ -133,12 +133,12 @@ impl World {
         let removed = self.policies.sets.keys().choose(&mut self.rng).cloned();
         if let Some(name) = removed.filter(|_| self.rng.random_ratio(1, 3)) {
             self.policies.sets.remove(&name);
-            let host = self.rng.random_range(0..self.hosts.len());
+            let host = self.draw_admin();
             self.write_set(host, &name, None);
         } else {
             let all = 0..self.containers.len() + FUTURE;
             let selected = all.filter(|at| *at == 0 || self.rng.random_ratio(1, 4)).collect();
-            let host = self.rng.random_range(0..self.hosts.len());
+            let host = self.draw_admin();
             self.apply_policy(host, &selected);
         }
         let pause = Duration::from_millis(self.rng.random_range(CHANGE_PAUSE));
@@ -154,9 +154,9 @@ impl World {
 
     fn write_set(&mut self, host: HostId, name: &String, set: Option<&PolicySet>) {
         self.policies.changes += 1;
-        let entry = ClusterEntry::new(name, set, self.policies.changes);
-        let request =
-            Request::SetClusterEntries { entries: vec![Token::ClusterEntry.write(&entry.encode())] };
+        let entry = ClusterEntry::new(name, set);
+        let hex = entry.encode().iter().map(|byte| format!("{byte:02x}")).collect();
+        let request = Request::SetClusterEntries { entries: vec![hex] };
         self.run_operation(Operation::SendRequest(host, request));
     }
 
@@ -216,13 +216,14 @@ impl World {
         Ok(())
     }
 
-    /// Describes a host that lags, or that has a policy table in a world without policies.
-    pub(super) fn unsettled_policies(&self, at: HostId) -> Option<String> {
+    /// Describes a living host that lags, or that has a policy table in a world without policies.
+    pub(super) fn unsettled_policies(&self, at: HostId, dead: Option<HostId>) -> Option<String> {
         let host = &self.hosts[at];
         if self.policies.mode == Policies::Never {
             return host.kernel.enforcement.has_tables().then(|| format!("host{at} has a policy table"));
         }
-        let status = host.router.as_ref()?.node.status(host.time()).policies;
+        let mut status = host.router.as_ref()?.node.status(host.time()).policies;
+        status.lagging.retain(|nickname| dead.is_none_or(|dead| self.hosts[dead].nickname != *nickname));
         let is_settled = status.hash.is_some() && status.lagging.is_empty() && status.closed.is_empty();
         (!is_settled).then(|| format!("host{at} reports {status:?}"))
     }

@@ -81,7 +81,8 @@ impl World {
                     "host{host} has the ring {ring:?}, but the first host has {first_ring:?}"
                 ));
             }
-            if let Some(wrong) = self.leftover(host, &state).or_else(|| self.unsettled_policies(host)) {
+            if let Some(wrong) = self.leftover(host, &state).or_else(|| self.unsettled_policies(host, except))
+            {
                 return Some(wrong);
             }
         }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weft_fastpath::{BridgeName, Fdb, MacAddr, NativeRouting};
-use weft_gossip::{BootId, Entropy, Identity, Incarnation, MeshConfig, Psk, Target};
+use weft_gossip::{BootId, Entropy, Identity, Incarnation, MeshConfig, SavedMembership, Target};
 use weft_ipam::AllocatorConfig;
 use weft_router::config::KernelConfig;
 use weft_router::config::Ports;
@@ -75,14 +75,8 @@ impl Launch {
     }
 
     fn plaintext(&self) -> Plaintext {
-        match (self.secret, self.trusted) {
-            (false, _) => Plaintext::Everywhere,
-            (true, false) => Plaintext::Within(Vec::new()),
-            (true, true) => Plaintext::Within(vec![
-                "10.99.0.0/16".parse().expect("this is a network"),
-                "fd99::/16".parse().expect("this is a network"),
-            ]),
-        }
+        let subnets = ["10.99.0.0/16", "fd99::/16"].into_iter().filter(|_| self.trusted);
+        Plaintext::Within(subnets.map(|subnet| subnet.parse().expect("this is a network")).collect())
     }
 
     /// Whether frames may travel unencrypted between the hosts.
@@ -128,10 +122,10 @@ impl Router {
     ) -> Self {
         let me = identity.name();
         let noise_key = *identity.noise_key();
-        let mut config = node_config(launch, nickname, identity, &state, directory, seed);
+        let mut config = node_config(launch, nickname, identity, &state, directory, unix_time, seed);
         config.policies.stamp = stamp;
-        let setup = Setup { me, noise_key, psk: config.mesh.psk.clone(), limits: launch.key_limits };
         let mut node = Node::new(config, state, now);
+        let setup = Setup { me, noise_key, psk: node.psk().clone(), limits: launch.key_limits };
         node.set_clock(unix_time, now);
         node.adopt_kernel(&found, now);
         let (local, remotes) = node.start(now);
@@ -173,6 +167,7 @@ fn node_config(
     identity: &Identity,
     state: &State,
     directory: Vec<u8>,
+    unix_time: Duration,
     seed: u64,
 ) -> NodeConfig {
     let ports = Ports::default();
@@ -184,8 +179,9 @@ fn node_config(
         boot: BootId(seed),
         nickname: nickname.to_owned(),
         site: launch.features.site(),
-        psk: if launch.secret { secret() } else { Psk::open() },
-        ca: launch.features.has_ca.then(|| *launch.ca().signing_key()),
+        keyring: launch.keyring(),
+        unix_time,
+        membership: SavedMembership::default(),
         addresses: Vec::new(),
         listen_port: ports.mesh,
         gateway: launch.features.is_gateway().then_some(ports.mesh),
@@ -196,11 +192,7 @@ fn node_config(
     };
     NodeConfig {
         mesh,
-        ipam: Some(AllocatorConfig {
-            range: launch.range,
-            voters: launch.voters,
-            has_ca: launch.features.has_ca,
-        }),
+        ipam: Some(AllocatorConfig { range: launch.range, voters: launch.voters }),
         remove_after: launch.remove_after,
         ipv6: launch.container_ipv6(),
         datapaths: DatapathConfig {
@@ -230,10 +222,4 @@ fn node_config(
         mesh_entropy: launch.entropy.map_or_else(|| Entropy::seeded(seed), |drawn| drawn()),
         sleeve_entropy: launch.entropy.map_or_else(|| Entropy::seeded(!seed), |drawn| drawn()),
     }
-}
-
-/// The key of the simulated cluster. Deriving it takes tens of milliseconds, so it is done once.
-fn secret() -> Psk {
-    static SECRET: std::sync::OnceLock<Psk> = std::sync::OnceLock::new();
-    SECRET.get_or_init(|| Psk::derive("simulated")).clone()
 }

@@ -8,7 +8,7 @@
 //! | no counter is used twice with the same key, and nothing is sent unencrypted that must not be | at every packet |
 //! | the control plane settles in a bounded number of passes, no deadline stays due, and no incarnation is used twice | `host.rs` |
 //! | only gateways send to other sites, and never unencrypted | at every dial and packet |
-//! | with a CA, no router admits a peer that is not authorized | `administrator.rs` |
+//! | no router admits a peer that has neither the secret nor a token | `administrator.rs` |
 //! | a router keeps no container closed that it could open | `availability.rs` |
 //! | no frame is duplicated, loops, or reaches the wrong container | `traffic.rs` |
 

@@ -136,6 +136,7 @@ fn run_phases(world: &mut World) -> Result<Duration, String> {
         return Err(format!("without any fault, {lost:?} was not answered, which was sent after {sent:?}"));
     }
     world.check_datapaths()?;
+    world.check_members()?;
     world.check_mtus()?;
     world.check_routes()?;
     world.await_short_paths()?;
@@ -181,20 +182,20 @@ fn draw(seed: u64, shape: Shape) -> (World, String) {
     world.connect_sites();
     let lossy = world.draw_lossy_link();
     world.traffic.has_ipv6 = launch.features.container_ipv6;
-    world.network.after(Duration::from_secs(1), World::administer);
+    world.network.after(Duration::from_secs(1), World::check_strangers);
     world.is_busy = true;
     world.network.after(Duration::from_secs(1), World::talk);
     world.network.after(Duration::from_millis(500), World::draw_fault);
     for host in 0..hosts {
         let start = Duration::from_millis(rng.random_range(0..3_000));
         world.network.after(start, move |world| world.start(host));
+        world.invite(host);
         for _ in 0..rng.random_range(1..4) {
             let later = Duration::from_millis(rng.random_range(0..5_000));
             world.network.after(start + later, move |world| world.run_operation(Operation::Create(host)));
         }
     }
-    // The administrator of a CA begins on host 0.
-    let founder = if launch.features.has_ca { 0 } else { rng.random_range(0..hosts) };
+    let founder = if launch.features.has_members { 0 } else { rng.random_range(0..hosts) };
     world.run_operation(Operation::Found(founder));
     let until = world.faults.until;
     let drawn = format!(
@@ -226,6 +227,7 @@ fn draw_launch(seed: u64, hosts: usize, sites: bool, rng: &mut StdRng) -> Launch
         entropy: None,
         features: Features::draw(hosts, sites, rng),
     };
+    launch.features.has_members &= launch.secret && founding == Founding::OneHost;
     launch.sleeve = sites || !(launch.fastpath && launch.allows_clear_text() && rng.random_ratio(1, 6));
     launch
 }

@@ -46,17 +46,18 @@ impl World {
         Ok(())
     }
 
-    /// Checks that each host routes exactly the routable subnets, each through one of its nearest announcers. With a
-    /// CA, which approves nothing, it routes none.
+    /// Checks that each host routes exactly the routable subnets, each through one of its nearest announcers. Nobody
+    /// approves those of members.
     pub(super) fn check_routes(&self) -> Result<(), String> {
         for (at, host) in self.hosts.iter().enumerate() {
             let Some(router) = &host.router else { continue };
             let routes = &router.desired.local.rules.subnets.routes;
             let mut expected = BTreeSet::new();
-            for subnet in ROUTABLE.map(parse).into_iter().filter(|_| !host.launch.features.has_ca) {
+            for subnet in ROUTABLE.map(parse) {
                 let announcers = || {
-                    let all = self.hosts.iter().enumerate();
-                    all.filter(|(_, other)| other.launch.features.unlike.subnets.contains(&subnet))
+                    let admins =
+                        self.hosts.iter().enumerate().filter(|(_, other)| !other.launch.features.is_member);
+                    admins.filter(|(_, other)| other.launch.features.unlike.subnets.contains(&subnet))
                 };
                 let distance = |other: usize| (other != at, self.sites.are_apart(at, other));
                 let Some(least) = announcers().map(|(other, _)| distance(other)).min() else { continue };

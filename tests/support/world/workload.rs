@@ -5,7 +5,8 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use rand::RngExt as _;
-use weft_api::{ApiError, Attach, Request, Response};
+use weft_api::{ApiError, Attach, Request, Response, Sensitive};
+use weft_gossip::PeerName;
 use weft_router::api::CallId;
 
 use super::container::{id, number};
@@ -27,6 +28,10 @@ const SMALL: usize = 60;
 pub(super) enum Operation {
     /// A host founds the cluster, unless an election does.
     Found(HostId),
+    /// Asks any admin for a token for a host, which has this identity.
+    IssueToken { host: HostId, name: PeerName },
+    /// Hands that token to the host's router.
+    Join { host: HostId, name: PeerName, keys: Vec<Sensitive> },
     /// A new container is started on a host.
     Create(HostId),
     /// Attaches a container.
@@ -52,6 +57,14 @@ impl World {
                     self.call(host, operation);
                 }
             }
+            // The host was reinstalled, and gets another token.
+            Operation::IssueToken { host, name } | Operation::Join { host, name, .. }
+                if self.hosts[host].name != name => {}
+            Operation::IssueToken { .. } => {
+                let admin = self.draw_admin();
+                self.call(admin, operation);
+            }
+            Operation::Join { host, .. } => self.call(host, operation),
             Operation::Create(host) if self.hosts[host].has_power && !self.is_leaving(host) => {
                 let container = self.containers.len();
                 self.containers.push(Container::new(host));
@@ -110,6 +123,8 @@ impl World {
         let now = self.now();
         let request = match &operation {
             Operation::Found(_) => Request::Found { force: true },
+            Operation::IssueToken { host, .. } => self.token_request(*host),
+            Operation::Join { keys, .. } => Request::Join { keys: keys.clone() },
             Operation::Attach(container) => Request::Attach(Attach {
                 id: Some(id(*container)),
                 addresses: Vec::new(),
@@ -174,6 +189,9 @@ impl World {
             }
             (Operation::SendRequest(_, Request::SetNames { id, .. }), Ok(_)) => {
                 self.hosts[host].availability.named(number(&id));
+            }
+            (Operation::IssueToken { host, name }, Ok(Response::Token(token))) => {
+                self.token_issued(host, name, token);
             }
             (_, Ok(_)) => {}
             (operation, Err(error)) => {

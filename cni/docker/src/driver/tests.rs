@@ -21,8 +21,7 @@ struct Fake {
 
 impl Fake {
     fn new() -> Self {
-        let peer =
-            json!({"name": "8c1f0a3be27d9954", "nickname": "host1", "incarnation": 1, "site": "default"});
+        let peer = json!({"name": "8c1f0a3be27d9954", "nickname": "host1", "incarnation": 1, "role": "admin", "site": "default"});
         let ipam = json!({"state": "ready", "reason": null, "range": "10.32.0.0/12", "owned": 9, "used": 0, "owners": []});
         let status = json!({"version": "0.1.0", "ready": true, "peer": peer, "encryption": false, "targets": [],
             "connections": [], "peers": [], "ipam": ipam, "attachments": []});

@@ -22,7 +22,7 @@ impl Scene {
         };
         let status = serde_json::from_value(json!({
             "version": "test", "ready": false, "encryption": true, "targets": [], "connections": [], "attachments": [],
-            "peer": {"name": "pa", "nickname": "a", "incarnation": 1, "site": "default"}, "peers": [], "cluster_id": "ours",
+            "peer": {"name": "pa", "nickname": "a", "incarnation": 1, "role": "admin", "site": "default"}, "peers": [], "cluster_id": "ours",
             "ipam": {"state": "waiting", "reason": null, "range": null, "owned": 0, "used": 0, "owners": []},
         }));
         Self {
@@ -34,7 +34,7 @@ impl Scene {
     }
 
     fn know(&mut self, name: &str) {
-        let peer = json!({"name": name, "nickname": name, "site": "default", "reachable": false, "hops": null,
+        let peer = json!({"name": name, "nickname": name, "role": "admin", "site": "default", "reachable": false, "hops": null,
             "via": null, "links": []});
         self.status.peers.push(serde_json::from_value(peer).unwrap());
     }

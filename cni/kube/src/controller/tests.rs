@@ -31,7 +31,7 @@ impl Scene {
         let settings = Settings { port: 6783, site: "default".to_owned(), others: Vec::new() };
         let status = serde_json::from_value(json!({
             "version": "test", "ready": true, "encryption": true, "targets": [], "connections": [], "attachments": [],
-            "peer": {"name": peer(me), "nickname": me, "incarnation": 1, "site": "default"}, "peers": [], "exposed": ["10.32.0.1/12"],
+            "peer": {"name": peer(me), "nickname": me, "incarnation": 1, "role": "admin", "site": "default"}, "peers": [], "exposed": ["10.32.0.1/12"],
             "ipam": {"state": "ready", "reason": null, "range": null, "owned": 0, "used": 0, "owners": []},
         }));
         let controller = Controller::new(me.to_owned(), settings, String::new(), BTreeSet::new());
@@ -67,7 +67,7 @@ impl Scene {
     /// Adds this peer to the router's status.
     fn know(&mut self, name: &str, reachable: bool) {
         self.status.peers.retain(|peer| peer.name != name);
-        let peer = json!({"name": name, "nickname": name, "site": "default", "reachable": reachable, "hops": null,
+        let peer = json!({"name": name, "nickname": name, "role": "admin", "site": "default", "reachable": reachable, "hops": null,
             "via": null, "links": []});
         self.status.peers.push(serde_json::from_value(peer).unwrap());
     }

@@ -4,8 +4,7 @@ use super::*;
 
 /// Writes the one key of these tests on the host with this number.
 fn write_on(entries: &mut ClusterEntries, number: u64, value: Option<u64>) {
-    let entry = sign(sample(1, value, entries.next_version()), entries.has_ca().then_some(OLD));
-    entries.set_all(vec![entry], &host(number)).unwrap();
+    entries.set_all(vec![sample(1, value)], &[key(OLD)], &host(number)).unwrap();
 }
 
 fn losers(entries: &ClusterEntries) -> Vec<u64> {
@@ -14,34 +13,29 @@ fn losers(entries: &ClusterEntries) -> Vec<u64> {
 
 #[test]
 fn the_losers_of_a_conflict_are_known_everywhere_until_the_next_write() {
-    for ca in [None, Some(OLD)] {
-        let [mut one, mut two, mut three] = [ca; 3].map(founder);
-        write_on(&mut one, 1, Some(10));
-        write_on(&mut two, 2, None);
-        write_on(&mut three, 3, Some(30));
-        write_on(&mut three, 3, Some(31));
-        let mut offline = one.clone();
-        sync(&mut one, &mut two);
-        sync(&mut two, &mut three);
-        sync(&mut one, &mut three);
-        for entries in [&one, &two, &restarted(&three, ca)] {
-            assert_eq!(
-                (values(entries), losers(entries), entries.hash()),
-                (vec![31], vec![1, 2], one.hash())
-            );
-        }
-        assert!(one.winner_against(&sample(1, Some(10), 0), host(1).name).is_some());
-        assert!(one.winner_against(&sample(1, Some(30), 0), host(3).name).is_none());
-        write_on(&mut two, 2, Some(31));
-        sync(&mut two, &mut one);
-        sync(&mut offline, &mut one);
-        assert_eq!((losers(&one), losers(&offline)), (vec![], vec![]));
+    let [mut one, mut two, mut three] = [(); 3].map(|()| founder());
+    write_on(&mut one, 1, Some(10));
+    write_on(&mut two, 2, None);
+    write_on(&mut three, 3, Some(30));
+    write_on(&mut three, 3, Some(31));
+    let mut offline = one.clone();
+    sync(&mut one, &mut two);
+    sync(&mut two, &mut three);
+    sync(&mut one, &mut three);
+    for entries in [&one, &two, &restarted(&three, &[OLD])] {
+        assert_eq!((values(entries), losers(entries), entries.hash()), (vec![31], vec![1, 2], one.hash()));
     }
+    assert!(one.winner_against(&sample(1, Some(10)), host(1).name).is_some());
+    assert!(one.winner_against(&sample(1, Some(30)), host(3).name).is_none());
+    write_on(&mut two, 2, Some(31));
+    sync(&mut two, &mut one);
+    sync(&mut offline, &mut one);
+    assert_eq!((losers(&one), losers(&offline)), (vec![], vec![]));
 }
 
 #[test]
 fn a_host_that_missed_any_number_of_overwrites_sees_no_conflict() {
-    let mut entries = founder(None);
+    let mut entries = founder();
     let mut offline = Vec::new();
     for number in 0..100 {
         write_on(&mut entries, number % 70, Some(number));
@@ -55,7 +49,7 @@ fn a_host_that_missed_any_number_of_overwrites_sees_no_conflict() {
 
 #[test]
 fn concurrent_writes_of_one_value_do_not_conflict_even_with_their_successor() {
-    let [mut one, mut two] = [None; 2].map(founder);
+    let [mut one, mut two] = [(); 2].map(|()| founder());
     write_on(&mut one, 1, Some(10));
     write_on(&mut two, 2, Some(10));
     let mut offline = one.clone();
@@ -68,33 +62,34 @@ fn concurrent_writes_of_one_value_do_not_conflict_even_with_their_successor() {
 
 #[test]
 fn a_write_on_a_host_that_has_lost_its_state_conflicts_with_its_former_ones() {
-    let [mut peer, mut reinstalled] = [None; 2].map(founder);
+    let [mut peer, mut reinstalled] = [(); 2].map(|()| founder());
     (1..5).for_each(|value| write_on(&mut peer, 1, Some(value)));
-    reinstalled.set_all(vec![sample(1, Some(9), 0)], &Author { boot: BootId(77), ..host(1) }).unwrap();
+    reinstalled
+        .set_all(vec![sample(1, Some(9))], &[key(OLD)], &Author { boot: BootId(77), ..host(1) })
+        .unwrap();
     sync(&mut peer, &mut reinstalled);
     assert_eq!((values(&reinstalled), losers(&reinstalled)), (vec![4], vec![1]));
 }
 
 #[test]
 fn a_change_of_several_entries_is_stored_wholly_or_not_at_all() {
-    let mut entries = founder(Some(OLD));
-    let change = vec![sign(sample(1, Some(1), 1), Some(OLD)), sample(2, Some(2), 1)];
-    assert_eq!(entries.set_all(change, &host(1)), Err(EntryError::Untrusted));
+    let mut entries = founder();
+    let oversized = ClusterEntry { value: Some(codec::Blob(vec![0; SIZE_LIMIT])), ..sample(2, None) };
+    let change = vec![sample(1, Some(1)), oversized];
+    assert_eq!(entries.set_all(change, &[key(OLD)], &host(1)), Err(EntryError::Full));
     assert!(values(&entries).is_empty() && entries.take_changes().is_empty());
 }
 
 #[test]
 fn a_peer_learns_who_has_voided_an_entry() {
-    for ca in [None, Some(OLD)] {
-        let mut entries = founder(ca);
-        (1..=2).for_each(|id| write(&mut entries, id, Some(id), ca).unwrap());
-        let mut peer = restarted(&entries, ca);
-        entries.renew(&renewal(&entries, ca, |value| value == 1), 0, &host(5)).unwrap();
-        sync(&mut entries, &mut peer);
-        let voided = peer.take_changes().into_iter().filter_map(|change| {
-            let EntryChange::Voided { entry, by } = change else { return None };
-            entry.id::<SampleEntry>().zip(by)
-        });
-        assert_eq!(Vec::from_iter(voided), [(2, host(5).name)]);
-    }
+    let mut entries = founder();
+    (1..=2).for_each(|id| write(&mut entries, id, Some(id)).unwrap());
+    let mut peer = restarted(&entries, &[OLD]);
+    entries.renew(|entry| entry.id::<SampleEntry>() == Some(1), &key(OLD), &host(5), Duration::ZERO);
+    sync(&mut entries, &mut peer);
+    let voided = peer.take_changes().into_iter().filter_map(|change| {
+        let EntryChange::Voided { entry, by } = change else { return None };
+        entry.id::<SampleEntry>().zip(Some(by))
+    });
+    assert_eq!(Vec::from_iter(voided), [(2, host(5).name)]);
 }

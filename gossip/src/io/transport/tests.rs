@@ -15,7 +15,8 @@ use std::time::Instant;
 
 use super::*;
 use crate::Mesh;
-use crate::identity::{Entropy, Identity, Psk};
+use crate::identity::{Entropy, Identity};
+use crate::keyring::{ClusterKey, Keyring};
 use crate::mesh::MeshConfig;
 use crate::peer::{BootId, Incarnation};
 
@@ -42,16 +43,16 @@ struct Router {
 }
 
 impl Router {
-    async fn start(who: u8, psk: &Psk, targets: &[SocketAddr]) -> Self {
-        Self::start_at("127.0.0.1:0".parse().unwrap(), who, psk, targets).await
+    async fn start(who: u8, keyring: Keyring, targets: &[SocketAddr]) -> Self {
+        Self::start_at("127.0.0.1:0".parse().unwrap(), who, keyring, targets).await
     }
 
-    async fn start_at(listen: SocketAddr, who: u8, psk: &Psk, targets: &[SocketAddr]) -> Self {
+    async fn start_at(listen: SocketAddr, who: u8, keyring: Keyring, targets: &[SocketAddr]) -> Self {
         let transport = Transport::bind(listen).await.unwrap();
-        Self::with(transport, who, psk, targets.iter().copied().map(Target::tcp).collect())
+        Self::with(transport, who, keyring, targets.iter().copied().map(Target::tcp).collect())
     }
 
-    fn with(transport: Transport, who: u8, psk: &Psk, targets: Vec<Target>) -> Self {
+    fn with(transport: Transport, who: u8, keyring: Keyring, targets: Vec<Target>) -> Self {
         let gateway = transport.quic_addr().map(|address| address.port());
         let config = MeshConfig {
             identity: Identity::from_secret([who; 32]),
@@ -60,8 +61,9 @@ impl Router {
             boot: BootId(who.into()),
             nickname: format!("host{who}"),
             site: if gateway.is_none() { "default".into() } else { format!("site{who}") },
-            psk: psk.clone(),
-            ca: None,
+            keyring,
+            unix_time: Duration::ZERO,
+            membership: crate::SavedMembership::default(),
             addresses: Vec::new(),
             listen_port: transport.local_addr().port(),
             gateway,
@@ -152,7 +154,7 @@ impl crate::RecordEntry for Filler {
 
 /// Publishes a cluster entry of this length at one router, and waits until another has it.
 async fn talk(routers: &mut [Router], from: usize, to: usize, length: usize) {
-    let entry = crate::ClusterEntry::new(&(), Some(&Filler(vec![7; length])), 0);
+    let entry = crate::ClusterEntry::new(&(), Some(&Filler(vec![7; length])));
     routers[from].mesh.set_cluster_entry(entry.clone(), now()).unwrap();
     routers[from].drain();
     until(routers, |all| all[to].mesh.cluster_entries().is_in_effect(&entry)).await;
@@ -160,11 +162,11 @@ async fn talk(routers: &mut [Router], from: usize, to: usize, length: usize) {
 
 #[tokio::test(flavor = "current_thread")]
 async fn three_routers_on_the_loopback_become_a_mesh_and_talk() {
-    let psk = Psk::derive("the secret");
-    let first = Router::start(1, &psk, &[]).await;
+    let keyring = Keyring::new(ClusterKey::Secret([9; 32]));
+    let first = Router::start(1, keyring, &[]).await;
     let contact = [first.address()];
     let mut routers =
-        vec![first, Router::start(2, &psk, &contact).await, Router::start(3, &psk, &contact).await];
+        vec![first, Router::start(2, keyring, &contact).await, Router::start(3, keyring, &contact).await];
     until(&mut routers, |all| all.iter().all(|router| router.established() == 2)).await;
     talk(&mut routers, 1, 2, 3_000_000).await;
     let local = routers[1].reports.iter().find_map(|output| match output {
@@ -179,11 +181,11 @@ async fn three_routers_on_the_loopback_become_a_mesh_and_talk() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_router_that_ends_is_lost_within_a_quarter_of_a_second() {
-    let psk = Psk::open();
-    let first = Router::start(1, &psk, &[]).await;
+    let keyring = Keyring::OPEN;
+    let first = Router::start(1, keyring, &[]).await;
     let contact = [first.address()];
     let mut routers =
-        vec![first, Router::start(2, &psk, &contact).await, Router::start(3, &psk, &contact).await];
+        vec![first, Router::start(2, keyring, &contact).await, Router::start(3, keyring, &contact).await];
     until(&mut routers, |all| all.iter().all(|router| router.established() == 2)).await;
     let gone = routers.pop().map(|router| router.mesh.name()).unwrap();
     let start = now();
@@ -193,11 +195,11 @@ async fn a_router_that_ends_is_lost_within_a_quarter_of_a_second() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_leaving_router_notifies_all_peers_before_it_exits() {
-    let psk = Psk::open();
-    let first = Router::start(1, &psk, &[]).await;
+    let keyring = Keyring::OPEN;
+    let first = Router::start(1, keyring, &[]).await;
     let contact = [first.address()];
     let mut routers =
-        vec![first, Router::start(2, &psk, &contact).await, Router::start(3, &psk, &contact).await];
+        vec![first, Router::start(2, keyring, &contact).await, Router::start(3, keyring, &contact).await];
     until(&mut routers, |all| all.iter().all(|router| router.established() == 2)).await;
     let mut leaving = routers.pop().unwrap();
     leaving.mesh.leave(None, now());
@@ -266,9 +268,9 @@ async fn a_failed_dial_reports_the_reason() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn idle_or_garbage_connections_do_not_lock_out_a_peer() {
-    let psk = Psk::open();
+    let keyring = Keyring::OPEN;
     // The real peer dials from 127.0.0.2, a different source address than these clients.
-    let first = Router::start(1, &psk, &[]).await;
+    let first = Router::start(1, keyring, &[]).await;
     let contact = first.address();
     let mut strangers = Vec::new();
     for number in 0..60 {
@@ -280,7 +282,7 @@ async fn idle_or_garbage_connections_do_not_lock_out_a_peer() {
         }
         strangers.push(stranger);
     }
-    let second = Router::start_at("127.0.0.2:0".parse().unwrap(), 2, &psk, &[contact]).await;
+    let second = Router::start_at("127.0.0.2:0".parse().unwrap(), 2, keyring, &[contact]).await;
     let mut routers = vec![first, second];
     let start = now();
     until(&mut routers, |all| all.iter().all(|router| router.established() == 1)).await;

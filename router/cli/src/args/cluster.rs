@@ -1,51 +1,69 @@
-//! The commands that change cluster-wide state. They can be run on any host.
+//! The commands that change cluster-wide state. They need an admin.
 
 use std::path::PathBuf;
 
 use clap::{Args as Group, Subcommand};
 use weft_api::DEFAULT_POLICY_SET;
-use weft_gossip::ClusterId;
+use weft_gossip::TokenId;
 
-use crate::value::ContainerName;
 use crate::value::vip::{FullName, NamedPort, VipAddress, VipPort};
+use crate::value::{ContainerName, Lifetime};
 
-/// Flags for signing a change in a cluster that has a CA.
+/// The flag with which a member runs the command of an admin.
 #[derive(Debug, Group)]
 pub(crate) struct Signing {
-    /// CA private key file, required if the cluster has a CA; '-' for stdin
+    /// Cluster secret for this one command, on a host that is no admin; '-' for stdin
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// Print the signed entry, for 'weft ca submit' on any host
-    #[arg(long, requires = "key_file")]
-    pub print: bool,
-    /// Sign for this cluster, without asking a router
-    #[arg(long, value_name = "ID", requires = "print")]
-    pub cluster_id: Option<ClusterId>,
-    /// Version to sign, as shown by 'weft entries' [default: 1]
-    #[arg(long, value_name = "N", requires = "cluster_id")]
-    pub entry_version: Option<u64>,
+}
+
+#[derive(Debug, Group)]
+pub(crate) struct NewToken {
+    /// How long the token admits hosts, such as 10m or 7d. A host that has joined stays [default: 1h]
+    #[arg(long, value_name = "DURATION")]
+    pub ttl: Option<Lifetime>,
+    /// Admit any number of hosts, not just one
+    #[arg(long)]
+    pub reusable: bool,
+    /// Hand over the cluster secret too, which cannot be taken back
+    #[arg(long)]
+    pub admin: bool,
+    #[command(flatten)]
+    pub signing: Signing,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TokenCommand {
+    /// List the open tokens, and which hosts have joined with a token
+    List,
+    /// Close a token; the hosts that have joined with it stay
+    Revoke {
+        /// The ID that 'weft token list' shows
+        #[arg(value_name = "ID")]
+        id: TokenId,
+        #[command(flatten)]
+        signing: Signing,
+    },
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum EntriesCommand {
-    /// Write the listed entries again, and discard everything else
+    /// Sign the entries again, and free the room of deleted ones
     Renew(Renew),
     /// End a conflict by keeping one entry as it is in force
     Keep {
         /// The entry that 'weft status' names, such as policy/default/web
         #[arg(value_name = "ENTRY")]
         name: String,
+        #[command(flatten)]
+        signing: Signing,
     },
 }
 
 #[derive(Debug, Group)]
 pub(crate) struct Renew {
-    /// CA private key file, required if the cluster has a CA; '-' for stdin
-    #[arg(long, value_name = "FILE")]
-    pub key_file: Option<PathBuf>,
-    /// Print the signed entries, for 'weft ca submit' on any host
-    #[arg(long, requires = "key_file")]
-    pub print: bool,
+    #[command(flatten)]
+    pub signing: Signing,
     /// Discard this entry (policy/web) or all of one kind (policy)
     #[arg(long, value_name = "ENTRY")]
     pub without: Vec<String>,
@@ -67,7 +85,7 @@ pub(crate) enum PolicyCommand {
         /// Keep the file as a policy set of its own, and replace that set as a whole
         #[arg(long, value_name = "NAME")]
         name: Option<ContainerName>,
-        /// Delete the policies of the default set that are not in the file; implied by --print
+        /// Delete the policies of the default set that are not in the file
         #[arg(long)]
         prune: bool,
         #[command(flatten)]

@@ -8,9 +8,9 @@ use weft_fastpath::PortLimits;
 use weft_gossip::{ClusterId, Target};
 use weft_sleeve::rate::Rate;
 
-use crate::value::{RemoveAfter, switch};
+use crate::value::{Lifetime, switch};
 use weft_router::config::{
-    self, CaSetting, Init, InterfaceName, Ipv6Prefix, LogFormat, MetricsAddress, Mtu, Nickname, Range, Vni,
+    self, Init, InterfaceName, Ipv6Prefix, LogFormat, MetricsAddress, Mtu, Nickname, Range, Vni,
 };
 
 /// The router settings that `doctor`, `reset` and `uninstall` also need, for when the router is not running.
@@ -44,12 +44,9 @@ pub(crate) struct Launch {
     /// Join only the cluster with this ID, and never found another
     #[arg(long, value_name = "ID", env = "WEFT_CLUSTER_ID")]
     pub cluster_id: Option<ClusterId>,
-    /// Cluster secret file (or set WEFT_SECRET), or 'none'. Secrets on additional lines are also accepted, for key rotation
+    /// Cluster secret file (or set WEFT_SECRET), or 'none'. During a rotation, a second line has the old secret
     #[arg(long, value_name = "PATH", env = "WEFT_SECRET_FILE")]
     pub secret_file: Option<PathBuf>,
-    /// CA public key, or 'none'; only routers authorized by this CA can join
-    #[arg(long, value_name = "KEY", env = "WEFT_CA")]
-    pub ca: Option<CaSetting>,
     /// Allow unencrypted traffic to peers in these subnets, if they allow it too
     #[arg(long, value_name = "CIDR,...", env = "WEFT_TRUSTED_SUBNETS", value_delimiter = ',')]
     pub trusted_subnets: Vec<IpNet>,
@@ -67,7 +64,7 @@ pub(crate) struct Launch {
     pub init: Init,
     /// Let peers remove this host once it has been unreachable this long, such as 10m; for ephemeral machines
     #[arg(long, value_name = "DURATION", env = "WEFT_REMOVE_AFTER")]
-    pub remove_after: Option<RemoveAfter>,
+    pub remove_after: Option<Lifetime>,
     /// VXLAN network identifier, the same on every host
     #[arg(long, value_name = "N", env = "WEFT_VNI", default_value_t)]
     pub vni: Vni,

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
-use weft_api::{ApiError, Code, ConnectionState, DialError, ErrorCode, Request, Severity, Status};
+use weft_api::{
+    ApiError, Code, ConnectionState, DialError, ErrorCode, Request, Response, Role, Severity, Status,
+};
 use weft_gossip::Target;
 use weft_router::io::clock;
 
 use super::plan::{Plan, STALE_TOKEN};
+use super::secrets::Offer;
+use super::token::JoinToken;
 use crate::peer::{self, status};
 use crate::{Context, error::CliError};
 
@@ -16,19 +20,21 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 const GRACE: Duration = Duration::from_secs(2);
 /// How long a member may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long `weft init` waits for a majority of its peers. After that, the host that completes it founds the cluster.
+const ELECTION_TIMEOUT_MS: u64 = 60_000;
 /// The interval between status polls.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// An outcome after which the router keeps running.
 pub(super) enum Answer {
-    /// The router is a member of the cluster. Holds a line for the user.
-    Member(String),
+    /// The router is a member of the cluster. Holds lines for the user.
+    Member(Vec<String>),
     /// The router will become a member without another command on this host.
     Pending(ApiError),
 }
 
 /// Polls the status until it satisfies `is_done` or the time is over, and returns the last one.
-fn wait(
+pub(super) fn wait(
     context: &Context<'_>,
     timeout: Duration,
     is_done: impl Fn(&Status) -> bool,
@@ -56,17 +62,30 @@ pub(super) fn check_ports(context: &Context<'_>) -> Result<(), CliError> {
     }
 }
 
-/// Founds the cluster if its ID `is_new`. A router with an older ID must not, because it may have lost its state while
-/// other hosts own the addresses.
-pub(super) fn found(context: &Context<'_>, is_new: bool) -> Result<Answer, CliError> {
-    if is_new {
-        let deadline = clock::now() + READY_TIMEOUT;
-        while let Err(error) = context.call(&Request::Found { force: true }) {
-            if !error.is_router_unavailable() || clock::now() >= deadline {
-                return Err(error);
-            }
-            clock::pause(INTERVAL);
-        }
+/// Sends a request to a router that may still be starting.
+fn call(context: &Context<'_>, request: &Request) -> Result<Response, CliError> {
+    wait(context, READY_TIMEOUT, |_| true)?;
+    context.call(request)
+}
+
+/// Founds the cluster if its ID is new. Without an ID, the router joins its peers' cluster, or founds one with a majority
+/// of them. With an older ID it only joins, because it may have lost its state while other hosts own the addresses.
+pub(super) fn found(context: &Context<'_>, plan: &Plan) -> Result<Answer, CliError> {
+    if plan.founds {
+        call(context, &Request::Found { force: true })?;
+    }
+    let has_cluster = wait(context, READY_TIMEOUT, |_| true)?.cluster_id.is_some();
+    if !has_cluster
+        && let Err(error) = context.client.call(&Request::Prime { timeout_ms: ELECTION_TIMEOUT_MS })
+    {
+        return Ok(Answer::Pending(ApiError::not_now(format!(
+            "the router runs, but has no cluster yet: {error}"
+        ))));
+    }
+    if plan.offer == Offer::Unrelated && !is_connected(&wait(context, ANSWER_TIMEOUT, is_connected)?) {
+        return Err(
+            ApiError::failed("no peer has the given secret; `weft secret rotate` starts a new one").into()
+        );
     }
     let status = wait(context, READY_TIMEOUT, |status| status.ready)?;
     if !status.ready {
@@ -75,35 +94,74 @@ pub(super) fn found(context: &Context<'_>, is_new: bool) -> Result<Answer, CliEr
             "the router runs, but is not ready: {reason}"
         ))));
     }
-    let verb = if is_new { "founded" } else { "already belongs to" };
-    let id = status.cluster_id.unwrap_or_default();
-    Ok(Answer::Member(format!("{} {verb} the cluster {id}", status.peer.nickname)))
+    Ok(describe(&status, plan))
+}
+
+fn describe(status: &Status, plan: &Plan) -> Answer {
+    let verb = match (plan.founds, plan.is_new) {
+        (true, _) => "founded",
+        (false, true) => "joined",
+        (false, false) => "already belongs to",
+    };
+    let id = status.cluster_id.as_deref().unwrap_or_default();
+    let pending = status.problems.iter().filter(|problem| problem.code == Code::AuthorizationPending);
+    let mut lines = vec![format!("{} {verb} the cluster {id}", status.peer.nickname)];
+    lines.extend(pending.map(|problem| format!("{}; {}", problem.message, problem.remedy)));
+    Answer::Member(lines)
+}
+
+pub(super) fn is_connected(status: &Status) -> bool {
+    status.peers.iter().any(|peer| peer.reachable)
+        && status.connections.iter().any(|connection| connection.state == ConnectionState::Established)
+}
+
+/// Waits until an admin has authorized the router, unless none is reachable. Fails if it has decided otherwise.
+fn await_admin(context: &Context<'_>, token: &JoinToken) -> Result<(), CliError> {
+    let deadline = clock::now() + ANSWER_TIMEOUT;
+    while context.call(&token.request())? == (Response::Joined { authorized: false })
+        && clock::now() < deadline
+    {
+        let status = status(context)?;
+        let has_no_admin = status.problems.iter().any(|problem| problem.code == Code::NoAdmin)
+            || status.ready
+                && status.peer.role == Role::Member
+                && status.peers.iter().all(|peer| peer.role == Role::Member);
+        if has_no_admin {
+            break;
+        }
+        clock::pause(INTERVAL);
+    }
+    Ok(())
 }
 
 /// Waits for a peer to answer. If the plan's peers are guessed, the router forgets those that stay silent: a token lists
 /// addresses that not every host can reach, and `weft status` would report them for ever.
-pub(super) fn join(context: &Context<'_>, plan: &Plan) -> Result<Answer, CliError> {
+pub(super) fn join(context: &Context<'_>, plan: &Plan, token: &JoinToken) -> Result<Answer, CliError> {
     let targets = plan.peers.iter().filter_map(|peer| peer.parse::<Target>().ok());
     let targets: Vec<String> = targets.map(|target| target.to_string()).collect();
     let errors = |status: &Status| -> Vec<(String, ApiError)> {
         let error = |target: &String| Some((target.clone(), peer::result(status, target).err()?));
         targets.iter().filter_map(error).collect()
     };
-    let is_connected = |status: &Status| {
-        status.peers.iter().any(|peer| peer.reachable)
-            && status.connections.iter().any(|connection| connection.state == ConnectionState::Established)
-    };
     let is_refusal = |(_, error): &(String, ApiError)| error.code == ErrorCode::Failed;
 
+    if plan.uses_token {
+        call(context, &token.request())?;
+    }
     // A member that has just restarted needs no new targets.
     let before = wait(context, GRACE, |status| plan.is_first || is_connected(status))?;
     if !is_connected(&before) && targets.iter().any(|target| !before.targets.contains(target)) {
         context.call(&Request::PeerAdd { peers: targets.clone(), replace: false })?;
     }
-    let status = wait(context, ANSWER_TIMEOUT, |status| {
+    let is_answered = |status: &Status| {
         let refusals = errors(status).into_iter().filter(is_refusal).count();
         is_connected(status) || refusals > 0 && refusals == targets.len()
-    })?;
+    };
+    let mut status = wait(context, ANSWER_TIMEOUT, is_answered)?;
+    if plan.uses_token && is_connected(&status) {
+        await_admin(context, token)?;
+        status = wait(context, ANSWER_TIMEOUT, is_answered)?;
+    }
     if !is_connected(&status) {
         let errors = errors(&status);
         let Some((target, refusal)) = errors.iter().find(|error| is_refusal(error)) else {
@@ -118,10 +176,6 @@ pub(super) fn join(context: &Context<'_>, plan: &Plan) -> Result<Answer, CliErro
             };
             return Ok(Answer::Pending(ApiError::not_now(format!("no peer answers yet: {reason}"))));
         };
-        // The CA authorizes this router by its key, so the router must stay.
-        if peer::dial_error(&status, target) == Some(DialError::NotAuthorized) {
-            return Ok(Answer::Pending(refusal.clone()));
-        }
         let dialled = peer::dial(&status, target);
         let reason = dialled.and_then(|connection| connection.error.as_deref()).unwrap_or(&refusal.message);
         let mut message = format!("cannot join through {target}: {reason}");
@@ -138,7 +192,5 @@ pub(super) fn join(context: &Context<'_>, plan: &Plan) -> Result<Answer, CliErro
         }
     }
     let status = wait(context, READY_TIMEOUT, |status| status.ready)?;
-    let id = status.cluster_id.unwrap_or_default();
-    let verb = if plan.is_first { "joined" } else { "already belongs to" };
-    Ok(Answer::Member(format!("{} {verb} the cluster {id}", status.peer.nickname)))
+    Ok(describe(&status, plan))
 }

@@ -1,36 +1,51 @@
 //! Decides what `weft init` and `weft join` write to the config file and the secret file, before anything is changed.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
-use weft_api::Token;
-use weft_gossip::ClusterId;
+use weft_gossip::{ClusterId, ClusterKey, Keyring};
+use weft_router::config::{format_keys, parse_keyring};
+use weft_router::io::clock;
+use weft_router::store::State;
 
 use super::files::{self, Installed};
 use super::secrets::{self, Offer};
 use super::settings::Settings;
 use super::token::JoinToken;
-use super::{Host, NONE, TEMPLATE};
+use super::{Host, NONE};
 use crate::secret;
 
 /// The settings that a member keeps, because its state, its containers or its plugins depend on them.
-const PERMANENT: [&str; 4] = ["bridge", "cluster-id", "socket", "state-dir"];
+const PERMANENT: [&str; 3] = ["bridge", "socket", "state-dir"];
 /// What to do about a token whose secret the cluster has replaced.
-pub(super) const STALE_TOKEN: &str =
-    "the token is stale; get a new one with `weft token` on a host that has the current secret";
+pub(super) const STALE_TOKEN: &str = "the token is stale; get a new one with `weft token` on an admin";
+
+/// What the router of this host has done before the command.
+pub(super) struct History {
+    /// Its saved state; `None` if it has never run, or was reset.
+    pub(super) state: Option<State>,
+    /// Whether it runs, and reaches a peer.
+    pub(super) is_connected: bool,
+}
 
 /// The configuration that a call gives the host.
 pub(super) struct Plan {
-    /// Whether the config file names no cluster yet.
+    /// Whether neither the config file nor a state shows that the host is set up.
     pub(super) is_first: bool,
+    /// Whether the router starts without state.
+    pub(super) is_new: bool,
+    /// Whether this call has generated the cluster ID, and founds the cluster.
+    pub(super) founds: bool,
+    /// Whether the router gets the token. One that has the secret already needs none.
+    pub(super) uses_token: bool,
     /// The config file before the call, or the template.
     before: String,
     /// The settings that the config file lacks, or has with another value.
     pub(super) changes: Settings,
     /// The secret file and its content; `None` for a cluster without encryption.
-    secret: Option<(PathBuf, String)>,
-    /// How the given secrets relate to those of the host. An unrelated one stays only if a peer accepts it.
+    pub(super) secret: Option<(PathBuf, Keyring)>,
+    /// How the given keys relate to those of the host. An unrelated one stays only if a peer accepts it.
     pub(super) offer: Offer,
     /// The peers to join through, and whether they come from the token instead of from the user.
     pub(super) peers: Vec<String>,
@@ -38,60 +53,97 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(host: &Host, token: Option<&JoinToken>, mut wanted: Settings) -> anyhow::Result<Self> {
-        let shown = host.path.display();
-        let member_of = host.setting("cluster-id");
-        let is_first = member_of.is_none();
+    pub(super) fn new(
+        host: &Host,
+        history: &History,
+        token: Option<&JoinToken>,
+        mut wanted: Settings,
+    ) -> anyhow::Result<Self> {
+        let is_new = history.state.is_none();
+        let is_first = is_new && host.setting("cluster-id").is_none();
         let mut offered = given_secret(wanted.remove("secret-file"))?;
         let has_guessed_peers = wanted.get("peers").is_none();
         let mut peers = Vec::new();
+        choose_cluster(host, history, token, &mut wanted)?;
         if let Some(token) = token {
-            let id = token.cluster.to_string();
-            if let Some(other) = member_of.filter(|other| !other.eq_ignore_ascii_case(&id)) {
-                bail!(
-                    "this host belongs to another cluster, {other}; leave that with `weft uninstall` first"
-                );
-            }
-            let shared = token.secrets();
-            let agrees = offered.is_none_or(|given| secrets::compare(&given, &shared) != Offer::Unrelated);
-            ensure!(agrees, "the token has its own secret; remove --secret-file and WEFT_SECRET");
-            offered = Some(shared);
-            token.complete(&mut wanted, &host.config)?;
+            let agrees =
+                offered.is_none_or(|given| secrets::merge(given, token.keyring).1 != Offer::Unrelated);
+            ensure!(agrees, "the token is for another secret; remove --secret-file and WEFT_SECRET");
+            offered = Some(secrets::with_secrets(token.keyring, offered.unwrap_or(token.keyring)));
+            token.complete(&mut wanted, &host.config, !is_first)?;
             peers = wanted.get("peers").unwrap_or_default().to_vec();
             if has_guessed_peers && (!is_first || host.config.get("peers").is_some()) {
                 wanted.remove("peers"); // The running router adds them.
             }
-        } else if is_first {
-            ensure!(
-                [wanted.get("peers"), wanted.get("cluster-id"), host.config.get("peers")] == [None; 3],
-                "`weft init` founds a new cluster, but the command or {shown} names peers or a cluster ID; to enter \
-                 an existing cluster, use `weft join`"
-            );
+        }
+        let is_set = |key| wanted.get(key).or(host.config.get(key)).is_some_and(|words| !words.is_empty());
+        let founds = is_first && !["peers", "cluster-id", "init"].into_iter().any(is_set);
+        if founds {
             wanted.set("cluster-id", ClusterId::from_bytes(secret::random()?).to_string());
         }
 
-        let (secrets, offer) = choose_secrets(host, offered, token)?;
-        let file = match host.setting("secret-file") {
-            Some(NONE) => host.directory().join("secret"),
-            Some(_) | None => host.secret_file(),
+        // A token or a flag repairs a damaged file.
+        let own = host
+            .keyring()
+            .or_else(|error| if offered.is_some() && !is_first { Ok(None) } else { Err(error) })?;
+        let file = host.writable_secret_file();
+        let (keyring, offer) = match (own, offered) {
+            (Some(own), Some(offered)) => secrets::merge(own, offered),
+            (Some(keyring), None) | (None, Some(keyring)) => (keyring, Offer::Current),
+            (None, None) if founds => (Keyring::new(ClusterKey::Secret(secret::random()?)), Offer::Current),
+            (None, None) if is_first => bail!(
+                "with peers or a cluster ID, `weft init` needs the secret that all hosts share: pass --secret-file, or \
+                 use `weft join`"
+            ),
+            (None, None) => {
+                bail!("{} is missing; run `weft join` with a token of this cluster", file.display())
+            }
         };
-        let is_off = secrets == NONE && host.setting("secret-file").is_none_or(|file| file == NONE);
-        wanted.set("secret-file", if is_off { NONE.to_owned() } else { file.display().to_string() });
-        let secret = (!is_off).then_some((file, secrets));
+        let is_stale = offer == Offer::Unrelated
+            && (history.has_retired(keyring.current) || keyring.keys().any(|key| key == ClusterKey::OPEN));
+        if is_first && offer != Offer::Current || founds && !secrets::is_secret(keyring.current) {
+            bail!(
+                "this host has another secret ({}); remove it, or run `weft uninstall` first",
+                file.display()
+            );
+        }
+        if token.is_none() && (is_stale || offer == Offer::Earlier) {
+            bail!("this host has a newer secret ({}); omit --secret-file and WEFT_SECRET", file.display());
+        }
+        ensure!(!is_stale, "{STALE_TOKEN}; this host is unchanged");
+        let had_key = !is_new && own.is_some_and(|own| own.current == keyring.current);
+        let uses_token = offer != Offer::Earlier && !(had_key && secrets::is_secret(keyring.current));
+        if let Some(token) = token.filter(|_| !had_key) {
+            token.check_time(clock::unix_time())?;
+        }
 
+        let is_off = keyring == Keyring::OPEN && host.setting("secret-file").is_none_or(|file| file == NONE);
+        wanted.set("secret-file", if is_off { NONE.to_owned() } else { file.display().to_string() });
+        let secret = (!is_off).then_some((file, keyring));
         let changes = wanted.changes_to(&host.config);
         if let Some(key) = PERMANENT.into_iter().find(|key| !is_first && changes.get(key).is_some()) {
             bail!("'{key}' cannot change on a host that is set up; omit it, or run `weft uninstall` first");
         }
-        let before = files::read(&host.path)?.unwrap_or_else(|| TEMPLATE.to_owned());
-        Ok(Self { is_first, before, changes, secret, offer, peers, has_guessed_peers })
+        let before = host.text()?;
+        Ok(Self {
+            is_first,
+            is_new,
+            founds,
+            uses_token,
+            before,
+            changes,
+            secret,
+            offer,
+            peers,
+            has_guessed_peers,
+        })
     }
 
     /// Writes the secret file. Returns whether it has changed.
     pub(super) fn write_secret(&self, installed: &mut Installed) -> anyhow::Result<bool> {
-        let Some((file, secrets)) = &self.secret else { return Ok(false) };
-        let found = files::read(file)?.filter(|found| secrets::compare(found, secrets) == Offer::Same);
-        installed.put(file, found.unwrap_or_else(|| format!("{secrets}\n")).as_bytes(), 0o600)
+        let Some((file, keyring)) = &self.secret else { return Ok(false) };
+        let found = fs::read_to_string(file).ok().filter(|found| parse_keyring(found) == Ok(*keyring));
+        installed.put(file, found.unwrap_or_else(|| format_keys(keyring.keys())).as_bytes(), 0o600)
     }
 
     /// Writes the config file. Returns whether it has changed.
@@ -112,43 +164,39 @@ impl Plan {
     }
 }
 
-/// Returns the secrets that the host gets, one per line, and how the `offered` ones relate to those that it has.
-fn choose_secrets(
-    host: &Host,
-    offered: Option<String>,
-    token: Option<&JoinToken>,
-) -> anyhow::Result<(String, Offer)> {
-    let path = host.secret_file();
-    let file = path.display();
-    let is_member = host.setting("cluster-id").is_some();
-    let (own, offered) = match (host.secrets()?, offered) {
-        (Some(own), Some(offered)) => (own, offered),
-        (Some(secrets), None) | (None, Some(secrets)) => return Ok((secrets, Offer::Same)),
-        (None, None) if is_member => bail!("{file} is missing; run `weft join` with a token of this cluster"),
-        (None, None) => return Ok((Token::Secret.write(&secret::random::<32>()?), Offer::Same)),
-    };
-    let offer = secrets::compare(&own, &offered);
-    match (offer, token) {
-        (Offer::Same, _) | (Offer::Earlier, Some(_)) => Ok((own, offer)),
-        (Offer::Later, _) => Ok((offered, offer)),
-        (Offer::Earlier | Offer::Unrelated, _) if !is_member => {
-            bail!("this host has another secret ({file}); remove it, or run `weft uninstall` first")
-        }
-        (Offer::Earlier | Offer::Unrelated, None) => bail!(
-            "this host has another secret ({file}); omit --secret-file and WEFT_SECRET, or list the new secret \
-             above the one in use to rotate it"
-        ),
-        (Offer::Unrelated, Some(token)) => {
-            // Either the token or this host has missed a whole rotation.
-            let is_later = path == Path::new(NONE) || token.secrets_written > host.secrets_written();
-            ensure!(is_later && !secrets::is_open(&offered), "{STALE_TOKEN}; this host is unchanged");
-            Ok((offered, offer))
-        }
+impl History {
+    /// Whether the router has moved on from this key, and its peers with it.
+    fn has_retired(&self, key: ClusterKey) -> bool {
+        let key = key.public_key();
+        let was_in_use =
+            |state: &State| state.membership.knows(&key) && !state.cluster_entries.keys().contains(&key);
+        self.is_connected && self.state.as_ref().is_some_and(was_in_use)
     }
 }
 
-/// Returns the secrets that `--secret-file` or `WEFT_SECRET` supplies, one per line.
-fn given_secret(file: Option<Vec<String>>) -> anyhow::Result<Option<String>> {
+/// Checks the cluster of a token or a flag against the host's, and sets it if the host has none.
+fn choose_cluster(
+    host: &Host,
+    history: &History,
+    token: Option<&JoinToken>,
+    wanted: &mut Settings,
+) -> anyhow::Result<()> {
+    let saved = history.state.as_ref().and_then(|state| state.launch.cluster_id);
+    let own = saved.or(host.setting("cluster-id").map(str::parse).transpose()?);
+    let flag = wanted.get("cluster-id").map(|words| words.concat().parse()).transpose()?;
+    match (own, flag.or(token.map(|token| token.cluster))) {
+        (Some(own), Some(given)) if own != given => bail!(
+            "this host belongs to another cluster, {own}. If the other host was rebuilt, run `weft uninstall` there, and \
+             then `weft init --secret-file BACKUP THIS-HOST`. To move this host instead, run `weft uninstall` here"
+        ),
+        (None, Some(given)) => wanted.set("cluster-id", given.to_string()),
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Returns the keys that `--secret-file` or `WEFT_SECRET` supplies.
+fn given_secret(file: Option<Vec<String>>) -> anyhow::Result<Option<Keyring>> {
     let secret = match file.as_deref() {
         Some([path]) if path == NONE => Some(NONE.to_owned()),
         Some([path]) => {
@@ -156,5 +204,5 @@ fn given_secret(file: Option<Vec<String>>) -> anyhow::Result<Option<String>> {
         }
         _ => std::env::var("WEFT_SECRET").ok(),
     };
-    Ok(secret.map(|secret| secret.trim().to_owned()))
+    secret.as_deref().map(parse_keyring).transpose().context("the given secret is invalid")
 }

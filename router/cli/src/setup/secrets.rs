@@ -1,75 +1,85 @@
-//! Decides whether the secrets of a token or a flag replace those of the host.
+//! Decides whether the keys of a token or a flag replace those of the host.
 //!
 //! ```text
 //!  old ──► new, old ──► new        the secret file during a rotation
 //! ```
 //! A host only moves to the right, so an old token never brings a retired secret back.
 
-use super::NONE;
+use weft_gossip::{ClusterKey, Keyring};
 
-/// How offered secrets relate to those of the host.
+/// How offered keys relate to those of the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Offer {
-    Same,
-    /// A later step of a rotation.
-    Later,
+    /// The same or a later step of a rotation.
+    Current,
     /// An earlier step of a rotation.
     Earlier,
-    /// They have no secret in common, so the lists do not show which is the later one.
+    /// They have no key in common, so only the peers know which is the later one.
     Unrelated,
 }
 
-/// Compares the contents of two secret files.
-pub(super) fn compare(own: &str, offered: &str) -> Offer {
-    let own: Vec<&str> = own.split_whitespace().collect();
-    let offered: Vec<&str> = offered.split_whitespace().collect();
-    let is_known = |secret: &&str| own.contains(secret);
-    let (Some(in_use), Some(first)) = (own.first(), offered.first()) else { return Offer::Unrelated };
-    if own == offered {
-        Offer::Same
-    } else if first == in_use {
-        if offered.iter().all(is_known) { Offer::Later } else { Offer::Earlier }
-    } else if is_known(first) {
-        Offer::Earlier
-    } else if offered.contains(in_use) {
-        Offer::Later
-    } else if offered.iter().any(is_known) {
-        Offer::Earlier
-    } else {
-        Offer::Unrelated
-    }
+/// Returns the keys that a host has after an offer. It never gives up the secret of a key that stays.
+pub(super) fn merge(own: Keyring, offered: Keyring) -> (Keyring, Offer) {
+    let find =
+        |ring: Keyring, key: ClusterKey| ring.keys().position(|other| other.public_key() == key.public_key());
+    let (chosen, offer) = match (find(own, offered.current), offered.previous.map(|key| find(own, key))) {
+        (Some(0), Some(None)) => (own, Offer::Current),
+        (Some(0), _) | (None, Some(Some(_))) => (offered, Offer::Current),
+        (Some(_), _) => (own, Offer::Earlier),
+        (None, _) => (offered, Offer::Unrelated),
+    };
+    (with_secrets(with_secrets(chosen, own), offered), offer)
 }
 
-/// Whether these secrets admit routers that have none.
-pub(super) fn is_open(secrets: &str) -> bool {
-    secrets.split_whitespace().any(|secret| secret == NONE)
+/// Replaces each public key of `keyring` with its secret, if `source` has that.
+pub(super) fn with_secrets(keyring: Keyring, source: Keyring) -> Keyring {
+    let best = |key: ClusterKey| {
+        source.keys().find(|other| is_secret(*other) && other.public_key() == key.public_key()).unwrap_or(key)
+    };
+    Keyring { current: best(keyring.current), previous: keyring.previous.map(best) }
+}
+
+pub(super) fn is_secret(key: ClusterKey) -> bool {
+    matches!(key, ClusterKey::Secret(_))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_host_follows_two_rotations_and_never_goes_back() {
-        let steps = ["a", "b a", "b", "c b", "c"];
-        for (at, own) in steps.iter().enumerate() {
-            assert_eq!(compare(own, &format!("{own}\n")), Offer::Same);
-            if let Some(next) = steps.get(at + 1) {
-                assert_eq!(compare(own, next), Offer::Later, "{own} to {next}");
-            }
-            for earlier in &steps[..at] {
-                let offer = compare(own, earlier);
-                assert!(matches!(offer, Offer::Earlier | Offer::Unrelated), "{own} to {earlier}");
-            }
-        }
-        assert_eq!(compare("b a", "c b"), Offer::Later);
-        assert_eq!(compare("a", "b"), Offer::Unrelated);
+    /// A capital letter is a secret, and its small letter the public key.
+    fn keyring(letters: &str) -> Keyring {
+        let mut keys = letters.bytes().map(|letter| {
+            let secret = ClusterKey::Secret([letter.to_ascii_uppercase(); 32]);
+            if letter.is_ascii_uppercase() { secret } else { ClusterKey::Public(secret.public_key()) }
+        });
+        Keyring { current: keys.next().unwrap(), previous: keys.next() }
     }
 
     #[test]
-    fn a_token_from_before_encryption_does_not_open_the_host_again() {
-        assert_eq!(compare("none", "a none"), Offer::Later);
-        assert_eq!(compare("a", "a none"), Offer::Earlier);
-        assert_eq!(compare("a none", "none"), Offer::Earlier);
+    fn a_host_follows_two_rotations_and_never_goes_back() {
+        let steps = ["a", "ba", "b", "cb", "c"].map(keyring);
+        for (at, own) in steps.iter().enumerate() {
+            for next in steps.iter().skip(at).take(2) {
+                assert_eq!(merge(*own, *next), (*next, Offer::Current));
+            }
+            for earlier in &steps[..at] {
+                let (merged, offer) = merge(*own, *earlier);
+                assert!(merged == *own || offer == Offer::Unrelated, "step {at}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_secret_promotes_a_member_and_no_token_demotes_an_admin() {
+        for (own, offered, merged) in
+            [("a", "A", "A"), ("A", "a", "A"), ("A", "ba", "bA"), ("ba", "B", "B"), ("ba", "ca", "ca")]
+        {
+            assert_eq!(
+                merge(keyring(own), keyring(offered)),
+                (keyring(merged), Offer::Current),
+                "{own} and {offered}"
+            );
+        }
     }
 }

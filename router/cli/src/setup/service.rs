@@ -143,12 +143,14 @@ impl Service {
         Some(Self { router, ..self.clone() })
     }
 
-    /// Whether the router runs from another binary than a start would use, or has started before the last edit of its
-    /// config file.
+    /// Whether the router runs from another binary than a start would use, has started before the last edit of its
+    /// config file, or runs outside its unit.
     pub(super) fn is_outdated(&self) -> bool {
         let Some(binary) = running_binary(ROUTER, &self.socket) else { return false };
         let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
-        modified(&self.config) > modified(&self.socket) || !have_same_content(&binary, &self.router)
+        modified(&self.config) > modified(&self.socket)
+            || !have_same_content(&binary, &self.router)
+            || self.uses_systemd && !self.is_unit(ROUTER, &self.socket)
     }
 
     /// Whether the Docker plugin runs from another binary than a start would use.
@@ -211,12 +213,25 @@ impl Service {
 
     /// Ends a process. systemd also starts the next one, even if this command is interrupted.
     fn end_for_restart(&self, name: &str, socket: &Path) -> Result<()> {
-        if self.uses_systemd { systemd::control(&["restart"], name) } else { terminate(name, socket) }
+        if self.is_unit(name, socket) {
+            systemd::control(&["restart"], name)
+        } else {
+            terminate(name, socket)
+        }
+    }
+
+    /// Whether systemd controls the process, which a person may also have launched.
+    fn is_unit(&self, name: &str, socket: &Path) -> bool {
+        let cgroups = listener(name, socket)
+            .ok()
+            .flatten()
+            .and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok());
+        self.uses_systemd && cgroups.is_none_or(|cgroups| cgroups.contains(&format!("/{name}.service")))
     }
 
     /// Makes the router read its secrets again, which interrupts no traffic.
     pub(super) fn reload_router(&self) -> Result<()> {
-        if self.uses_systemd {
+        if self.is_unit(ROUTER, &self.socket) {
             return systemd::control(&["reload"], ROUTER);
         }
         let pid = listener(ROUTER, &self.socket)?.context("the router has ended")?;

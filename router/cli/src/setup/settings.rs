@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::path::Path;
 
 use anyhow::Context as _;
-use clap::{ArgAction, parser::ValueSource};
+use clap::{ArgAction, ArgMatches, parser::ValueSource};
 use toml::de::DeTable;
 
 use crate::config_file::{self, ConfigFile};
 
 /// The settings that are paths. The service does not run in the user's working directory.
-const PATHS: [&str; 2] = ["state-dir", "socket"];
+const PATHS: [&str; 3] = ["secret-file", "state-dir", "socket"];
 /// The settings that are written as lists, even with one element.
 const LISTS: [&str; 3] = ["peers", "trusted-subnets", "routed-subnets"];
 
@@ -21,27 +22,43 @@ pub(super) struct Settings(BTreeMap<String, Vec<String>>);
 impl Settings {
     /// Collects the settings that the user has given as flags or environment variables.
     pub(super) fn given(arguments: &[OsString]) -> anyhow::Result<Self> {
-        let matches = crate::command().try_get_matches_from(arguments)?;
-        let (_, matches) = matches.subcommand().context("the command is missing")?;
         let mut given = Self::default();
+        given.take_from(
+            &crate::command().try_get_matches_from(arguments)?,
+            &[ValueSource::CommandLine, ValueSource::EnvVariable],
+        )?;
+        given.resolve_paths(&std::env::current_dir().context("cannot find the working directory")?);
+        Ok(given)
+    }
+
+    /// Sets the values of a parsed command line that come from these sources.
+    pub(super) fn take_from(&mut self, matches: &ArgMatches, sources: &[ValueSource]) -> anyhow::Result<()> {
+        let (_, matches) = matches.subcommand().context("the command is missing")?;
         for (key, arg) in config_file::keys() {
             let id = arg.get_id().as_str();
-            if !matches!(matches.value_source(id), Some(ValueSource::CommandLine | ValueSource::EnvVariable))
-            {
+            if matches.value_source(id).is_none_or(|source| !sources.contains(&source)) {
                 continue;
             }
             if matches!(arg.get_action(), ArgAction::SetTrue) {
-                given.set(&key, matches.get_flag(id).to_string());
+                self.set(&key, matches.get_flag(id).to_string());
                 continue;
             }
-            for word in matches.get_raw(id).into_iter().flatten() {
-                let word =
-                    if PATHS.contains(&key.as_str()) { std::path::absolute(word)? } else { word.into() };
-                let word = word.to_str().with_context(|| format!("--{key} is not valid UTF-8"))?;
-                given.0.entry(key.clone()).or_default().push(word.to_owned());
-            }
+            let words =
+                matches.get_raw(id).into_iter().flatten().map(|word| word.to_str().map(str::to_owned));
+            self.set_list(
+                &key,
+                words.collect::<Option<_>>().with_context(|| format!("--{key} is not valid UTF-8"))?,
+            );
         }
-        Ok(given)
+        Ok(())
+    }
+
+    /// Makes the paths absolute that are relative to `directory`.
+    pub(super) fn resolve_paths(&mut self, directory: &Path) {
+        let paths = self.0.iter_mut().filter(|(key, _)| PATHS.contains(&key.as_str()));
+        for path in paths.flat_map(|(_, words)| words).filter(|word| *word != super::NONE) {
+            *path = directory.join(&path).display().to_string();
+        }
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&[String]> {

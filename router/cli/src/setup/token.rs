@@ -1,26 +1,29 @@
-//! The join token: the part of a member's configuration that a new host needs. It is no protocol, and does not expire.
+//! The join token: a key that admits a host for a while, and the settings and addresses that the host needs.
 
+pub(super) mod command;
 mod schema;
 
 use std::io::{self, IsTerminal, Read};
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use nix::net::if_::InterfaceFlags;
-use weft_api::{ConnectionState, Direction, Status, Token, Transport};
-use weft_gossip::{ClusterId, Target};
-use weft_router::config::Secret;
+use weft_api::{
+    ConnectionState, Direction, IssuedToken, Request, Response, Sensitive, Status, Token, Transport,
+};
+use weft_gossip::schema::Schema;
+use weft_gossip::{ClusterId, Keyring, Target, TokenKey, TokenRefusal, TokenTerms};
+use weft_router::config::parse_keyring;
 
 use super::settings::Settings;
-use super::{Host, NONE};
+use super::{Host, NONE, secrets};
+use crate::args::NewToken;
 use crate::config_file::ConfigFile;
-use crate::{Context, error::CliError, exit_code::ExitCode, output::Output, peer};
+use crate::{Context, error::CliError, output::Output, peer};
 
 /// The settings that must be the same on every host, with their defaults.
-const FIXED: [(&str, &str); 4] =
-    [("range", "10.32.0.0/12"), ("ipv6-prefix", NONE), ("vni", "6784"), ("ca", NONE)];
+const FIXED: [(&str, &str); 3] = [("range", "10.32.0.0/12"), ("ipv6-prefix", NONE), ("vni", "6784")];
 /// The settings that a new host inherits unless it has its own.
 const INHERITED: [&str; 4] = ["port", "vxlan-port", "cipher", "mtu"];
 /// The settings that describe the underlay of one site. Only a host of that site inherits them.
@@ -29,46 +32,76 @@ const OF_SITE: [&str; 2] = ["site", "trusted-subnets"];
 const LOCAL_INTERFACES: [&str; 5] = ["docker", "br-", "cni", "podman", "virbr"];
 /// The most addresses of this host, and of other hosts, in a token. More would make it hard to copy.
 const ADDRESSES: usize = 3;
+/// How long a token admits hosts without `--ttl`.
+const DEFAULT_TTL: Duration = Duration::from_hours(1);
 /// The maximum length of the text of a token, in bytes.
 const LIMIT: usize = 16 << 10;
 
-/// The content of a token. It has no `Debug`, so that the secret cannot be logged.
+/// The content of a token. It has no `Debug`, so that it cannot be logged.
 #[derive(PartialEq, Eq)]
 pub(super) struct JoinToken {
     pub(super) cluster: ClusterId,
-    /// The secret in use, then the others that the issuer accepts. `None` admits routers without a secret.
-    secrets: Vec<Option<[u8; 32]>>,
-    /// When the issuer's secret file was last written, since the Unix epoch.
-    pub(super) secrets_written: Duration,
+    /// The keys for the secret file. They are public keys, unless the token is for an admin.
+    pub(super) keyring: Keyring,
+    /// The token's own key, with a certificate by each secret of the issuer. There is at least one.
+    keys: Vec<TokenKey>,
     settings: Settings,
-    /// Routers of the issuer's site, each with whether it is a gateway.
-    peers: Vec<(SocketAddr, bool)>,
+    peers: Vec<Contact>,
 }
 
-/// Runs `weft token`.
-pub(crate) fn print(context: &mut Context<'_>, config: Option<&Path>) -> Result<ExitCode, CliError> {
-    let status = peer::status(context)?;
-    let token = JoinToken::issue(&Host::read(config)?, &status)?.encode();
-    if context.json {
-        context.output.json(&serde_json::json!({ "token": token }))?;
-    } else {
-        context.output.text(&format!("{token}\n"))?;
+/// A router that a new host may dial.
+#[derive(PartialEq, Eq)]
+struct Contact {
+    address: SocketAddr,
+    /// Whether it is a gateway of the issuer's site.
+    is_gateway: bool,
+    /// Its site, if that is not the issuer's.
+    site: Option<String>,
+}
+
+/// Decodes any bytes as the text and as the content of a join token.
+///
+/// # Panics
+/// If a token does not read back as itself, which is a bug.
+#[doc(hidden)]
+pub fn fuzz_token(bytes: &[u8]) {
+    for text in [String::from_utf8_lossy(bytes).into_owned(), Token::Join.write(bytes)] {
+        let Ok(token) = JoinToken::decode(&text) else { continue };
+        let _ = token.check_time(Duration::from_secs(1 << 31));
+        let _ = token.complete(&mut Settings::default(), &ConfigFile::default(), false);
+        assert!(weft_gossip::schema::decode(&weft_gossip::schema::encode(&token), usize::MAX) == Ok(token));
     }
-    Ok(ExitCode::Done)
 }
 
 impl JoinToken {
-    fn issue(host: &Host, status: &Status) -> anyhow::Result<Self> {
-        let shown = host.path.display();
-        ensure!(
-            host.setting("secret-file").is_some(),
-            "{shown} sets no secret-file; a token is made from that file"
-        );
-        let secrets =
-            host.secrets()?.with_context(|| format!("{} is missing", host.secret_file().display()))?;
-        Secret::new(&secrets)
-            .with_context(|| format!("invalid secret file {}", host.secret_file().display()))?;
-        let key = |secret: &str| (secret != NONE).then(|| Token::Secret.read_key(secret)).transpose();
+    fn issue(context: &Context<'_>, new: &NewToken) -> Result<Self, CliError> {
+        let status = peer::status(context)?;
+        let host = Host::running(context)?;
+        let key_file = new.signing.read()?;
+        let ttl_ms = u64::try_from(new.ttl.map_or(DEFAULT_TTL, |ttl| ttl.0).as_millis()).unwrap_or(u64::MAX);
+        let request = Request::TokenIssue { ttl_ms, reusable: new.reusable, admin: new.admin };
+        let Response::Token(issued) = context.call(&key_file.wrap(request))? else {
+            return Err(CliError::Unexpected);
+        };
+        let mut keyring = parse_keyring(&issued.keyring.0)?;
+        if new.admin {
+            let own = match &key_file.0 {
+                Some(text) => Some(parse_keyring(text)?),
+                None => host.keyring()?,
+            };
+            keyring = own.map_or(keyring, |own| secrets::with_secrets(keyring, own));
+            if !secrets::is_secret(keyring.current) {
+                return Err(anyhow!(
+                    "{} does not have the secret that the router uses",
+                    host.secret_file().display()
+                )
+                .into());
+            }
+        }
+        Ok(Self::assemble(&host, &status, keyring, issued)?)
+    }
+
+    fn assemble(host: &Host, status: &Status, keyring: Keyring, issued: IssuedToken) -> anyhow::Result<Self> {
         let cluster =
             status.cluster_id.as_ref().context("this router belongs to no cluster yet; see `weft status`")?;
         let mut settings = Settings::default();
@@ -86,13 +119,46 @@ impl JoinToken {
             .filter(|ip| !ip.is_unspecified())
             .map_or_else(|| own_addresses(status), |ip| Ok(vec![ip]))?;
         let own = own.into_iter().map(|ip| (SocketAddr::new(ip, port), status.peer.gateway));
+        let near = own.chain(neighbours(status, port)).map(|(address, is_gateway)| Contact {
+            address,
+            is_gateway,
+            site: None,
+        });
+        let far = issued.other_sites.into_iter().map(|(site, address)| Contact {
+            address,
+            is_gateway: false,
+            site: Some(site),
+        });
+        let keys = issued.keys.iter().map(|key| hex::decode(&key.0)).collect::<Result<_, _>>()?;
         Ok(Self {
             cluster: cluster.parse()?,
-            secrets: secrets.split_whitespace().map(key).collect::<Result<_, _>>()?,
-            secrets_written: host.secrets_written(),
+            keyring,
+            keys: Schema::from_wire(keys)?,
             settings,
-            peers: own.chain(neighbours(status, port)).collect(),
+            peers: near.chain(far).collect(),
         })
+    }
+
+    fn terms(&self) -> TokenTerms {
+        self.keys[0].terms()
+    }
+
+    /// Checks the token against this host's clock, which shows this Unix time.
+    pub(super) fn check_time(&self, clock: Duration) -> anyhow::Result<()> {
+        match self.terms().check(clock.as_secs()) {
+            Ok(()) => Ok(()),
+            Err(error @ TokenRefusal::NotYetValid { .. }) => {
+                bail!("{error}; correct the clock of this host or of the admin")
+            }
+            Err(error) => bail!(
+                "{error}; get a new one with `weft token`, or if it is new, correct the clock of this host or of the admin"
+            ),
+        }
+    }
+
+    /// Returns the request that hands the token to the router.
+    pub(super) fn request(&self) -> Request {
+        Request::Join { keys: self.keys.iter().map(|key| Sensitive(hex::encode(key.to_wire()))).collect() }
     }
 
     fn encode(&self) -> String {
@@ -129,15 +195,13 @@ impl JoinToken {
         weft_gossip::schema::decode(&bytes, LIMIT).map_err(|_| anyhow!(too_new).into())
     }
 
-    /// Returns the lines for the secret file.
-    pub(super) fn secrets(&self) -> String {
-        let line =
-            |key: &Option<[u8; 32]>| key.map_or_else(|| NONE.to_owned(), |key| Token::Secret.write(&key));
-        self.secrets.iter().map(line).collect::<Vec<_>>().join("\n")
-    }
-
-    /// Adds the cluster ID, the shared settings and the peers to the `flags` of a host whose config file is `file`.
-    pub(super) fn complete(&self, flags: &mut Settings, file: &ConfigFile) -> anyhow::Result<()> {
+    /// Adds the shared settings and the peers to the `flags` of a host whose config file is `file`.
+    pub(super) fn complete(
+        &self,
+        flags: &mut Settings,
+        file: &ConfigFile,
+        is_member: bool,
+    ) -> anyhow::Result<()> {
         let own = |flags: &Settings, key: &str| flags.get(key).or(file.get(key)).map(|words| words.join(","));
         let shared = |key: &str| self.settings.get(key).map(|words| words.join(","));
         let id = self.cluster.to_string();
@@ -145,8 +209,6 @@ impl JoinToken {
             own(flags, "cluster-id").is_none_or(|own| own == id),
             "the token names another cluster ID, {id}"
         );
-        flags.set("cluster-id", id);
-        let is_member = file.get("cluster-id").is_some();
         for (key, default) in FIXED {
             let shared = shared(key).unwrap_or_else(|| default.to_owned());
             if let Some(own) = own(flags, key).filter(|own| *own != shared) {
@@ -163,10 +225,10 @@ impl JoinToken {
             );
         }
         let site = shared("site").unwrap_or_else(|| "default".to_owned());
-        let is_same_site = own(flags, "site").is_none_or(|own| own == site);
+        let other_site = own(flags, "site").filter(|own| *own != site);
         // A host that is set up keeps its settings, whatever the issuer has changed since.
         if !is_member {
-            let of_site = OF_SITE.into_iter().filter(|_| is_same_site);
+            let of_site = OF_SITE.into_iter().filter(|_| other_site.is_none());
             for key in FIXED.map(|(key, _)| key).into_iter().chain(INHERITED).chain(of_site) {
                 if let Some(words) = self.settings.get(key).filter(|_| own(flags, key).is_none()) {
                     flags.set_list(key, words.to_vec());
@@ -175,28 +237,30 @@ impl JoinToken {
         }
         if flags.get("peers").is_none() {
             let is_gateway = own(flags, "gateway").is_some_and(|gateway| gateway == "true");
-            let targets = self.targets(is_same_site, is_gateway);
+            let targets = self.targets(other_site.as_ref(), is_gateway);
             // A member has its own peers, so it can take the secrets from a token of any site.
             flags.set_list("peers", if is_member { targets.unwrap_or_default() } else { targets? });
         }
         Ok(())
     }
 
-    fn targets(&self, is_same_site: bool, is_gateway: bool) -> anyhow::Result<Vec<String>> {
-        if is_same_site {
-            ensure!(!self.peers.is_empty(), "the token has no address; name a peer after the token");
-            return Ok(self.peers.iter().map(|(address, _)| Target::tcp(*address).to_string()).collect());
+    /// Returns what a new host dials. `site` is its site, if that is not the issuer's.
+    fn targets(&self, site: Option<&String>, is_gateway: bool) -> anyhow::Result<Vec<String>> {
+        if site.is_none() || !is_gateway {
+            let near = self.peers.iter().filter(|peer| peer.site.as_ref() == site);
+            let targets: Vec<String> = near.map(|peer| Target::tcp(peer.address).to_string()).collect();
+            ensure!(
+                !targets.is_empty(),
+                "the token has no address in this site: add --gateway for the first host of a site; for the others, get \
+                 the token after that, or name a host of the site after it"
+            );
+            return Ok(targets);
         }
-        ensure!(
-            is_gateway,
-            "the token is from another site: add --gateway for the first host of a site, and use that host's token \
-             for the others"
-        );
-        let gateways = self.peers.iter().filter(|(_, is_gateway)| *is_gateway);
-        let targets: Vec<String> = gateways.map(|(address, _)| Target::quic(*address).to_string()).collect();
+        let gateways = self.peers.iter().filter(|peer| peer.is_gateway);
+        let targets: Vec<String> = gateways.map(|peer| Target::quic(peer.address).to_string()).collect();
         ensure!(
             !targets.is_empty(),
-            "the token's site has no gateway: run `weft init --gateway` on a host there, and use its token"
+            "the token's site has no gateway: run `weft init --gateway` on a host there, and get a new token"
         );
         Ok(targets)
     }
@@ -246,25 +310,60 @@ fn neighbours(status: &Status, port: u16) -> Vec<(SocketAddr, bool)> {
 
 #[cfg(test)]
 mod tests {
+    use weft_gossip::ClusterKey;
+
     use super::*;
     use crate::setup::settings::tests::given;
 
-    fn token(flags: &str, has_gateway: bool) -> JoinToken {
-        let peers = [("192.0.2.1:6783", false), ("192.0.2.2:6783", has_gateway)];
+    fn contact(address: &str, is_gateway: bool, site: Option<&str>) -> Contact {
+        Contact { address: address.parse().unwrap(), is_gateway, site: site.map(str::to_owned) }
+    }
+
+    /// What every golden token means. It uses each field.
+    pub(super) fn example() -> JoinToken {
+        let ca = weft_gossip::Identity::from_secret([9; 32]);
+        let cluster = ClusterId::from_bytes([0xab; 16]);
+        let id = "5f1c09a2b7e4-3".parse().unwrap();
+        let terms = TokenTerms {
+            id,
+            issued: 1_800_000_000,
+            expires: 1_800_003_600,
+            is_reusable: true,
+            is_admin: false,
+        };
         JoinToken {
-            cluster: ClusterId::from_bytes([0xab; 16]),
-            secrets: vec![Some([7; 32])],
-            secrets_written: Duration::ZERO,
-            settings: given(flags),
-            peers: peers.map(|(address, is_gateway)| (address.parse().unwrap(), is_gateway)).into(),
+            cluster,
+            keyring: Keyring {
+                current: ClusterKey::Public(*ca.signing_key()),
+                previous: Some(ClusterKey::Secret([8; 32])),
+            },
+            keys: vec![TokenKey::new(&ca, cluster, terms, [7; 32])],
+            settings: given("--range 10.48.0.0/16 --trusted-subnets 10.0.0.0/8,fd00::/64"),
+            peers: vec![
+                contact("192.0.2.1:6783", false, Some("oslo")),
+                contact("[2001:db8::2]:7000", true, None),
+            ],
         }
+    }
+
+    fn token(flags: &str, has_gateway: bool) -> JoinToken {
+        let peers = vec![
+            contact("192.0.2.1:6783", false, None),
+            contact("192.0.2.2:6783", has_gateway, None),
+            contact("198.51.100.1:6783", false, Some("oslo")),
+        ];
+        JoinToken { settings: given(flags), peers, ..example() }
+    }
+
+    #[test]
+    fn a_host_of_a_known_site_dials_that_site() {
+        assert_eq!(complete(&token("", true), "--site oslo"), Ok(given("--site oslo 198.51.100.1:6783")));
     }
 
     fn complete(token: &JoinToken, flags: &str) -> Result<Settings, String> {
         let mut settings = given(flags);
         let token = JoinToken::decode(&token.encode()).map_err(|error| error.to_string())?;
-        token.complete(&mut settings, &ConfigFile::default()).map_err(|error| error.to_string())?;
-        assert_eq!(settings.remove("cluster-id"), Some(vec!["ab".repeat(16)]));
+        token.complete(&mut settings, &ConfigFile::default(), false).map_err(|error| error.to_string())?;
         Ok(settings)
     }
 
@@ -285,14 +384,12 @@ mod tests {
 
     #[test]
     fn flags_that_cannot_work_in_the_cluster_are_refused() {
-        let ca = format!("--ca {}", Token::CaPublicKey.write(&[9; 32]));
         for (flags, reason) in [
             ("--range 10.48.0.0/16", "the cluster has 10.32.0.0/12, not 10.48.0.0/16"),
-            ("--ca none", "'ca' must be the same"),
             ("--site office", "add --gateway"),
             ("--site office --gateway", "has no gateway"),
         ] {
-            let error = complete(&token(&ca, false), flags).unwrap_err();
+            let error = complete(&token("", false), flags).unwrap_err();
             assert!(error.contains(reason), "{flags}: {error}");
         }
     }

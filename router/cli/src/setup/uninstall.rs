@@ -6,13 +6,14 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use weft_api::{ApiError, Response};
+use weft_gossip::ClusterKey;
 use weft_router::daemon;
 use weft_router::store::io::{self as store, Condition};
 
 use super::docker::Docker;
 use super::files::{self, Installed};
 use super::service::{self, Service};
-use super::{Host, OWNS_GATEWAY_BRIDGE, podman, start_advice, systemd};
+use super::{Host, OWNS_GATEWAY_BRIDGE, podman, secrets, start_advice, systemd};
 use crate::{
     Context,
     args::{Consent, RouterFlags},
@@ -44,6 +45,11 @@ pub(crate) fn run(
             "the router must run to hand its addresses to a peer: {}, or use `weft uninstall --force`",
             start_advice()
         ))));
+    }
+
+    let key = host.keyring().ok().flatten().map(|keyring| keyring.current);
+    if !is_running && key.is_some_and(|key| key != ClusterKey::OPEN && secrets::is_secret(key)) {
+        context.output.error("warning: this host is an admin. If it is the last one, run `weft secret rotate` on a member afterwards.");
     }
 
     let mut lines = Vec::new();

@@ -85,11 +85,12 @@ pub(super) fn peers(status: &Status) -> String {
     };
     let mut peers: Vec<_> = status.peers.iter().collect();
     peers.sort_by_key(|peer| &peer.nickname);
-    let mut table = Table::new(["NICKNAME", "ID", "SITE", "REACHABLE", "HOPS", "VIA", "VERSION"]);
+    let mut table = Table::new(["NICKNAME", "ID", "ROLE", "SITE", "REACHABLE", "HOPS", "VIA", "VERSION"]);
     for peer in &peers {
         table.row([
             peer.nickname.clone(),
             peer.name.clone(),
+            peer.role.to_string(),
             peer.site.clone(),
             yes(peer.reachable).to_owned(),
             or_nothing(peer.hops),

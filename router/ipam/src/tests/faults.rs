@@ -7,7 +7,7 @@ use crate::{IpamError, IpamState};
 
 /// Three hosts share a /26, and one is partitioned. Both sides allocate until they run out, then the partition heals.
 fn partition_to_exhaustion(seed: u64) {
-    let mut world = World::mesh(seed, 3, "10.32.0.0/26");
+    let mut world = World::with_drawn_roles(seed, 3).with_mesh(3, "10.32.0.0/26");
     world.ask(0, Command::Prime).unwrap();
     world.run(500);
     (world.latency, world.loss, world.duplication) = ((1, 40), 0.05, 0.05);
@@ -57,7 +57,7 @@ fn partitions_never_give_an_address_twice() {
 
 /// Hosts allocate, claim and release addresses during message loss, crashes and partitions.
 fn random_faults(seed: u64) {
-    let mut world = World::new(seed);
+    let mut world = World::with_drawn_roles(seed, 8);
     let count = world.rng.random_range(2..=8);
     for _ in 0..count {
         world.launch("10.32.0.0/25", None, count - 1, 0);
@@ -114,7 +114,7 @@ fn faults_never_give_an_address_twice_and_end_in_one_ring() {
 
 /// Peers are removed during partitions. An address may then be in use twice, but only until the partition heals.
 fn removals(seed: u64) {
-    let mut world = World::mesh(seed, 5, "10.32.0.0/25");
+    let mut world = World::with_drawn_roles(seed, 5).with_mesh(5, "10.32.0.0/25");
     world.lenient = true;
     world.latency = (1, 100);
     world.loss = 0.1;

@@ -1,4 +1,4 @@
-//! A cluster with a CA, in which a malicious peer forges the ownership of other peers' addresses.
+//! A cluster without admins, in which a malicious member forges the ownership of other peers' addresses.
 
 use std::net::Ipv4Addr;
 
@@ -13,7 +13,7 @@ const RANGE: &str = "10.32.0.0/24";
 /// Creates a bootstrapped cluster with one container on each host.
 fn cluster(seed: u64, count: usize) -> World {
     let mut world = World::new(seed);
-    world.has_ca = true;
+    world.members = (0..count).collect();
     let mut world = world.with_mesh(count, RANGE);
     for at in 0..count {
         world.get(at, "container").unwrap();
@@ -50,6 +50,25 @@ fn a_forged_grant_steals_no_address() {
         world.run(1_000);
         assert_eq!(world.ring(0), world.ring(1), "grants between honest peers still work");
     }
+}
+
+#[test]
+fn a_member_yields_to_one_admin_but_an_admin_not_to_one_member() {
+    let mut world = World::new(9);
+    world.members = [1].into();
+    let mut world = world.with_mesh(2, RANGE);
+    world.get(1, "container").unwrap();
+    world.run(10_000);
+    world.kill(1);
+    assert!(world.remove(0, 1) > 10);
+    world.run(5_000);
+    world.start(1);
+    world.run(10_000);
+    world.assert_agreement();
+    let owned = world.owned(0);
+    claim_all(&mut world, 1, 1, 9);
+    world.run(20_000);
+    assert_eq!(world.owned(0), owned);
 }
 
 #[test]
@@ -110,9 +129,9 @@ fn a_peer_removed_while_offline_yields_only_to_a_majority() {
 }
 
 #[test]
-fn an_honest_cluster_works_as_well_with_a_ca() {
+fn an_honest_cluster_works_as_well_without_admins() {
     let mut world = World::new(6);
-    world.has_ca = true;
+    world.members = (0..4).collect();
     for host in 0..4 {
         world.launch(RANGE, Some(1), host.min(1), 0);
         world.run(500);

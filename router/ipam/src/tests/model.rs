@@ -16,10 +16,18 @@ use host::Fault;
 
 use Event::{Allocate, Claim, Crash, Die, Evict, LoseState, Rejoin, Remove, Reset, RollBack, Wait, Widen};
 
-/// Explores all states, and asserts that the guarantee holds in each and that one of them shows `example`.
+const ALL: &[usize] = &[0, 1, 2];
+/// The admins of each run. Most events strike host 0, and host 1 gets its addresses.
+const ADMINS: [&[usize]; 3] = [ALL, &[0], &[1]];
+
 fn holds(events: &[Event], example: Option<&'static str>) {
-    let checker =
-        Cluster::new(events, None).checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
+    ADMINS.into_iter().for_each(|admins| holds_with(admins, events, example));
+}
+
+/// Explores all states, and asserts that the guarantee holds in each and that one of them shows `example`.
+fn holds_with(admins: &'static [usize], events: &[Event], example: Option<&'static str>) {
+    let cluster = Cluster::new(events, admins, None);
+    let checker = cluster.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     PROPERTIES.into_iter().for_each(|property| checker.assert_no_discovery(property));
     assert!(example.is_none_or(|name| checker.discovery(name).is_some()), "no state shows {example:?}");
 }
@@ -27,7 +35,7 @@ fn holds(events: &[Event], example: Option<&'static str>) {
 /// Asserts that the checker finds a violation of `property` if the router has a fault.
 fn breaks(events: &[Event], fault: Fault, property: &'static str) {
     let until = HasDiscoveries::AnyOf([property].into());
-    let checker = Cluster::new(events, Some(fault)).checker().finish_when(until).spawn_bfs().join();
+    let checker = Cluster::new(events, ALL, Some(fault)).checker().finish_when(until).spawn_bfs().join();
     assert!(checker.discovery(property).is_some(), "{fault:?} does not violate {property:?}");
 }
 
@@ -67,9 +75,12 @@ fn two_hosts_are_reset_at_the_same_time() {
 }
 
 #[test]
-fn a_host_is_removed_while_it_runs() {
-    holds(&EVICTION, None);
-    holds(&[Evict { by: 1, peer: 0 }, Claim { by: 0, from: 0 }, Claim { by: 1, from: 0 }], Some(DUPLICATE));
+fn an_admin_removes_a_host_while_it_runs() {
+    let claims = [Evict { by: 1, peer: 0 }, Claim { by: 0, from: 0 }, Claim { by: 1, from: 0 }];
+    for admins in [ALL, &[1]] {
+        holds_with(admins, &EVICTION, None);
+        holds_with(admins, &claims, Some(DUPLICATE));
+    }
 }
 
 #[test]

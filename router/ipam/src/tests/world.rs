@@ -94,8 +94,8 @@ pub(super) struct World {
     pub(super) duplication: f64,
     pub(super) crashes: f64,
     pub(super) latency: (u64, u64),
-    /// The settings of the hosts that are launched next.
-    pub(super) has_ca: bool,
+    /// The hosts that are no admins.
+    pub(super) members: BTreeSet<usize>,
     /// Allows two containers to use the same address, as happens after a forced removal or with two clusters.
     pub(super) lenient: bool,
     pub(super) messages: usize,
@@ -120,13 +120,20 @@ impl World {
             duplication: 0.0,
             crashes: 0.0,
             latency: (1, 5),
-            has_ca: false,
+            members: BTreeSet::new(),
             lenient: false,
             messages: 0,
             queue: BTreeMap::new(),
             order: 0,
             replies: BTreeMap::new(),
         }
+    }
+
+    /// A world in which none, about half or all of the first `count` hosts are admins.
+    pub(super) fn with_drawn_roles(seed: u64, count: usize) -> Self {
+        let mut rng = StdRng::seed_from_u64(!seed);
+        let share = rng.random_range(0..=2);
+        Self { members: (0..count).filter(|_| rng.random_ratio(share, 2)).collect(), ..Self::new(seed) }
     }
 
     /// Hosts that know each other from the start, as after a launch with all peers given.
@@ -149,12 +156,11 @@ impl World {
         peers_given: usize,
         group: usize,
     ) -> usize {
-        let has_ca = self.has_ca;
         self.hosts.push(Host {
             allocator: None,
             disk: None,
             cluster: None,
-            config: AllocatorConfig { range: range.parse().unwrap(), voters, has_ca },
+            config: AllocatorConfig { range: range.parse().unwrap(), voters },
             startup: Startup::default(),
             peers_given,
             group,
@@ -416,6 +422,7 @@ impl World {
             host.directory.get(&about).and_then(|entry| entry.published.clone().ok()).filter(|_| about != at);
         let member = published.map(|entries| Member {
             nickname: format!("host{about}"),
+            is_admin: !self.members.contains(&about),
             reachable_since: host.reached.contains(&about).then_some(now),
             entries,
         });
@@ -465,8 +472,8 @@ impl World {
     /// One pass of a router: runs the calls and the allocator, saves, then replies and publishes. The router may
     /// crash just before or after saving.
     fn step(&mut self, at: usize) {
-        let Host { startup, has_exchanged, config, allocator, .. } = &mut self.hosts[at];
-        startup.catch_up = startup.catch_up.advance(*has_exchanged, config.has_ca, self.now);
+        let Host { startup, has_exchanged, allocator, .. } = &mut self.hosts[at];
+        startup.catch_up = startup.catch_up.advance(*has_exchanged, !self.members.is_empty(), self.now);
         allocator.iter_mut().for_each(|allocator| allocator.set_startup(*startup, self.now));
         let (host, now) = (&mut self.hosts[at], self.now);
         let Some(allocator) = &mut host.allocator else { return };

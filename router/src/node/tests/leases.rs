@@ -168,7 +168,12 @@ fn a_bridge_address_waits_for_a_winner_that_still_claims_to_own_it() {
                 segment.assignment.owner = winner;
                 segment.assignment.epoch.grant -= 1;
             }
-            let member = Member { nickname: "there".to_owned(), reachable_since: Some(bench.now), entries };
+            let member = Member {
+                nickname: "there".to_owned(),
+                is_admin: true,
+                reachable_since: Some(bench.now),
+                entries,
+            };
             allocator.set_member(winner, Some(member), now);
             let leases = LeaseList::from_iter(is_listed.then(|| (OTHER, older.clone())));
             node.peers.network.arbiter_mut().set(winner, Presence::Reachable, leases);

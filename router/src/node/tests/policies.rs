@@ -1,7 +1,7 @@
 //! Tests of network policies: when they reach the kernel, and which pods wait for them.
 
 use serde_json::json;
-use weft_api::{CniAdd, DEFAULT_POLICY_SET, PodName, Response, Token};
+use weft_api::{CniAdd, DEFAULT_POLICY_SET, PodName, Response};
 use weft_gossip::ClusterEntry;
 use weft_policy::{Kind, Object, Objects, Pod, Policies, labels};
 
@@ -12,8 +12,8 @@ use crate::policy::entries::PolicySet;
 /// The call of `weft policy apply`.
 pub(super) fn apply(policies: &[Object]) -> Request {
     let set = PolicySet(serde_json::to_string(policies).unwrap());
-    let entry = ClusterEntry::new(&DEFAULT_POLICY_SET.to_owned(), Some(&set), 0);
-    Request::SetClusterEntries { entries: vec![Token::ClusterEntry.write(&entry.encode())] }
+    let entry = ClusterEntry::new(&DEFAULT_POLICY_SET.to_owned(), Some(&set));
+    Request::SetClusterEntries { entries: vec![hex::encode(entry.encode())] }
 }
 
 /// Policies that isolate all pods of the namespace `default` and list these pods as endpoints.
@@ -299,7 +299,7 @@ fn a_pod_whose_name_was_lost_is_recognised_by_its_address() {
 /// Stores a policy entry without the checks of the API, as gossip from a later version does.
 pub(super) fn receive(bench: &mut Bench, id: &str, objects: Option<serde_json::Value>) {
     let set = objects.map(|objects| PolicySet(objects.to_string()));
-    let entry = ClusterEntry::new(&id.to_owned(), set.as_ref(), 0);
+    let entry = ClusterEntry::new(&id.to_owned(), set.as_ref());
     bench.node.peers.network.mesh.set_cluster_entry(entry, bench.now).unwrap();
     bench.node.handle_timeout(bench.now);
     bench.quiet();
@@ -360,7 +360,7 @@ fn entries_near_their_size_limit_are_reported() {
     let padded = PolicySet(format!("[{}]", " ".repeat(200_000)));
     for number in 0..100 {
         if mesh
-            .set_cluster_entry(ClusterEntry::new(&format!("set{number}"), Some(&padded), 0), bench.now)
+            .set_cluster_entry(ClusterEntry::new(&format!("set{number}"), Some(&padded)), bench.now)
             .is_err()
         {
             break;

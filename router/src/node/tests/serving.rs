@@ -38,7 +38,7 @@ fn published_with(is_local: bool) -> State {
     bench.attached("web");
     bench.call(Request::Expose { cidr: None });
     let port = (SocketAddr::from((VIP, 80)), Protocol::Tcp);
-    let entry = ClusterEntry::new(&port, Some(&Published { name: "web".into(), port: 80, is_local }), 1);
+    let entry = ClusterEntry::new(&port, Some(&Published { name: "web".into(), port: 80, is_local }));
     bench.node.peers.network.mesh.set_cluster_entry(entry, bench.now).unwrap();
     bench.quiet();
     bench.node.state()

@@ -60,7 +60,7 @@ fn a_record_entry_of_an_unknown_kind_is_no_problem() {
 #[test]
 fn a_cluster_entry_of_an_unknown_kind_is_reported_and_survives_a_restart_until_it_is_removed() {
     let write = |bench: &mut Bench, value: Option<&Later<1000>>| {
-        bench.node.peers.network.mesh.set_cluster_entry(ClusterEntry::new(&(), value, 1), bench.now).unwrap();
+        bench.node.peers.network.mesh.set_cluster_entry(ClusterEntry::new(&(), value), bench.now).unwrap();
         bench.quiet();
     };
     let mut bench = Bench::new();

@@ -25,7 +25,7 @@ struct Peer {
 impl Peer {
     fn new(number: u8, bench: &Bench) -> Self {
         let cluster = bench.node.peers.network.mesh.cluster_id().unwrap();
-        let host = ScriptedHost::new(number.into(), Self::address(number), cluster, Psk::open());
+        let host = ScriptedHost::new(number.into(), Self::address(number), cluster, Keyring::OPEN);
         Self { number, host, session: None }
     }
 
@@ -106,7 +106,7 @@ fn exchange(bench: &mut Bench, peers: &mut [Peer]) {
 #[test]
 fn elections_and_plans_follow_every_change_of_the_peers() {
     let mut bench = Bench::with(published());
-    let entry = ClusterEntry::new(&("web".to_owned(), false), Some(&Egress(EGRESS.into())), 1);
+    let entry = ClusterEntry::new(&("web".to_owned(), false), Some(&Egress(EGRESS.into())));
     bench.node.peers.network.mesh.set_cluster_entry(entry, bench.now).unwrap();
     backends_as_owner(&mut bench);
     let mut peers = [2, 3, 4].map(|number| Peer::new(number, &bench));

@@ -110,9 +110,7 @@ impl Peer {
             (Err(reason), Ok(path)) => (Some(Datapath::Sleeve(path)), reason),
             // Sleeve is unusable, so use VXLAN even though it carries only small packets.
             (Err(reason @ Reason::PathTooSmall { .. }), Err(_)) => (Some(Datapath::Fastpath), reason),
-            (Err(reason @ (Reason::NoOffer | Reason::OtherCluster | Reason::OtherSecret)), Err(_)) => {
-                (None, reason)
-            }
+            (Err(reason @ (Reason::NoOffer | Reason::OtherCluster)), Err(_)) => (None, reason),
             (Err(fastpath), Err(sleeve)) => (None, Reason::Neither(Box::new(sleeve), Box::new(fastpath))),
         };
         Choice { datapath, reason }

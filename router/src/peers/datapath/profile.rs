@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use weft_fastpath::{MacAddr, Nic};
 use weft_gossip::schema::Read;
-use weft_gossip::{Connected, Mesh, PeerName, PeerSecret, Record, TransportKind};
+use weft_gossip::{Connected, Mesh, PeerName, Record, TransportKind};
 use weft_sleeve::route::Source;
 use weft_sleeve::suite::{Suite, Suites};
 
@@ -31,8 +31,6 @@ pub struct Profile {
     pub other_site: bool,
     /// Whether the peer belongs to another cluster. If so, no frames are exchanged with it.
     pub other_cluster: bool,
-    /// Whether the peer has none of this router's secrets. If so, no frames are exchanged with it.
-    pub other_secret: bool,
     /// Whether the peer's signed record lists `address`. If not, an on-path attacker may have substituted the address,
     /// so plaintext is allowed only if no cluster secret is set.
     pub confirmed: bool,
@@ -92,10 +90,8 @@ impl Profiles {
             Read::Unreadable => last_offer.cloned(),
         };
         let other_cluster = mesh.is_of_other_cluster(record.name);
-        let other_secret = mesh.peer_secret(record.name) == Some(PeerSecret::Different);
         // Sleeve datagrams use the same port as QUIC, so that they pass through the same NAT mapping.
-        let offered =
-            offer.as_ref().and_then(|offer| offer.sleeve).filter(|_| !other_cluster && !other_secret);
+        let offered = offer.as_ref().and_then(|offer| offer.sleeve).filter(|_| !other_cluster);
         let session = self.sessions.get(&record.name).map(|session| session.connected);
         let quic = session.filter(|session| session.transport() == TransportKind::Quic);
         let port = offered.map(|offered| quic.map_or(offered, |quic| quic.remote.port()));
@@ -107,7 +103,6 @@ impl Profiles {
             sleeve,
             other_site,
             other_cluster,
-            other_secret,
             confirmed,
             source: record.entries.get(&mesh.name()).readable().map(|VxlanSource(source)| source),
             our_address: self.session_address(record.name).or(our_source),
@@ -211,13 +206,7 @@ impl LocalHost {
 
     /// Returns the datapaths that may be used to reach a peer.
     pub(super) fn allows(&self, peer: &Profile) -> Allowed {
-        let same_cluster = if peer.other_cluster {
-            Err(Reason::OtherCluster)
-        } else if peer.other_secret {
-            Err(Reason::OtherSecret)
-        } else {
-            Ok(())
-        };
+        let same_cluster = if peer.other_cluster { Err(Reason::OtherCluster) } else { Ok(()) };
         let fastpath = same_cluster.clone().and_then(|()| self.allows_fastpath(peer));
         let native = fastpath.clone().and_then(|_| self.allows_native(peer));
         Allowed { fastpath, native, sleeve: same_cluster.and_then(|()| self.allows_sleeve(peer)) }

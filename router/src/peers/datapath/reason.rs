@@ -32,8 +32,6 @@ pub enum Reason {
     NoOffer,
     /// The two routers bootstrapped their IPAM rings separately, so they must not exchange frames.
     OtherCluster,
-    /// The two routers have no cluster secret in common.
-    OtherSecret,
     /// The peer is in another site. Frames between sites are always encrypted, even between trusted subnets.
     OtherSite,
     /// The peer is in another site, and no gateway can relay frames to it.
@@ -118,7 +116,6 @@ impl fmt::Display for Reason {
         let words = match self {
             Self::NoOffer => "the peer has not announced its datapaths yet",
             Self::OtherCluster => "belongs to another cluster; the two cannot be joined",
-            Self::OtherSecret => "the cluster secrets differ",
             Self::OtherSite => "in another site: always encrypted",
             Self::NoGateway => "no gateway to the peer's site",
             Self::Plaintext => "no secret: frames are unencrypted",

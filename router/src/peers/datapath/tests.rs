@@ -64,7 +64,6 @@ impl Scene {
             sleeve: None,
             other_site: false,
             other_cluster: false,
-            other_secret: false,
             confirmed: true,
             source: None,
             our_source: None,

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use weft_gossip::{Connected, Mesh, PeerName, Psk};
+use weft_gossip::{Connected, Mesh, PeerName};
 use weft_sleeve::congestion::Congestion;
 use weft_sleeve::dataplane::Command;
 use weft_sleeve::handshake::{Handshakes, KnownPeer};
@@ -17,13 +17,17 @@ use weft_sleeve::packet::Destination;
 use weft_sleeve::path::{Path, PathState};
 
 use crate::peers::Output;
-use crate::peers::datapath::{DatapathOutput, Datapaths, Peer, Plaintext, Profiles, SiteLinks};
+use crate::peers::datapath::{
+    DatapathConfig, DatapathOutput, Datapaths, Peer, Plaintext, Profiles, SiteLinks,
+};
 use crate::peers::entries::{RelayedPeer, VxlanSource};
 
 /// The forwarding state of all peers.
 pub(crate) struct Forwarding {
     profiles: Profiles,
     pub(crate) datapaths: Datapaths,
+    /// Where frames may be unencrypted although the cluster has a secret.
+    trusted: Plaintext,
     pub(super) site_links: SiteLinks,
     /// The last queue that this gateway built in the network, and when.
     pub(crate) congestion: Option<(Congestion, Instant)>,
@@ -31,13 +35,21 @@ pub(crate) struct Forwarding {
     outputs: VecDeque<Output>,
 }
 
+fn plaintext(trusted: &Plaintext, mesh: &Mesh) -> Plaintext {
+    if mesh.psk().is_open() { Plaintext::Everywhere } else { trusted.clone() }
+}
+
 impl Forwarding {
-    pub(crate) fn new(mesh: &Mesh, datapaths: Datapaths, handshakes: Handshakes) -> Self {
+    pub(crate) fn new(mesh: &Mesh, config: DatapathConfig, handshakes: Handshakes) -> Self {
         let own = mesh.own_record();
         Self {
             profiles: Profiles::new(own.site.clone(), own.gateway.is_some()),
             site_links: SiteLinks::new(own.site.clone()),
-            datapaths,
+            trusted: config.plaintext.clone(),
+            datapaths: Datapaths::new(DatapathConfig {
+                plaintext: plaintext(&config.plaintext, mesh),
+                ..config
+            }),
             congestion: None,
             handshakes,
             outputs: VecDeque::new(),
@@ -60,9 +72,6 @@ impl Forwarding {
         let Some(record) = mesh.record(peer) else { return };
         let before = self.datapaths.peer(peer).map(Peer::profile);
         if let Some(profile) = self.profiles.of(record, mesh, before) {
-            if profile.other_secret && before.is_some_and(|before| !before.other_secret) {
-                self.datapaths.remove_peer(peer); // Discards the keys of the sleeve session at once.
-            }
             self.datapaths.set_peer(peer, profile, now);
         }
         if record.gateway.is_some() {
@@ -161,12 +170,12 @@ impl Forwarding {
         mesh.records().for_each(|record| self.handshakes.forget(record.name));
     }
 
-    /// Passes new cluster secrets to sleeve.
-    pub(super) fn set_psk(&mut self, psk: Psk, plaintext: Plaintext, mesh: &Mesh, now: Instant) {
+    /// Passes the mesh's new pre-shared keys to sleeve, which may turn encryption on or off.
+    pub(super) fn follow_keys(&mut self, mesh: &Mesh, now: Instant) {
         let noise_key = mesh.own_record().noise_key;
-        self.outputs.push_back(Output::Data(Command::Secrets { noise_key, psk: psk.clone() }));
-        self.handshakes.set_psk(psk, now);
-        self.datapaths.set_plaintext(plaintext, now);
+        self.outputs.push_back(Output::Data(Command::Secrets { noise_key, psk: mesh.psk().clone() }));
+        self.handshakes.set_psk(mesh.psk().clone(), now);
+        self.datapaths.set_plaintext(plaintext(&self.trusted, mesh), now);
     }
 
     /// Handles a path measurement from the data plane. A gateway also publishes the quality of its inter-site links.

@@ -1,15 +1,13 @@
 //! What to do when a router answers, but one of the two refuses the other.
 
 use weft_api::{Code, DialError, Installation, Problem, Remedy, Severity};
-use weft_gossip::{ConnectionError, ConnectionView, EntryError, HelloError, PeerName, Refusal};
+use weft_gossip::{ConnectionError, ConnectionView, HelloError, PeerName, Refusal, TokenRefusal};
 
 use super::Network;
 use super::doctor::list;
 use crate::peers::addresses::CLONE_REASON;
 
-/// The advice for a revoked router.
-pub(crate) const NEW_IDENTITY: &str =
-    "`weft reset --force` gives its host a new identity, which must then be authorized";
+const NEW_TOKEN: &str = "if it is yours, run `weft join` on that host with a new token from an admin";
 
 /// Returns the code under which the API shows an error.
 pub(super) fn dial_error(error: &ConnectionError) -> DialError {
@@ -27,6 +25,7 @@ pub(super) fn dial_error(error: &ConnectionError) -> DialError {
         ConnectionError::Refused(Refusal::OtherCluster(..)) => DialError::OtherCluster,
         ConnectionError::Refused(Refusal::NotAuthorized(_)) => DialError::NotAuthorized,
         ConnectionError::Refused(Refusal::Revoked(_)) => DialError::Revoked,
+        ConnectionError::Refused(Refusal::Token(_)) => DialError::InvalidToken,
         ConnectionError::Hello(HelloError::Magic)
         | ConnectionError::Closed
         | ConnectionError::Removed
@@ -36,7 +35,7 @@ pub(super) fn dial_error(error: &ConnectionError) -> DialError {
 
 impl Network {
     /// Describes an error for the log and for the list of connections, with advice if a router was refused.
-    pub(super) fn explain(&self, error: &ConnectionError) -> String {
+    pub(crate) fn explain(&self, error: &ConnectionError) -> String {
         match (error, self.refusal_advice(error)) {
             (ConnectionError::Refused(Refusal::Clone(_)), _) => {
                 format!("{error}; run `weft reset --force` on the copy, and start it again")
@@ -75,13 +74,30 @@ impl Network {
                 );
                 (Code::NoGateway, advice)
             }
-            ConnectionError::Refused(Refusal::NotAuthorized(key)) => {
-                let key = hex::encode(key);
-                let advice =
-                    format!("run `weft peer authorize {key}` with the CA key on a host of the cluster");
-                (Code::NotAuthorized, advice)
+            ConnectionError::Refused(Refusal::NotAuthorized(peer)) if *peer != self.settings.me => {
+                (Code::NotAuthorized, NEW_TOKEN.to_owned())
             }
-            ConnectionError::Refused(Refusal::Revoked(_)) => (Code::NotAuthorized, NEW_IDENTITY.to_owned()),
+            ConnectionError::Refused(Refusal::NotAuthorized(_) | Refusal::Token(TokenRefusal::Revoked)) => {
+                (Code::NotAuthorized, "run `weft join` with a new token from an admin".to_owned())
+            }
+            ConnectionError::Refused(Refusal::Token(TokenRefusal::Used { .. })) => (
+                Code::NotAuthorized,
+                "run `weft join` with a new token; if you do not know that host, remove it".to_owned(),
+            ),
+            ConnectionError::Refused(Refusal::Token(
+                TokenRefusal::Expired { .. } | TokenRefusal::NotYetValid { .. },
+            )) => (
+                Code::NotAuthorized,
+                "compare the clocks of the hosts, and run `weft join` with a new token".to_owned(),
+            ),
+            ConnectionError::Refused(Refusal::Revoked(peer)) if *peer != self.settings.me => {
+                (Code::NotAuthorized, "it is locked out, so stop its router".to_owned())
+            }
+            ConnectionError::Refused(Refusal::Revoked(_)) => (
+                Code::NotAuthorized,
+                "to come back as a new host, run `weft reset --force`, and `weft join` with a new token"
+                    .to_owned(),
+            ),
             ConnectionError::Refused(Refusal::Ourselves | Refusal::Clone(_) | Refusal::OtherCluster(..))
             | ConnectionError::Hello(HelloError::Magic)
             | ConnectionError::Unresolved(_)
@@ -91,15 +107,18 @@ impl Network {
         })
     }
 
-    /// The remedy for different secrets. It leaves the secret of a host with peers as it is.
+    /// The remedy for different secrets. No router can tell which is the current one, or whether the other is a thief's.
     pub(super) fn same_secret(&self) -> String {
-        let place = self.secret_place();
-        match self.mesh.connections().any(|view| view.session.is_some()) {
-            true => {
-                format!("put this cluster's secret into {place} of the other host, and restart its router")
+        let repair = match self.settings.host.installation {
+            Installation::Service => "run `weft join` there with a new token",
+            Installation::Manual { .. } => {
+                "run `weft join` there with a new token, or correct its secret file and reload it"
             }
-            false => format!("compare {place} on both hosts, correct the wrong one, and restart its router"),
-        }
+            Installation::DaemonSet { .. } => {
+                "give it the current Secret weft, which a kubelet delivers within 90 s"
+            }
+        };
+        format!("if the host with the wrong or retired secret is yours, {repair}")
     }
 
     /// Returns the end of a remedy for a target at which the wrong router may answer.
@@ -196,26 +215,4 @@ impl Network {
         }
         Some(problem)
     }
-}
-
-/// Says why a cluster entry was refused, and what to do.
-pub(crate) fn explain_entry_error(error: &EntryError) -> String {
-    let advice = match error {
-        EntryError::Malformed => return error.to_string(),
-        EntryError::Outdated(right) => {
-            return format!("{error}: sign it again, offline with --entry-version {right}");
-        }
-        EntryError::Ahead(right) => return format!("{error}: sign it again with --entry-version {right}"),
-        EntryError::Untrusted => "pass the CA key with --key-file",
-        EntryError::OtherCluster { .. } | EntryError::Signature => "sign it again",
-        EntryError::NoCluster => "submit the signed entry on a member",
-        EntryError::Changed => "run `weft entries renew` again",
-        EntryError::NoCa => "restart it with the setting `ca` first, or renew the entries without --key-file",
-        EntryError::Revoked(_) => NEW_IDENTITY,
-        EntryError::Full => "`weft entries renew` frees the room of deleted ones",
-        EntryError::VersionsExhausted => "remove the member, then run `weft entries renew`",
-        EntryError::EpochsExhausted => "rotate the cluster secret, then try again",
-        EntryError::Rotating => "finish or undo the rotation on all hosts, then try again",
-    };
-    format!("{error}: {advice}")
 }

@@ -2,46 +2,89 @@
 
 use std::time::Instant;
 
-use weft_api::{Code, Installation, Problem, Remedy};
-use weft_gossip::{PeerName, PeerSecret, Psk};
+use weft_api::{Code, Installation, Problem};
+use weft_gossip::{Admission, Psk, Record};
 
 use super::Network;
-use super::doctor::list;
-use crate::peers::datapath::Plaintext;
+use super::membership::nicknames;
 
 impl Network {
-    /// Replaces the cluster secrets. Traffic continues with every peer that has one of them.
-    pub(crate) fn set_psk(&mut self, psk: Psk, plaintext: Plaintext, now: Instant) {
-        self.forwarding.set_psk(psk.clone(), plaintext, &self.mesh, now);
-        self.mesh.set_psk(psk, now);
+    /// Handles new keys, which may also change who is an admin.
+    pub(super) fn keys_changed(&mut self, now: Instant) {
+        tracing::info!(accepts_previous = self.mesh.psk().is_rotating(), "the cluster's keys have changed");
+        self.forwarding.follow_keys(&self.mesh, now);
+        self.cluster_changes.keys = true;
+        self.cluster_changes.cluster_entries = true;
         for peer in self.mesh.records().map(|record| record.name).collect::<Vec<_>>() {
             self.record_changed(peer, now);
         }
     }
 
-    /// Reports the progress of a key rotation; `None` unless this router has several secrets.
-    pub(crate) fn rotation_problem(&self) -> Option<Problem> {
+    /// Returns the peers that would be shut out without the previous key.
+    pub(crate) fn peers_with_previous_key(&self, now: Instant) -> Vec<&Record> {
+        let stays = |record: &Record| {
+            matches!(self.mesh.admission(record, now), Ok(Admission::Admin | Admission::Authorized))
+        };
+        self.mesh.records().filter(|record| !stays(record)).collect()
+    }
+
+    /// Reports the next step of a rotation.
+    pub(crate) fn rotation_problem(&self, now: Instant) -> Option<Problem> {
+        let host = &self.settings.nickname;
+        let warning = |subject: &str, text: &str, remedy: &str| {
+            Problem::warning(Code::RotationUnfinished, subject, text, remedy)
+        };
+        let (catch_up, finish) = match self.settings.host.installation {
+            Installation::DaemonSet { .. } => (
+                "wait up to 90 s for the kubelet to deliver the Secret, and give it to hosts outside this cluster",
+                "keep only the first line of the Secret weft",
+            ),
+            Installation::Service | Installation::Manual { .. } => (
+                "on each trusted host that lacks the new secret, run `weft join` with a new token (for an admin, from `weft token --admin`)",
+                "run `weft secret retire` on each admin, or former admin",
+            ),
+        };
+        if self.mesh.has_retired_secret() {
+            return Some(warning(
+                host,
+                &format!("the second line of {} is retired, and is ignored", self.secret_place()),
+                finish,
+            ));
+        }
         if !self.mesh.psk().is_rotating() {
-            return None;
+            let admin = &self.mesh.admins_with_newer_key().next()?.nickname;
+            let remedy = format!("{catch_up}. If you have not started this rotation, start your own here");
+            return Some(warning(
+                host,
+                &format!("{admin} has a new secret, and this host only the old one"),
+                &remedy,
+            ));
         }
-        let peers = self.mesh.records().map(|record| record.name);
-        let old: Vec<PeerName> =
-            peers.filter(|peer| self.mesh.peer_secret(*peer) == Some(PeerSecret::Old)).collect();
-        let place = self.secret_place();
+        let old = self.peers_with_previous_key(now);
         if old.is_empty() {
-            let text = "the old secret is still accepted, but no peer needs it";
-            let remedy = format!("keep only the first line of {place}, and then reload the router");
-            let remedy = self.settings.host.reload(remedy);
-            return Some(Problem::warning(Code::RotationUnfinished, &self.settings.nickname, text, remedy));
+            return Some(warning(host, "the old secret is still accepted, but no peer needs it", finish));
         }
-        let mut names: Vec<String> = old.iter().map(|peer| self.nickname(*peer)).collect();
-        names.sort();
-        let text = format!("the old secret is still used by {}", list(&names));
-        let remedy =
-            Remedy::new(format!("add the new secret to {place} there, and then reload those routers"));
-        let running = old.iter().filter(|peer| self.mesh.reaches(**peer));
-        let remedy = running.fold(remedy, |remedy, peer| self.host(*peer).reload(remedy));
-        Some(Problem::warning(Code::RotationUnfinished, names.join(", "), text, remedy).about(old))
+        let names = nicknames(old.iter().copied());
+        let text = format!("the old secret is still used by {names}");
+        Some(
+            warning(&names, &text, &format!("{catch_up}; then {finish}"))
+                .about(old.iter().map(|record| record.name)),
+        )
+    }
+
+    /// Says what would lock out a host that has the secret.
+    pub(crate) fn why_an_admin_returns(&self) -> String {
+        let reason = if self.mesh.psk().is_open() {
+            "without a secret, any host can come back"
+        } else {
+            "an admin can come back"
+        };
+        match self.settings.host.installation {
+            Installation::DaemonSet { .. } => format!("{reason}; a new Secret locks it out"),
+            Installation::Service | Installation::Manual { .. } => {
+                format!("{reason}; `weft secret rotate` locks it out")
+            }
+        }
     }
 
     /// Says where this installation keeps the cluster secret.
@@ -57,16 +100,15 @@ impl Network {
         let psk = Some(self.mesh.psk()).filter(|psk| psk.is_open())?;
         let host = &self.settings.host;
         let remedy = match host.installation {
-            _ if psk.is_rotating() => {
-                "when every router has the secret, remove the line 'none' and reload the routers".to_owned()
-            }
+            _ if psk.is_rotating() => "finish the rotation that turns encryption on".to_owned(),
+            Installation::Service => "turn encryption on with `weft secret rotate`".to_owned(),
             Installation::DaemonSet { .. } => {
                 format!(
                     "create a secret with `weft secret generate`, and store it in {}",
                     self.secret_place()
                 )
             }
-            Installation::Service | Installation::Manual { .. } => format!(
+            Installation::Manual { .. } => format!(
                 "create a secret with `weft secret generate`, and give it to every router with {}",
                 host.setting("secret-file")
             ),

@@ -117,6 +117,7 @@ fn peer(network: &Network, record: &Record, linked: &[PeerName], counters: &Coun
         name: record.name.to_string(),
         nickname: record.nickname.clone(),
         site: record.site.clone(),
+        role: network.role(record.name),
         version: Software::version_of(record),
         reachable,
         hops: reachable.then(|| u32::try_from(relays.len()).unwrap_or(u32::MAX).saturating_add(1)),

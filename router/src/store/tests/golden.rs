@@ -2,9 +2,12 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use weft_gossip::{BootId, Entropy, EntryBatch, Identity, Incarnation, Mesh, MeshConfig, Psk};
+use weft_gossip::{
+    Admission, BootId, ClusterKey, Entropy, EntryBatch, Identity, Incarnation, Keyring, Mesh, MeshConfig,
+    SavedMembership,
+};
 use weft_policy::{PodIndex, Policies};
 use weft_testbed::Directory;
 
@@ -13,16 +16,20 @@ use crate::policy::entries::PolicySet;
 use crate::store::State;
 use crate::store::io::{self, Store, protection};
 
-fn mesh(key: [u8; 32], state: &State, directory: Vec<u8>) -> Mesh {
-    let config = MeshConfig {
+const SECRET: ClusterKey = ClusterKey::Secret([9; 32]);
+const SAVED_AT: Duration = Duration::from_secs(1_800_000_000);
+
+fn config(key: [u8; 32], state: &State, directory: Vec<u8>) -> MeshConfig {
+    MeshConfig {
         identity: Identity::from_secret(key),
         cluster_id: state.launch.cluster_id,
         incarnation: Incarnation(state.launch.incarnation),
         boot: BootId(1),
         nickname: format!("host{}", key[0]),
         site: "default".into(),
-        psk: Psk::open(),
-        ca: None,
+        keyring: Keyring::new(ClusterKey::Public(SECRET.public_key())),
+        unix_time: SAVED_AT,
+        membership: state.membership.clone(),
         addresses: vec![([192, 0, 2, key[0]], 6783).into()],
         listen_port: 6783,
         gateway: None,
@@ -30,10 +37,19 @@ fn mesh(key: [u8; 32], state: &State, directory: Vec<u8>) -> Mesh {
         targets: Vec::new(),
         cluster_entries: state.cluster_entries.clone(),
         directory,
-    };
-    #[expect(clippy::disallowed_methods, reason = "any instant will do")]
-    let now = Instant::now();
-    Mesh::new(config, Entropy::seeded(1), now)
+    }
+}
+
+/// `host1` has only a ticket, `host2` is authorized, and `host3` is locked out. Of the tokens without a host, one is
+/// revoked and two have expired.
+fn assert_membership(mesh: &Mesh, now: Instant) {
+    assert!(matches!(mesh.admission(mesh.own_record(), now), Ok(Admission::Pending(_))));
+    assert!(mesh.records().map(|record| mesh.admission(record, now)).eq([Ok(Admission::Authorized)]));
+    let mut removed = mesh.own_record().clone();
+    removed.signing_key = *Identity::from_secret([3; 32]).signing_key();
+    assert!(matches!(mesh.admission(&removed, now), Err(weft_gossip::Refusal::Revoked(_))));
+    let tokens: Vec<_> = mesh.tokens().iter().map(|token| (token.is_closed, token.hosts.len())).collect();
+    assert_eq!(tokens, [(false, 0), (false, 0), (true, 1), (true, 0), (true, 0), (false, 0)]);
 }
 
 /// Makes a state directory from one file of hexadecimal text for each of its files.
@@ -55,14 +71,18 @@ fn every_golden_state_directory_is_loaded_with_its_meaning() {
         all.filter(|golden| golden.exists()).map(|golden| unpack(&golden)).collect();
     // A name with a dot is another generation of a file.
     let kinds = io::FILES.into_iter().filter(|name| !name.contains('.'));
-    for name in kinds.chain([protection::SECRET, protection::CA]) {
+    for name in kinds.chain([protection::SECRET]) {
         assert!(unpacked.iter().any(|dir| dir.path().join(name).exists()), "add a golden file for `{name}`");
     }
     for dir in unpacked {
         let (store, loaded) = Store::open(dir.path()).unwrap();
         assert_eq!(loaded.note, None);
         let state = loaded.state(dir.path()).unwrap();
-        assert_filled(&State { cluster_entries: EntryBatch::lost(), ..state.clone() });
+        assert_filled(&State {
+            cluster_entries: EntryBatch::lost(),
+            membership: SavedMembership::default(),
+            ..state.clone()
+        });
         let kubernetes = state.policies.clone().unwrap().kubernetes.unwrap();
         let kubernetes: Policies = serde_json::from_slice(&kubernetes).unwrap();
         assert_eq!(
@@ -79,9 +99,14 @@ fn every_golden_state_directory_is_loaded_with_its_meaning() {
 
         let key = io::identity(dir.path()).unwrap().unwrap();
         assert_eq!(key, [1; 32]);
-        let mesh = mesh(key, &state, store.directory());
+        #[expect(clippy::disallowed_methods, reason = "any instant will do")]
+        let now = Instant::now();
+        let mesh = Mesh::new(config(key, &state, store.directory()), Entropy::seeded(1), now);
+        assert_membership(&mesh, now);
         assert!(mesh.records().map(|record| &record.nickname).eq(["host2"]));
         let sets: Vec<(String, PolicySet)> = mesh.cluster_entries().readable().collect();
         assert_eq!(sets, [("default/db".to_owned(), PolicySet(POLICY.into()))]);
+        let entries = mesh.cluster_entries();
+        assert!(entries.in_force().all(|entry| entries.is_trusted(entry)));
     }
 }

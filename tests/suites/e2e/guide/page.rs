@@ -26,7 +26,7 @@ pub(crate) fn section(page: &str, heading: &str) -> Result<Vec<Step>> {
     let (_, below) = text.split_once(heading).with_context(|| format!("{page} has no {heading}"))?;
     let (level, _) = heading.split_once(' ').context("not a heading")?;
     let steps = steps(below.split(&format!("\n{level} ")).next().unwrap_or(below))?;
-    ensure!(steps.len() > 2, "{heading} has only {} commands", steps.len());
+    ensure!(!steps.is_empty(), "{heading} has no commands");
     Ok(steps)
 }
 
@@ -133,7 +133,7 @@ pub(crate) fn shell(machine: &Machine, command: &str) -> Result<String> {
     shell_with_input(machine, command, "")
 }
 
-fn shell_with_input(machine: &Machine, command: &str, input: &str) -> Result<String> {
+pub(crate) fn shell_with_input(machine: &Machine, command: &str, input: &str) -> Result<String> {
     let script = format!(
         "cd /root; export HOME=/root PATH=/usr/local/bin:$PATH\n( {command}\n) > /run/printed && cat /run/printed"
     );

@@ -26,9 +26,9 @@ async fn gateway_transport(ip: IpAddr) -> Transport {
 }
 
 impl Router {
-    async fn gateway(who: u8, psk: &Psk, targets: &[SocketAddr]) -> Self {
+    async fn gateway(who: u8, keyring: Keyring, targets: &[SocketAddr]) -> Self {
         let targets = targets.iter().copied().map(Target::quic).collect();
-        Self::with(gateway_transport(LOOPBACK).await, who, psk, targets)
+        Self::with(gateway_transport(LOOPBACK).await, who, keyring, targets)
     }
 
     fn quic(&self) -> SocketAddr {
@@ -38,10 +38,10 @@ impl Router {
 
 /// Two gateways with a session; the second has dialled the first.
 async fn joined() -> Vec<Router> {
-    let psk = Psk::derive("the secret");
-    let first = Router::gateway(1, &psk, &[]).await;
+    let keyring = Keyring::new(ClusterKey::Secret([9; 32]));
+    let first = Router::gateway(1, keyring, &[]).await;
     let contact = [first.quic()];
-    let mut routers = vec![first, Router::gateway(2, &psk, &contact).await];
+    let mut routers = vec![first, Router::gateway(2, keyring, &contact).await];
     until(&mut routers, |all| all.iter().all(|router| router.established() == 1)).await;
     routers
 }
@@ -75,9 +75,10 @@ async fn a_gateway_that_ends_is_lost_at_once() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn another_secret_is_refused_and_the_dialler_learns_why() {
-    let first = Router::gateway(1, &Psk::derive("this"), &[]).await;
+    let first = Router::gateway(1, Keyring::new(ClusterKey::Secret([9; 32])), &[]).await;
     let contact = [first.quic()];
-    let mut routers = vec![first, Router::gateway(2, &Psk::derive("that"), &contact).await];
+    let mut routers =
+        vec![first, Router::gateway(2, Keyring::new(ClusterKey::Secret([8; 32])), &contact).await];
     let error = |router: &Router| router.mesh.connections().find_map(|view| view.error);
     until(&mut routers, |all| error(&all[1]).is_some()).await;
     let error = error(&routers[1]).unwrap();
@@ -149,10 +150,10 @@ async fn nat(server: SocketAddr) -> (SocketAddr, Sender<()>) {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_client_whose_source_port_changes_keeps_its_session() {
-    let psk = Psk::open();
-    let first = Router::gateway(1, &psk, &[]).await;
+    let keyring = Keyring::OPEN;
+    let first = Router::gateway(1, keyring, &[]).await;
     let (contact, forget) = nat(first.quic()).await;
-    let mut routers = vec![first, Router::gateway(2, &psk, &[contact]).await];
+    let mut routers = vec![first, Router::gateway(2, keyring, &[contact]).await];
     until(&mut routers, |all| all.iter().all(|router| router.established() == 1)).await;
     let shown = |router: &Router| router.mesh.connections().next().unwrap().address;
     let before = shown(&routers[0]);
@@ -193,20 +194,20 @@ async fn man_in_the_middle(mut transport: Transport, to: SocketAddr) {
 
 #[tokio::test(flavor = "current_thread")]
 async fn channel_binding_defeats_a_tls_man_in_the_middle() {
-    let psk = Psk::derive("the secret");
-    let first = Router::gateway(1, &psk, &[]).await;
+    let keyring = Keyring::new(ClusterKey::Secret([9; 32]));
+    let first = Router::gateway(1, keyring, &[]).await;
     let middle = gateway_transport(LOOPBACK).await;
     let contact = [middle.quic_addr().unwrap()];
     tokio::spawn(man_in_the_middle(middle, first.quic()));
-    let mut routers = vec![first, Router::gateway(2, &psk, &contact).await];
+    let mut routers = vec![first, Router::gateway(2, keyring, &contact).await];
     until(&mut routers, |all| all[0].mesh.counters().secret_mismatches > 0).await;
     assert!(routers.iter().all(|router| router.mesh.counters().sessions == 0));
 }
 
 #[tokio::test(flavor = "current_thread")]
 async fn idle_connections_do_not_lock_out_a_gateway() {
-    let psk = Psk::open();
-    let first = Router::gateway(1, &psk, &[]).await;
+    let keyring = Keyring::OPEN;
+    let first = Router::gateway(1, keyring, &[]).await;
     let contact = first.quic();
     let mut strangers = gateway_transport(LOOPBACK).await;
     for number in 0..100 {
@@ -217,7 +218,7 @@ async fn idle_connections_do_not_lock_out_a_gateway() {
         assert!(matches!(strangers.next().await, TransportEvent::Input(Input::Dialed { .. })));
     }
     let second = gateway_transport("127.0.0.2".parse().unwrap()).await;
-    let mut routers = vec![first, Router::with(second, 2, &psk, vec![Target::quic(contact)])];
+    let mut routers = vec![first, Router::with(second, 2, keyring, vec![Target::quic(contact)])];
     let start = now();
     until(&mut routers, |all| all.iter().all(|router| router.established() == 1)).await;
     assert_in_time(start.elapsed(), Duration::from_secs(2));

@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
-use weft_gossip::Psk;
 use weft_gossip::schema::{Schema, Unreadable};
+use weft_gossip::{ClusterKey, Keyring};
 use weft_schema::token::{self as wire, SecretKind};
 
-use super::{FIXED, JoinToken};
+use super::{Contact, FIXED, JoinToken};
 use crate::setup::settings::Settings;
 
 fn is_fixed(key: &str) -> bool {
@@ -17,35 +17,46 @@ impl Schema for JoinToken {
     type Wire = wire::JoinToken;
 
     fn to_wire(&self) -> wire::JoinToken {
-        let secret = |key: &Option<[u8; 32]>| wire::Secret {
-            kind: Some(key.map_or(SecretKind::Open(()), |key| SecretKind::Key(key.to_wire()))),
+        let secret = |key: ClusterKey| wire::Secret {
+            kind: Some(match key {
+                ClusterKey::OPEN => SecretKind::Open(()),
+                ClusterKey::Secret(secret) => SecretKind::Key(secret.to_wire()),
+                ClusterKey::Public(public) => SecretKind::Public(public.to_wire()),
+            }),
         };
         let settings = self.settings.iter().map(|(key, words)| wire::Setting {
             key: key.to_owned(),
             words: words.to_vec(),
             is_fixed: is_fixed(key),
         });
-        let peer = |&(address, is_gateway): &(SocketAddr, bool)| wire::Peer {
-            address: address.to_wire(),
-            is_gateway,
+        let peer = |peer: &Contact| wire::Peer {
+            address: peer.address.to_wire(),
+            is_gateway: peer.is_gateway,
+            site: peer.site.clone().unwrap_or_default(),
         };
         wire::JoinToken {
             cluster: self.cluster.to_wire(),
-            secrets: self.secrets.iter().map(secret).collect(),
-            secrets_written: self.secrets_written.to_wire(),
+            secrets: self.keyring.keys().map(secret).collect(),
+            keys: self.keys.to_wire(),
             settings: settings.collect(),
             peers: self.peers.iter().map(peer).collect(),
         }
     }
 
     fn from_wire(wire: wire::JoinToken) -> Result<Self, Unreadable> {
-        if !(1..=Psk::LIMIT).contains(&wire.secrets.len()) {
+        let secrets = wire.secrets.into_iter().map(|secret| match secret.kind.ok_or(Unreadable)? {
+            SecretKind::Key(secret) => Schema::from_wire(secret).map(ClusterKey::Secret),
+            SecretKind::Public(public) => Schema::from_wire(public).map(ClusterKey::Public),
+            SecretKind::Open(()) => Ok(ClusterKey::OPEN),
+        });
+        let keyring = match secrets.collect::<Result<Vec<_>, _>>()?[..] {
+            [current] => Keyring::new(current),
+            [current, previous] => Keyring { current, previous: Some(previous) },
+            _ => return Err(Unreadable),
+        };
+        if wire.keys.is_empty() {
             return Err(Unreadable);
         }
-        let secrets = wire.secrets.into_iter().map(|secret| match secret.kind.ok_or(Unreadable)? {
-            SecretKind::Key(key) => <[u8; 32]>::from_wire(key).map(Some),
-            SecretKind::Open(()) => Ok(None),
-        });
         let mut settings = Settings::default();
         for setting in wire.settings {
             if setting.is_fixed && !is_fixed(&setting.key) {
@@ -54,11 +65,17 @@ impl Schema for JoinToken {
             settings.set_list(&setting.key, setting.words);
         }
         // A peer of an unknown kind is only one address less to try.
-        let peer = |peer: wire::Peer| Some((SocketAddr::from_wire(peer.address).ok()?, peer.is_gateway));
+        let peer = |peer: wire::Peer| {
+            Some(Contact {
+                address: SocketAddr::from_wire(peer.address).ok()?,
+                is_gateway: peer.is_gateway,
+                site: Some(peer.site).filter(|site| !site.is_empty()),
+            })
+        };
         Ok(Self {
             cluster: Schema::from_wire(wire.cluster)?,
-            secrets: secrets.collect::<Result<_, _>>()?,
-            secrets_written: Schema::from_wire(wire.secrets_written)?,
+            keyring,
+            keys: Schema::from_wire(wire.keys)?,
             settings,
             peers: wire.peers.into_iter().filter_map(peer).collect(),
         })
@@ -68,28 +85,14 @@ impl Schema for JoinToken {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::time::Duration;
 
     use proptest::collection::vec;
     use proptest::prelude::*;
     use weft_api::Token;
-    use weft_gossip::{ClusterId, schema};
+    use weft_gossip::schema;
 
     use super::*;
-    use crate::setup::settings::tests::given;
-    use crate::setup::token::LIMIT;
-
-    /// What every golden token means. It uses each field.
-    fn example() -> JoinToken {
-        let peers = [("192.0.2.1:6783", false), ("[2001:db8::2]:7000", true)];
-        JoinToken {
-            cluster: ClusterId::from_bytes([0xab; 16]),
-            secrets: vec![Some([7; 32]), None],
-            secrets_written: Duration::from_millis(1_800_000_000_123),
-            settings: given("--range 10.48.0.0/16 --trusted-subnets 10.0.0.0/8,fd00::/64"),
-            peers: peers.map(|(address, is_gateway)| (address.parse().unwrap(), is_gateway)).into(),
-        }
-    }
+    use crate::setup::token::{LIMIT, tests::example};
 
     fn decode(bytes: &[u8]) -> Result<JoinToken, String> {
         JoinToken::decode(&Token::Join.write(bytes)).map_err(|error| error.to_string())
@@ -114,13 +117,22 @@ mod tests {
     }
 
     #[test]
+    fn the_fuzz_corpus_has_a_valid_token_and_passes_through_its_target() {
+        let files =
+            fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fuzz/corpus/token")).unwrap();
+        let corpus: Vec<_> = files.map(|file| fs::read(file.unwrap().path()).unwrap()).collect();
+        assert!(corpus.iter().any(|bytes| decode(bytes).is_ok()));
+        corpus.iter().for_each(|bytes| crate::fuzz_token(bytes));
+    }
+
+    #[test]
     fn what_a_later_version_may_add_is_skipped() {
         let setting = b"\x0a\x05later\x12\x01x";
         let named_peer = b"\x7a\x05host2";
         assert!(decode(&with_field(15, b"later")).unwrap() == example());
         assert!(decode(&with_field(5, named_peer)).unwrap() == example());
         let mut flags = Settings::default();
-        decode(&with_field(4, setting)).unwrap().complete(&mut flags, &Default::default()).unwrap();
+        decode(&with_field(4, setting)).unwrap().complete(&mut flags, &Default::default(), false).unwrap();
         assert_eq!(flags.get("later"), None);
     }
 
@@ -140,17 +152,14 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn a_mutated_token_is_refused_or_reads_back(edits in vec(any::<(usize, u8)>(), 0..4), tail in vec(any::<u8>(), 0..4)) {
-            let mut bytes = [schema::encode(&example()), tail].concat();
-            let length = bytes.len();
-            for (at, byte) in edits {
-                bytes[at % length] = byte;
-            }
-            if let Ok(token) = decode(&bytes) {
-                prop_assert!(JoinToken::decode(&token.encode()).unwrap() == token);
-                let _ = token.complete(&mut Settings::default(), &Default::default());
+            #[test]
+            fn a_mutated_token_is_refused_or_reads_back(edits in vec(any::<(usize, u8)>(), 0..4), tail in vec(any::<u8>(), 0..4)) {
+                let mut bytes = [schema::encode(&example()), tail].concat();
+                let length = bytes.len();
+                for (at, byte) in edits {
+                    bytes[at % length] = byte;
+                }
+    crate::setup::fuzz_token(&bytes);
             }
         }
-    }
 }

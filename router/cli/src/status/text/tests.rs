@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_api::{
-    AttachmentState, ConnectionState, Datapath, Ipam, IpamState, Owner, PodName, ThisPeer, Transport,
+    AttachmentState, ConnectionState, Datapath, Ipam, IpamState, Owner, PodName, Role, ThisPeer, Transport,
 };
 
 use super::*;
@@ -52,6 +52,7 @@ pub(crate) fn status() -> Status {
         name: name.to_owned(),
         nickname: nickname.to_owned(),
         site: "default".to_owned(),
+        role: Role::Member,
         reachable: true,
         hops: Some(1),
         via: None,
@@ -70,8 +71,12 @@ pub(crate) fn status() -> Status {
         received_bytes: None,
         last_contact_ms: None,
     };
-    let far =
-        Peer { hops: Some(2), via: Some("1111222233334444".to_owned()), ..peer("5555666677778888", "host5") };
+    let far = Peer {
+        role: Role::Admin,
+        hops: Some(2),
+        via: Some("1111222233334444".to_owned()),
+        ..peer("5555666677778888", "host5")
+    };
     let gone = Peer { reachable: false, hops: None, links: vec![], ..peer("9999aaaabbbbcccc", "host6") };
     Status {
         cluster_id: None,
@@ -85,11 +90,13 @@ pub(crate) fn status() -> Status {
         peer: ThisPeer {
             name: "8c1f0a3be27d9954".to_owned(),
             nickname: "host1".to_owned(),
+            role: Role::Admin,
             incarnation: 3,
             site: "default".to_owned(),
             gateway: false,
         },
         encryption: true,
+        rotating: false,
         targets: vec!["10.0.0.2:6783".to_owned(), "10.0.0.3:6783".to_owned()],
         connections: vec![connection(Some("host2"), "10.0.0.2:6783"), inbound, retrying],
         peers: vec![peer("1111222233334444", "host2"), far, gone],
@@ -153,10 +160,10 @@ fn each_section_has_a_table() {
   host2          secret set and link not trusted
 ";
     assert_eq!(connections(&status()), expected);
-    let expected = "  NICKNAME  ID                SITE     REACHABLE  HOPS  VIA    VERSION
-  host2     1111222233334444  default  yes           1  -      0.1.0
-  host5     5555666677778888  default  yes           2  host2  0.1.0
-  host6     9999aaaabbbbcccc  default  no            -  -      0.1.0
+    let expected = "  NICKNAME  ID                ROLE    SITE     REACHABLE  HOPS  VIA    VERSION
+  host2     1111222233334444  member  default  yes           1  -      0.1.0
+  host5     5555666677778888  admin   default  yes           2  host2  0.1.0
+  host6     9999aaaabbbbcccc  member  default  no            -  -      0.1.0
 ";
     assert_eq!(peers(&status()), expected);
     let expected = "  State       ready

@@ -135,10 +135,10 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Creates a settled cluster in which each host has one container.
-    pub(super) fn new(events: &[Event], fault: Option<Fault>) -> Self {
+    pub(super) fn new(events: &[Event], admins: &'static [usize], fault: Option<Fault>) -> Self {
         #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
         let now = Instant::now();
-        let hosts = std::array::from_fn(|at| Hashed::new(Host::new(at, RANGE, fault, now)));
+        let hosts = std::array::from_fn(|at| Hashed::new(Host::new(at, admins, RANGE, fault, now)));
         let mut state = State { hosts, is_gone: [false; HOSTS], tombstones: Default::default(), happened: 0 };
         let cluster = Self { events: events.to_vec(), start: state.clone(), steps: Mutex::default() };
         cluster.step(&mut state, 0, Input::Found);

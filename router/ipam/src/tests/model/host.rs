@@ -123,12 +123,15 @@ pub(super) enum Disk {
 #[derive(Clone, Debug)]
 pub(super) struct Host {
     me: usize,
+    admins: &'static [usize],
     fault: Option<Fault>,
     now: Instant,
     pub(super) range: Ipv4Net,
     pub(super) allocator: Allocator,
     disk: Snapshot,
     backup: Hashed<Snapshot>,
+    /// The last record before the state was lost or rolled back. A peer returns it late, and admins must do without it.
+    former: Option<Hashed<Record>>,
     /// The addresses that waiting calls ask for; `None` stands for any.
     calls: Vec<Option<Ipv4Addr>>,
     /// The containers. One whose lease has yielded is disconnected.
@@ -144,16 +147,24 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub(super) fn new(me: usize, range: Ipv4Net, fault: Option<Fault>, now: Instant) -> Self {
+    pub(super) fn new(
+        me: usize,
+        admins: &'static [usize],
+        range: Ipv4Net,
+        fault: Option<Fault>,
+        now: Instant,
+    ) -> Self {
         let allocator = allocator(me, range, 0, now);
         let host = Self {
             me,
+            admins,
             fault,
             now,
             range,
             disk: allocator.snapshot(),
             backup: Hashed::new(allocator.snapshot()),
             allocator,
+            former: None,
             calls: Vec::new(),
             leases: LeaseList::new(),
             incarnation: 0,
@@ -199,7 +210,12 @@ impl Host {
             Input::Start(address) => host.calls.push(*address),
             Input::Restart(range, disk) => host.restart(*range, *disk),
             Input::Rejoin => host.incarnation += 1,
-            Input::Wait => host.now += WAIT,
+            Input::Wait => {
+                host.now += WAIT;
+                if let Some(former) = host.former.take() {
+                    host.allocator.recall(former.entries.clone(), host.now);
+                }
+            }
         }
         host.run(time);
         host
@@ -217,6 +233,12 @@ impl Host {
     }
 
     fn restart(&mut self, range: Ipv4Net, disk: Disk) {
+        if let Entry::Record(_, record) = self.record()
+            && disk != Disk::Intact
+            && self.admins.len() < HOSTS
+        {
+            self.former = Some(record.clone());
+        }
         (self.range, self.incarnation) = (range, self.incarnation + 1);
         self.allocator = allocator(self.me, range, self.incarnation, self.now);
         let is_changed = self.disk.range != range;
@@ -268,6 +290,7 @@ impl Host {
             let member = match entry {
                 Entry::Record(_, record) => Some(Member {
                     nickname: String::new(),
+                    is_admin: self.admins.contains(peer),
                     reachable_since: Some(self.now),
                     entries: record.entries.clone(),
                 }),
@@ -324,6 +347,6 @@ impl Host {
 }
 
 fn allocator(me: usize, range: Ipv4Net, incarnation: u8, now: Instant) -> Allocator {
-    let config = AllocatorConfig { range, voters: Some(HOSTS), has_ca: false };
+    let config = AllocatorConfig { range, voters: Some(HOSTS) };
     Allocator::new(config, name(me), String::new(), me as u64 * 256 + u64::from(incarnation), now)
 }

@@ -76,7 +76,6 @@ impl Sites {
             let address = are_linked(one, two).then_some(sites.net.addresses[two]);
             let profile = Profile {
                 other_cluster: false,
-                other_secret: false,
                 address: address.map(|address| address.ip()),
                 sleeve: None,
                 other_site: site(one) != site(two),

@@ -139,7 +139,6 @@ impl Advice<'_> {
                 "if this lasts, run the same version of Weft on both hosts".to_owned(),
             ),
             Reason::NoGateway => failed(ASK_GATEWAYS.to_owned()),
-            Reason::OtherSecret => (Code::SecretMismatch, self.network.same_secret()),
             Reason::OtherCluster
             | Reason::OtherSite
             | Reason::Plaintext

@@ -22,9 +22,10 @@ pub(super) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
     let mut silent: Vec<&Record> = mesh.records().filter(|record| !mesh.reaches(record.name)).collect();
     silent.sort_by_key(|record| &record.nickname);
     let mut dials_to: BTreeMap<PeerName, Vec<&ConnectionView>> = BTreeMap::new();
-    let mut problems = Vec::new();
+    let mut problems = Vec::from_iter(network.suspension_problems(now));
+    let absent: Vec<&Record> = silent.iter().copied().chain(mesh.suspended()).collect();
     for dial in &dials {
-        match dial.peer.or_else(|| meant_peer(network, dial, &silent)) {
+        match dial.peer.or_else(|| meant_peer(network, dial, &absent)) {
             Some(peer) => dials_to.entry(peer).or_default().push(dial),
             None if is_unanswered(dial) => problems.extend(target_problem(network, dial)),
             None => {}
@@ -168,7 +169,7 @@ fn removal_remedy(network: &Network, peers: &[PeerName], electorate: Electorate)
         );
     }
     let host = &network.settings.host;
-    let has_ca = network.mesh.cluster_entries().has_ca();
+    let is_member = !network.mesh.can_sign();
     let Electorate { size, reachable } = electorate;
     let rejoin = match host.installation {
         Installation::Service | Installation::Manual { .. } if reachable == 1 => {
@@ -179,7 +180,7 @@ fn removal_remedy(network: &Network, peers: &[PeerName], electorate: Electorate)
     let minority = format!(
         "check this host's network, and start the routers that are down; {reachable} of {size} routers are no majority and cannot tell a dead host from a partition.{rejoin} Only if a host is gone for good,"
     );
-    let (text, flags): (String, &[&str]) = match (electorate.is_majority_reachable(), has_ca) {
+    let (text, flags): (String, &[&str]) = match (electorate.is_majority_reachable(), is_member) {
         (true, false) => ("start the router; or, only if it is gone for good, remove it".to_owned(), &[]),
         (true, true) => (
             "start the router; or, only if it is gone for good, remove it after 30 s of silence".to_owned(),
@@ -192,7 +193,7 @@ fn removal_remedy(network: &Network, peers: &[PeerName], electorate: Electorate)
             &["--force"],
         ),
         (false, true) => {
-            return Remedy::new(format!("{minority} revoke it with `weft peer revoke` and the CA key"));
+            return Remedy::new(format!("{minority} run `weft peer remove` on an admin"));
         }
     };
     let remove =

@@ -15,13 +15,13 @@ fn sample() -> Metrics {
     });
     let peer = |nickname: &str, rtt: u64| {
         serde_json::json!({
-            "name": "1111222233334444", "nickname": nickname, "site": "default", "reachable": true, "hops": 1, "via": null,
+            "name": "1111222233334444", "nickname": nickname, "role": "admin", "site": "default", "reachable": true, "hops": 1, "via": null,
             "links": [], "datapath": "sleeve", "rtt_us": rtt
         })
     };
     let status = serde_json::json!({
         "version": "0.1.0", "ready": true,
-        "peer": {"name": "8c1f0a3be27d9954", "nickname": "host1", "incarnation": 3, "site": "default"},
+        "peer": {"name": "8c1f0a3be27d9954", "nickname": "host1", "incarnation": 3, "role": "admin", "site": "default"},
         "encryption": true, "targets": [], "connections": [connection],
         "peers": [peer("host2", 210), peer("host3", 900), peer("host4", 300)],
         "ipam": {"state": "ready", "reason": null, "range": "10.32.0.0/12",

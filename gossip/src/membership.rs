@@ -1,0 +1,248 @@
+//! Who belongs to the cluster.
+//!
+//! A router belongs to it if it is not revoked, and one of these holds:
+//!
+//! - It proves that it has the secret, and is an *admin*.
+//! - An admin has authorized it, and every closure of its token lists it. That never expires.
+//! - It has a ticket that has not expired, and every closure of its token lists it. So joining needs no admin.
+//!
+//! Each CA key has its own decisions, and none carries over to the next key: a thief with the old secret could have
+//! authorized hosts of its own.
+
+mod ledger;
+mod token;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+pub(crate) use ledger::{Decision, Ledger, SignedDecision};
+pub(crate) use token::{Credentials, Ticket};
+pub use token::{TokenId, TokenIdError, TokenKey, TokenRefusal, TokenTerms, span};
+
+use crate::cluster_id::ClusterId;
+use crate::error::Refusal;
+use crate::identity::Scheme;
+use crate::keyring::{Authority, PublicKey};
+use crate::peer::PeerName;
+use crate::schema::{Schema, Unreadable, messages as wire};
+
+/// The most CA keys whose decisions and tickets are kept. A start with a wrong secret must not erase the right one's.
+const KEY_LIMIT: usize = 3;
+
+/// Why a router belongs to the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Admission {
+    /// It has the secret.
+    Admin,
+    /// An admin has authorized it.
+    Authorized,
+    /// It has a ticket of this token, which no admin has seen yet.
+    Pending(TokenTerms),
+}
+
+/// What a router saves about membership. The default is the state of a new router.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SavedMembership {
+    decisions: Vec<SignedDecision>,
+    tickets: Vec<Ticket>,
+    expired: BTreeSet<TokenId>,
+}
+
+impl SavedMembership {
+    /// Whether this CA key has signed one of the decisions.
+    pub fn knows(&self, ca: &PublicKey) -> bool {
+        self.decisions.iter().any(|decision| decision.ca == *ca)
+    }
+}
+
+impl Schema for SavedMembership {
+    type Wire = wire::SavedMembership;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire {
+            decisions: self.decisions.to_wire(),
+            tickets: self.tickets.to_wire(),
+            expired: self.expired.to_wire(),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self {
+            decisions: Schema::from_wire(wire.decisions)?,
+            tickets: Schema::from_wire(wire.tickets)?,
+            expired: Schema::from_wire(wire.expired)?,
+        })
+    }
+}
+
+/// One router's view of who belongs to the cluster.
+#[derive(Debug)]
+pub(crate) struct Membership {
+    scheme: Scheme,
+    pub(crate) cluster: Option<ClusterId>,
+    /// One for each trusted key in their order, followed by those of earlier keys.
+    ledgers: Vec<Ledger>,
+    trusted: usize,
+    /// This router's latest ticket for each key.
+    tickets: Vec<Ticket>,
+    /// The tokens that this router has seen expire. They stay expired if its clock is set back.
+    pub(crate) expired: BTreeSet<TokenId>,
+    /// The Unix time at some instant.
+    pub(crate) clock: (Duration, Instant),
+}
+
+impl Membership {
+    /// Restores the saved state. It trusts no key until [`Self::trust`].
+    pub(crate) fn new(scheme: Scheme, saved: SavedMembership, clock: (Duration, Instant)) -> Self {
+        let SavedMembership { decisions, tickets, expired } = saved;
+        let mut ledgers = Vec::new();
+        for of_key in decisions.chunk_by(|one, next| one.ca == next.ca) {
+            let mut ledger = Ledger::new(of_key[0].ca);
+            ledger.merge(of_key, |_| true);
+            ledgers.push(ledger);
+        }
+        Self { scheme, cluster: None, ledgers, trusted: 0, tickets, expired, clock }
+    }
+
+    pub(crate) fn saved(&self) -> SavedMembership {
+        SavedMembership {
+            decisions: self.ledgers.iter().flat_map(Ledger::iter).collect(),
+            tickets: self.tickets.clone(),
+            expired: self.expired.clone(),
+        }
+    }
+
+    pub(crate) fn trust(&mut self, authorities: &[Authority]) {
+        self.ledgers.retain(|ledger| ledger.size > 0);
+        for authority in authorities.iter().rev() {
+            let known = self.ledgers.extract_if(.., |ledger| ledger.ca == authority.key).next();
+            self.ledgers.insert(0, known.unwrap_or_else(|| Ledger::new(authority.key)));
+        }
+        self.ledgers.truncate(KEY_LIMIT);
+        self.trusted = authorities.len();
+    }
+
+    /// The decisions of the trusted keys, those of the current one first.
+    pub(crate) fn ledgers(&self) -> &[Ledger] {
+        &self.ledgers[..self.trusted]
+    }
+
+    pub(crate) fn ledger(&self, ca: &PublicKey) -> Option<&Ledger> {
+        self.ledgers().iter().find(|ledger| ledger.ca == *ca)
+    }
+
+    pub(crate) fn current(&self) -> &Ledger {
+        &self.ledgers[0]
+    }
+
+    /// The hash that anti-entropy compares.
+    pub(crate) fn hash(&self) -> u128 {
+        self.ledgers().iter().fold(0, |hash, ledger| hash ^ ledger.hash)
+    }
+
+    /// How much of the room for tokens and hosts is used, in percent.
+    pub(crate) fn percent_full(&self) -> usize {
+        self.current().size * 100 / ledger::SIZE_LIMIT
+    }
+
+    /// Stores the decisions that a trusted key has signed. Returns the new ones, and whether one was forged.
+    pub(crate) fn merge(&mut self, decisions: &[SignedDecision]) -> (Vec<SignedDecision>, bool) {
+        let mut new = Vec::new();
+        let mut is_forged = false;
+        let Some(cluster) = self.cluster else { return (new, is_forged) };
+        for ledger in &mut self.ledgers[..self.trusted] {
+            new.extend(ledger.merge(decisions, |decision| {
+                is_forged |= !decision.is_genuine(self.scheme, cluster);
+                !is_forged
+            }));
+        }
+        (new, is_forged)
+    }
+
+    pub(crate) fn tickets(&self) -> &[Ticket] {
+        &self.tickets
+    }
+
+    pub(crate) fn set_ticket(&mut self, ticket: Ticket) {
+        self.tickets.retain(|other| other.certificate.ca != ticket.certificate.ca);
+        self.tickets.insert(0, ticket);
+        self.tickets.truncate(KEY_LIMIT);
+    }
+
+    pub(crate) fn unix_time(&self, now: Instant) -> Duration {
+        self.clock.0 + now.saturating_duration_since(self.clock.1)
+    }
+
+    /// Returns when the clock shows this many seconds since the Unix epoch.
+    pub(crate) fn instant_of(&self, seconds: u64) -> Option<Instant> {
+        self.clock.1.checked_add(Duration::from_secs(seconds).saturating_sub(self.clock.0))
+    }
+
+    /// Notes the open tokens that have expired. Returns whether there is a new one, and when the next expires.
+    pub(crate) fn expire(&mut self, now: Instant) -> (bool, Option<u64>) {
+        let clock = self.unix_time(now).as_secs();
+        let open = self.ledgers().iter().flat_map(Ledger::tokens).filter(|(_, state)| !state.is_closed());
+        let (expired, valid): (Vec<_>, Vec<_>) = open
+            .map(|(terms, _)| terms)
+            .partition(|terms| terms.expires <= clock || self.expired.contains(&terms.id));
+        let has_new = expired.iter().any(|terms| !self.expired.contains(&terms.id));
+        self.expired = expired.iter().map(|terms| terms.id).collect();
+        (has_new, valid.iter().map(|terms| terms.expires).min())
+    }
+
+    /// Evaluates a router with genuine credentials. The first key that admits or has revoked it decides.
+    pub(crate) fn admission(
+        &self,
+        router: &PublicKey,
+        credentials: &Credentials,
+        now: Instant,
+    ) -> Result<Admission, Refusal> {
+        let mut reason = Refusal::NotAuthorized(PeerName::of_key(router));
+        for ledger in self.ledgers() {
+            match self.admission_by(ledger, router, credentials, now) {
+                Err(Refusal::NotAuthorized(_)) => {}
+                Err(refusal @ Refusal::Token(_)) => reason = refusal,
+                verdict => return verdict,
+            }
+        }
+        Err(reason)
+    }
+
+    /// Evaluates a router by one key alone.
+    pub(crate) fn admission_by(
+        &self,
+        ledger: &Ledger,
+        router: &PublicKey,
+        credentials: &Credentials,
+        now: Instant,
+    ) -> Result<Admission, Refusal> {
+        if ledger.is_revoked(router) {
+            return Err(Refusal::Revoked(PeerName::of_key(router)));
+        }
+        if credentials.secrets().any(|ca| *ca == ledger.ca) {
+            return Ok(Admission::Admin);
+        }
+        if ledger.authorizing_token(router).is_some() {
+            return Ok(Admission::Authorized);
+        }
+        let ticket = credentials.ticket(&ledger.ca, self.cluster);
+        let terms = ticket.ok_or_else(|| Refusal::NotAuthorized(PeerName::of_key(router)))?;
+        self.check_ticket(ledger, router, &terms, now).map_err(Refusal::Token)?;
+        Ok(Admission::Pending(terms))
+    }
+
+    pub(crate) fn check_ticket(
+        &self,
+        ledger: &Ledger,
+        router: &PublicKey,
+        terms: &TokenTerms,
+        now: Instant,
+    ) -> Result<(), TokenRefusal> {
+        ledger.admits(terms.id, router)?;
+        let earliest = if self.expired.contains(&terms.id) { terms.expires } else { 0 };
+        terms.check(self.unix_time(now).as_secs().max(earliest))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,336 @@
+//! The decisions that one CA key has signed about tokens and hosts: a grow-only set.
+//!
+//! Order and partitions do not matter, so admins need no quorum. A decision is dropped only when another implies it:
+//!
+//! | decision | is implied by |
+//! |---|---|
+//! | any about a token | a `Spent` range with that token |
+//! | `Authorized`, `Revoked` | a `Closed` of the token that does not list the host |
+//! | `Closed`, `Spent` | a stricter one of its kind |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::token::{TokenId, TokenRefusal, TokenTerms};
+use crate::cluster_id::ClusterId;
+use crate::codec;
+use crate::identity::{Identity, Scheme};
+use crate::keyring::PublicKey;
+use crate::record::Signature;
+
+/// The size from which admins add no tokens or hosts, in bytes. It holds about 10,000 hosts with a token each.
+pub(super) const SIZE_LIMIT: usize = 3 << 20;
+/// The size from which nothing is stored, in bytes. The difference is for locking hosts out, and one message holds it all.
+const HARD_LIMIT: usize = 7 << 20;
+/// How many of the latest revocations are kept at least. An older host stays out, but a new token would admit its key.
+const KEPT_REVOCATIONS: u64 = 128;
+/// How many of the latest unused tokens are kept at least, so that a wrong clock spends none that is still in use.
+const KEPT_UNUSED: usize = 256;
+
+/// What an admin has decided. The encoding is frozen.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Decision {
+    /// These tokens admit no host, not even those that have joined with them.
+    Spent { first: TokenId, last: u32 },
+    /// The token admits only these hosts.
+    Closed { token: TokenId, hosts: BTreeSet<PublicKey> },
+    /// The host is locked out, whatever else admits it. `number` orders the revocations.
+    Revoked { token: TokenId, host: PublicKey, number: u64 },
+    /// The host stays after the token has expired. This also closes a token for one host.
+    Authorized { terms: TokenTerms, host: PublicKey, nickname: String },
+    /// The token exists.
+    Issued(TokenTerms),
+}
+
+/// A decision with the signature of a CA key, which counts in one cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SignedDecision {
+    pub(crate) ca: PublicKey,
+    pub(crate) decision: Decision,
+    signature: Signature,
+}
+
+crate::schema::frozen!(SignedDecision);
+
+impl Decision {
+    pub(crate) fn sign(self, ca: &Identity, cluster: ClusterId) -> SignedDecision {
+        let signature = Signature::new(ca, &self.signed_bytes(cluster));
+        SignedDecision { ca: *ca.signing_key(), decision: self, signature }
+    }
+
+    fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
+        codec::encode(&("weft decision", cluster, self))
+    }
+}
+
+impl SignedDecision {
+    pub(crate) fn is_genuine(&self, scheme: Scheme, cluster: ClusterId) -> bool {
+        self.signature.verifies(scheme, &self.ca, &self.decision.signed_bytes(cluster))
+    }
+
+    pub(crate) fn authorizes(&self, router: &PublicKey) -> bool {
+        matches!(&self.decision, Decision::Authorized { host, .. } if host == router)
+    }
+}
+
+/// All decisions about one token.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TokenState {
+    pub(crate) terms: Option<TokenTerms>,
+    /// The nickname of each host that an admin has authorized.
+    pub(crate) hosts: BTreeMap<PublicKey, String>,
+    closures: Vec<BTreeSet<PublicKey>>,
+}
+
+impl TokenState {
+    pub(crate) fn is_used_up(&self) -> bool {
+        self.terms.is_some_and(|terms| !terms.is_reusable) && !self.hosts.is_empty()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_used_up() || !self.closures.is_empty()
+    }
+
+    /// Returns the hosts that any decision about the token names.
+    fn known(&self) -> impl Iterator<Item = &PublicKey> {
+        self.hosts.keys().chain(self.closures.iter().flatten())
+    }
+
+    fn lists(&self, host: &PublicKey) -> bool {
+        self.closures.iter().all(|hosts| hosts.contains(host))
+    }
+
+    fn admits(&self, host: &PublicKey) -> Result<(), TokenRefusal> {
+        // If two admins have authorized different hosts, either may be the thief.
+        match self.hosts.iter().find(|(other, _)| *other != host) {
+            Some((_, nickname)) if self.is_used_up() => Err(TokenRefusal::Used { by: nickname.clone() }),
+            _ if self.lists(host) => Ok(()),
+            _ => Err(TokenRefusal::Revoked),
+        }
+    }
+}
+
+/// The decisions of one CA key.
+#[derive(Debug, Clone)]
+pub(crate) struct Ledger {
+    pub(crate) ca: PublicKey,
+    decisions: BTreeMap<Decision, Signature>,
+    /// XOR of the hashes of all decisions.
+    pub(super) hash: u128,
+    pub(super) size: usize,
+    tokens: BTreeMap<TokenId, TokenState>,
+    /// The tokens with which each host was authorized.
+    hosts: BTreeMap<PublicKey, BTreeSet<TokenId>>,
+    revoked: BTreeMap<PublicKey, u64>,
+    spent: BTreeSet<(TokenId, u32)>,
+}
+
+impl Ledger {
+    pub(super) fn new(ca: PublicKey) -> Self {
+        Self {
+            ca,
+            decisions: BTreeMap::new(),
+            hash: 0,
+            size: 0,
+            tokens: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+            revoked: BTreeMap::new(),
+            spent: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = SignedDecision> {
+        self.decisions.iter().map(|(decision, signature)| SignedDecision {
+            ca: self.ca,
+            decision: decision.clone(),
+            signature: *signature,
+        })
+    }
+
+    /// Stores the new decisions of this key, and returns them. Stops at the first that fails `is_genuine`.
+    pub(super) fn merge(
+        &mut self,
+        decisions: &[SignedDecision],
+        mut is_genuine: impl FnMut(&SignedDecision) -> bool,
+    ) -> Vec<SignedDecision> {
+        let mut new = Vec::new();
+        let mut may_imply_others = false;
+        for signed @ SignedDecision { ca, decision, signature } in decisions {
+            if *ca != self.ca || self.decisions.contains_key(decision) || self.implies(decision) {
+                continue;
+            }
+            if self.size >= HARD_LIMIT || !is_genuine(signed) {
+                break;
+            }
+            may_imply_others |= matches!(decision, Decision::Spent { .. } | Decision::Closed { .. });
+            self.insert(decision.clone(), *signature);
+            new.push(signed.clone());
+        }
+        if may_imply_others && self.decisions.keys().any(|decision| self.implies(decision)) {
+            let all = std::mem::replace(self, Self::new(self.ca));
+            for (decision, signature) in all.decisions.iter().filter(|(decision, _)| !all.implies(decision)) {
+                self.insert(decision.clone(), *signature);
+            }
+        }
+        new
+    }
+
+    fn insert(&mut self, decision: Decision, signature: Signature) {
+        match &decision {
+            Decision::Spent { first, last } => _ = self.spent.insert((*first, *last)),
+            Decision::Closed { token, hosts } => {
+                self.tokens.entry(*token).or_default().closures.push(hosts.clone())
+            }
+            Decision::Revoked { host, number, .. } => _ = self.revoked.insert(*host, *number),
+            Decision::Authorized { terms, host, nickname } => {
+                let token = self.tokens.entry(terms.id).or_default();
+                token.terms = Some(*terms);
+                token.hosts.insert(*host, nickname.clone());
+                self.hosts.entry(*host).or_default().insert(terms.id);
+            }
+            Decision::Issued(terms) => self.tokens.entry(terms.id).or_default().terms = Some(*terms),
+        }
+        let bytes = codec::encode(&(self.ca, &decision));
+        self.hash ^= codec::hash(&bytes);
+        self.size += bytes.len() + size_of::<Signature>();
+        self.decisions.insert(decision, signature);
+    }
+
+    /// Whether another decision implies this one.
+    fn implies(&self, decision: &Decision) -> bool {
+        match decision {
+            Decision::Spent { first, last } => {
+                self.ranges_from_before(*first).any(|other| other != (*first, *last) && other.1 >= *last)
+            }
+            Decision::Closed { token, hosts } => {
+                let mut closures = self.tokens.get(token).into_iter().flat_map(|state| &state.closures);
+                self.is_spent(*token)
+                    || closures.any(|other| other.len() < hosts.len() && other.is_subset(hosts))
+            }
+            Decision::Revoked { token, host, .. }
+            | Decision::Authorized { terms: TokenTerms { id: token, .. }, host, .. } => {
+                self.is_spent(*token) || self.tokens.get(token).is_some_and(|state| !state.lists(host))
+            }
+            Decision::Issued(terms) => self.is_spent(terms.id),
+        }
+    }
+
+    /// Returns the spent ranges of a token's series that begin no later than it, the nearest first.
+    fn ranges_from_before(&self, token: TokenId) -> impl Iterator<Item = (TokenId, u32)> {
+        self.spent.range((TokenId { serial: 0, ..token }, 0)..=(token, u32::MAX)).rev().copied()
+    }
+
+    fn is_spent(&self, token: TokenId) -> bool {
+        self.ranges_from_before(token).any(|(_, last)| last >= token.serial)
+    }
+
+    pub(crate) fn token(&self, id: TokenId) -> Option<&TokenState> {
+        self.tokens.get(&id)
+    }
+
+    pub(crate) fn tokens(&self) -> impl Iterator<Item = (TokenTerms, &TokenState)> {
+        self.tokens.values().filter_map(|state| Some((state.terms?, state)))
+    }
+
+    /// Returns the tokens with which a host was authorized.
+    pub(crate) fn tokens_of(&self, host: &PublicKey) -> impl Iterator<Item = TokenId> + use<'_> {
+        self.hosts.get(host).into_iter().flatten().copied()
+    }
+
+    pub(crate) fn is_revoked(&self, host: &PublicKey) -> bool {
+        self.revoked.contains_key(host)
+    }
+
+    pub(crate) fn revoked(&self) -> impl Iterator<Item = &PublicKey> {
+        self.revoked.keys()
+    }
+
+    /// Checks that no decision has closed a token to this host.
+    pub(crate) fn admits(&self, token: TokenId, host: &PublicKey) -> Result<(), TokenRefusal> {
+        match self.tokens.get(&token) {
+            Some(state) => state.admits(host),
+            None if self.is_spent(token) => Err(TokenRefusal::Revoked),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns a token with which the host was authorized, and that still admits it.
+    pub(crate) fn authorizing_token(&self, host: &PublicKey) -> Option<TokenId> {
+        self.tokens_of(host).find(|token| !self.is_revoked(host) && self.admits(*token, host).is_ok())
+    }
+
+    /// Returns the decision that a host presents to peers that may lack it.
+    pub(crate) fn authorization(&self, host: &PublicKey) -> Option<SignedDecision> {
+        let state = self.tokens.get(&self.authorizing_token(host)?)?;
+        let nickname = state.hosts.get(host)?.clone();
+        let decision = Decision::Authorized { terms: state.terms?, host: *host, nickname };
+        Some(SignedDecision { ca: self.ca, signature: *self.decisions.get(&decision)?, decision })
+    }
+
+    /// Returns the decision that closes a token to all but the hosts that have joined, and `also`; `None` if it is closed.
+    pub(crate) fn closure(&self, token: TokenId, also: Option<&PublicKey>) -> Option<Decision> {
+        let state = self.tokens.get(&token);
+        let hosts = state.iter().flat_map(|state| state.hosts.keys()).chain(also).copied();
+        (!state.is_some_and(TokenState::is_closed))
+            .then(|| Decision::Closed { token, hosts: hosts.collect() })
+    }
+
+    /// Returns the decisions that lock a host out, and close the `tokens` that it has had.
+    pub(crate) fn lockout(&self, host: &PublicKey, tokens: &[TokenId]) -> Vec<Decision> {
+        let number = self.last_revocation().saturating_add(1);
+        let mut decisions = Vec::new();
+        for token in tokens.iter().copied() {
+            decisions.extend(self.closure(token, Some(host)));
+            decisions.push(Decision::Revoked { token, host: *host, number });
+        }
+        decisions
+    }
+
+    fn last_revocation(&self) -> u64 {
+        self.revoked.values().copied().max().unwrap_or(0)
+    }
+
+    /// Returns the decisions that replace old revocations, and the unused tokens that expired before `unused_before`.
+    pub(crate) fn compaction(&self, unused_before: u64) -> Vec<Decision> {
+        // Whole steps, because each one rewrites the lists of the reusable tokens.
+        let horizon = (self.last_revocation() / KEPT_REVOCATIONS).saturating_sub(1) * KEPT_REVOCATIONS;
+        let is_old = |host: &PublicKey| self.revoked.get(host).is_some_and(|number| *number <= horizon);
+        let mut decisions = Vec::new();
+        let mut spent = self.spent.clone();
+        let mut unused = Vec::from_iter(
+            self.tokens().filter(|(_, state)| state.known().next().is_none()).map(|(terms, _)| terms),
+        );
+        unused.sort_unstable_by_key(|terms| std::cmp::Reverse(terms.expires));
+        let outdated = unused.iter().skip(KEPT_UNUSED).filter(|terms| terms.expires < unused_before);
+        spent.extend(outdated.map(|terms| (terms.id, terms.id.serial)));
+        for (token, state) in
+            self.tokens.iter().filter(|(_, state)| state.is_closed() && state.known().any(is_old))
+        {
+            let hosts: BTreeSet<_> =
+                state.known().filter(|host| state.admits(host).is_ok() && !is_old(host)).copied().collect();
+            if hosts.is_empty() {
+                spent.insert((*token, token.serial));
+            } else {
+                decisions.push(Decision::Closed { token: *token, hosts });
+            }
+        }
+        let new = join_ranges(spent).into_iter().filter(|range| !self.spent.contains(range));
+        decisions.extend(new.map(|(first, last)| Decision::Spent { first, last }));
+        decisions
+    }
+}
+
+/// Joins the ranges that touch or overlap.
+fn join_ranges(ranges: BTreeSet<(TokenId, u32)>) -> Vec<(TokenId, u32)> {
+    let mut joined: Vec<(TokenId, u32)> = Vec::new();
+    for (first, last) in ranges {
+        match joined.last_mut() {
+            Some((start, end)) if start.series == first.series && first.serial <= end.saturating_add(1) => {
+                *end = last.max(*end);
+            }
+            _ => joined.push((first, last)),
+        }
+    }
+    joined
+}

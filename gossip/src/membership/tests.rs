@@ -1,0 +1,87 @@
+//! Forged credentials and decisions, and the order in which decisions arrive.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::identity::Identity;
+use crate::keyring::{ClusterKey, Keyring};
+
+const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
+const OTHER_CLUSTER: ClusterId = ClusterId::from_bytes([2; 16]);
+
+fn ca() -> Identity {
+    Identity::simulated([1; 32])
+}
+
+fn terms(serial: u32) -> TokenTerms {
+    TokenTerms {
+        id: TokenId { series: [1; 6], serial },
+        issued: 0,
+        expires: 60,
+        is_reusable: serial > 1,
+        is_admin: false,
+    }
+}
+
+#[test]
+fn a_credential_counts_only_for_its_router_its_terms_and_its_cluster() {
+    let secret = Keyring::new(ClusterKey::Secret([1; 32])).authorities(Scheme::Simulated);
+    let public = [Authority { signer: None, ..secret[0].clone() }];
+    let ticket = TokenKey::new(&ca(), CLUSTER, terms(1), [3; 32]).ticket(Scheme::Simulated, &[7; 32]);
+    let mut extended = ticket.clone();
+    extended.certificate.terms.expires += 1;
+    assert!(!extended.is_genuine(Scheme::Simulated, &[7; 32]));
+    for credentials in
+        [Credentials::new(&[7; 32], &secret, &[]), Credentials::new(&[7; 32], &public, &[ticket])]
+    {
+        assert!(credentials.are_genuine(Scheme::Simulated, &[7; 32]));
+        assert!(!credentials.are_genuine(Scheme::Simulated, &[8; 32]));
+        assert_eq!(credentials.ticket(&public[0].key, Some(OTHER_CLUSTER)), None);
+    }
+}
+
+#[test]
+fn a_decision_counts_only_with_the_signature_of_the_ca_for_this_cluster() {
+    #[expect(clippy::disallowed_methods, reason = "an origin for virtual time")]
+    let mut membership =
+        Membership::new(Scheme::Simulated, SavedMembership::default(), (Duration::ZERO, Instant::now()));
+    membership.cluster = Some(CLUSTER);
+    membership.trust(&[Authority { key: *ca().signing_key(), signer: None }]);
+    let decision = Decision::Revoked { token: terms(1).id, host: [7; 32], number: 1 };
+    let of_member = decision.clone().sign(&Identity::simulated([6; 32]), CLUSTER);
+    let mut relabelled = of_member.clone();
+    relabelled.ca = *ca().signing_key();
+    for forged in [of_member, relabelled, decision.clone().sign(&ca(), OTHER_CLUSTER)] {
+        assert_eq!(membership.merge(&[forged]).0, []);
+    }
+    membership.merge(&[decision.sign(&ca(), CLUSTER)]);
+    assert!(membership.current().is_revoked(&[7; 32]));
+}
+
+fn decision() -> impl Strategy<Value = Decision> {
+    (0..6, 0..4u32, 0..4u8, proptest::collection::btree_set(0..4u8, 0..4)).prop_map(
+        |(kind, serial, host, hosts)| {
+            let token = terms(serial).id;
+            match kind {
+                0 => Decision::Issued(terms(serial)),
+                1 => Decision::Closed { token, hosts: hosts.into_iter().map(|host| [host; 32]).collect() },
+                2 => Decision::Revoked { token, host: [host; 32], number: 1 },
+                3 => Decision::Spent { first: token, last: serial + u32::from(host / 2) },
+                _ => Decision::Authorized { terms: terms(serial), host: [host; 32], nickname: String::new() },
+            }
+        },
+    )
+}
+
+proptest! {
+    #[test]
+    fn the_order_of_decisions_does_not_matter(decisions in proptest::collection::vec(decision(), 0..16)) {
+        let signed: Vec<_> = decisions.into_iter().map(|decision| decision.sign(&ca(), CLUSTER)).collect();
+        let mut one = Ledger::new(*ca().signing_key());
+        let mut two = one.clone();
+        one.merge(&signed, |_| true);
+        signed.chunks(1).rev().for_each(|decision| _ = two.merge(decision, |_| true));
+        prop_assert_eq!(one.hash, two.hash);
+        prop_assert_eq!(one.merge(&signed, |_| true), []);
+    }
+}

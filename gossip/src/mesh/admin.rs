@@ -1,0 +1,238 @@
+//! What an admin does: it issues and closes tokens, authorizes the hosts that have joined, and locks hosts out.
+
+use std::time::{Duration, Instant};
+
+use super::Mesh;
+use super::members::needs_ticket;
+use crate::cluster_id::ClusterId;
+use crate::identity::Identity;
+use crate::keyring::PublicKey;
+use crate::membership::{Credentials, Decision, Ledger, TokenId, TokenKey, TokenTerms};
+use crate::peer::PeerName;
+
+/// How long an unused token is remembered after it has expired, in seconds.
+const UNUSED_LIFETIME: u64 = 24 * 3_600;
+
+/// Why a router takes no decision about members. Nothing is changed then.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum AdminError {
+    /// The router lacks the current secret.
+    #[error("this host is not an admin")]
+    NotAdmin,
+    /// The router has no cluster ID.
+    #[error("this router belongs to no cluster yet")]
+    NoCluster,
+    /// The router has just started, or has never had the cluster's state.
+    #[error("the router has not synced with the cluster yet")]
+    NotSynced,
+    /// The router knows no such token.
+    #[error("no token has the ID {0}")]
+    UnknownToken(TokenId),
+    /// The size limit is reached.
+    #[error("the cluster has too many tokens and hosts")]
+    Full,
+}
+
+/// What a new token allows.
+#[derive(Debug, Clone, Copy)]
+pub struct TokenOptions {
+    /// How long it is valid, rounded up to seconds.
+    pub ttl: Duration,
+    /// Whether it admits more than one host.
+    pub is_reusable: bool,
+    /// Whether it is handed over together with the secret.
+    pub is_admin: bool,
+}
+
+/// A token that the cluster knows.
+#[derive(Debug, Clone)]
+pub struct TokenView {
+    /// What it allows.
+    pub terms: TokenTerms,
+    /// Whether it was for one host, which has joined.
+    pub is_used_up: bool,
+    /// Whether it is used up or revoked.
+    pub is_closed: bool,
+    /// Whether this router has seen it expire while it was open.
+    pub is_expired: bool,
+    /// The members that have joined with it, each with its nickname at that time.
+    pub hosts: Vec<(PeerName, String)>,
+}
+
+impl Mesh {
+    /// Returns the secrets with which this router signs; none unless it has the current one.
+    pub(super) fn signers(&self) -> Vec<Identity> {
+        if !self.can_sign() {
+            return Vec::new();
+        }
+        let authorities = self.cluster_entries.authorities().iter();
+        authorities.filter_map(|authority| self.signer(authority)).cloned().collect()
+    }
+
+    /// An admin without the cluster's decisions could authorize a second host for a token, which shuts out the first.
+    pub(super) fn check_can_decide(&self) -> Result<ClusterId, AdminError> {
+        if !self.can_sign() {
+            return Err(AdminError::NotAdmin);
+        }
+        let cluster = self.cluster_id().ok_or(AdminError::NoCluster)?;
+        let is_synced = self.cluster_entries.stage().has_entries() && !self.catch_up.is_waiting();
+        if is_synced { Ok(cluster) } else { Err(AdminError::NotSynced) }
+    }
+
+    /// Signs and gossips decisions with each secret.
+    fn decide(&mut self, decisions: impl Fn(&Self, &Ledger) -> Vec<Decision>) {
+        for signer in self.signers() {
+            let ledger = self.membership.ledger(signer.signing_key());
+            let Some((ledger, cluster)) = ledger.zip(self.cluster_id()) else { continue };
+            let signed = decisions(self, ledger).into_iter().map(|decision| decision.sign(&signer, cluster));
+            self.take_decisions(&Vec::from_iter(signed), true);
+        }
+    }
+
+    /// Issues a token. It has one key for each secret of this router.
+    ///
+    /// # Errors
+    /// The router cannot decide now, or the cluster has no room for another token.
+    pub fn issue_token(&mut self, options: TokenOptions, now: Instant) -> Result<Vec<TokenKey>, AdminError> {
+        let cluster = self.check_can_decide()?;
+        self.compact(now);
+        if self.percent_of_member_limit() >= 100 {
+            return Err(AdminError::Full);
+        }
+        let entropy = &mut self.connections.connector.entropy;
+        let id = self.last_token.get_or_insert_with(|| TokenId { series: entropy.bytes(), serial: 0 });
+        id.serial += 1;
+        let secret = entropy.bytes();
+        let clock = self.membership.unix_time(now);
+        let terms = TokenTerms {
+            id: *id,
+            issued: clock.as_secs(),
+            expires: clock.saturating_add(options.ttl).as_secs().saturating_add(1),
+            is_reusable: options.is_reusable,
+            is_admin: options.is_admin,
+        };
+        self.decide(|_, _| vec![Decision::Issued(terms)]);
+        self.advance(now);
+        Ok(self.signers().iter().map(|signer| TokenKey::new(signer, cluster, terms, secret)).collect())
+    }
+
+    /// Closes a token. The hosts that this router has seen join with it stay.
+    ///
+    /// # Errors
+    /// The router cannot decide now, or does not know the token.
+    pub fn revoke_token(&mut self, id: TokenId, now: Instant) -> Result<(), AdminError> {
+        self.check_can_decide()?;
+        let ledger = self.membership.ledgers().iter().find(|ledger| ledger.token(id).is_some());
+        let ca = ledger.ok_or(AdminError::UnknownToken(id))?.ca;
+        if self.signers().iter().all(|signer| *signer.signing_key() != ca) {
+            return Err(AdminError::NotAdmin);
+        }
+        self.decide(|_, ledger| Vec::from_iter(ledger.token(id).and_then(|_| ledger.closure(id, None))));
+        self.advance(now);
+        Ok(())
+    }
+
+    /// Authorizes the hosts with a valid ticket, and returns them. An admin does that by itself.
+    ///
+    /// # Errors
+    /// The router cannot decide now.
+    pub fn authorize_pending(&mut self, now: Instant) -> Result<Vec<PeerName>, AdminError> {
+        self.check_can_decide()?;
+        let authorized = self.authorize_tickets(now);
+        self.advance(now);
+        Ok(authorized)
+    }
+
+    pub(super) fn authorize_tickets(&mut self, now: Instant) -> Vec<PeerName> {
+        let ledgers = self.membership.ledgers();
+        let mut pending: Vec<_> = self.directory.records().map(|record| record.name).collect();
+        pending
+            .retain(|peer| ledgers.iter().any(|ledger| self.authorization_of(*peer, ledger, now).is_some()));
+        // One at a time, because each may use up the token of the next.
+        pending.retain(|peer| {
+            let before = self.membership.hash();
+            self.decide(|mesh, ledger| Vec::from_iter(mesh.authorization_of(*peer, ledger, now)));
+            self.membership.hash() != before
+        });
+        pending
+    }
+
+    /// Returns the decision that a router's ticket asks for; `None` if it needs none, or the ticket is not valid.
+    fn authorization_of(&self, peer: PeerName, ledger: &Ledger, now: Instant) -> Option<Decision> {
+        let record = if peer == self.me { &self.own.record } else { self.directory.record(peer)? };
+        let host = record.signing_key;
+        let terms = Credentials::of(record).ticket(&ledger.ca, self.cluster_id())?;
+        let is_valid =
+            !ledger.is_revoked(&host) && self.membership.check_ticket(ledger, &host, &terms, now).is_ok();
+        (is_valid && needs_ticket(ledger, &host, &terms) && self.percent_of_member_limit() < 100)
+            .then(|| Decision::Authorized { terms, host, nickname: record.nickname.clone() })
+    }
+
+    /// Locks a member out for good, closes its tokens, and makes this router its heir. Returns those tokens.
+    ///
+    /// # Errors
+    /// The router cannot decide now.
+    pub fn lock_out(&mut self, peer: PeerName, now: Instant) -> Result<Vec<TokenId>, AdminError> {
+        self.check_can_decide()?;
+        let record = self.directory.last_record(peer).map(|signed| &signed.record);
+        let credentials = record.map(Credentials::of).unwrap_or_default();
+        let Some(host) = record.map(|record| record.signing_key).or_else(|| self.authorized_key(peer)) else {
+            return Ok(Vec::new());
+        };
+        let mut tokens = Vec::new();
+        for ledger in self.membership.ledgers() {
+            tokens.extend(ledger.tokens_of(&host));
+            tokens.extend(credentials.ticket(&ledger.ca, self.cluster_id()).map(|terms| terms.id));
+        }
+        self.write_tombstone(peer, now);
+        self.decide(|_, ledger| ledger.lockout(&host, &tokens));
+        self.compact(now);
+        self.advance(now);
+        Ok(tokens)
+    }
+
+    fn authorized_key(&self, peer: PeerName) -> Option<PublicKey> {
+        let tokens = self.membership.ledgers().iter().flat_map(Ledger::tokens);
+        tokens.flat_map(|(_, state)| state.hosts.keys()).find(|key| PeerName::of_key(key) == peer).copied()
+    }
+
+    fn compact(&mut self, now: Instant) {
+        // An admin that is away may have authorized a host with a token that looks unused here.
+        let knows_all = self.records().all(|peer| self.reaches(peer.name) || !self.is_admin(peer.name));
+        let clock = if knows_all { self.unix_time(now).as_secs() } else { 0 };
+        self.decide(|_, ledger| ledger.compaction(clock.saturating_sub(UNUSED_LIFETIME)));
+    }
+
+    /// The tokens that the cluster knows, oldest first.
+    pub fn tokens(&self) -> Vec<TokenView> {
+        let mut views = Vec::new();
+        for ledger in self.membership.ledgers() {
+            for (terms, state) in ledger.tokens() {
+                let is_member =
+                    |key: &PublicKey| !self.is_revoked(key) && ledger.admits(terms.id, key).is_ok();
+                let members = state.hosts.iter().filter(|(key, _)| is_member(key));
+                let hosts =
+                    members.map(|(key, nickname)| (PeerName::of_key(key), nickname.clone())).collect();
+                views.push(TokenView {
+                    terms,
+                    is_used_up: state.is_used_up(),
+                    is_closed: state.is_closed(),
+                    is_expired: self.membership.expired.contains(&terms.id),
+                    hosts,
+                });
+            }
+        }
+        views.sort_by_key(|view| (view.terms.issued, view.terms.id));
+        views.dedup_by_key(|view| view.terms.id);
+        views
+    }
+
+    fn is_revoked(&self, key: &PublicKey) -> bool {
+        self.membership.ledgers().iter().any(|ledger| ledger.is_revoked(key))
+    }
+
+    /// How much of the room for tokens and hosts is used, in percent.
+    pub fn percent_of_member_limit(&self) -> usize {
+        self.membership.percent_full()
+    }
+}

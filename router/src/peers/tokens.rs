@@ -1,0 +1,130 @@
+//! The calls that issue, list, revoke and use join tokens.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use weft_api::{ApiError, IssuedToken, JoinedHost, ListedToken, Response, Role, Sensitive, TokenState};
+use weft_gossip::schema::Schema as _;
+use weft_gossip::{Admission, ClusterKey, ConnectionError, TokenId, TokenKey, TokenOptions, TokenView};
+
+use super::Peers;
+use crate::api::Failure;
+use crate::config::format_keys;
+
+/// The most addresses of other sites in a token, in all and of one site. A terminal takes lines of 4,096 bytes.
+const ADDRESS_LIMIT: usize = 40;
+const ADDRESSES_PER_SITE: usize = 3;
+
+impl Peers {
+    pub(crate) fn issue_token(&mut self, options: TokenOptions, now: Instant) -> Result<Response, Failure> {
+        let network = &mut self.network;
+        let keys =
+            network.mesh.issue_token(options, now).map_err(|error| network.admin_failure(error, now))?;
+        tracing::info!(id = %keys[0].terms().id, ?options, "token issued");
+        Ok(Response::Token(IssuedToken {
+            keyring: Sensitive(format_keys(network.mesh.trusted_keys().into_iter().map(ClusterKey::Public))),
+            keys: keys.iter().map(|key| Sensitive(hex::encode(key.to_wire()))).collect(),
+            other_sites: self.addresses_in_other_sites(),
+        }))
+    }
+
+    /// Returns the addresses at which a new host of another site finds a router there, the first of each site first.
+    fn addresses_in_other_sites(&self) -> Vec<(String, SocketAddr)> {
+        let mesh = &self.network.mesh;
+        let mut routers: Vec<_> = mesh.records().filter(|record| record.site != self.settings.site).collect();
+        routers.sort_by_key(|record| !mesh.reaches(record.name));
+        let mut sites: BTreeMap<&String, Vec<SocketAddr>> = BTreeMap::new();
+        for record in routers {
+            sites.entry(&record.site).or_default().extend(record.addresses());
+        }
+        let nth = |index: usize| {
+            sites.iter().filter_map(move |(site, all)| Some(((*site).clone(), *all.get(index)?)))
+        };
+        (0..ADDRESSES_PER_SITE).flat_map(nth).take(ADDRESS_LIMIT).collect()
+    }
+
+    /// Lists the tokens that are open, or with which a host has joined.
+    pub(crate) fn list_tokens(&self) -> Response {
+        let tokens = self.network.mesh.tokens().into_iter().map(listed);
+        Response::Tokens(
+            tokens.filter(|token| token.state == TokenState::Open || !token.hosts.is_empty()).collect(),
+        )
+    }
+
+    pub(crate) fn revoke_token(&mut self, id: &str, now: Instant) -> Result<Response, Failure> {
+        let id: TokenId = id.parse().map_err(|error| ApiError::usage(format!("{error}")))?;
+        let network = &mut self.network;
+        network.mesh.revoke_token(id, now).map_err(|error| network.admin_failure(error, now))?;
+        tracing::info!(%id, "token revoked");
+        let closed = network.mesh.tokens().into_iter().filter(|view| view.terms.id == id);
+        Ok(Response::Done(closed.flat_map(|view| describe_closure(&view)).collect()))
+    }
+
+    /// Handles `weft peer authorize`.
+    pub(crate) fn authorize_pending(&mut self, now: Instant) -> Result<Response, Failure> {
+        let network = &mut self.network;
+        let peers = network.mesh.authorize_pending(now).map_err(|error| network.admin_failure(error, now))?;
+        if peers.is_empty() {
+            return Ok(Response::Done(vec!["nothing to do: no host waits for its authorization".to_owned()]));
+        }
+        Ok(Response::Done(
+            peers.iter().map(|peer| format!("authorized {} ({peer})", network.nickname(*peer))).collect(),
+        ))
+    }
+
+    /// Gives the mesh the keys of a token. The first decides; a second is for peers that lack the new secret.
+    pub(crate) fn join(&mut self, keys: &[Sensitive], now: Instant) -> Result<Response, Failure> {
+        let decode = |key: &Sensitive| TokenKey::from_wire(hex::decode(&key.0).ok()?).ok();
+        let keys: Vec<TokenKey> = keys.iter().map_while(decode).collect();
+        let (first, others) =
+            keys.split_first().ok_or_else(|| ApiError::usage("the token's key is malformed"))?;
+        let network = &mut self.network;
+        if !network.mesh.trusted_keys().contains(&first.ca()) {
+            return Err(Failure::NotYet("the router has not loaded the token's cluster key".to_owned()));
+        }
+        let admission = network.mesh.join(first, now);
+        let admission = admission
+            .map_err(|refusal| ApiError::failed(network.explain(&ConnectionError::Refused(refusal))))?;
+        for key in others {
+            let _ = network.mesh.join(key, now); // The previous secret may be retired by now.
+        }
+        Ok(Response::Joined { authorized: !matches!(admission, Admission::Pending(_)) })
+    }
+}
+
+/// Says which hosts stay after a token is closed. A thief may have added some.
+pub(super) fn describe_closure(view: &TokenView) -> Vec<String> {
+    let mut lines = vec![format!("the token {} admits no more hosts", view.terms.id)];
+    if !view.hosts.is_empty() {
+        lines.push("these joined with it and stay; remove any that you do not know:".to_owned());
+        lines.extend(
+            view.hosts.iter().map(|(peer, nickname)| format!("  {} ({peer})", nickname.escape_debug())),
+        );
+    }
+    if view.terms.is_admin {
+        lines.push("it contains the secret, which only `weft secret rotate` takes back".to_owned());
+    }
+    lines
+}
+
+fn listed(view: TokenView) -> ListedToken {
+    let TokenView { terms, is_used_up, is_closed, is_expired, hosts } = view;
+    let state = match (is_used_up, is_closed) {
+        (true, _) => TokenState::Used,
+        (false, true) => TokenState::Revoked,
+        (false, false) if is_expired => TokenState::Expired,
+        (false, false) => TokenState::Open,
+    };
+    ListedToken {
+        id: terms.id.to_string(),
+        state,
+        expires: terms.expires,
+        reusable: terms.is_reusable,
+        role: if terms.is_admin { Role::Admin } else { Role::Member },
+        hosts: hosts
+            .into_iter()
+            .map(|(name, nickname)| JoinedHost { name: name.to_string(), nickname })
+            .collect(),
+    }
+}

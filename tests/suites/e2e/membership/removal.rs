@@ -1,0 +1,190 @@
+//! `weft peer remove` locks a member out.
+
+use anyhow::{Result, ensure};
+use weft_tests::host::{peer, relays};
+use weft_tests::problems::{Code, wait_problem};
+use weft_tests::wan::{Edge, Wan};
+use weft_tests::{Container, deadline, scenario};
+
+use super::{SECOND, SOON, Server, arrives, cluster, servers, wait_arrives};
+
+const TRUSTED: &str = "--trusted-subnets 10.99.0.0/24";
+const COPY_DISK: &str = "tar -C / -cf /root/disk.tar etc/weft var/lib/weft";
+const RESTORE_DISK: &str = "rm -rf /var/lib/weft; tar -C / -xf /root/disk.tar";
+
+/// Removes a running host. 2 s later, no packet may pass between its container and ours.
+fn check_lockout(admin: &Server<'_>, nickname: &str, stolen: &Container, ours: &Container) -> Result<()> {
+    wait_arrives(stolen, ours)?;
+    wait_arrives(ours, stolen)?;
+    admin.says(&format!("peer remove --force {nickname}"), 0, "locked it out")?;
+    deadline::pause(2 * SECOND);
+    ensure!(!arrives(stolen, ours)?, "{nickname} still gets packets in");
+    ensure!(!arrives(ours, stolen)?, "{nickname} still receives packets");
+    Ok(())
+}
+
+fn lock_out_on(datapath: &str, flags: &str) -> Result<()> {
+    scenario(|fabric| {
+        let [admin, member, thief] = &cluster(fabric, flags)?;
+        let [first, ours, stolen] =
+            &[admin.attach("first")?, member.attach("ours")?, thief.attach("stolen")?];
+        thief.host().wait_datapath(member.host(), datapath, SOON)?;
+        member.host().wait_datapath(thief.host(), datapath, SOON)?;
+        wait_arrives(stolen, ours)?;
+        admin.says("peer remove host3", 1, "--force")?;
+        if datapath != "sleeve" {
+            // The kernel goes on sending, like a router that ignores its removal.
+            thief.shell("kill -STOP $(cat /var/lib/weft/lock)")?;
+        }
+        check_lockout(admin, "host3", stolen, ours)?;
+        member.weft(&format!("ipam claim --id heir {}", stolen.address()))?;
+        wait_arrives(first, ours)
+    })
+}
+
+#[test]
+fn a_removed_member_gets_no_packet_through_on_sleeve() -> Result<()> {
+    lock_out_on("sleeve", "")
+}
+
+#[test]
+fn a_removed_member_gets_no_packet_through_on_fastpath() -> Result<()> {
+    lock_out_on("fastpath", TRUSTED)
+}
+
+#[test]
+fn a_removed_member_gets_no_packet_through_with_native_routing() -> Result<()> {
+    lock_out_on("native", &format!("{TRUSTED} --native-routing eth0"))
+}
+
+#[test]
+fn a_removed_member_gets_no_packet_through_a_relay() -> Result<()> {
+    scenario(|fabric| {
+        let [admin, relay, thief] = &servers(fabric)?;
+        fabric.cut(admin.host(), thief.host())?;
+        admin.weft("init")?;
+        relay.join(admin, "")?;
+        thief.join(admin, "")?;
+        deadline::until_true("host2 relays", SOON, || Ok(relays(thief.host(), admin.host())? == ["host2"]))?;
+        check_lockout(admin, "host3", &thief.attach("stolen")?, &admin.attach("ours")?)
+    })
+}
+
+/// ```text
+///   paris1 ══ internet ══ NAT ── office1 ── office2
+/// ```
+#[test]
+fn a_host_behind_a_gateway_joins_with_one_command_and_is_locked_out_with_one() -> Result<()> {
+    scenario(|fabric| {
+        let hosts = [
+            fabric.host_on("paris1", &[0])?,
+            fabric.host_on("office1", &[1])?,
+            fabric.host_on("office2", &[1])?,
+        ];
+        let wan = Wan::new(fabric, &hosts)?;
+        wan.allow_only(&[6783])?;
+        wan.set_edge(1, Edge::Nat)?;
+        let [admin, gateway, thief] = hosts.map(|host| Server::new(fabric, host));
+        let [admin, gateway, thief] = &[admin?, gateway?, thief?];
+        admin.weft("init --site paris --gateway")?;
+        gateway.join(admin, "--site office --gateway")?;
+        thief.join(admin, "--site office")?;
+        thief.wait_healthy()?;
+        let ours = admin.attach("ours")?;
+        check_lockout(admin, "office2", &thief.attach("stolen")?, &ours)?;
+        check_lockout(admin, "office1", &gateway.attach("edge")?, &ours)
+    })
+}
+
+#[test]
+fn a_removed_member_stays_out_after_a_restart_with_a_copy_of_its_disk_and_with_its_token() -> Result<()> {
+    scenario(|fabric| {
+        let [admin, thief] = &servers(fabric)?;
+        admin.weft("init")?;
+        let join = format!("join {}", admin.weft("token --reusable")?);
+        thief.weft(&join)?;
+        let [ours, stolen] = &[admin.attach("ours")?, thief.attach("stolen")?];
+        wait_arrives(stolen, ours)?;
+        thief.stop()?;
+        thief.shell(COPY_DISK)?;
+        admin.wait_peers(&[])?;
+        admin.says("peer remove host2", 0, "admits no more hosts")?;
+        admin.shell("kill -KILL $(cat /var/lib/weft/lock); flock /var/lib/weft/lock true")?;
+        admin.launch("")?;
+
+        for attempt in ["true", "rm -f /var/lib/weft/{state,directory}*", RESTORE_DISK] {
+            thief.shell(attempt)?;
+            thief.launch("")?;
+            wait_problem(thief.host(), Code::NotAuthorized)?;
+            ensure!(
+                !arrives(stolen, ours)? && admin.host().status()?["peers"][0].is_null(),
+                "after `{attempt}`"
+            );
+            thief.stop()?;
+        }
+        thief.says(&format!("join {}", admin.weft("token")?), 1, "`weft reset --force`")?;
+        thief.weft("reset --force")?;
+        thief.says(&join, 1, "the token was revoked")?;
+        thief.join(admin, "")?;
+        wait_arrives(&thief.attach("forgiven")?, ours)
+    })
+}
+
+#[test]
+fn a_host_that_was_off_drops_a_removed_member_once_it_meets_an_informed_one() -> Result<()> {
+    scenario(|fabric| {
+        let [admin, informed, late, thief] = &cluster(fabric, "")?;
+        let [ours, behind, stolen] =
+            &[informed.attach("ours")?, late.attach("behind")?, thief.attach("stolen")?];
+        wait_arrives(stolen, behind)?;
+        late.stop()?;
+        fabric.partition(&[admin.host(), informed.host()], &[late.host(), thief.host()])?;
+        admin.weft("peer remove --force host4")?;
+        informed.host().wait_status("host4 is gone", SOON, |status| peer(status, "host4").is_none())?;
+        admin.stop()?;
+        late.launch("")?;
+        wait_arrives(stolen, behind)?;
+
+        fabric.heal()?;
+        fabric.cut(informed.host(), thief.host())?;
+        late.wait_peers(&["host2"])?;
+        wait_arrives(behind, ours)?;
+        ensure!(!arrives(stolen, behind)? && !arrives(stolen, ours)?, "the removed host is back");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_host_that_has_left_can_be_locked_out() -> Result<()> {
+    scenario(|fabric| {
+        let [admin, thief] = &cluster(fabric, "")?;
+        thief.stop()?;
+        thief.shell(COPY_DISK)?;
+        thief.launch("")?;
+        thief.wait_peers(&["host1"])?;
+        thief.weft("uninstall --yes")?;
+        admin.host().wait_status("host2 has left", SOON, |status| status["peers"][0].is_null())?;
+        admin.says("peer remove host2", 0, "locked it out")?;
+        thief.shell(RESTORE_DISK)?;
+        thief.launch("")?;
+        thief.wait_refused("revoked")
+    })
+}
+
+#[test]
+fn a_nickname_of_two_hosts_is_refused() -> Result<()> {
+    scenario(|fabric| {
+        let [admin, member] = &cluster(fabric, "")?;
+        let old = member.host().peer_name()?;
+        member.lose_disk()?;
+        member.join(admin, "")?;
+        for command in ["peer remove --force host2", "route 192.0.2.0/24 host2"] {
+            admin.says(command, 1, "ambiguous")?;
+            admin.says(command, 1, &old)?;
+        }
+        admin.weft(&format!("peer remove --force {old}"))?;
+        member.wait_healthy()?;
+        admin.says("peer remove --force host2", 0, &member.host().peer_name()?)?;
+        member.wait_refused("revoked")
+    })
+}
